@@ -16,7 +16,7 @@ class Accounting(Check):
 
     It is delivered, is a dead letter, is a rejection that its client received, was excluded by the
     filter in force at its acceptance, or was removed by a command or setting that covers it. This
-    is the list in docs/guarantees.md. `LettersCount` and `NothingEvicted` follow the dead letters.
+    is the list in docs/guarantees.md. `DeadLettersReplicated` and `NothingEvicted` follow the dead letters.
     """
 
     def __init__(self, checks):
@@ -32,12 +32,12 @@ class Accounting(Check):
         self._restored_position = 0
         """The last position in any checkpoint that a process has loaded."""
 
-    def acknowledged(self, one, answer):
-        self._acknowledged.update(answer.positions)
+    def acknowledged(self, attempt, response):
+        self._acknowledged.update(response.positions)
 
-    def answering(self, request, answers):
-        for (_, metadata), answer in zip(request.items, answers, strict=True):
-            if is_success(request, metadata, answer):
+    def responding(self, request, responses):
+        for (_, metadata), response in zip(request.items, responses, strict=True):
+            if is_success(request, metadata, response):
                 self._received.add((request.service.name, metadata.position))
 
     def acknowledged_after_wait(self, consumer, position):
@@ -45,7 +45,7 @@ class Accounting(Check):
 
     def entry_applied(self, ledger):
         if self._format_4_after is None and ledger.format >= FILTER_HISTORY_SINCE:
-            consumers = self.truth.story.consumers
+            consumers = self.truth.model.consumers
             self._format_4_after = {
                 number: len(each.replaced) for number, each in consumers.items()
             }
@@ -75,22 +75,22 @@ class Accounting(Check):
         return [definition for _, definition in history[first : last + 1]]
 
     def run_finished(self, processes):
-        story = self.truth.story
-        for consumer in story.consumers.values():
-            for position in story.own(consumer):
+        model = self.truth.model
+        for consumer in model.consumers.values():
+            for position in model.own(consumer):
                 if position in self._acknowledged:
                     self._account_for(consumer, position)
 
     def _account_for(self, consumer, position):
-        fate = consumer.fates.get(position, "removed" if consumer.gone else "pending")
-        self.counts[fate] += 1
-        if fate == "delivered":
+        result = consumer.results.get(position, "removed" if consumer.gone else "pending")
+        self.counts[result] += 1
+        if result == "delivered":
             is_right = (consumer.name, position) in self._received
-        elif fate == "rejected":
+        elif result == "rejected":
             is_right = position not in self._got_plain_200  # its client got an error, or left
-        elif fate == "full":
+        elif result == "full":
             is_right = any(each.when_full == "skip" for _, each in consumer.defined)
         else:  # the reference model derives the others from commands that name the message
-            is_right = fate != "pending"
+            is_right = result != "pending"
         if not is_right:
-            self.fail(f"{position} was acknowledged, and ends as {fate} for {consumer.name}")
+            self.fail(f"{position} was acknowledged, and ends as {result} for {consumer.name}")

@@ -17,8 +17,8 @@ class Truth:
         """By position: (index, stored message, token)."""
         self.tokens = {}
         """The position of each accepted message, by token."""
-        self.story = None
-        """The reference model of the ledger (`tests.simulation.story`)."""
+        self.model = None
+        """The reference model of the ledger (`tests.simulation.reference_model`)."""
 
 
 class Check:

@@ -5,7 +5,7 @@ incremental, to stay cheap: each keeps the state it needs and sees an event once
 
 Ground truth comes from outside crowd where possible: disk contents from the simulated disks, votes
 and acknowledgements from outgoing peer messages, deliveries from the consumers, and message
-outcomes from the log entries alone (`tests.simulation.story`). I1 to I9 refer to
+outcomes from the log entries alone (`tests.simulation.reference_model`). I1 to I9 refer to
 docs/internals/guarantees.md.
 """
 
@@ -17,22 +17,22 @@ from crowd.model.command import AcceptMessages, decode_logged_command, split_tim
 from tests.simulation import (
     accounting_checks,
     content_checks,
+    dead_letter_checks,
     delivery_checks,
     erasure_checks,
     filter_checks,
-    front_checks,
     key_checks,
-    letter_checks,
     log_checks,
     node_checks,
-    pace_checks,
+    rate_limit_checks,
+    rejection_checks,
     relocation_checks,
     replay_checks,
-    trial_checks,
+    retry_checks,
     wait_checks,
 )
 from tests.simulation.check import Check, Truth
-from tests.simulation.story import Story
+from tests.simulation.reference_model import ReferenceModel
 
 POLL_EVERY_S = 0.5
 
@@ -40,13 +40,13 @@ CHECK_MODULES = (
     log_checks,
     content_checks,
     delivery_checks,
-    letter_checks,
-    pace_checks,
-    trial_checks,
+    dead_letter_checks,
+    rate_limit_checks,
+    retry_checks,
     node_checks,
     key_checks,
     wait_checks,
-    front_checks,
+    rejection_checks,
     erasure_checks,
     replay_checks,
     relocation_checks,
@@ -62,9 +62,9 @@ CHECKS = tuple(
 
 EVENTS = (
     "batch", "appended", "cut", "opened", "recovered", "led", "sent", "committed", "acknowledged",
-    "refused", "accepted", "attempted", "arrived", "answering", "response_handled", "polled",
-    "disk_failed", "ended", "taken", "answered", "restored", "run_finished", "not_healed",
-    "entry_applied", "took", "settled", "letter_created", "letter_removed", "released", "promoted",
+    "refused", "accepted", "attempted", "arrived", "responding", "response_handled", "polled",
+    "disk_failed", "ended", "request_received", "responded", "restored", "run_finished", "not_healed",
+    "entry_applied", "backlog_grew", "settled", "letter_created", "letter_removed", "released", "promoted",
     "reached", "covered", "waited", "acknowledged_after_wait", "stamped", "rejected", "filtered",
 )  # fmt: skip
 """The events that a check can handle, including those emitted by the reference model."""
@@ -81,11 +81,11 @@ class Checks:
         for event in EVENTS:
             calls = [getattr(check, event) for check in self.all if hasattr(check, event)]
             setattr(self, event, calls[0] if len(calls) == 1 else _all_of(calls))
-        self.truth.story = Story(self)
-        self._history = self.one(log_checks.OneHistory)
+        self.truth.model = ReferenceModel(self)
+        self._history = self.find(log_checks.OneHistory)
         self._refused = 0
 
-    def one(self, kind):
+    def find(self, kind):
         """Return the check instance of the given class."""
         return next(check for check in self.all if type(check) is kind)
 
@@ -106,7 +106,7 @@ class Checks:
         ledger = process.engine.ledger
         if isinstance(value, AcceptMessages):
             value = self._stored(index, value, ledger)
-        self.truth.story.apply(index, value, ledger, self.world.now)
+        self.truth.model.apply(index, value, ledger, self.world.now)
         self.entry_applied(ledger)
         if type(value).__name__ == "AllowCompaction":
             self.released(process, ledger.compactable_index)
@@ -118,20 +118,20 @@ class Checks:
         if ledger.refused != self._refused:
             self._refused = ledger.refused
             return value
-        batch = key_checks.Batch(value, ledger, self.truth, self.cluster.producers.tries)
+        batch = key_checks.Batch(value, ledger, self.truth, self.cluster.producers.attempts)
         self.batch(batch)
-        for place, position in batch.stored.items():
-            token = batch.tokens[place]
+        for offset, position in batch.stored.items():
+            token = batch.tokens[offset]
             self.accepted(token, position)
-            self.truth.positions[position] = (index, value.messages[place], token)
+            self.truth.positions[position] = (index, value.messages[offset], token)
             self.truth.tokens[token] = position
         return msgspec.structs.replace(
             value,
-            routes=tuple(value.routes[place] for place in batch.stored),
-            messages=tuple(value.messages[place] for place in batch.stored),
+            routes=tuple(value.routes[offset] for offset in batch.stored),
+            messages=tuple(value.messages[offset] for offset in batch.stored),
         )
 
-    def look(self):
+    def poll(self):
         """Run the periodic checks on every running process."""
         for process in self.cluster.processes():
             self.polled(process)

@@ -16,14 +16,13 @@ from twisted.logger import LogLevel, globalLogBeginner, globalLogPublisher
 
 from crowd.model.errors import DataDirectoryError
 from crowd.raft import consensus
-from tests.simulation import manners, plans, postings, sizes
+from tests.simulation import consumer_settings, keyed_requests, plans, sizes
 from tests.simulation.bugs import PlantedBugError
 from tests.simulation.checks import POLL_EVERY_S, Checks
 from tests.simulation.consumers import Consumer
-from tests.simulation.disk import Garbled
+from tests.simulation.disk import InvalidResult
 from tests.simulation.faults import Injector
 from tests.simulation.filters import with_new_filter
-from tests.simulation.front import in_front
 from tests.simulation.key_checks import KeyStoresOnce
 from tests.simulation.log_checks import ElectionSafety
 from tests.simulation.network import Network
@@ -31,6 +30,7 @@ from tests.simulation.node import Node
 from tests.simulation.process import route_definitions
 from tests.simulation.producers import Producers
 from tests.simulation.versions import Versions
+from tests.simulation.waiting_clients import adapt_consumer
 from tests.simulation.world import START_S, World
 
 ROUTES = ("/orders", "/leads")
@@ -57,7 +57,7 @@ def address_of(name):
     return f"{name}:1"
 
 
-class Figures(msgspec.Struct):
+class RunResult(msgspec.Struct):
     """Statistics and result of one run."""
 
     seed: int
@@ -93,36 +93,36 @@ class Cluster:
         self.plan = plan
         self.raise_errors = raise_errors
         world = self.world = World(plan.seed, keep_trace=keep_trace)
-        consensus.install_clock_and_rng(world.seconds, world.guard_chance)
+        consensus.install_clock_and_rng(world.seconds, world.consensus_rng)
         sizes.use(plan)
-        chance = random.Random(f"{plan.seed} load")
+        rng = random.Random(f"{plan.seed} load")
         self.names = list(plans.names_of(plan.size))
-        keyed = postings.routes(plan.keys)
+        keyed = keyed_requests.routes(plan.keys)
         self.routes = route_definitions((*ROUTES, *keyed))
         self.nodes = {}
         self.checks = Checks(self)
         self.network = Network(
             world, self.nodes, self.checks, latency_s=plan.latency_s,
-            bytes_a_second=plan.bytes_a_second,
+            bytes_per_s=plan.bytes_per_s,
         )  # fmt: skip
         peers = self.addresses() if plan.size > 1 else {}
         for name in self.names:
             self.nodes[name] = Node(self, name, peers)
         self.consumers = {}
         """All consumer services by name, including removed ones."""
-        self._consumer_chance = chance
+        self._consumer_rng = rng
         self.consumer_definitions = tuple(
-            self.make_consumer(f"consumer-{place}", (ROUTES[0],) if place == 1 else ())
-            for place in range(plan.consumers)
+            self.make_consumer(f"consumer-{number}", (ROUTES[0],) if number == 1 else ())
+            for number in range(plan.consumers)
         )
         self.producers = Producers(
-            world, self.nodes, lambda: self.names, self.checks, chance, plan=plan
+            world, self.nodes, lambda: self.names, self.checks, rng, plan=plan
         )
         self.injector = Injector(self)
         self.versions = Versions(self)
         self.operation = None
         """The pending member removal, as ("expel", name)."""
-        self._lives_on_s = 0.0
+        self._power_off_after_s = 0.0
         self.joining = []
         """Nodes that are started but not yet members."""
         self.heals = 0
@@ -135,25 +135,28 @@ class Cluster:
         service = Consumer(self.world, name, routes, random.Random(f"{plan.seed} {name}"))
         self.consumers[name] = service
         batches = random.Random(f"{plan.seed} {name} takes batches")
-        definition = manners.plain(name, routes, self._consumer_chance, batches)
-        chance = random.Random(f"{plan.seed} {name} manners")
-        if chance.random() < plan.mannerly:
-            definition = manners.draw(
-                definition, chance, bent=plan.bent, messages=plan.messages,
+        definition = consumer_settings.plain(name, routes, self._consumer_rng, batches)
+        rng = random.Random(f"{plan.seed} {name} manners")
+        if rng.random() < plan.customized_share:
+            definition = consumer_settings.draw(
+                definition, rng, settings_profile=plan.settings_profile, messages=plan.messages,
                 body_bytes=plan.body_bytes,
             )  # fmt: skip
-            is_exact = random.Random(f"{plan.seed} {name} limits").random() < manners.EXACT_LIMITS
-            if is_exact and not (plan.mixed or plan.front):
-                definition = manners.with_exact_limits(definition)
+            is_exact = (
+                random.Random(f"{plan.seed} {name} limits").random()
+                < consumer_settings.EXACT_LIMITS
+            )
+            if is_exact and not (plan.mixed or plan.relays):
+                definition = consumer_settings.with_exact_limits(definition)
         if plan.profile == "filters":
-            definition = with_new_filter(definition, chance)
-        return in_front(definition, plan) if plan.front else definition
+            definition = with_new_filter(definition, rng)
+        return adapt_consumer(definition, plan) if plan.relays else definition
 
     def serve_replay(self, name, of):
         """Create a separate service to receive a replay of consumer `of`."""
         if name not in self.consumers:
-            chance = random.Random(f"{self.plan.seed} {name}")
-            self.consumers[name] = Consumer(self.world, name, self.consumers[of].routes, chance)
+            rng = random.Random(f"{self.plan.seed} {name}")
+            self.consumers[name] = Consumer(self.world, name, self.consumers[of].routes, rng)
 
     # --- Queries ----------------------------------------------------------------------------------
 
@@ -196,7 +199,7 @@ class Cluster:
         self.nodes[name] = Node(self, name, self.addresses())
         self.nodes[name].start()
         self.joining.append(name)
-        self.world.chance.choice(ready).engine.reconfiguration.add_member(name, address_of(name))
+        self.world.rng.choice(ready).engine.reconfiguration.add_member(name, address_of(name))
         return True
 
     def remove_member(self, node, *, dead=False, power_off_after_s=0.0):
@@ -208,7 +211,7 @@ class Cluster:
         if node.name not in voters or len(voters) < 2 or impaired:
             return False
         self.operation = ("expel", node.name)
-        self._lives_on_s = power_off_after_s
+        self._power_off_after_s = power_off_after_s
         if dead:
             node.kill(power=True)
             node.is_gone = True
@@ -233,8 +236,8 @@ class Cluster:
             self.names.remove(name)
             node = self.nodes[name]
             node.is_gone = True
-            if self._lives_on_s:
-                self.world.after(self._lives_on_s, lambda: node.kill(power=True))
+            if self._power_off_after_s:
+                self.world.after(self._power_off_after_s, lambda: node.kill(power=True))
             else:
                 node.kill(power=True)
             self.world.trace(f"{name} was removed")
@@ -254,7 +257,7 @@ class Cluster:
             globalLogPublisher.removeObserver(watching)
         done = [consumer.done for consumer in self.consumers.values()]
         deliveries = sum(sum(counts.values()) for counts in done)
-        return Figures(
+        return RunResult(
             seed=plan.seed, profile=plan.profile, size=plan.size,
             simulated_s=round(world.now - START_S, 3),
             cpu_s=time.process_time() - began_s,
@@ -262,11 +265,11 @@ class Cluster:
             posted=len(self.producers.posts),
             acknowledged=sum(p.acknowledged is not None for p in self.producers.posts),
             reused=sum(p.is_over and p.acknowledged is None for p in self.producers.posts),
-            **self.checks.one(KeyStoresOnce).figures(),
+            **self.checks.find(KeyStoresOnce).stats(),
             deliveries=deliveries,
             duplicates=deliveries - sum(map(len, done)),
             entries=len(self.checks.truth.entries),
-            elections=len(self.checks.one(ElectionSafety)._leaders),
+            elections=len(self.checks.find(ElectionSafety)._leaders),
             longest_wait_s=round(self.producers.longest_wait_s, 3),
             healed_s=round(self._healed_at_s - START_S - plans.FAULTS_S, 3),
             violation=str(world.violation) if world.violation else None,
@@ -274,27 +277,27 @@ class Cluster:
         )  # fmt: skip
 
     def _run(self, world, plan):
-        chance = random.Random(f"{plan.seed} times")
+        rng = random.Random(f"{plan.seed} times")
         world.trace(f"seed {plan.seed} {plan.profile} size {plan.size}")
         for node in self.nodes.values():
-            world.after(0.2 * chance.random(), node.start)
-        times = sorted(chance.uniform(0.5, plans.FAULTS_S) for _ in range(plan.messages))
-        self.producers.plan(_in_bursts(times, chance), ROUTES, plan.body_bytes)
+            world.after(0.2 * rng.random(), node.start)
+        times = sorted(rng.uniform(0.5, plans.FAULTS_S) for _ in range(plan.messages))
+        self.producers.plan(_in_bursts(times, rng), ROUTES, plan.body_bytes)
         for fault in plan.faults:
             world.after(fault.at_s, self.injector.inject, fault)
         self.versions.plan()
-        world.after(POLL_EVERY_S, self._look)
+        world.after(POLL_EVERY_S, self._poll)
         world.run(START_S + plans.FAULTS_S)
         if world.violation is None:
             self._heal()
 
-    def _look(self):
-        self.checks.look()
+    def _poll(self):
+        self.checks.poll()
         self.retry_membership_changes()
-        self.tend_nodes()
-        self.world.after(POLL_EVERY_S, self._look)
+        self.maintain_nodes()
+        self.world.after(POLL_EVERY_S, self._poll)
 
-    def tend_nodes(self):
+    def maintain_nodes(self):
         """Act as the operator: replace damaged directories and track node recovery."""
         leader = self.leader
         for node in self.present():
@@ -324,7 +327,7 @@ class Cluster:
         self.network.heal()
         self.versions.upgrade_all()
         for consumer in self.consumers.values():
-            consumer.cure()
+            consumer.clear_faults()
         for node in self.present():
             node.system.full, node.system.refuses = False, 0
             node.system.trap = node.commit_trap = None
@@ -338,7 +341,7 @@ class Cluster:
                 if not process.accepting:
                     node.kill(power=False)
             node.start_in(0.0)
-        self.network.look()
+        self.network.poll()
         until_s = wake_s + HEAL_WITHIN_S
         missing, fewest = "recovery was not checked yet", math.inf
         while world.now < until_s and world.violation is None and missing:
@@ -395,7 +398,7 @@ class Cluster:
         yield len(leaders) != 1 and f"the leaders are {leaders}; expected one"
         waiting = [post.number for post in self.producers.posts if not post.is_over]
         yield waiting and f"no 200 for {waiting[:5]}"
-        yield self.versions.lacking()
+        yield self.versions.missing()
         voters = self.leader.engine.membership.voters
         yield (
             voters != set(self.names) and f"the voters are {sorted(voters)}; expected {self.names}"
@@ -450,21 +453,19 @@ class Cluster:
 
 def _is_compacted(engine):
     """Return whether the base checkpoint covers all messages, so the log can drop them."""
-    ledger, floor = engine.ledger, engine.store.base
-    return not ledger.consumers or (
-        floor is not None and floor.last_position == ledger.last_position
-    )
+    ledger, base = engine.ledger, engine.store.base
+    return not ledger.consumers or (base is not None and base.last_position == ledger.last_position)
 
 
 def _describe_pending(count):
     return f"{count} deliveries are not settled" if count else ""
 
 
-def _in_bursts(times, chance):
+def _in_bursts(times, rng):
     """Make about half of the send times coincide, so that batches form."""
     moments = []
-    for place, moment in enumerate(times):
-        together = place and chance.random() < 0.5
+    for number, moment in enumerate(times):
+        together = number and rng.random() < 0.5
         moments.append(moments[-1] if together else moment)
     return moments
 
@@ -479,7 +480,7 @@ def _watch_log(world):
         failure = event.get("log_failure")
         if failure is None or event.get("log_level") is not LogLevel.critical:
             return
-        is_planted = Garbled.__name__ in str(failure.value) or failure.check(PlantedBugError)
+        is_planted = InvalidResult.__name__ in str(failure.value) or failure.check(PlantedBugError)
         # A BaseException is a simulated crash, not an error.
         if isinstance(failure.value, Exception) and not is_planted:
             world.fail("NoErrorIsLost", f"{event.get('log_format')}: {failure.value!r}")

@@ -13,11 +13,11 @@ from twisted.internet.defer import Deferred, succeed
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
 from crowd.delivery.scheduling.retry_state import dead_letter_number
 from crowd.http.client.failure import FailureKind
+from tests.simulation.consumer_settings import host_of
 from tests.simulation.destinations import as_destination_results
-from tests.simulation.manners import host_of
 
 LATENCY_S = 0.0005
-FAR_S = (0.05, 1.4)
+LONG_TRANSIT_S = (0.05, 1.4)
 """Transit time to a distant consumer. Shorter than a new leader's wait before ordered delivery."""
 POISON_STATUSES = (500, 422, 404, 410, 302)
 UNIFORM_STATUSES = (302, 400, 401, 404, 409, 422, 451, 500, 503, 599)
@@ -29,26 +29,26 @@ class Request:
     """A delivery request, with the sender's state when it was sent.
 
     `items` pairs each message with its delivery metadata. `letter` is the letter's number, or 0 for
-    ordinary messages. `held` is whether the circuit breaker was open, `probe` whether this is its
+    ordinary messages. `breaker_open` is whether the circuit breaker was open, `probe` whether this is its
     probe, and `aged_s` how long the consumer had been receiving attempts.
     """
 
     __slots__ = (
         "aged_s",
+        "breaker_open",
+        "bypasses_breaker",
         "consumer",
         "definition",
-        "held",
         "items",
         "letter",
         "pipeline",
-        "place",
         "probe",
         "process",
+        "schedule_key",
         "sender",
         "service",
         "started_s",
         "term",
-        "urgent",
     )  # fmt: skip
 
     def __init__(self, sender, items):
@@ -61,12 +61,12 @@ class Request:
         self.pipeline = process.dispatcher._pipelines.get(self.consumer)
         self.term = process.term
         plan = self.pipeline.scheduler
-        self.place = next(reversed(plan._in_flight))
-        flight = plan._in_flight[self.place]
-        self.letter = dead_letter_number(self.place)
+        self.schedule_key = next(reversed(plan._in_flight))
+        flight = plan._in_flight[self.schedule_key]
+        self.letter = dead_letter_number(self.schedule_key)
         self.started_s = flight.started_s
-        self.probe, self.urgent = flight.is_probe, flight.bypasses_breaker
-        self.held = plan.breaker.is_open
+        self.probe, self.bypasses_breaker = flight.is_probe, flight.bypasses_breaker
+        self.breaker_open = plan.breaker.is_open
         self.aged_s = plan.retry_stopwatch.elapsed_s(self.started_s)
 
     @property
@@ -98,14 +98,14 @@ class Consumer:
     The service has two hosts. The mode applies to the first; the second is always healthy.
     """
 
-    def __init__(self, world, name, routes, chance):
+    def __init__(self, world, name, routes, rng):
         self.world = world
         self.name = name
         self.routes = routes
-        self.chance = chance
+        self.rng = rng
         self.mode = "well"
         self.mode_since_s = world.now
-        self.quick_s = 0.001 + 0.02 * chance.random()
+        self.latency_s = 0.001 + 0.02 * rng.random()
         self.done = {}
         """Number of requests processed successfully, by position."""
         self.poison_every = 0
@@ -113,22 +113,22 @@ class Consumer:
         self.uniform_status = 400
         self.attempts = 0
 
-    def put(self, mode):
+    def set_mode(self, mode):
         self.mode = mode
         self.mode_since_s = self.world.now
-        self.uniform_status = self.chance.choice(UNIFORM_STATUSES)
+        self.uniform_status = self.rng.choice(UNIFORM_STATUSES)
 
-    def poison(self, chance):
-        """Reject every n-th position until `cure` is called."""
-        self.poison_every = chance.choice((7, 15, 40))
-        self.poison_status = chance.choice(POISON_STATUSES)
+    def poison(self, rng):
+        """Reject every n-th position until `clear_faults` is called."""
+        self.poison_every = rng.choice((7, 15, 40))
+        self.poison_status = rng.choice(POISON_STATUSES)
 
-    def cure(self):
+    def clear_faults(self):
         self.poison_every = 0
-        self.put("well")
+        self.set_mode("well")
 
     @property
-    def is_well(self):
+    def is_healthy(self):
         return self.mode == "well" and not self.poison_every
 
     def mode_at(self, definition):
@@ -136,67 +136,67 @@ class Consumer:
 
     def transit_s(self, definition):
         """Return a request's transit time."""
-        if self.mode_at(definition) == "far" and self.chance.random() < 0.3:
-            return FAR_S[0] + (FAR_S[1] - FAR_S[0]) * self.chance.random()
+        if self.mode_at(definition) == "far" and self.rng.random() < 0.3:
+            return LONG_TRANSIT_S[0] + (LONG_TRANSIT_S[1] - LONG_TRANSIT_S[0]) * self.rng.random()
         return LATENCY_S
 
     def serve(self, request, timeout_s):
         """Handle a request; return (a response per message, processing time in seconds)."""
-        chance, mode = self.chance, self.mode_at(request.definition)
+        rng, mode = self.rng, self.mode_at(request.definition)
         count = len(request.items)
         self.attempts += 1
-        took_s = self.quick_s * (0.5 + chance.random())
+        took_s = self.latency_s * (0.5 + rng.random())
         if mode == "gone":
             return [AttemptFailure(FailureKind.CONNECT, "refused")] * count, LATENCY_S
-        if mode == "failing" and chance.random() < 0.7:
-            asked_s = 0.3 + 2.0 * chance.random() if chance.random() < 0.15 else None
-            return [ConsumerResponse(503, asked_s)] * count, took_s
+        if mode == "failing" and rng.random() < 0.7:
+            retry_after_s = 0.3 + 2.0 * rng.random() if rng.random() < 0.15 else None
+            return [ConsumerResponse(503, retry_after_s)] * count, took_s
         status = self._status_for_all(mode)
         if status:
             return [ConsumerResponse(status)] * count, took_s
-        answers = [self._one(position, mode) for position in request.positions]
+        responses = [self._response_for(position, mode) for position in request.positions]
         batch = request.definition.batch
         if batch is None or batch.form != "bulk":
-            worst = next((answer for answer in answers if answer is not OK), OK)
-            answers = [worst] * count
-        for position, answer in zip(request.positions, answers, strict=True):
-            if answer is OK:
+            worst = next((response for response in responses if response is not OK), OK)
+            responses = [worst] * count
+        for position, response in zip(request.positions, responses, strict=True):
+            if response is OK:
                 self.done[position] = self.done.get(position, 0) + 1
         lost = [AttemptFailure(FailureKind.TIMEOUT, "no answer in time")] * count
-        if mode == "mute" and chance.random() < 0.7:
+        if mode == "mute" and rng.random() < 0.7:
             return lost, timeout_s
         if mode == "slow":
-            took_s = timeout_s * 1.5 * chance.random()
+            took_s = timeout_s * 1.5 * rng.random()
             if took_s >= timeout_s:
                 return lost, timeout_s
-        return answers, took_s
+        return responses, took_s
 
     def _status_for_all(self, mode):
         """Return the status to send regardless of the request's content, or 0."""
-        if mode == "barring" and self.chance.random() < 0.8:
-            return self.chance.choice((401, 404))
-        if mode == "halved" and self.chance.random() < 0.5:
+        if mode == "barring" and self.rng.random() < 0.8:
+            return self.rng.choice((401, 404))
+        if mode == "halved" and self.rng.random() < 0.5:
             return 422
         return self.uniform_status if mode == "alike" else 0
 
-    def _one(self, position, mode):
+    def _response_for(self, position, mode):
         if self.poison_every and position % self.poison_every == 3:
             return ConsumerResponse(self.poison_status)
         if mode == "stretches" and position // RUN_LENGTH % 2:
             return ConsumerResponse(self.uniform_status)
-        if mode == "refusing" and self.chance.random() < 0.25:
-            return ConsumerResponse(self.chance.choice((400, 422)))
+        if mode == "refusing" and self.rng.random() < 0.25:
+            return ConsumerResponse(self.rng.choice((400, 422)))
         return OK
 
 
 OK = ConsumerResponse(200)
 
 
-def _with_body(answer, metadata):
+def _with_body(response, metadata):
     """Add headers and a body to the response if a client waits for it."""
-    if metadata.awaited and isinstance(answer, ConsumerResponse):
-        return msgspec.structs.replace(answer, headers_and_body=((), b""))
-    return answer
+    if metadata.awaited and isinstance(response, ConsumerResponse):
+        return msgspec.structs.replace(response, headers_and_body=((), b""))
+    return response
 
 
 class SimulatedSender:
@@ -214,7 +214,7 @@ class SimulatedSender:
         if not self.process.engine.lease.is_valid():
             return succeed(AttemptFailure(FailureKind.FENCED, "the leader lease is stale"))
         sent = self._send(((message, metadata),))
-        return sent.addCallback(lambda answers: _with_body(answers[0], metadata))
+        return sent.addCallback(lambda responses: _with_body(responses[0], metadata))
 
     def attempt_batch(self, items):
         """Send several messages in one request."""
@@ -228,35 +228,35 @@ class SimulatedSender:
         request = Request(self, items)
         self._checks.attempted(request)
         process, world = self.process, self.process.node.world
-        answered = self._in_flight[request] = Deferred()
-        sent_s = process.clock.look()
+        deferred = self._in_flight[request] = Deferred()
+        sent_s = process.clock.monotonic_s()
         transit_s = self.service.transit_s(self.definition)
         if transit_s >= self._timeout_s:
             lost = [AttemptFailure(FailureKind.TIMEOUT, "no answer in time")] * len(request.items)
-            world.at(sent_s + self._timeout_s, self._answer, request, lost, owner=process)
+            world.at(sent_s + self._timeout_s, self._respond, request, lost, owner=process)
         world.at(sent_s + transit_s, self._arrive, request, sent_s)
-        return answered
+        return deferred
 
     def _arrive(self, request, sent_s):
         world = self.process.node.world
         self._checks.arrived(request)
-        answers, took_s = self.service.serve(request, self._timeout_s)
+        responses, took_s = self.service.serve(request, self._timeout_s)
         plan = self.process.node.cluster.plan
         if plan.profile == "destinations":
             mode = self.service.mode_at(self.definition)
-            answers = as_destination_results(answers, mode, plan.seed)
+            responses = as_destination_results(responses, mode, plan.seed)
         back_s = world.now + took_s + LATENCY_S
         if back_s > sent_s + self._timeout_s:
             back_s = max(world.now, sent_s + self._timeout_s)
-            answers = [AttemptFailure(FailureKind.TIMEOUT, "no answer in time")] * len(answers)
-        world.at(back_s, self._answer, request, answers, owner=self.process)
+            responses = [AttemptFailure(FailureKind.TIMEOUT, "no answer in time")] * len(responses)
+        world.at(back_s, self._respond, request, responses, owner=self.process)
 
-    def _answer(self, request, answers):
-        answered = self._in_flight.pop(request, None)
-        if answered is not None:
-            self._checks.answering(request, answers)
-            answered.callback(answers)
-            self._checks.response_handled(request, answers)
+    def _respond(self, request, responses):
+        deferred = self._in_flight.pop(request, None)
+        if deferred is not None:
+            self._checks.responding(request, responses)
+            deferred.callback(responses)
+            self._checks.response_handled(request, responses)
 
     def close(self):
         """Do nothing: attempts in flight finish on their own."""
@@ -264,4 +264,4 @@ class SimulatedSender:
     def abort(self):
         for request in list(self._in_flight):
             stopped = [AttemptFailure(FailureKind.STOPPED, "ended at once")] * len(request.items)
-            self._answer(request, stopped)
+            self._respond(request, stopped)

@@ -51,7 +51,7 @@ class Content(Check):
         for letter in process.engine.ledger.dead_letters.values():
             sent = self._sent(letter.position)
             row = process.node.system.letters.get(letter.number)
-            # A missing row, or one that fails its checksum, is fetched from a peer (`LettersKept`).
+            # A missing row, or one that fails its checksum, is fetched from a peer (`DeadLettersKept`).
             is_verified = row is not None and hashlib.sha256(row.message).digest() == row.sha256
             self.compared += 1
             is_row_wrong = is_verified and row.message != sent

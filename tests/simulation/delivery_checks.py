@@ -1,7 +1,7 @@
 """Delivery invariants: I3, I4, I9, fairness and ordering.
 
 Deliveries are taken from the consumers' responses, and final results from the log entries
-(`tests.simulation.story`).
+(`tests.simulation.reference_model`).
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ PARTIAL_BYTES = 4_096
 """Tolerance of the ledger's backlog size, which is inexact for partly settled entries."""
 
 
-def is_success(request, metadata, answer):
+def is_success(request, metadata, response):
     """Return whether a response completes a write: a 2xx, or a redirect that a waiting client follows."""
-    status = getattr(answer, "status", 0)
+    status = getattr(response, "status", 0)
     return status // 100 == 2 or (status == 302 and metadata.awaited)
 
 
@@ -63,7 +63,7 @@ class KeptUntilSettled(Check):
             )
 
 
-class EveryMessageEnds(Check):
+class EveryMessageSettles(Check):
     """I3: every message has a final result for each consumer, and the result is true.
 
     A message settled as delivered got a 2xx. At the end of the run, every message was delivered,
@@ -72,44 +72,44 @@ class EveryMessageEnds(Check):
 
     def __init__(self, checks):
         super().__init__(checks)
-        self._answered = set()
+        self._responded = set()
 
-    def answering(self, request, answers):
-        for (_, metadata), answer in zip(request.items, answers, strict=True):
-            if is_success(request, metadata, answer):
-                self._answered.add((request.service.name, metadata.position))
+    def responding(self, request, responses):
+        for (_, metadata), response in zip(request.items, responses, strict=True):
+            if is_success(request, metadata, response):
+                self._responded.add((request.service.name, metadata.position))
 
     def settled(self, consumer, position):
-        if (consumer.name, position) not in self._answered:
+        if (consumer.name, position) not in self._responded:
             self.fail(
                 f"position {position} is settled for {consumer.name}, which never returned a 2xx"
             )
 
     def run_finished(self, processes):
-        for consumer in self.truth.story.living():
-            for position in self.truth.story.own(consumer):
-                if position not in consumer.fates:
+        for consumer in self.truth.model.current_consumers():
+            for position in self.truth.model.own(consumer):
+                if position not in consumer.results:
                     self.fail(f"position {position} of {consumer.name} has no final result")
                     return
 
 
-class StoryAgrees(Check):
+class ModelAgrees(Check):
     """I5: the ledger's consumers and letters match the reference model."""
 
     def entry_applied(self, ledger):
-        story = self.truth.story
+        model = self.truth.model
         letters = ledger.dead_letters
-        if len(letters) != len(story.letters) or letters.last != story.last_letter:
+        if len(letters) != len(model.letters) or letters.last != model.last_letter:
             self.fail(
                 f"there are {len(letters)} letters up to {letters.last}; the reference model has "
-                f"{len(story.letters)} up to {story.last_letter}"
+                f"{len(model.letters)} up to {model.last_letter}"
             )
-        if list(ledger.consumers) != list(story.names.values()):
-            self.fail(f"consumers are {list(ledger.consumers)}; expected {story.names}")
+        if list(ledger.consumers) != list(model.names.values()):
+            self.fail(f"consumers are {list(ledger.consumers)}; expected {model.names}")
             return
         for number, known in ledger.consumers.items():
-            consumer = story.consumers[number]
-            ended = len(consumer.fates)
+            consumer = model.consumers[number]
+            ended = len(consumer.results)
             found = known.total_count, known.settled_count, known.skipped, known.paused
             if found != (consumer.own, ended, consumer.skipped, consumer.paused):
                 self.fail(
@@ -119,11 +119,11 @@ class StoryAgrees(Check):
 
     def polled(self, process):
         """Compare each letter's state on a node that has applied every entry."""
-        ledger, story = process.engine.ledger, self.truth.story
+        ledger, model = process.engine.ledger, self.truth.model
         if ledger.applied_index != max(self.truth.entries, default=0):
             return
         for number, letter in ledger.dead_letters.items():
-            consumer = story.letters.get(number)
+            consumer = model.letters.get(number)
             found = letter.consumer, letter.position, letter.state, letter.target, letter.sha256
             if consumer is None or found != (
                 consumer.consumer, consumer.position, consumer.state, consumer.target, consumer.sha256
@@ -170,7 +170,7 @@ class OnlyWhatWasSent(Check):
                     self.fail(f"{request.service.name} gets a message of {route}")
 
 
-class OrdersAreKept(Check):
+class CommandsTakeEffect(Check):
     """Operator commands take effect as soon as the leader applies them.
 
     A paused or removed consumer gets no attempts, and a redefined one uses its new definition.
@@ -197,7 +197,7 @@ class OrderKept(Check):
 
     def __init__(self, checks):
         super().__init__(checks)
-        self._lines = {}
+        self._queues = {}
         self._terms = {}
         self._delivered = {}
         """Positions that got a final response, by pipeline."""
@@ -210,26 +210,26 @@ class OrderKept(Check):
             self._check_position(request, order, position)
 
     def _check_position(self, request, order, position):
-        consumer = self.truth.story.consumers[request.consumer]
-        holds = request.definition.on_dead == "hold"
-        line = self._line(consumer, order, holds=holds)
-        key = line.key_of(self.truth, position)
+        consumer = self.truth.model.consumers[request.consumer]
+        blocks_key = request.definition.on_dead == "hold"
+        queue = self._queue(consumer, order, blocks_key=blocks_key)
+        key = queue.key_of(self.truth, position)
         if key is None:
             return
         ledger, process = request.process.engine.ledger, request.process
         delivered = self._delivered.get(request.pipeline, ())
-        line = line.of(key)
-        for earlier in list(line):
+        queue = queue.of(key)
+        for earlier in list(queue):
             if earlier >= position:
                 break
-            is_held = holds and ledger.dead_letters.has_message(consumer.id, earlier)
-            if ledger.is_settled(consumer.id, earlier) and not is_held:
-                line.remove(earlier)  # almost always the first element
-            elif is_held or not (earlier in delivered or self._is_excluded(request, earlier)):
-                what = "a blocking dead letter" if is_held else "not done"
+            is_blocking = blocks_key and ledger.dead_letters.has_message(consumer.id, earlier)
+            if ledger.is_settled(consumer.id, earlier) and not is_blocking:
+                queue.remove(earlier)  # almost always the first element
+            elif is_blocking or not (earlier in delivered or self._is_excluded(request, earlier)):
+                description = "a blocking dead letter" if is_blocking else "not done"
                 self.fail(
                     f"{process.name} attempts {position} of {consumer.name}, and {earlier} of its key "
-                    f"is {what}"
+                    f"is {description}"
                 )
                 return
 
@@ -237,18 +237,18 @@ class OrderKept(Check):
         message = decode_message(self.truth.positions[position][1])
         return verdict(request.definition, message) == "excluded"
 
-    def _line(self, consumer, order, *, holds):
+    def _queue(self, consumer, order, *, blocks_key):
         """Return the per-key queues, rebuilt for ``hold`` since earlier letters then block."""
-        lines = _KeyQueues(self.truth.story, consumer, order)
-        return self._lines.setdefault((consumer.id, order, holds), lines)
+        queues = _KeyQueues(self.truth.model, consumer, order)
+        return self._queues.setdefault((consumer.id, order, blocks_key), queues)
 
-    def answering(self, request, answers):
+    def responding(self, request, responses):
         """Record the positions that this pipeline knows to be delivered."""
         if request.definition.order == "none" or request.letter:
             return
         delivered = self._delivered.setdefault(request.pipeline, set())
-        for (_, metadata), answer in zip(request.items, answers, strict=True):
-            status = getattr(answer, "status", 0)
+        for (_, metadata), response in zip(request.items, responses, strict=True):
+            status = getattr(response, "status", 0)
             if status // 100 == 2 or (
                 metadata.awaited and 300 <= status <= 499
             ):  # a final response
@@ -267,7 +267,7 @@ class OrderKept(Check):
         self._terms[name] = max(newest, request.term)
 
 
-class OneOfAKey(Check):
+class OneInFlightPerKey(Check):
     """Ordered delivery: a pipeline has at most one message or letter per key in flight."""
 
     def __init__(self, checks):
@@ -288,37 +288,37 @@ class OneOfAKey(Check):
             )
         in_flight[request] = keys
 
-    def answering(self, request, answers):
-        del answers
+    def responding(self, request, responses):
+        del responses
         self._in_flight.get(request.pipeline, {}).pop(request, None)
 
 
 class _KeyQueues:
     """One consumer's messages, queued by ordering key."""
 
-    def __init__(self, story, consumer, order):
-        self._story = story
+    def __init__(self, model, consumer, order):
+        self._model = model
         self._consumer = consumer
         self._order = order
         self._read = consumer.after
-        self._lines = {}
+        self._queues = {}
         self._keys = {}
 
     def key_of(self, truth, position):
         """Queue all messages up to `position` and return its ordering key."""
         while self._read < position:
             self._read += 1
-            is_own = self._consumer.takes(self._read, self._story.messages[self._read - 1][0])
-            if is_own and self._story.means(self._consumer, self._read):
+            is_own = self._consumer.includes(self._read, self._model.messages[self._read - 1][0])
+            if is_own and self._model.matches_filter(self._consumer, self._read):
                 key = key_of(self._order, decode_message(truth.positions[self._read][1]))
                 self._keys[self._read] = key
                 if key is not None:
-                    self._lines.setdefault(key, []).append(self._read)
+                    self._queues.setdefault(key, []).append(self._read)
         return self._keys.get(position)  # None if a replay's filter excludes it
 
     def of(self, key):
         """Return the mutable, ascending list of a key's positions not known to be done."""
-        return self._lines[key]
+        return self._queues[key]
 
 
 def key_of(order, message):
@@ -336,7 +336,7 @@ def key_of(order, message):
         return None
 
 
-class NobodyStarves(Check):
+class NoConsumerStarves(Check):
     """A healthy consumer gets attempts regardless of the state of other consumers."""
 
     def __init__(self, checks):
@@ -376,7 +376,7 @@ class NobodyStarves(Check):
         return (
             not known.backlog
             or known.paused
-            or not service.is_well
+            or not service.is_healthy
             or service.mode_since_s > self.world.now - STARVES_S
             or pipeline.scheduler.suspension_reason_and_end_s(self.world.now)[
                 0
@@ -391,7 +391,7 @@ class NobodyStarves(Check):
         )
 
 
-class StragglersPinNothing(Check):
+class PoisonBlocksNothing(Check):
     """Without ordering, messages that keep failing do not block new ones."""
 
     def __init__(self, checks):
@@ -448,21 +448,21 @@ class BacklogsAreBounded(Check):
         self._full_since_s = {}
         self._took_s = {}
 
-    def took(self, consumer, before_bytes, now_s, is_skipped):
+    def backlog_grew(self, consumer, before_bytes, now_s, is_skipped):
         definition = consumer.definition
-        bound = definition.backlog_bytes
+        limit = definition.backlog_bytes
         if definition.when_full == "skip":
-            if is_skipped != (before_bytes >= bound) and abs(before_bytes - bound) > PARTIAL_BYTES:
-                what = "skips" if is_skipped else "does not skip"
+            if is_skipped != (before_bytes >= limit) and abs(before_bytes - limit) > PARTIAL_BYTES:
+                description = "skips" if is_skipped else "does not skip"
                 self.fail(
-                    f"{consumer.name} {what} with {before_bytes} bytes pending; the limit is {bound}"
+                    f"{consumer.name} {description} with {before_bytes} bytes pending; the limit is {limit}"
                 )
             return
         if is_skipped:
             self.fail(f"{consumer.name} skips messages, but when_full is refuse")
         before_s, self._took_s[consumer.id] = self._took_s.get(consumer.id, now_s), now_s
         # After a leaderless period, proposals admitted before the backlog filled still commit.
-        if before_bytes < bound + PARTIAL_BYTES or now_s - before_s > FULL_LATE_S:
+        if before_bytes < limit + PARTIAL_BYTES or now_s - before_s > FULL_LATE_S:
             self._full_since_s.pop(consumer.id, None)
             return
         since_s = self._full_since_s.setdefault(consumer.id, now_s)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.simulation.front_mutations import FRONT
 from tests.simulation.mutation import Mutation
+from tests.simulation.rejection_mutations import FRONT
 
 BATCH_PLAN = "crowd/delivery/scheduling/batch_scheduler.py"
 OF_DISPATCHER = "tests/unit/delivery/test_dispatcher.py::"
@@ -136,28 +136,28 @@ DELIVERY = (
         "no key queues", "one message per ordering key is in flight",
         "crowd/delivery/scheduling/order.py",
         "        if key not in self._queues:\n", "        if True:\n",
-        profile="orders",
+        profile="ordering",
     ),
     Mutation(
         "release a key on failure", "a retrying message blocks its ordering key",
         "crowd/delivery/scheduling/pending_queue.py",
         "        if message.position > 0 and message.position not in self.skipped:\n            heappush(self.retries, message)\n",
         "        if message.position > 0 and message.position not in self.skipped:\n            heappush(self.retries, message)\n            self.unblock_ordered_successors((message.position,))\n",
-        profile="orders",
+        profile="ordering",
     ),
     Mutation(
         "no takeover delay",
         "the previous leader's requests arrive before ordered delivery resumes",
         "crowd/delivery/pipeline.py",
         "TAKEOVER_DELAY_S: Final = 1.5", "TAKEOVER_DELAY_S: Final = 0.0",
-        profile="orders", seeds=300,
+        profile="ordering", seeds=300,
     ),
     Mutation(
         "no delay after an order change", "a change of `order` waits as a new leader does",
         "crowd/delivery/pipeline.py",
         "        if predecessor is not None or settings.order.is_ordered:\n",
         "        if settings.order.is_ordered and predecessor is None:\n",
-        profile="orders", seeds=300,
+        profile="ordering", seeds=300,
     ),
     Mutation(
         "release a key before the letter commits",
@@ -165,7 +165,7 @@ DELIVERY = (
         "crowd/delivery/scheduling/scheduler.py",
         "            self.uncommitted.add_dead_letter(dead)\n        else:\n",
         "            self.uncommitted.add_dead_letter(dead)\n            queue.unblock_ordered_successors((message.position,))\n        else:\n",
-        profile="orders",
+        profile="ordering",
     ),
     Mutation(
         "send letters while their key is busy",
@@ -187,21 +187,21 @@ DELIVERY = (
         "dead letters block nothing", "with on_dead = hold, a dead letter blocks its key",
         "crowd/delivery/scheduling/scheduler.py",
         "if self.settings.dead_letters_block and queue.key_queues is not None:", "if False:",
-        profile="orders",
+        profile="ordering",
     ),
     Mutation(
         "earlier dead letters block nothing", "a new leader loads the keys that dead letters block",
         "crowd/delivery/dead_letter_loader.py",
         "self.has_unread_keys = settings.order.is_ordered and settings.dead_letters_block",
         "self.has_unread_keys = False",
-        profile="orders",
+        profile="ordering",
     ),
     Mutation(
         "enable hold without loading keys",
         "existing dead letters block their keys once on_dead = hold is set",
         "crowd/delivery/pipeline.py",
         " and not (starts_blocking and self.scheduler.settings.order.is_ordered)\n", "\n",
-        profile="orders", seeds=300,
+        profile="ordering", seeds=300,
     ),
     Mutation(
         "load blocked keys on every poll", "dead letters are read for their keys at a limited rate",
@@ -220,7 +220,7 @@ DELIVERY = (
         "ignore further blocking letters", "every dead letter of a key blocks that key",
         "crowd/delivery/scheduling/pending_queue.py",
         "if head is not None and head not in self.blocking:", "if head is not None:",
-        profile="orders", seeds=300,
+        profile="ordering", seeds=300,
         test="tests/unit/delivery/scheduling/test_scheduler.py"
         "::test_key_stays_blocked_until_its_last_letter_is_removed",
     ),
@@ -229,19 +229,19 @@ DELIVERY = (
         "no attempt limit", "a message is dead-lettered at its attempt limit",
         "crowd/delivery/scheduling/backoff.py",
         "if self.attempts_max and attempts >= self.attempts_max:", "if False:",
-        profile="trials",
+        profile="retries",
     ),
     Mutation(
         "no age limit", "a message is dead-lettered at its age limit",
         "crowd/delivery/scheduling/backoff.py",
         'return "age" if age_s >= self.max_age_s else None', "return None",
-        profile="trials",
+        profile="retries",
     ),
     Mutation(
         "count attempts during an outage", "an outage does not use up a message's attempts",
         "crowd/delivery/scheduling/dead_letter_policy.py",
         "counts=is_response_from_consumer_itself(result) and not is_inherited", "counts=True",
-        profile="trials",
+        profile="retries",
     ),
     Mutation(
         "retry a permanent failure", "a permanent failure is dead-lettered at once",
@@ -253,21 +253,21 @@ DELIVERY = (
     Mutation(
         "no backoff", "a retry waits for its backoff", "crowd/delivery/scheduling/scheduler.py",
         "now_s if is_split else now_s + delay_s", "now_s",
-        profile="trials",
+        profile="retries",
     ),
     Mutation(
         "constant backoff", "the backoff grows with each failure",
         "crowd/delivery/scheduling/backoff.py",
         "return self.delay_before_jitter_s(failures) * (1.0 - self.jitter * (1.0 - random_fraction))",
         "return self.delay_before_jitter_s(1) * (1.0 - self.jitter * (1.0 - random_fraction))",
-        profile="trials",
+        profile="retries",
     ),
     Mutation(
         "never save retry state", "retry state is replicated",
         "crowd/delivery/progress_reporter.py",
         "        if self._leadership.try_propose(command):\n            self._saved_revision =",
         "        if True:\n            self._saved_revision =",
-        profile="trials",
+        profile="retries",
         test="tests/unit/delivery/test_dispatcher.py"
         "::test_retry_state_is_proposed_once_a_second_and_only_on_change",
     ),
@@ -275,7 +275,7 @@ DELIVERY = (
         "never load retry state", "a new leader resumes from the replicated retry state",
         "crowd/delivery/progress_reporter.py",
         "    if command is None:\n        return None\n", "    if True:\n        return None\n",
-        profile="trials",
+        profile="retries",
         test="tests/unit/delivery/test_dispatcher.py"
         "::test_stopping_replicates_retry_state_for_the_next_leader",
     ),
@@ -283,7 +283,7 @@ DELIVERY = (
         "order change drops retry state", "a pipeline inherits its predecessor's retry state",
         "crowd/delivery/pipeline.py",
         "        if predecessor is None:\n", "        if True:\n",
-        profile="orders", seeds=300,
+        profile="ordering", seeds=300,
         test="tests/unit/delivery/test_dispatcher.py::test_order_change_keeps_attempt_counts",
     ),
     Mutation(
@@ -291,7 +291,7 @@ DELIVERY = (
         "crowd/delivery/scheduling/scheduler.py",
         "not_before_s=now_s + (settings.backoff.retry_after_s(result) or 0.0)",
         "not_before_s=now_s",
-        profile="trials",
+        profile="retries",
     ),
     Mutation(
         "no concurrency limit", "attempts in flight stay within `concurrency`",
@@ -332,14 +332,14 @@ DELIVERY = (
         "crowd/delivery/scheduling/concurrency.py",
         "        self._set_limit(1, now_s)\n        self._slow_start = True\n",
         "        self._slow_start = True\n",
-        profile="trials",
+        profile="retries",
     ),
     # --- Circuit breaker --------------------------------------------------------------------------
     Mutation(
         "breaker never opens", "consecutive failures of distinct messages open the circuit breaker",
         "crowd/delivery/scheduling/circuit_breaker.py",
         "if not (opens_at_once or self._streak >= threshold or self._is_failure_ratio_reached):", "if not opens_at_once:",
-        profile="trials",
+        profile="retries",
     ),
     Mutation(
         "one message opens the breaker", "repeated failures of one message count once",
@@ -351,20 +351,20 @@ DELIVERY = (
         "breaker never closes", "a delivery closes the circuit breaker",
         "crowd/delivery/scheduling/circuit_breaker.py",
         '        self.is_open, self.reason = False, ""\n', "",
-        profile="trials",
+        profile="retries",
     ),
     Mutation(
         "dead-letter on uniform failures",
         "a failure is attributed to a message only if another one was delivered",
         "crowd/delivery/scheduling/dead_letter_policy.py",
         "is_specific = message.position < 0 or delivery_count > max(0, prior_delivery_count)", "is_specific = True",
-        profile="trials",
+        profile="retries",
     ),
     Mutation(
         "evict the head repeatedly", "an outage causes at most one dead letter",
         "crowd/delivery/scheduling/circuit_breaker.py",
         "if is_over and not self._has_evicted:", "if is_over:",
-        profile="trials", seeds=300,
+        profile="retries", seeds=300,
         test="tests/unit/delivery/scheduling/test_circuit_breaker.py"
         "::test_head_is_evicted_once_after_ten_rejections_and_five_minutes",
     ),
@@ -372,20 +372,20 @@ DELIVERY = (
         "probe without a pause", "probes wait between rounds",
         "crowd/delivery/scheduling/circuit_breaker.py",
         "now_s + max(self._first_s, min_s) if try_new_message_soon else self.next_probe_s", "now_s",
-        profile="trials",
+        profile="retries",
     ),
     Mutation(
         "constant probe interval", "the pause between probes grows with the outage",
         "crowd/delivery/scheduling/circuit_breaker.py",
         "(now_s - self.since_s) * PAUSE_SHARE", "0",
-        profile="trials",
+        profile="retries",
     ),
     Mutation(
         "concurrent probes", "one probe is in flight at a time",
         "crowd/delivery/scheduling/scheduler.py",
         "        return 0 if self.breaker.probing else self.settings.concurrency\n",
         "        return self.settings.concurrency\n",
-        profile="trials",
+        profile="retries",
     ),
     Mutation(
         "failover forgets an open breaker",
@@ -481,7 +481,7 @@ DELIVERY = (
         "            if position > self.watermark + WINDOW:\n                self._beyond = position\n"
         "                break\n",
         "",
-        profile="straggling",
+        profile="poison",
         also=(
             (
                 "crowd/delivery/scheduling/pending_queue.py",
@@ -500,13 +500,13 @@ DELIVERY = (
         "crowd/delivery/scheduling/pending_queue.py",
         "        if max(self.cursor + 1, self._beyond) > self.watermark + WINDOW:\n",
         "        if self.cursor >= self.watermark + WINDOW:\n",
-        profile="straggling",
+        profile="poison",
     ),
     Mutation(
         "never park", "a straggler does not pin the watermark",
         "crowd/delivery/progress_reporter.py",
         "        scheduler.move_old_retries_out_of_log(now_s, PARKED_MAX)\n", "",
-        profile="straggling",
+        profile="poison",
         test="tests/unit/delivery/test_dispatcher.py::test_parked_message_records_its_last_failure",
     ),
     Mutation(
@@ -514,20 +514,20 @@ DELIVERY = (
         "crowd/ledger/dead_letters.py",
         '                table.add_to_state_index(record.number, "parked", record.consumer)\n',
         '                table.add_to_state_index(record.number, "dead", NO_CONSUMER)\n',
-        profile="straggling",
+        profile="poison",
     ),
     Mutation(
         "never skip when full", "with when_full = skip, a full backlog skips new messages",
         "crowd/ledger/consumers.py",
         'self._skips_when_full = definition.when_full == "skip"', "self._skips_when_full = False",
-        profile="straggling",
+        profile="poison",
     ),
     Mutation(
         "never refuse when full",
         "with when_full = refuse, a full backlog rejects requests to its routes",
         "crowd/replica/housekeeper.py",
         "        proposer.refusals = backpressure.rejections_by_route()\n", "",
-        profile="straggling", seeds=300,
+        profile="poison", seeds=300,
         test="tests/unit/replica/test_engine.py"
         "::test_i7_full_backlog_blocks_consumers_routes_on_every_node",
     ),

@@ -18,22 +18,24 @@ _KIND_BY_STATUS = {
 }
 
 
-def status_of(answer):
+def status_of(response):
     """Return the HTTP status whose rules apply to a result, or 0 if it is not a response."""
-    if isinstance(answer, ConsumerResponse):
-        return answer.status
-    return _STATUS_BY_KIND.get(answer.kind, 0)
+    if isinstance(response, ConsumerResponse):
+        return response.status
+    return _STATUS_BY_KIND.get(response.kind, 0)
 
 
-def as_destination_results(answers, mode, seed):
+def as_destination_results(responses, mode, seed):
     """Convert a simulated consumer's responses. Messages that share a response still share one."""
-    converted = {id(answer): _as_destination_result(answer, mode, seed) for answer in answers}
-    return [converted[id(answer)] for answer in answers]
+    converted = {
+        id(response): _as_destination_result(response, mode, seed) for response in responses
+    }
+    return [converted[id(response)] for response in responses]
 
 
-def _as_destination_result(answer, mode, seed):
-    if not isinstance(answer, ConsumerResponse) or answer.status == 200:
-        return answer
-    if answer.status == 401 and mode in {"barring", "alike"}:
+def _as_destination_result(response, mode, seed):
+    if not isinstance(response, ConsumerResponse) or response.status == 200:
+        return response
+    if response.status == 401 and mode in {"barring", "alike"}:
         return AttemptFailure(LOGIN_FAILURES[seed % 2], "authentication failed")
-    return AttemptFailure(_KIND_BY_STATUS.get(answer.status, FailureKind.REFUSED), "error")
+    return AttemptFailure(_KIND_BY_STATUS.get(response.status, FailureKind.REFUSED), "error")

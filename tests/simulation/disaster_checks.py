@@ -123,21 +123,21 @@ class DisasterChecks:
 
     # --- NoIdUsedTwice ------------------------------------------------------------------------------
 
-    def answered(self, process, one, wire):
+    def responded(self, process, attempt, wire):
         if wire[9:12] != b"200":
             return
         start = wire.index(ID) + len(ID)
         message_id = wire[start : start + 25].decode()
-        self._assigned(message_id, one.token)
+        self._assigned(message_id, attempt.token)
         index = process.engine.ledger.locate_message(parse_message_id(message_id)[1]).index
         history = self.history_of(process.disk)
-        history.owed[one.token] = Acknowledged(message_id, index, history.entries[index][0])
+        history.owed[attempt.token] = Acknowledged(message_id, index, history.entries[index][0])
 
-    def answering(self, request, answers):
-        for (message, metadata), answer in zip(request.items, answers, strict=True):
+    def responding(self, request, responses):
+        for (message, metadata), response in zip(request.items, responses, strict=True):
             token = token_of(message)
             self._check_message(metadata.id, message)
-            if getattr(answer, "status", 0) == 200:
+            if getattr(response, "status", 0) == 200:
                 arrived = self.delivered.setdefault(request.definition.name, {})
                 arrived.setdefault(token, set()).add(metadata.id)
 
@@ -147,8 +147,8 @@ class DisasterChecks:
 
     # --- Content ------------------------------------------------------------------------------------
 
-    def taken(self, process, one):
-        self._bodies[one.token] = one.post.posting.body
+    def request_received(self, process, attempt):
+        self._bodies[attempt.token] = attempt.post.spec.body
 
     def token_with_id(self, message_id):
         """Return the token of an acknowledged or delivered message, or None."""

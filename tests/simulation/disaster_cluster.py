@@ -25,7 +25,7 @@ from crowd.storage.dead_letters import DeadLetterStore
 from crowd.storage.repair.audit import audit_node
 from crowd.storage.repair.first_commands import plan_first_commands
 from crowd.storage.repair.offline_node import OfflineNode
-from tests.simulation import manners
+from tests.simulation import consumer_settings
 from tests.simulation.cluster import Cluster
 from tests.simulation.disaster_checks import DisasterChecks
 from tests.simulation.disk import DIRECTORY
@@ -45,14 +45,14 @@ class DisasterCluster(Cluster):
     def __init__(self, plan, *, keep_trace=False):
         super().__init__(plan, keep_trace=keep_trace, raise_errors=keep_trace)
         world = self.world
-        self.chance = random.Random(f"{plan.seed} disasters")
+        self.rng = random.Random(f"{plan.seed} disasters")
         self.checks = DisasterChecks(world)
         self.network = Network(world, self.nodes, self.checks, latency_s=plan.latency_s)
         self.producers = Producers(
-            world, self.nodes, lambda: self.names, self.checks, self.chance, plan=plan
+            world, self.nodes, lambda: self.names, self.checks, self.rng, plan=plan
         )
         self.consumer_definitions = tuple(
-            msgspec.structs.replace(each, answers=manners.REFUSES)
+            msgspec.structs.replace(each, answers=consumer_settings.DEAD_LETTER_STATUSES)
             for each in self.consumer_definitions
         )
 
@@ -72,7 +72,7 @@ class DisasterCluster(Cluster):
             return open_storage(
                 DIRECTORY, cluster=CLUSTER, node=node.name, filesystem=node.system, writer=writer,
                 background=writer, open_dead_letter_store=lambda: DeadLetterStore(FaultyBackend(node.system), writer),
-                segment_bytes=self.plan.segment_bytes, random_bytes=self.chance.randbytes,
+                segment_bytes=self.plan.segment_bytes, random_bytes=self.rng.randbytes,
             )  # fmt: skip
 
         node.system.kill()
@@ -92,7 +92,7 @@ class DisasterCluster(Cluster):
         audit = audit_node(opened, state)
         members = select_member_addresses(node.name, state.members, node.peers)
         tag, commands = (
-            self.chance.randbytes(4).hex(),
+            self.rng.randbytes(4).hex(),
             plan_first_commands(opened, state.ledger, audit),
         )
         opened.force_new_cluster(state, members, tag, self.wall_us(), commands)
@@ -153,7 +153,9 @@ class SimulatedSource:
     def download(self, query):
         process, request, replies = self._process, Request(query), []
         process.turn(
-            lambda: self._pages.get_backup(request).addCallbacks(replies.append, process.broke)
+            lambda: self._pages.get_backup(request).addCallbacks(
+                replies.append, process.report_failure
+            )
         )
         try:
             while process.alive and not replies and not request.is_lost:

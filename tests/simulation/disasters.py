@@ -72,7 +72,7 @@ class Scenario:
     def __init__(self, seed, folder, *, keep_trace=False):
         draw = random.Random(f"{seed} plan").choice
         plan = Plan(
-            seed, "disasters", draw((1, 3, 3, 3, 3, 5)), (), consumers=1, mannerly=0.0,
+            seed, "disasters", draw((1, 3, 3, 3, 3, 5)), (), consumers=1, customized_share=0.0,
             checkpoint_entries=draw((10, 10, 30, 10_000)), retention_us=draw((0, 0, 2_000_000)),
         )  # fmt: skip
         self.is_about_catch_up = seed % CATCH_UP_EVERY == CATCH_UP_EVERY - 1
@@ -81,7 +81,7 @@ class Scenario:
         self.cluster = cluster = DisasterCluster(plan, keep_trace=keep_trace)
         if self.is_about_catch_up:
             sizes.relocate_eagerly()
-        self.chance, self.checks, self.world = cluster.chance, cluster.checks, cluster.world
+        self.rng, self.checks, self.world = cluster.rng, cluster.checks, cluster.world
         self.folder = folder
         self.live = None
         self.backed_up = None
@@ -98,22 +98,20 @@ class Scenario:
             return violation
         finally:
             globalLogPublisher.removeObserver(watching)
-            sizes.put_back()
-            versions.put_back()
+            sizes.restore_defaults()
+            versions.restore_defaults()
         return None
 
     def _run(self):
         self.start_all()
         self.wait_for(lambda: self.cluster.is_bootstrapped, "the cluster is not bootstrapped")
         self.live = self.checks.histories[0]
-        if (
-            self.chance.random() < 0.6 or self.is_about_catch_up
-        ):  # some messages become dead letters
+        if self.rng.random() < 0.6 or self.is_about_catch_up:  # some messages become dead letters
             consumer = self.cluster.consumers["consumer-0"]
             consumer.poison_every, consumer.poison_status = 7, 422
         self.traffic(1.0)
         self.backup(self.cluster.leader)
-        steps = self.chance.choices(list(OPERATIONS), list(OPERATIONS.values()), k=STEPS)
+        steps = self.rng.choices(list(OPERATIONS), list(OPERATIONS.values()), k=STEPS)
         if self.is_about_catch_up:
             del steps[9:]  # these take long
             steps[2::3] = [Scenario.disaster_during_catch_up] * 3
@@ -121,7 +119,7 @@ class Scenario:
             self.world.trace(f"operation {operation.__name__}")
             if operation(self) is not False:
                 self.done[operation.__name__] += 1
-            self.traffic(self.chance.choice((0.05, 0.3, 0.8)))
+            self.traffic(self.rng.choice((0.05, 0.3, 0.8)))
             self.check_content()
         self.heal()
         self.wait_for(self._drain, "messages are still pending")
@@ -137,7 +135,7 @@ class Scenario:
         raise self.world.violation
 
     def traffic(self, seconds):
-        times = sorted(self.chance.uniform(0, seconds) for _ in range(1 + int(seconds * 12)))
+        times = sorted(self.rng.uniform(0, seconds) for _ in range(1 + int(seconds * 12)))
         self.cluster.producers.plan(times, ROUTES, 40)
         self.cluster.pause(seconds)
 
@@ -225,18 +223,18 @@ class Scenario:
 
     def _drain(self):
         for consumer in self.cluster.consumers.values():
-            consumer.cure()
+            consumer.clear_faults()
         if (leader := self.leader) is None:
             return False
         ledger = leader.engine.ledger
         if dead := tuple(n for n in ledger.dead_letters if ledger.dead_letters[n].state == "dead"):
-            self._ask(
+            self._call(
                 leader, lambda: leader.dead_letters.start_replay_job(dead, to=None, rate=None)
             )
         is_pending = ledger.dead_letters or any(each.backlog for each in ledger.consumers.values())
         return not is_pending and not self.cluster.producers.waiting
 
-    def _ask(self, process, call):
+    def _call(self, process, call):
         """Return the result of an operator's request, or None if it was rejected."""
         results = [None]
 
@@ -253,26 +251,31 @@ class Scenario:
 
     def partition(self, names=None):
         everyone = sorted(self.cluster.nodes)
-        names = names or self.chance.sample(everyone, self.chance.randint(1, len(everyone)) // 2)
-        pairs = [(one, two) for one in names for two in everyone if two not in names]
+        names = names or self.rng.sample(everyone, self.rng.randint(1, len(everyone)) // 2)
+        pairs = [
+            (first_node, second_node)
+            for first_node in names
+            for second_node in everyone
+            if second_node not in names
+        ]
         self.cluster.network.block([*pairs, *(pair[::-1] for pair in pairs)])
 
     def crash(self):
-        node = self.chance.choice(self.cluster.present())
-        self.world.after(self.chance.uniform(0, 0.1), lambda: node.kill(power=True))
-        node.start_in(self.chance.uniform(0.2, 2.0))
+        node = self.rng.choice(self.cluster.present())
+        self.world.after(self.rng.uniform(0, 0.1), lambda: node.kill(power=True))
+        node.start_in(self.rng.uniform(0.2, 2.0))
 
     def consumer_fault(self):
         consumer = self.cluster.consumers["consumer-0"]
-        consumer.put(self.chance.choice(("gone", "gone", "refusing", "well")))
+        consumer.set_mode(self.rng.choice(("gone", "gone", "refusing", "well")))
 
     def reject(self):
         """Log a pending message as rejected, as for a client that got the API's 4xx."""
         if (leader := self.leader) is None or not leader.engine.ledger.consumers:
             return False
         engine = leader.engine
-        self._ask(leader, lambda: engine.try_propose(UpgradeLogFormat(REJECT_SINCE)))
-        self.cluster.consumers["consumer-0"].put("gone")
+        self._call(leader, lambda: engine.try_propose(UpgradeLogFormat(REJECT_SINCE)))
+        self.cluster.consumers["consumer-0"].set_mode("gone")
         self.traffic(0.2)
         if not leader.alive or not self.live.owed:
             return False
@@ -280,7 +283,7 @@ class Scenario:
         self.checks.rejected.add(token)
         positions = (parse_message_id(message.id)[1],)
         consumer = engine.ledger.consumer_id("consumer-0")
-        self._ask(
+        self._call(
             leader,
             lambda: engine.try_propose(
                 RecordConsumerRejections(consumer, positions, as_letters=False)
@@ -294,9 +297,9 @@ class Scenario:
         if cluster.plan.size == 1:
             return False
         followers = [name for name in cluster.names if name != leader.name]
-        if len(followers) >= 2 and self.chance.random() < 0.6:
-            name = self.chance.choice(followers)
-            if self.chance.random() < 0.5:
+        if len(followers) >= 2 and self.rng.random() < 0.6:
+            name = self.rng.choice(followers)
+            if self.rng.random() < 0.5:
                 leader.engine.reconfiguration.remove_member(name)
             else:
                 self.wipe(cluster.nodes[name])
@@ -316,19 +319,17 @@ class Scenario:
         if (leader := self.leader) is None or not leader.engine.ledger.last_position:
             return False
         engine, ledger = leader.engine, leader.engine.ledger
-        positions = {ledger.last_position, self.chance.randint(1, ledger.last_position)}
+        positions = {ledger.last_position, self.rng.randint(1, ledger.last_position)}
         if ledger.dead_letters:
-            positions.add(
-                ledger.dead_letters[self.chance.choice(list(ledger.dead_letters))].position
-            )
+            positions.add(ledger.dead_letters[self.rng.choice(list(ledger.dead_letters))].position)
         tokens = {p: self.checks.token_with_id(ledger.ids.id_for_position(p)) for p in positions}
         if not (known := tuple(sorted(p for p in positions if tokens[p]))):
             return False
         self.checks.erased.update(tokens.values())
-        self._ask(leader, lambda: engine.try_propose(UpgradeLogFormat(ERASE_SINCE)))
+        self._call(leader, lambda: engine.try_propose(UpgradeLogFormat(ERASE_SINCE)))
         self.cluster.pause(0.1)
         if leader.alive:
-            self._ask(leader, lambda: engine.try_propose(EraseMessages(known)))
+            self._call(leader, lambda: engine.try_propose(EraseMessages(known)))
         return None
 
     def replay(self):
@@ -339,15 +340,13 @@ class Scenario:
             return False
         until = ledger.delivery_watermark(consumer)  # pending messages are not replayed
         since = (
-            self.chance.randint(
-                ledger.compactable_position, max(ledger.compactable_position, until)
-            )
+            self.rng.randint(ledger.compactable_position, max(ledger.compactable_position, until))
             + 1
         )
         request = ReplayRequest(
             "consumer-0", ledger.ids.id_for_position(since), None, rate="20/s", text=None
         )
-        if (begun := self._ask(leader, lambda: leader.replays.start(request))) is None:
+        if (begun := self._call(leader, lambda: leader.replays.start(request))) is None:
             return False
         self.cluster.serve_replay(begun["name"], "consumer-0")
         # The log may be compacted before the replay is applied, so its start is read from the ledger.
@@ -365,13 +364,13 @@ class Scenario:
     def backup(self, process=None):
         """Run `crowd backup` against one node; return whether it succeeded."""
         processes = self.cluster.processes()
-        process = process or (self.chance.choice(processes) if processes else None)
+        process = process or (self.rng.choice(processes) if processes else None)
         history = process and self.history_of(process.node)
         if history is None:
             return False
         needed = max((each.index for each in history.owed.values()), default=0)
         before = {path: path.read_bytes() for path in self.folder.iterdir()}
-        keep = self.chance.choice(
+        keep = self.rng.choice(
             (
                 None,
                 BackupRetentionPolicy(1),
@@ -381,7 +380,7 @@ class Scenario:
         )
         source = SimulatedSource(self.cluster, process)
         try:
-            result = take_backup([source], self.folder, full=self.chance.random() < 0.1, keep=keep)
+            result = take_backup([source], self.folder, full=self.rng.random() < 0.1, keep=keep)
         except CrowdError as error:
             self.world.trace(f"the backup fails: {error}")
             result = None
@@ -425,7 +424,7 @@ class Scenario:
         entries = [frame for frame in frames if frame[0] == "entry"]
         if not entries or not frames[0][2]["checkpoint"] or frames[-1][0] != "end":
             return False
-        _, last_index, last_term, _ = last = self.chance.choice(entries)
+        _, last_index, last_term, _ = last = self.rng.choice(entries)
         if last_index < leader.engine.ledger.last_membership_change_index:
             return False  # that release rejected the request, too
         frames[0][2]["current"] = False
@@ -440,9 +439,9 @@ class Scenario:
     def backup_isolated_node(self):
         if not (processes := self.cluster.processes()):
             return False
-        process = self.chance.choice(processes)
+        process = self.rng.choice(processes)
         self.partition([process.name])
-        self.traffic(self.chance.choice((0.3, 2.0)))
+        self.traffic(self.rng.choice((0.3, 2.0)))
         if process.alive:
             self.backup(process)
         return None
@@ -450,9 +449,9 @@ class Scenario:
     def restore(self):
         """Lose the cluster and restore it. Other machines may come back empty, or with their old disks."""
         cluster, (parent, needed_index) = self.cluster, self.backed_up
-        if self.chance.random() < 0.5:
+        if self.rng.random() < 0.5:
             self.change_members()
-        if self.chance.random() < 0.3:
+        if self.rng.random() < 0.3:
             self._bootstrap_by_accident()
         for node in cluster.nodes.values():
             node.kill(power=True)
@@ -499,10 +498,10 @@ class Scenario:
         """Recover from one voter, often a leader that was partitioned from the others."""
         cluster = self.cluster
         self.heal()
-        is_leader = self.chance.random() < 0.7
-        node = self.leader.node if is_leader else self.chance.choice(cluster.present())
+        is_leader = self.rng.random() < 0.7
+        node = self.leader.node if is_leader else self.rng.choice(cluster.present())
         self.partition([node.name])
-        self.traffic(self.chance.choice((0.05, 2.5, 2.5)))
+        self.traffic(self.rng.choice((0.05, 2.5, 2.5)))
         if self._recover_from(node).has_losses and is_leader:
             self.fail("LeaderIsComplete", f"the recovery from {node.name} drops messages")
 
@@ -512,16 +511,16 @@ class Scenario:
         cluster, leader = self.cluster, self.leader
         if len(cluster.names) < 3 or cluster.plan.checkpoint_entries > 30:
             return False
-        node = cluster.nodes[self.chance.choice([n for n in cluster.names if n != leader.name])]
+        node = cluster.nodes[self.rng.choice([n for n in cluster.names if n != leader.name])]
         if relocation.GARBAGE_FACTOR:  # the log is compacted only past settled messages
-            cluster.consumers["consumer-0"].put("well")
+            cluster.consumers["consumer-0"].set_mode("well")
         else:
-            self._ask(leader, lambda: leader.engine.try_propose(UpgradeLogFormat(RELOCATE_SINCE)))
-            cluster.consumers["consumer-0"].put("gone")
+            self._call(leader, lambda: leader.engine.try_propose(UpgradeLogFormat(RELOCATE_SINCE)))
+            cluster.consumers["consumer-0"].set_mode("gone")
         self.traffic(0.3)
         known_index = leader.journal.last_index
         self.backup(leader)
-        if self.chance.random() < 0.5:
+        if self.rng.random() < 0.5:
             self.wipe(node)
         else:
             node.kill(power=True)
@@ -532,7 +531,7 @@ class Scenario:
             return False
         self.backup_as_0_3()
         first_index, last_index = leader.journal.first_index, leader.journal.last_index
-        stop_index = min(last_index, first_index + self.chance.choice((0, 5, 15, 25, 40)))
+        stop_index = min(last_index, first_index + self.rng.choice((0, 5, 15, 25, 40)))
         self.checks.last_entry_for[node.name] = stop_index
         node.start()
         for _ in range(100):
@@ -544,7 +543,7 @@ class Scenario:
         if node.process is None or node.process.engine.raft.applied_index < first_index:
             return False
         self.backup(node.process)
-        if self.chance.random() < 0.3:
+        if self.rng.random() < 0.3:
             self.restore()
         else:
             self._recover_from(node)
@@ -553,7 +552,7 @@ class Scenario:
     def _recover_from(self, node):
         """Run `crowd recover --partial`; return its audit. Only what that names may be lost."""
         cluster, parent, members = self.cluster, self.live, set(self.cluster.names)
-        node.kill(power=self.chance.random() < 0.5)
+        node.kill(power=self.rng.random() < 0.5)
         with cluster.offline(node) as opened:
             journal = opened.journal
             known_committed = max(journal.getRaftCommitIndex(), journal.first_index)
@@ -589,10 +588,10 @@ class Scenario:
         cluster.names = sorted(members)
         cluster.network.heal()
         for node in cluster.nodes.values():
-            if node is not founder and self.chance.random() < 0.5:
+            if node is not founder and self.rng.random() < 0.5:
                 self.wipe(node)
         for node in cluster.present():
-            node.start_in(self.chance.uniform(0, 0.5))
+            node.start_in(self.rng.uniform(0, 0.5))
         self.traffic(1.0)
 
 

@@ -37,7 +37,7 @@ class Trap:
         self.power = power
 
 
-class Garbled:
+class InvalidResult:
     """An invalid value that replaces the I/O thread's result."""
 
 
@@ -210,10 +210,10 @@ class DurableLog:
 class SimulatedWriter:
     """Simulated I/O thread of one process."""
 
-    def __init__(self, world, process, *, chance, of_letters=False):
+    def __init__(self, world, process, *, rng, of_letters=False):
         self._world = world
         self._process = process
-        self._rng = chance
+        self._rng = rng
         self._of_letters = of_letters
         self._jobs = deque()
         self._busy = False
@@ -243,9 +243,9 @@ class SimulatedWriter:
     def _begin(self):
         self._busy = True
         node = self._process.node
-        least_s, most_s = (self._of_letters and node.letters_s) or node.disk_s
-        took_s = least_s + self._rng.random() * (most_s - least_s)
-        self._world.at(self._process.clock.look() + took_s, self._end, owner=self._process)
+        min_s, max_s = (self._of_letters and node.letters_s) or node.disk_s
+        took_s = min_s + self._rng.random() * (max_s - min_s)
+        self._world.at(self._process.clock.monotonic_s() + took_s, self._end, owner=self._process)
 
     def _end(self):
         node = self._process.node
@@ -257,8 +257,8 @@ class SimulatedWriter:
             return
         job, done = self._jobs.popleft()
         result = self._do(job)
-        if node.garbles and _batch_of(job) is not None:
-            node.garbles, result = False, Garbled()
+        if node.corrupts_result and _batch_of(job) is not None:
+            node.corrupts_result, result = False, InvalidResult()
             node.disk_failed("report")
         self._world.at(self._world.now, done, result, owner=self._process)
         if self._jobs:

@@ -22,13 +22,13 @@ from crowd.raft.interfaces import REGULAR
 from tests.simulation.check import Check
 
 
-def same_entry(one, other):
+def same_entry(entry, other):
     """Return whether two entries are equal, apart from erased content in either."""
-    if one == other:
+    if entry == other:
         return True
-    if len(one) != len(other) or one[:1] != REGULAR or other[:1] != REGULAR:
+    if len(entry) != len(other) or entry[:1] != REGULAR or other[:1] != REGULAR:
         return False
-    (us, first), (us_2, second) = (split_timestamp_and_command(each, 1) for each in (one, other))
+    (us, first), (us_2, second) = (split_timestamp_and_command(each, 1) for each in (entry, other))
     first, second = decode_logged_command(first), decode_logged_command(second)
     if us != us_2 or type(first) is not type(second):
         return False
@@ -66,15 +66,15 @@ class ErasedIsGone(Check):
         self._copies = set()
 
     def batch(self, batch):
-        erased, beginning = self.truth.story.erased, batch.ledger.compactable_position
-        for place, position in {**batch.left_out, **batch.stored}.items():
+        erased, beginning = self.truth.model.erased, batch.ledger.compactable_position
+        for location, position in {**batch.left_out, **batch.stored}.items():
             # A message posted again after it was erased and released may be in the log.
             if position > beginning or (position and position not in erased):
-                self._places[*batch.name, place] = position
-        self._copies.update((*batch.name, place) for place in batch.left_out)
+                self._places[*batch.name, location] = position
+        self._copies.update((*batch.name, location) for location in batch.left_out)
 
     def attempted(self, request):
-        erased = self.truth.story.erased
+        erased = self.truth.model.erased
         ledger = request.process.engine.ledger
         for position in request.positions:
             if position in erased and ledger.applied_index >= erased[position]:
@@ -83,7 +83,7 @@ class ErasedIsGone(Check):
     def run_finished(self, processes):
         for process in processes:
             letters = process.engine.ledger.dead_letters.values()
-            if any(letter.position in self.truth.story.erased for letter in letters):
+            if any(letter.position in self.truth.model.erased for letter in letters):
                 self.fail(f"{process.name} has a letter of an erased message")
             journal = process.journal
             for index in range(max(2, journal.first_index), journal.last_index + 1):
@@ -99,7 +99,7 @@ class ErasedIsGone(Check):
                     )
 
     def _check_entry(self, process, index, value):
-        story = self.truth.story
+        model = self.truth.model
         for each in _definitions(value):
             if process.engine.ledger.consumer_id(
                 each.name
@@ -109,24 +109,24 @@ class ErasedIsGone(Check):
                 )
         if isinstance(value, CreateDeadLetters):
             for letter in value.letters:
-                if (letter.position in story.erased) != is_tombstone(letter.message):
+                if (letter.position in model.erased) != is_tombstone(letter.message):
                     self.fail(
                         f"{process.name} has a wrongly erased or kept letter of {letter.position} in entry {index}"
                     )
         elif isinstance(value, RelocateMessages):
             for position, message in zip(value.positions, value.messages, strict=True):
-                if position in story.erased and not is_tombstone(message):
+                if position in model.erased and not is_tombstone(message):
                     self.fail(f"{process.name} has a copy of {position} in entry {index}")
         elif isinstance(value, AcceptMessages):
-            for place, message in enumerate(value.messages):
-                name = value.session, value.number, place
+            for location, message in enumerate(value.messages):
+                name = value.session, value.number, location
                 position = self._places.get(name)
-                if position is None or (position in story.erased) == is_tombstone(message):
+                if position is None or (position in model.erased) == is_tombstone(message):
                     continue
                 # Re-proposed and deduplicated copies are not needed, so they may be blank.
                 is_own = name not in self._copies and self.truth.positions[position][0] == index
                 # So may released messages, if an erased one was among them.
                 is_needed = is_own and index > process.engine.ledger.compactable_index
                 if not is_tombstone(message) or is_needed:
-                    what = "lacks" if is_tombstone(message) else "still has"
-                    self.fail(f"{process.name} {what} message {position} in entry {index}")
+                    description = "lacks" if is_tombstone(message) else "still has"
+                    self.fail(f"{process.name} {description} message {position} in entry {index}")

@@ -22,7 +22,7 @@ from crowd.raft.interfaces import Role
 from crowd.storage.journal import sectors
 from tests.simulation.disk import DIRECTORY, Trap
 from tests.simulation.node import YEAR_US
-from tests.simulation.operators import ORDERS, Operators
+from tests.simulation.operators import COMMANDS, Operators
 from tests.simulation.plans import FAULTS_S
 from tests.simulation.world import START_S
 
@@ -47,8 +47,8 @@ class Injector:
     def inject(self, fault):
         """Inject a fault if its precondition holds."""
         node = self._node(fault.node)
-        if fault.kind in ORDERS:
-            done = self.operators.carry_out(fault.kind, fault, node)
+        if fault.kind in COMMANDS:
+            done = self.operators.run_command(fault.kind, fault, node)
         else:
             done = _ACTIONS[fault.kind](self, fault, node)
         effect = "none" if done is False else fault.node
@@ -87,7 +87,12 @@ class Injector:
         group = {node.name}
         if fault.count % 2 and len(names) > 3:
             group.add(self._other(fault, node))
-        pairs = [(one, two) for one in names for two in names if (one in group) != (two in group)]
+        pairs = [
+            (first, second)
+            for first in names
+            for second in names
+            if (first in group) != (second in group)
+        ]
         self._block(pairs, fault.for_s)
 
     def _one_way(self, fault, node):
@@ -101,13 +106,13 @@ class Injector:
     def _bridge(self, fault, node):
         """Block traffic between two nodes while the others can reach both."""
         others = [name for name in self._cluster.names if name != node.name]
-        one = self._other(fault, node)
+        first = self._other(fault, node)
         if len(others) < 2:
             return False
-        pairs = [(one, node.name), (node.name, one)]
+        pairs = [(first, node.name), (node.name, first)]
         if len(others) > 2:  # larger clusters: cut the node off from a second peer
-            two = next(name for name in others if name != one)
-            pairs += [(two, node.name), (node.name, two)]
+            second = next(name for name in others if name != first)
+            pairs += [(second, node.name), (node.name, second)]
         self._block(pairs, fault.for_s)
         return None
 
@@ -125,12 +130,14 @@ class Injector:
 
     def _slow_network(self, fault, node):
         names = self._cluster.names
-        self._slow([(one, two) for one in names for two in names if one != two], fault)
+        self._slow(
+            [(first, second) for first in names for second in names if first != second], fault
+        )
 
     def _slow(self, pairs, fault):
         slow = self._cluster.network.slow
         for pair in pairs:
-            slow[pair] = 0.02 + 0.4 * fault.chance**2
+            slow[pair] = 0.02 + 0.4 * fault.draw**2
         self._world.after(fault.for_s, lambda: [slow.pop(pair, None) for pair in pairs])
 
     def _half_open(self, fault, node):
@@ -142,7 +149,7 @@ class Injector:
     # --- Disk -------------------------------------------------------------------------------------
 
     def _slow_disk(self, fault, node):
-        node.disk_s = SLOW_DISK_S if fault.power else (0.0, 3.0 * fault.chance)
+        node.disk_s = SLOW_DISK_S if fault.power else (0.0, 3.0 * fault.draw)
         self._world.after(fault.for_s, self._restore_disk_speed, node)
 
     def _restore_disk_speed(self, node):
@@ -159,8 +166,8 @@ class Injector:
 
     def _garbled_report(self, fault, node):
         """Make the I/O thread return one invalid result."""
-        node.garbles = node.process is not None
-        return node.garbles
+        node.corrupts_result = node.process is not None
+        return node.corrupts_result
 
     def _fails(self, kind, fault, node):
         if node.process is None:
@@ -170,7 +177,7 @@ class Injector:
         return None
 
     def _failed_sync(self, fault, node):
-        return self._fails("sync_directory" if fault.chance < 0.1 else "sync", fault, node)
+        return self._fails("sync_directory" if fault.draw < 0.1 else "sync", fault, node)
 
     def _failed_write(self, fault, node):
         return self._fails("write", fault, node)
@@ -208,34 +215,34 @@ class Injector:
         """
         return self._corrupt(fault, node, self._flip)
 
-    def _flip(self, node, path, end, chance):
-        node.flip(path, chance.randrange(end), chance.randrange(8))
+    def _flip(self, node, path, end, rng):
+        node.flip(path, rng.randrange(end), rng.randrange(8))
 
     def _bad_sector(self, fault, node):
         """Make a block of a stored file unreadable."""
         return self._corrupt(fault, node, self._make_unreadable)
 
-    def _make_unreadable(self, node, path, end, chance):
+    def _make_unreadable(self, node, path, end, rng):
         if end >= sectors.BLOCK_BYTES:
-            node.spoil(path, chance.randrange(end // sectors.BLOCK_BYTES) * sectors.BLOCK_BYTES)
+            node.spoil(path, rng.randrange(end // sectors.BLOCK_BYTES) * sectors.BLOCK_BYTES)
 
-    def _corrupt(self, fault, node, harm):
+    def _corrupt(self, fault, node, damage):
         if not self._may_impair(node) or node.process is None:
             return False
-        places = [
+        locations = [
             (path, end)
             for path in sorted(node.system.inodes)
             if not path.endswith(("/memory", ".new", ".part"))
             and (end := self._verifiable_bytes(node, path))
         ]
-        if not places:
+        if not locations:
             return False
-        chance = random.Random(fault.chance)
-        path, end = chance.choice(places)
+        rng = random.Random(fault.draw)
+        path, end = rng.choice(locations)
         if fault.power:
             node.kill(power=False)
             node.start_in(fault.for_s / 2)
-        harm(node, path, end, chance)
+        damage(node, path, end, rng)
         return None
 
     def _verifiable_bytes(self, node, path):
@@ -258,10 +265,10 @@ class Injector:
         start, end = journal._maintenance.last_start, segment.used_bytes
         if not 0 < start < end:
             return False
-        chance = random.Random(fault.chance)
+        rng = random.Random(fault.draw)
         node.kill(power=False)
         node.has_lost_tail = True
-        node.flip(f"{DIRECTORY}/{segment.name}", chance.randrange(start, end), chance.randrange(8))
+        node.flip(f"{DIRECTORY}/{segment.name}", rng.randrange(start, end), rng.randrange(8))
         node.start_in(fault.for_s / 2)
         return None
 
@@ -275,7 +282,7 @@ class Injector:
         # Startup compares the copies, so damage only one. A copy that was being written may already
         # be torn.
         if not inode.changes:
-            node.system.flip(path, int(fault.chance * 8 * len(inode.seen)))
+            node.system.flip(path, int(fault.draw * 8 * len(inode.seen)))
         node.start_in(fault.for_s / 2)
         return None
 
@@ -289,9 +296,9 @@ class Injector:
         self._kill(fault, node, power=True)
 
     def _kill_all(self, fault, node, *, power=False):
-        for place, name in enumerate(self._cluster.names):
+        for location, name in enumerate(self._cluster.names):
             self._cluster.nodes[name].kill(power=power)
-            self._cluster.nodes[name].start_in(0.1 + place * fault.for_s * 0.2)
+            self._cluster.nodes[name].start_in(0.1 + location * fault.for_s * 0.2)
 
     def _power_all(self, fault, node):
         self._kill_all(fault, node, power=True)
@@ -312,10 +319,10 @@ class Injector:
         return self._trap("write", fault, node)
 
     def _trap_send(self, fault, node):
-        def spring(process):
+        def trigger(process):
             process.node.send_passed(process, power=fault.power)
 
-        self._cluster.network.trap = (node.name, fault.count, spring)
+        self._cluster.network.trap = (node.name, fault.count, trigger)
 
     def _trap_commit(self, fault, node):
         node.commit_trap = (fault.count, fault.power)
@@ -338,9 +345,11 @@ class Injector:
             node.start_in(0.0)
 
     def _restart_all(self, fault, node):
-        for place, name in enumerate(self._cluster.names):
+        for location, name in enumerate(self._cluster.names):
             again = msgspec.structs.replace(fault, for_s=0.1)
-            self._world.after(place * fault.for_s, self._restart, again, self._cluster.nodes[name])
+            self._world.after(
+                location * fault.for_s, self._restart, again, self._cluster.nodes[name]
+            )
 
     def _pause(self, fault, node):
         if node.process is None:
@@ -365,17 +374,17 @@ class Injector:
         """
         pairs = [(name, node.name) for name in self._cluster.names if name != node.name]
 
-        def spring(process):
+        def trigger(process):
             self._stop(process, fault)
-            answered_s = 3 * self._cluster.plan.latency_s + 0.01
+            responded_s = 3 * self._cluster.plan.latency_s + 0.01
             left_s = max(0.05, START_S + FAULTS_S - self._world.now)
-            self._world.after(answered_s, self._block, pairs, min(fault.for_s + 0.3, left_s))
+            self._world.after(responded_s, self._block, pairs, min(fault.for_s + 0.3, left_s))
 
-        self._cluster.network.trap = (node.name, fault.count, spring)
+        self._cluster.network.trap = (node.name, fault.count, trigger)
 
     def _clock_jump(self, fault, node):
-        jump_us = YEAR_US if self._cluster.plan.are_apart else CLOCK_JUMP_US
-        node.wall_offset_us = int((2 * fault.chance - 1) * jump_us)
+        jump_us = YEAR_US if self._cluster.plan.has_clock_skew else CLOCK_JUMP_US
+        node.wall_offset_us = int((2 * fault.draw - 1) * jump_us)
 
     # --- Members ----------------------------------------------------------------------------------
 
@@ -399,8 +408,8 @@ class Injector:
             return False
 
         def cut_off():
-            for place, name in enumerate(others):
-                self._block([(leader.name, name), (name, leader.name)], 1.6 + 0.3 * place)
+            for location, name in enumerate(others):
+                self._block([(leader.name, name), (name, leader.name)], 1.6 + 0.3 * location)
             self._once(find_candidate, split)
 
         def find_candidate():
@@ -411,17 +420,17 @@ class Injector:
             name = find_candidate().name
             reachable = node.name if name != node.name else others[0]
             pairs = [(name, other) for other in others if other not in {name, reachable}]
-            self._block([*pairs, *((two, one) for one, two in pairs)], 2.5)
+            self._block([*pairs, *((second, first) for first, second in pairs)], 2.5)
 
         self._once(lambda: node.name not in leader.engine.ledger.members, cut_off)
         return None
 
-    def _once(self, holds, call, tries=10_000):
-        """Poll until `holds()` is true and then run `call`; give up after `tries` polls."""
-        if holds():
+    def _once(self, condition, call, polls_left=10_000):
+        """Poll until `condition()` is true and then run `call`; give up after `polls_left` polls."""
+        if condition():
             call()
-        elif tries:
-            self._world.after(SOON_S, self._once, holds, call, tries - 1)
+        elif polls_left:
+            self._world.after(SOON_S, self._once, condition, call, polls_left - 1)
 
     def _replace_member(self, fault, node):
         """Replace a permanently failed node with a new one."""
@@ -474,7 +483,7 @@ class Injector:
         node.begin_from(disk, durable)
         node.start_in(0.05)
         if fault.power:
-            self._world.after(0.05 + fault.chance * 0.2, self._kill_and_restart, leader)
+            self._world.after(0.05 + fault.draw * 0.2, self._kill_and_restart, leader)
 
     def _kill_and_restart(self, node):
         if node.process is not None:
@@ -485,26 +494,26 @@ class Injector:
 
     def _consumer(self, fault):
         consumers = list(self._cluster.consumers.values())
-        return consumers[int(fault.chance * len(consumers))]
+        return consumers[int(fault.draw * len(consumers))]
 
     def _poison(self, fault, node):
         """Make a consumer always reject some messages, for a while or until recovery."""
         consumer = self._consumer(fault)
-        consumer.poison(random.Random(fault.chance))
+        consumer.poison(random.Random(fault.draw))
         if fault.power:
             self._world.after(2 * fault.for_s, setattr, consumer, "poison_every", 0)
 
     def _slow_letters(self, fault, node):
         """Make the letter store slower than the other files."""
-        node.letters_s = (0.0, 1.5 * fault.chance)
+        node.letters_s = (0.0, 1.5 * fault.draw)
         self._world.after(fault.for_s, setattr, node, "letters_s", None)
 
     def _letters_rot(self, fault, node):
         """Corrupt one stored letter or the whole letter table."""
         if not self._may_impair(node) or node.process is None or not node.system.letters:
             return False
-        chance = random.Random(fault.chance)
-        number = None if fault.power else chance.choice(sorted(node.system.letters))
+        rng = random.Random(fault.draw)
+        number = None if fault.power else rng.choice(sorted(node.system.letters))
         node.corrupt_letters(number)
         return None
 
@@ -512,12 +521,12 @@ class Injector:
 def _consumer_mode_action(mode):
     """Return a fault action that puts a consumer into the given failure mode."""
 
-    def put(injector, fault, _):
+    def set_mode(injector, fault, _):
         consumer = injector._consumer(fault)
-        consumer.put(mode)
-        injector._world.after(fault.for_s, consumer.put, "well")
+        consumer.set_mode(mode)
+        injector._world.after(fault.for_s, consumer.set_mode, "well")
 
-    return put
+    return set_mode
 
 
 _ACTIONS = {

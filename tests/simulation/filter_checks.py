@@ -35,23 +35,26 @@ class FiltersAreExact(Check):
 
     def entry_applied(self, ledger):
         for number, known in ledger.consumers.items():
-            model = self.truth.story.consumers.get(number)
-            if model is not None and known.filtered.count != model.filtered:
+            expected = self.truth.model.consumers.get(number)
+            if expected is not None and known.filtered.count != expected.filtered:
                 self.fail(
-                    f"{model.name} counts {known.filtered.count} of {model.filtered} filtered"
+                    f"{expected.name} counts {known.filtered.count} of {expected.filtered} filtered"
                 )
 
     def run_finished(self, processes):
         for process in processes:
             ledger = process.engine.ledger
-            for consumer in self.truth.story.living():
-                for position, fate in consumer.fates.items():
-                    if fate == "filtered" and ledger.final_outcome(consumer.id, position) != fate:
+            for consumer in self.truth.model.current_consumers():
+                for position, result in consumer.results.items():
+                    if (
+                        result == "filtered"
+                        and ledger.final_outcome(consumer.id, position) != result
+                    ):
                         self.fail(f"{process.name} does not report {position} as filtered")
                         return
 
 
-class FilteredLeaveTheBacklog(Check):
+class FilteredAreSettled(Check):
     """A leader soon finds every excluded message, even if the consumer is paused or down.
 
     A message that an earlier filter did not exclude stays pending until it is due.
@@ -62,7 +65,7 @@ class FilteredLeaveTheBacklog(Check):
         self._since_s = {}
 
     def _passed_earlier_filter(self, consumer, position, message):
-        replaced = self.truth.story.consumers[consumer].replaced
+        replaced = self.truth.model.consumers[consumer].replaced
         earlier = (definition for through, definition in replaced if through >= position)
         return any(verdict(each, message) != "excluded" for each in earlier)
 

@@ -18,10 +18,10 @@ TABLES = (
 )
 
 
-def with_new_filter(definition, chance):
+def with_new_filter(definition, rng):
     options = {name: text for name, text in definition.options if name not in {"only", "unless"}}
     for name in ("only", "unless"):
-        if table := chance.choice(TABLES):
+        if table := rng.choice(TABLES):
             options[name] = json.dumps(table)
     return msgspec.structs.replace(definition, options=tuple(sorted(options.items())))
 

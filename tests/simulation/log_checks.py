@@ -41,7 +41,7 @@ class LogMatching(Check):
         journal = process.journal
         # A log that was reset by a snapshot has no previous entry.
         before = journal.last_term if journal.last_index >= journal.first_index else None
-        self._see(process, index, term, command, before)
+        self._record(process, index, term, command, before)
 
     def opened(self, process, journal):
         before = None
@@ -51,10 +51,10 @@ class LogMatching(Check):
             except CorruptEntryError:
                 before = None
                 continue
-            self._see(process, index, term, command, before)
+            self._record(process, index, term, command, before)
             before = term
 
-    def _see(self, process, index, term, command, before):
+    def _record(self, process, index, term, command, before):
         known = self._added.get((index, term))
         if known is None or (known[0] is None and same_entry(known[1], command)):
             self._added[index, term] = (before, command)
@@ -159,7 +159,7 @@ class LogTimePasses(Check):
         self._behind = self.cluster.plan.mixed
 
     def stamped(self, process, log_time_us):
-        self._stamps[process, log_time_us] = process.clock.look()
+        self._stamps[process, log_time_us] = process.clock.monotonic_s()
 
     def appended(self, process, index, term, command):
         self._wrong |= {node.name for node in self.cluster.present() if node.wall_offset_us}
@@ -229,26 +229,28 @@ class DurableThenAcknowledged(Check):
             return
         voters = _voters_of(process)
         nodes = self.cluster.nodes
-        holding = [
+        durable_on = [
             name
             for name, journal_id in voters.items()
-            if name in nodes and nodes[name].holds(journal_id, index, term)
+            if name in nodes and nodes[name].has_entry(journal_id, index, term)
         ]
-        if len(holding) * 2 <= len(voters):
+        if len(durable_on) * 2 <= len(voters):
             self.fail(
                 f"{process.name} commits {index} of term {term}; on the disks of "
-                f"{holding} of {sorted(voters)}"
+                f"{durable_on} of {sorted(voters)}"
             )
         truth.committed = index
         truth.commits[process.term] = (index, term)
 
-    def acknowledged(self, one, answer):
+    def acknowledged(self, attempt, response):
         """Check that each message is committed, and new ones are at the reported position."""
-        for place, (token, position) in enumerate(zip(one.tokens, answer.positions, strict=True)):
+        for offset, (token, position) in enumerate(
+            zip(attempt.tokens, response.positions, strict=True)
+        ):
             known = self.truth.positions.get(position)
             if known is None:
                 self.fail(f"{token} was acknowledged at {position}, which no entry assigned")
-            elif known[2] != token and place not in answer.replayed:
+            elif known[2] != token and offset not in response.replayed:
                 self.fail(f"{token} was acknowledged at {position}, where {known[2]} is")
             elif known[0] > self.truth.committed:
                 self.fail(f"{token} was acknowledged in entry {known[0]}, which is not committed")
@@ -256,8 +258,8 @@ class DurableThenAcknowledged(Check):
 
 def _voters_of(process):
     """Return the journal ids of the voters in a process's configuration, by name."""
-    seats = process.engine.membership.config.members
-    return {seat.name: seat.journal_id for seat in seats if seat.journal_id}
+    members = process.engine.membership.config.members
+    return {member.name: member.journal_id for member in members if member.journal_id}
 
 
 class AcceptedOnce(Check):
@@ -275,9 +277,9 @@ class AcceptedOnce(Check):
                 f"{token} is accepted at {position}, but was refused with {self._refused[token]}"
             )
 
-    def refused(self, one, status, wire):
+    def refused(self, attempt, status, wire):
         refusal = f"{status} {wire.partition(b'detail')[2][3:80].decode()}"
-        for token in one.tokens:
+        for token in attempt.tokens:
             self._refused[token] = refusal
             if token in self.truth.tokens:
                 self.fail(f"{token} got {status}, but is stored")
@@ -299,9 +301,9 @@ class OneHistory(Check):
         ledger = process.engine.ledger
         if not ledger.can_compare_state_digest:
             return  # it has applied tombstones, but not yet the erase entry
-        figures = _figures(ledger)
-        if self._seen.setdefault(index, figures) != figures:
-            self.fail(f"{process.name}'s ledger differs at {index}: {figures[:3]}")
+        stats = _counters(ledger)
+        if self._seen.setdefault(index, stats) != stats:
+            self.fail(f"{process.name}'s ledger differs at {index}: {stats[:3]}")
         if index % DIGEST_EVERY == 0:
             digest = ledger.state_digest()
             if self._digests.setdefault(index, digest) != digest:
@@ -310,9 +312,9 @@ class OneHistory(Check):
     def restored(self, process, checkpoint):
         """Check that a restored ledger equals the one built by applying entries."""
         ledger = process.engine.ledger
-        figures = _figures(ledger)
+        stats = _counters(ledger)
         known = self._seen.get(ledger.applied_index)
-        if known != figures:
+        if known != stats:
             self.fail(
                 f"{process.name}'s checkpoint at {ledger.applied_index} has a different ledger"
             )
@@ -324,7 +326,7 @@ class OneHistory(Check):
             self.fail(f"ledgers differ at {sorted(indices)}")
 
 
-def _figures(ledger):
+def _counters(ledger):
     """Return the ledger values that are compared at every entry."""
     return (
         ledger.last_position, ledger.refused, ledger.log_time_us, ledger._batch_hash, ledger.idempotency.key_count,

@@ -57,13 +57,13 @@ class End:
 
 
 class Connection:
-    """A pair of ends. `swallows` means half-open, unknown to both sides."""
+    """A pair of ends. `is_half_open` means half-open, unknown to both sides."""
 
-    __slots__ = ("ends", "is_over", "swallows")
+    __slots__ = ("ends", "is_half_open", "is_over")
 
     def __init__(self):
         self.ends = {}
-        self.swallows = False
+        self.is_half_open = False
         self.is_over = False
 
     def other(self, end):
@@ -120,21 +120,21 @@ class SimulatedLinks:
             return False
         return self.network.send(end, message)
 
-    def disconnect(self, name, why):
+    def disconnect(self, name, reason):
         end = self.ends.get(name)
         if end is not None:
-            self.network.close(end, why, notify=True)
+            self.network.close(end, reason, notify=True)
 
 
 class Network:
     """All connections and the active network faults."""
 
-    def __init__(self, world, nodes, checks, *, latency_s, bytes_a_second=0):
+    def __init__(self, world, nodes, checks, *, latency_s, bytes_per_s=0):
         self._world = world
         self._nodes = nodes
         self._checks = checks
         self.latency_s = latency_s
-        self.bytes_a_second = bytes_a_second
+        self.bytes_per_s = bytes_per_s
         """Bandwidth in each direction; 0 means unlimited."""
         self.slow = {}
         """Maximum extra delay in seconds, by (from, to)."""
@@ -150,26 +150,26 @@ class Network:
     def block(self, pairs):
         for pair in pairs:
             self.blocked[pair] = self.blocked.get(pair, 0) + 1
-        self.look()
+        self.poll()
 
     def unblock(self, pairs):
         for pair in pairs:
             self.blocked[pair] -= 1
             if not self.blocked[pair]:
                 del self.blocked[pair]
-        self.look()
+        self.poll()
 
-    def half_open(self, one, two):
+    def half_open(self, first, second):
         """Make the connection between two nodes silently discard all data."""
         for connection in self.connections:
-            if one in connection.ends and two in connection.ends:
-                connection.swallows = True
-        self.look()
+            if first in connection.ends and second in connection.ends:
+                connection.is_half_open = True
+        self.poll()
 
-    def reset(self, one, two):
+    def reset(self, first, second):
         """Reset the connection between two nodes; both ends see it at once."""
         for connection in list(self.connections):
-            if one in connection.ends and two in connection.ends:
+            if first in connection.ends and second in connection.ends:
                 for end in list(connection.ends.values()):
                     self._drop(end, "connection reset", notify=True)
 
@@ -183,19 +183,19 @@ class Network:
             other = end.connection.other(end)
             end.connection.is_over = True
             process.links.ends.pop(end.peer, None)
-            if power or self._world.chance.random() < 0.3:
+            if power or self._world.rng.random() < 0.3:
                 end.queue.clear()
             if not power:
                 self._notify_close(end, other)
-        self.look()
+        self.poll()
 
     def heal(self):
         self.blocked.clear()
         self.slow.clear()
         self.trap = None
-        self.look()
+        self.poll()
 
-    def look(self):
+    def poll(self):
         """Start or clear each end's idle timeout, and resume unblocked traffic."""
         for connection in self.connections:
             for end in connection.ends.values():
@@ -205,7 +205,7 @@ class Network:
                 if self._is_silent(other, end):
                     if end.silent_since_s is None:
                         end.silent_since_s = self._world.now
-                        late_s = SILENT_LATE_S * self._world.chance.random()
+                        late_s = SILENT_LATE_S * self._world.rng.random()
                         self._world.after(
                             SILENT_S + late_s, self._silent, end, end.silent_since_s,
                             owner=end.process,
@@ -217,7 +217,7 @@ class Network:
     def _is_silent(self, sender, receiver):
         connection = sender.connection
         return (
-            connection.swallows
+            connection.is_half_open
             or (sender.name, receiver.name) in self.blocked
             or not self._has(sender)
             or sender.process.stopped_until_s > self._world.now
@@ -232,9 +232,14 @@ class Network:
     def dial(self, process, peer, failures):
         """Schedule a connection attempt with exponential backoff and jitter."""
         longest_s = min(DIAL_MOST_S, DIAL_FIRST_S * 2.0 ** min(failures - 1, 10))
-        delay_s = longest_s * (1.0 - self._world.chance.random() / 2.0)
+        delay_s = longest_s * (1.0 - self._world.rng.random() / 2.0)
         self._world.at(
-            process.clock.look() + delay_s, self._call, process, peer, failures, owner=process
+            process.clock.monotonic_s() + delay_s,
+            self._call,
+            process,
+            peer,
+            failures,
+            owner=process,
         )
 
     def _call(self, process, peer, failures):
@@ -245,31 +250,31 @@ class Network:
         if peer in links.ends:
             return
         there = self._nodes.get(peer)
-        answering = there.process if there is not None else None
+        target = there.process if there is not None else None
         reachable = (
-            answering is not None
-            and answering.alive
-            and answering.links is not None
-            and answering.links.running
+            target is not None
+            and target.alive
+            and target.links is not None
+            and target.links.running
             and (process.name, peer) not in self.blocked
             and (peer, process.name) not in self.blocked
-            and answering.stopped_until_s <= self._world.now
+            and target.stopped_until_s <= self._world.now
         )
         if not reachable:
             self.dial(process, peer, failures + 1)
             return
-        self._connect(process, answering)
+        self._connect(process, target)
 
-    def _connect(self, process, answering):
+    def _connect(self, process, target):
         connection = Connection()
-        for one, two in ((process, answering), (answering, process)):
-            older = one.links.ends.get(two.name)
+        for first, second in ((process, target), (target, process)):
+            older = first.links.ends.get(second.name)
             if older is not None:
                 self._drop(older, "replaced by a newer connection", notify=True)
-        for one, two in ((process, answering), (answering, process)):
-            end = End(connection, one, two.name)
-            connection.ends[one.name] = end
-            one.links.ends[two.name] = end
+        for first, second in ((process, target), (target, process)):
+            end = End(connection, first, second.name)
+            connection.ends[first.name] = end
+            first.links.ends[second.name] = end
         self.connections = [c for c in self.connections if not c.is_over]
         self.connections.append(connection)
         for end in connection.ends.values():
@@ -284,20 +289,20 @@ class Network:
             and (process.links.ends.get(end.peer) is end)
         )
 
-    def close(self, end, why, *, notify):
+    def close(self, end, reason, *, notify):
         """Close this end, and notify the peer if that direction is not blocked."""
         if not self._has(end):
             return
         other = end.connection.other(end)
-        self._drop(end, why, notify=notify)
+        self._drop(end, reason, notify=notify)
         self._notify_close(end, other)
 
     def _notify_close(self, end, other):
         """Notify the other end of the close, after the data in flight."""
-        if end.connection.swallows or not self._has(other):
+        if end.connection.is_half_open or not self._has(other):
             return
         if (end.name, other.name) in self.blocked:
-            self.look()
+            self.poll()
             return
         arrive_s = max(self._world.now + self.latency_s, end.arrive_s)
         self._world.at(arrive_s, self._closed, other, owner=other.process)
@@ -306,7 +311,7 @@ class Network:
         if self._has(end):
             self._drop(end, "the peer closed the connection", notify=True)
 
-    def _drop(self, end, why, *, notify):
+    def _drop(self, end, reason, *, notify):
         """Remove an end from its process, and schedule the disconnect notification."""
         if not self._has(end):
             return
@@ -315,10 +320,10 @@ class Network:
         end.connection.is_over = True
         end.queue.clear()
         was_open, end.is_open = end.is_open, False
-        self._world.trace(f"{end.name} lost {end.peer}: {why}")
-        at_s = process.clock.look()
+        self._world.trace(f"{end.name} lost {end.peer}: {reason}")
+        at_s = process.clock.monotonic_s()
         if was_open and notify:
-            process.links.lost[end.peer] = why
+            process.links.lost[end.peer] = reason
             self._world.at(
                 at_s, self._notify_listener_of_disconnect, process, end.peer, owner=process
             )
@@ -327,9 +332,9 @@ class Network:
 
     def _notify_listener_of_disconnect(self, process, peer):
         """Report a disconnect to the engine, unless a reconnect has already reported it."""
-        why = process.links.lost.pop(peer, None)
-        if why is not None:
-            process.engine.peers.on_peer_disconnected(peer, why)
+        reason = process.links.lost.pop(peer, None)
+        if reason is not None:
+            process.engine.peers.on_peer_disconnected(peer, reason)
 
     # --- Messages -----------------------------------------------------------------------------------
 
@@ -355,26 +360,26 @@ class Network:
 
     def _put(self, end, data, *, is_hello=False):
         connection = end.connection
-        if connection.swallows:
+        if connection.is_half_open:
             return
         other = connection.ends[end.peer]
         way = (end.name, end.peer)
-        left_s = end.process.clock.look()
+        left_s = end.process.clock.monotonic_s()
         if not self._has(other):
             there = self._nodes.get(end.peer)
             if there is not None and there.process is not None and way not in self.blocked:
                 # A running host resets a connection that it does not know.
                 self._world.at(left_s + self.latency_s, self._closed, end, owner=end.process)
             return
-        chance = self._world.chance
-        took_s = self.latency_s * (0.5 + chance.random())
+        rng = self._world.rng
+        took_s = self.latency_s * (0.5 + rng.random())
         slow_s = self.slow.get(way)
         if slow_s is not None:
-            took_s += slow_s * chance.random()
+            took_s += slow_s * rng.random()
         arrive_s = max(left_s + took_s, end.arrive_s)
-        if self.bytes_a_second:
+        if self.bytes_per_s:
             begins_s = arrive_s
-            arrive_s += len(data) / self.bytes_a_second
+            arrive_s += len(data) / self.bytes_per_s
             self._signal_liveness(end, other, begins_s, arrive_s)
         end.arrive_s = arrive_s
         end.queue.append((arrive_s, data, is_hello))
@@ -387,17 +392,17 @@ class Network:
         """Signal liveness to both ends during a long transfer, as `crowd.peers.connection` does."""
         at_s = begins_s + LIVENESS_INTERVAL_S
         while at_s < arrive_s:
-            for one in (end, other):
-                self._world.at(at_s, self._lives, one, owner=one.process)
+            for first in (end, other):
+                self._world.at(at_s, self._on_liveness, first, owner=first.process)
             at_s += LIVENESS_INTERVAL_S
 
-    def _lives(self, end):
+    def _on_liveness(self, end):
         if self._has(end) and end.is_open:
             end.process.engine.peers.on_partial_message_transferred(end.peer)
 
     def _resume(self, end):
         """Resume delivery of the data queued during a partition."""
-        if end.queue and not end.waiting and not end.connection.swallows:
+        if end.queue and not end.waiting and not end.connection.is_half_open:
             end.waiting = True
             arrive_s = max(self._world.now + self.latency_s, end.queue[0][0])
             self._world.at(arrive_s, self._arrive, end, end.connection.other(end))
@@ -407,7 +412,7 @@ class Network:
         end.waiting = False
         queue, now_s = end.queue, self._world.now
         if (
-            end.connection.swallows
+            end.connection.is_half_open
             or (end.name, other.name) in self.blocked
             or not self._has(other)
         ):

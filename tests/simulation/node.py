@@ -31,7 +31,7 @@ class Node:
         self.peers = peers
         self.world = cluster.world
         self.name = name
-        self.chance = random.Random(f"{cluster.plan.seed} {name} machine")
+        self.rng = random.Random(f"{cluster.plan.seed} {name} machine")
         self.system = SimulatedFileSystem()
         self.durable = DurableLog()
         self.journal_id = None
@@ -42,10 +42,10 @@ class Node:
         """Job duration range of the letter store's thread, if different from `disk_s`."""
         self.hangs = False
         """Whether disk jobs are stalled."""
-        self.garbles = False
+        self.corrupts_result = False
         """Whether the I/O thread's next result is invalid."""
         self.wall_offset_us = 0
-        if cluster.plan.are_apart:
+        if cluster.plan.has_clock_skew:
             wall = random.Random(f"{cluster.plan.seed} {name} wall")
             self.wall_offset_us = wall.randrange(-YEAR_US, YEAR_US)
         self.process = None
@@ -84,7 +84,7 @@ class Node:
         self.world.trace(f"{self.name} starts")
         self.process = Process(self, self.starts)
         self.process.turn(self.process.build)
-        self.cluster.network.look()
+        self.cluster.network.poll()
 
     def opened(self, journal):
         """Check and record the contents of a newly opened journal."""
@@ -100,9 +100,9 @@ class Node:
         process = self.process
         if process is not None:
             for writer in (process.writer, process.background):
-                writer.interrupt_job(self.chance.randrange(8))
+                writer.interrupt_job(self.rng.randrange(8))
             if process.letters.is_busy:
-                process.letters.interrupt_job(self.chance.randrange(3))
+                process.letters.interrupt_job(self.rng.randrange(3))
             self.died(process, "power" if power else "killed", power=power)
         elif power:
             self._lose_power()
@@ -136,7 +136,7 @@ class Node:
         if not process.alive:
             return
         if process.journal is not None:
-            process.notice()
+            process.observe()
         process.alive = False
         self.process = None
         self.world.trace(f"{self.name} ends: {how}")
@@ -150,7 +150,7 @@ class Node:
 
     def _lose_power(self):
         self.is_off = True
-        self.system.crash(self.chance)
+        self.system.crash(self.rng)
 
     def ended(self, process, error):
         """Handle a fatal exit: schedule a restart, or wait for the operator."""
@@ -164,7 +164,7 @@ class Node:
             self.start_in(self._pause_s())
 
     def _pause_s(self):
-        return RESTART_S[0] + (RESTART_S[1] - RESTART_S[0]) * self.chance.random()
+        return RESTART_S[0] + (RESTART_S[1] - RESTART_S[0]) * self.rng.random()
 
     # --- The disk ---------------------------------------------------------------------------------
 
@@ -195,26 +195,26 @@ class Node:
         self.is_impaired = True
         self.world.trace(f"{self.name} has a stale disk, with entries up to {durable.last}")
 
-    def flip(self, path, place, bit):
+    def flip(self, path, location, bit):
         """Flip a stored bit, unless earlier damage is unrepaired: `is_repaired` tracks one."""
         if not self.is_repaired or path not in self.system.inodes:  # just renamed
             return
         content = self.system.inodes[path].disk
-        self.flipped = (path, place, content[place] if place < len(content) else None)
+        self.flipped = (path, location, content[location] if location < len(content) else None)
         self.is_impaired = True
-        self.system.flip(path, 8 * place + bit)
-        self.world.trace(f"{self.name} flipped bit {bit} of byte {place} of {path}")
+        self.system.flip(path, 8 * location + bit)
+        self.world.trace(f"{self.name} flipped bit {bit} of byte {location} of {path}")
 
-    def spoil(self, path, place):
+    def spoil(self, path, location):
         """Make the block at this offset unreadable until it is fully rewritten."""
         if not self.is_repaired or path not in self.system.inodes:  # just renamed
             return
-        start = place - place % sectors.BLOCK_BYTES
+        start = location - location % sectors.BLOCK_BYTES
         content = self.system.inodes[path].disk[start : start + sectors.BLOCK_BYTES]
         self.spoiled = (path, start, bytes(content))
         self.is_impaired = True
-        self.system.spoil(path, place)
-        self.world.trace(f"{self.name} cannot read byte {place} of {path}")
+        self.system.spoil(path, location)
+        self.world.trace(f"{self.name} cannot read byte {location} of {path}")
 
     def _is_block_repaired(self):
         """Return whether the bad block is readable again and contains no filler."""
@@ -268,14 +268,14 @@ class Node:
             self.spoiled = None
         if self.flipped is None:
             return True
-        path, place, byte = self.flipped
+        path, location, byte = self.flipped
         inode = self.system.inodes.get(path)
-        if inode is not None and place < len(inode.disk) and inode.disk[place] != byte:
+        if inode is not None and location < len(inode.disk) and inode.disk[location] != byte:
             return False
         self.flipped = None
         return True
 
-    def holds(self, journal_id, index, term):
+    def has_entry(self, journal_id, index, term):
         """Return whether this node's current or former disk with this journal has an entry."""
         disks = [*self.retired, (self.journal_id, self.durable)]
         return any(

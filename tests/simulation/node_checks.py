@@ -15,7 +15,7 @@ from crowd.model.errors import (
 from crowd.replica import proposer
 from crowd.replica.proposer import BATCH_MESSAGES_MAX, IN_FLIGHT_MAX
 from tests.simulation.check import Check
-from tests.simulation.disk import Garbled
+from tests.simulation.disk import InvalidResult
 
 RESPONSE_SLACK_S = 0.3
 APPENDED_MAX = 256
@@ -31,7 +31,7 @@ class Bounded(Check):
 
     def polled(self, process):
         engine = process.engine
-        held = {
+        stored = {
             "proposals in flight": (len(engine.proposer._in_flight), IN_FLIGHT_MAX),
             "proposals appended": (len(engine.applier.unapplied_batches), APPENDED_MAX),
             "commands proposed": (
@@ -43,18 +43,18 @@ class Bounded(Check):
         }
         for pipeline in process.dispatcher._pipelines.values():
             plan = pipeline.scheduler
-            flying = sum(place > 0 for place in plan._in_flight)  # excludes letters
+            in_flight = sum(offset > 0 for offset in plan._in_flight)  # excludes letters
             window = pending_queue.WINDOW + len(plan.queue.blocking)  # dead messages are queued too
-            held[f"positions of {pipeline.definition.name}"] = (
-                flying + plan.queue.retrying_count + plan.queue.blocked_by_ordering_count + len(plan.uncommitted.delivered), window,
+            stored[f"positions of {pipeline.definition.name}"] = (
+                in_flight + plan.queue.retrying_count + plan.queue.blocked_by_ordering_count + len(plan.uncommitted.delivered), window,
             )  # fmt: skip
         for consumer in engine.ledger.consumers.values():
             # Any two settled ranges are separated by an unsettled message.
             name = consumer.definition.name
-            held[f"settled ranges of {name}"] = (len(consumer.settled), consumer.backlog + 1)
-        for what, (count, bound) in held.items():
-            if count > bound:
-                self.fail(f"{process.name} holds {count} {what}; at most {bound}")
+            stored[f"settled ranges of {name}"] = (len(consumer.settled), consumer.backlog + 1)
+        for resource, (count, limit) in stored.items():
+            if count > limit:
+                self.fail(f"{process.name} holds {count} {resource}; at most {limit}")
 
     def batch(self, batch):
         """Check the batch size limit, which `tests.simulation.sizes` may have lowered."""
@@ -63,7 +63,7 @@ class Bounded(Check):
             self.fail(f"an entry has {count} messages; at most {proposer.BATCH_MESSAGES_MAX}")
 
 
-class FailedSyncIsTheEnd(Check):
+class FailedSyncIsFatal(Check):
     """I8: a failed write or fsync ends the process, and earlier durable data survives."""
 
     def disk_failed(self, process, kind):
@@ -82,7 +82,7 @@ class FailedSyncIsTheEnd(Check):
         durable = node.durable
         if not node.system.is_synced():
             self.fail(f"{node.name}'s journal opens with data that is not durable")
-        if any(held.agrees(journal) for held in durable.possible()):
+        if any(stored.agrees(journal) for stored in durable.possible()):
             return
         if node.has_lost_tail and journal.last_index <= durable.last:
             return
@@ -102,7 +102,7 @@ class FailedSyncIsTheEnd(Check):
                 self.fail(f"{node.name} is an old node and got an unsupported format: {error}")
         elif not isinstance(error, StorageFailedError):
             # A fatal error withholds the text of its cause, which is still being handled.
-            is_planted = Garbled.__name__ in f"{error} {sys.exception()}"
+            is_planted = InvalidResult.__name__ in f"{error} {sys.exception()}"
             if not is_planted:
                 self.fail(f"{node.name} exits: {error}")
 
@@ -110,37 +110,41 @@ class FailedSyncIsTheEnd(Check):
 class EveryRequestGetsResponse(Check):
     """A running process responds in time to every request that it received."""
 
-    def taken(self, process, one):
+    def request_received(self, process, attempt):
         within_s = self.cluster.plan.within_s + RESPONSE_SLACK_S
-        process.clock.callLater(within_s, self._check_responded, process, one, within_s)
+        process.clock.callLater(within_s, self._check_responded, process, attempt, within_s)
 
-    def _check_responded(self, process, one, within_s):
-        if one not in process.requests or one.over:
+    def _check_responded(self, process, attempt, within_s):
+        if attempt not in process.requests or attempt.over:
             return
-        if process.clock.look() - process.stopped_until_s < RESPONSE_SLACK_S:
+        if process.clock.monotonic_s() - process.stopped_until_s < RESPONSE_SLACK_S:
             # It has just resumed from a pause, so its timers fire late, in order.
-            process.clock.callLater(RESPONSE_SLACK_S, self._check_responded, process, one, within_s)
+            process.clock.callLater(
+                RESPONSE_SLACK_S, self._check_responded, process, attempt, within_s
+            )
             return
         self.fail(
-            f"{process.name} received {one.token} and has not responded within {within_s:g} s"
+            f"{process.name} received {attempt.token} and has not responded within {within_s:g} s"
         )
 
 
-class ServedMeanwhile(Check):
+class HungDiskTolerated(Check):
     """Healthy nodes keep accepting messages while only a minority has stalled disks."""
 
     def __init__(self, checks):
         super().__init__(checks)
         self._since_s = math.inf
 
-    def taken(self, process, one):
-        del one
-        is_judged = self.cluster.plan.profile == "ill" and self.truth.positions  # bootstrapped
+    def request_received(self, process, attempt):
+        del attempt
+        is_judged = (
+            self.cluster.plan.profile == "hung-disk" and self.truth.positions
+        )  # bootstrapped
         if is_judged and not process.node.hangs:
             self._since_s = min(self._since_s, self.world.now)
 
-    def acknowledged(self, one, answer):
-        del one, answer
+    def acknowledged(self, attempt, response):
+        del attempt, response
         self._since_s = math.inf
 
     def polled(self, process):
@@ -150,11 +154,11 @@ class ServedMeanwhile(Check):
             self.fail(f"healthy nodes have accepted nothing for {waited_s:.1f} s")
 
 
-class NobodyIsDeposed(Check):
+class LeaderIsStable(Check):
     """A message that takes longer to send than an election does not depose the leader."""
 
     def led(self, process):
-        if self.cluster.plan.profile == "thin" and self.truth.positions:
+        if self.cluster.plan.profile == "low-bandwidth" and self.truth.positions:
             self.fail(f"{process.name} leads term {process.term}, although no node failed")
 
 

@@ -16,7 +16,7 @@ from crowd.admin.ops.dead_letters import DeadLetterFilter
 from crowd.admin.ops.replays import ReplayRequest
 from crowd.model.command import NO_FILE_HASH, ApplyConfig, EraseMessages
 from crowd.model.errors import ChangeRefusedError
-from tests.simulation import filters, manners
+from tests.simulation import consumer_settings, filters
 from tests.simulation.plans import COMBINED, FAULTS_S
 from tests.simulation.world import START_S
 
@@ -29,7 +29,7 @@ AGAIN_S = 0.5
 RATES = ("20/s", "100/s", "1000/s")
 TEXTS = (None, None, "7", "13", "nowhere")
 """Text filters for replays. Bodies consist mostly of digits."""
-ENDINGS = ("replay", "purge", "leave")
+FINAL_ACTIONS = ("replay", "purge", "leave")
 
 
 class Operators:
@@ -40,16 +40,16 @@ class Operators:
         self._rng = random.Random(f"{cluster.plan.seed} operators")
         self._late = 0
 
-    def carry_out(self, kind, fault, node):
+    def run_command(self, kind, fault, node):
         """Send the request named by `kind` to a node; return False if impossible or refused."""
         process = node.process
         if process is None or not process.accepting or process.engine.ledger.tag is None:
             return False
-        chance = random.Random(f"{fault.chance} {kind}")
+        rng = random.Random(f"{fault.draw} {kind}")
         names = [known.definition.name for known in process.engine.ledger.consumers.values()]
         if not names:
             return False
-        return self._run_request(process, ORDERS[kind], chance.choice(names), fault, chance)
+        return self._run_request(process, COMMANDS[kind], rng.choice(names), fault, rng)
 
     def _run_request(self, process, order, *args):
         """Run an operator request as one event of the process."""
@@ -67,7 +67,7 @@ class Operators:
 
     # --- Consumers --------------------------------------------------------------------------------
 
-    def _pause(self, process, name, fault, chance):
+    def _pause(self, process, name, fault, rng):
         process.consumers.pause_or_resume(name, "pause")
         for_s = fault.for_s if fault.power else SOON_S  # undone at once
         self._cluster.world.after(for_s, self._resume_somewhere, name)
@@ -77,18 +77,20 @@ class Operators:
         if processes:
             self._run_request(self._rng.choice(processes), Operators._resume, name, None, None)
 
-    def _resume(self, process, name, fault, chance):
+    def _resume(self, process, name, fault, rng):
         process.consumers.pause_or_resume(name, "resume")
 
-    def _skip(self, process, name, fault, chance):
-        tip = process.engine.ledger.last_position
-        through = None if fault.power else chance.randrange(tip // 2, tip + 1) or None
+    def _skip(self, process, name, fault, rng):
+        last_position = process.engine.ledger.last_position
+        through = (
+            None if fault.power else rng.randrange(last_position // 2, last_position + 1) or None
+        )
         process.consumers.skip_messages(name, through)
 
-    def _remove(self, process, name, fault, chance):
+    def _remove(self, process, name, fault, rng):
         process.consumers.remove(name, drop=fault.power)
 
-    def _add(self, process, name, fault, chance):
+    def _add(self, process, name, fault, rng):
         if self._late >= LATE_MAX:
             return False
         cluster = self._cluster
@@ -105,19 +107,19 @@ class Operators:
         ledger = process.engine.ledger
         self.define(process, change(ledger.consumers[ledger.consumer_id(name)].definition))
 
-    def _order(self, process, name, fault, chance):
-        self._redefine(process, name, lambda known: manners.with_new_order(known, chance))
+    def _order(self, process, name, fault, rng):
+        self._redefine(process, name, lambda known: consumer_settings.with_new_order(known, rng))
 
-    def _pace(self, process, name, fault, chance):
-        self._redefine(process, name, lambda known: manners.with_new_limits(known, chance))
+    def _change_limits(self, process, name, fault, rng):
+        self._redefine(process, name, lambda known: consumer_settings.with_new_limits(known, rng))
 
-    def _filter(self, process, name, fault, chance):
+    def _filter(self, process, name, fault, rng):
         ledger = process.engine.ledger
         name = ledger.consumers[ledger.consumer_id(name)].replay_of or name
-        self._redefine(process, name, lambda known: filters.with_new_filter(known, chance))
+        self._redefine(process, name, lambda known: filters.with_new_filter(known, rng))
 
-    def _target(self, process, name, fault, chance):
-        self._redefine(process, name, manners.moved)
+    def _target(self, process, name, fault, rng):
+        self._redefine(process, name, consumer_settings.with_other_host)
 
     # --- Letters ----------------------------------------------------------------------------------
 
@@ -126,62 +128,62 @@ class Operators:
         letters = process.engine.ledger.dead_letters
         return [number for number in letters if letters[number].state != "parked"]
 
-    def _replay_one(self, process, name, fault, chance):
+    def _replay_one(self, process, name, fault, rng):
         numbers = self._letters(process)
         if not numbers:
             return False
         to = name if fault.power else None
-        process.dead_letters.start_replay_job((chance.choice(numbers),), to=to, rate=None)
+        process.dead_letters.start_replay_job((rng.choice(numbers),), to=to, rate=None)
         return None
 
-    def _replay_all(self, process, name, fault, chance):
+    def _replay_all(self, process, name, fault, rng):
         if not self._letters(process):
             return False
-        rate = chance.choice((None, None, 20.0))
+        rate = rng.choice((None, None, 20.0))
         process.dead_letters.start_replay_job(DeadLetterFilter(consumer=name), to=None, rate=rate)
         return None
 
-    def _replay_elsewhere(self, process, name, fault, chance):
+    def _replay_elsewhere(self, process, name, fault, rng):
         if not self._letters(process):
             return False
         if not fault.power:
-            self._elsewhere(process, name, None, chance)
+            self._elsewhere(process, name, None, rng)
             return None
         process.dead_letters.start_replay_job(DeadLetterFilter(consumer=name), to=None, rate=None)
-        later_s = SOON_S + 0.2 * chance.random()
-        self._cluster.world.after(later_s, self._elsewhere_later, process, name, chance)
+        later_s = SOON_S + 0.2 * rng.random()
+        self._cluster.world.after(later_s, self._elsewhere_later, process, name, rng)
         return None
 
-    def _elsewhere_later(self, process, name, chance):
+    def _elsewhere_later(self, process, name, rng):
         """Redirect the letters being replayed to a randomly chosen consumer."""
         if process.alive and process.accepting:
-            self._run_request(process, Operators._elsewhere, name, "replay", chance)
+            self._run_request(process, Operators._elsewhere, name, "replay", rng)
 
-    def _elsewhere(self, process, name, state, chance):
+    def _elsewhere(self, process, name, state, rng):
         consumers = process.engine.ledger.consumers.values()
         if consumers:
-            to = chance.choice([known.definition.name for known in consumers])
+            to = rng.choice([known.definition.name for known in consumers])
             process.dead_letters.start_replay_job(
                 DeadLetterFilter(consumer=name, state=state), to=to, rate=None
             )
 
-    def _purge(self, process, name, fault, chance):
+    def _purge(self, process, name, fault, rng):
         numbers = self._letters(process)
         if not numbers:
             return False
-        wanted = DeadLetterFilter(consumer=name) if fault.power else (chance.choice(numbers),)
-        process.dead_letters.start_purge_job(wanted, rate=None)
+        selection = DeadLetterFilter(consumer=name) if fault.power else (rng.choice(numbers),)
+        process.dead_letters.start_purge_job(selection, rate=None)
         return None
 
-    def _erase(self, process, name, fault, chance):
+    def _erase(self, process, name, fault, rng):
         """Erase a few recent or random messages, and one that has a letter."""
         ledger = process.engine.ledger
         if not ledger.last_position:
             return False
         first = max(1, ledger.last_position - 8) if fault.power else 1
-        positions = {chance.randint(first, ledger.last_position) for _ in range(3)}
+        positions = {rng.randint(first, ledger.last_position) for _ in range(3)}
         if ledger.dead_letters:
-            positions.add(ledger.dead_letters[chance.choice(list(ledger.dead_letters))].position)
+            positions.add(ledger.dead_letters[rng.choice(list(ledger.dead_letters))].position)
         self._erase_at(process, tuple(sorted(positions)))
         return None
 
@@ -200,40 +202,42 @@ class Operators:
 
     # --- Replays ----------------------------------------------------------------------------------
 
-    def _replay_period(self, process, name, fault, chance):
+    def _replay_period(self, process, name, fault, rng):
         """Start a rate-limited replay of a range of the log, and sometimes cancel it."""
         ledger = process.engine.ledger
         name = ledger.consumers[ledger.consumer_id(name)].replay_of or name
-        since = chance.randint(ledger.compactable_position + 1, ledger.last_position + 1)
+        since = rng.randint(ledger.compactable_position + 1, ledger.last_position + 1)
         until = (
             None
-            if chance.random() < 0.5
-            else ledger.ids.id_for_position(chance.randint(since, ledger.last_position + 2))
+            if rng.random() < 0.5
+            else ledger.ids.id_for_position(rng.randint(since, ledger.last_position + 2))
         )
-        rate, text = chance.choice(RATES), chance.choice(TEXTS)
-        wanted = ReplayRequest(name, ledger.ids.id_for_position(since), until, rate=rate, text=text)
-        self._begin_replay(process, wanted, chance if fault.power else None)
+        rate, text = rng.choice(RATES), rng.choice(TEXTS)
+        selection = ReplayRequest(
+            name, ledger.ids.id_for_position(since), until, rate=rate, text=text
+        )
+        self._begin_replay(process, selection, rng if fault.power else None)
 
-    def _begin_replay(self, process, wanted, chance):
+    def _begin_replay(self, process, selection, rng):
         """Retry until accepted, as `_erase_at` does."""
         cluster = self._cluster
         try:
-            name = process.replays.start(wanted)["name"]
+            name = process.replays.start(selection)["name"]
         except ChangeRefusedError as error:
             cluster.world.trace(f"{process.name} refuses: {str(error)[:60]}")
-            cluster.world.after(AGAIN_S, self._begin_somewhere, wanted, chance)
+            cluster.world.after(AGAIN_S, self._begin_somewhere, selection, rng)
             return
-        cluster.serve_replay(name, wanted.consumer)
-        if chance is not None:
-            cluster.world.after(AGAIN_S + 2 * chance.random(), self._cancel_somewhere, name, chance)
+        cluster.serve_replay(name, selection.consumer)
+        if rng is not None:
+            cluster.world.after(AGAIN_S + 2 * rng.random(), self._cancel_somewhere, name, rng)
 
-    def _begin_somewhere(self, wanted, chance):
+    def _begin_somewhere(self, selection, rng):
         processes = self._cluster.processes()
         if processes and self._cluster.world.now < START_S + FAULTS_S + AGAIN_S:
             process = self._rng.choice(processes)
-            self._run_request(process, Operators._begin_replay, wanted, chance)
+            self._run_request(process, Operators._begin_replay, selection, rng)
 
-    def _cancel_somewhere(self, name, chance):
+    def _cancel_somewhere(self, name, rng):
         """Cancel a replay if it still exists, then restart it from where it stopped."""
         processes = self._cluster.processes()
 
@@ -259,37 +263,39 @@ class Operators:
 
     def _clear_dead_letters(self, leader, known):
         definition, ledger = known.definition, leader.engine.ledger
-        ending = random.Random(f"{self._cluster.plan.seed} {definition.name} end").choice(ENDINGS)
-        is_held = definition.on_dead == "hold" or ledger.dead_letters.stored_bytes(known.id) > (
+        action = random.Random(f"{self._cluster.plan.seed} {definition.name} end").choice(
+            FINAL_ACTIONS
+        )
+        is_blocked = definition.on_dead == "hold" or ledger.dead_letters.stored_bytes(known.id) > (
             definition.dead.bytes_max // 2
         )
-        if ending == "replay" and self._cluster.plan.profile in {"bugs", "filters", COMBINED}:
-            ending = "leave"  # an unreadable or unencodable message would fail again every time
-        if ending == "leave" and is_held:
-            ending = "purge"
+        if action == "replay" and self._cluster.plan.profile in {"bugs", "filters", COMBINED}:
+            action = "leave"  # an unreadable or unencodable message would fail again every time
+        if action == "leave" and is_blocked:
+            action = "purge"
         counts = ledger.dead_letters.counts_by_state(known.id)
-        busy = any(not order["ended"] for order in leader.orders.describe_jobs())
-        if ending == "leave" or not counts["dead"] or busy:
+        busy = any(not order["ended"] for order in leader.commands.describe_jobs())
+        if action == "leave" or not counts["dead"] or busy:
             return
-        wanted = DeadLetterFilter(consumer=definition.name)
+        selection = DeadLetterFilter(consumer=definition.name)
 
         def order(operators, process):
-            if ending == "replay":
-                process.dead_letters.start_replay_job(wanted, to=None, rate=None)
+            if action == "replay":
+                process.dead_letters.start_replay_job(selection, to=None, rate=None)
             else:
-                process.dead_letters.start_purge_job(wanted, rate=None)
+                process.dead_letters.start_purge_job(selection, rate=None)
 
         self._run_request(leader, order)
 
 
-ORDERS = {
+COMMANDS = {
     "consumer-pause": Operators._pause,
     "consumer-resume": Operators._resume,
     "consumer-skip": Operators._skip,
     "consumer-remove": Operators._remove,
     "consumer-add": Operators._add,
     "consumer-order": Operators._order,
-    "consumer-pace": Operators._pace,
+    "consumer-pace": Operators._change_limits,
     "consumer-filter": Operators._filter,
     "consumer-target": Operators._target,
     "letter-replay": Operators._replay_one,

@@ -1,6 +1,6 @@
 """Invariants of log cleaning: a released log still holds every pending message, unchanged.
 
-Pending messages come from `tests.simulation.story`, and their bytes from the entry that accepted
+Pending messages come from `tests.simulation.reference_model`, and their bytes from the entry that accepted
 them.
 """
 
@@ -24,23 +24,23 @@ class PendingMessagesStayReadable(Check):
         self.relocated = 0
         """How often a release depended on a copy."""
 
-    def released(self, process, floor):
-        story, ledger = self.truth.story, process.engine.ledger
+    def released(self, process, base):
+        model, ledger = self.truth.model, process.engine.ledger
         pending = {
             position
-            for consumer in story.living()
-            for position in story.own(consumer)
-            if position not in consumer.fates and self.truth.positions[position][0] <= floor
+            for consumer in model.current_consumers()
+            for position in model.own(consumer)
+            if position not in consumer.results and self.truth.positions[position][0] <= base
         }
         for position in sorted(pending):
             self.relocated += 1
-            if not self._is_copy(position, ledger.log_span_containing(position), floor):
-                self.fail(f"entries up to {floor} are released; pending {position} has no copy")
+            if not self._is_copy(position, ledger.log_span_containing(position), base):
+                self.fail(f"entries up to {base} are released; pending {position} has no copy")
                 return
 
-    def _is_copy(self, position, run, floor):
+    def _is_copy(self, position, run, base):
         entry = self.truth.entries[run.index][1]
-        if run.index <= floor or entry[:1] != REGULAR:
+        if run.index <= base or entry[:1] != REGULAR:
             return False
         value = decode_logged_command(split_timestamp_and_command(entry, len(REGULAR))[1])
         if not isinstance(value, RelocateMessages) or value.positions[run.offset] != position:

@@ -19,14 +19,14 @@ class PeriodsAreReplayed(Check):
         self._has_relocated = self._has_relocated or bool(ledger.relocations.started_index)
 
     def attempted(self, request):
-        consumer = self.truth.story.consumers[request.consumer]
+        consumer = self.truth.model.consumers[request.consumer]
         if not consumer.replay_of:
             return
         process, name = request.process, consumer.name
         for position in () if request.letter else request.positions:
-            if not consumer.takes(position, self.truth.story.messages[position - 1][0]):
+            if not consumer.includes(position, self.truth.model.messages[position - 1][0]):
                 self.fail(f"{process.name} attempts {position} of {name}, which ends before it")
-            elif not self.truth.story.means(consumer, position):
+            elif not self.truth.model.matches_filter(consumer, position):
                 self.fail(
                     f"{process.name} attempts {position} of {name}, which does not contain {consumer.text}"
                 )
@@ -44,11 +44,11 @@ class PeriodsAreReplayed(Check):
         """
         if self._has_relocated:
             return
-        story = self.truth.story
-        for consumer in story.living():
+        model = self.truth.model
+        for consumer in model.current_consumers():
             if not consumer.replay_of:
                 continue
-            needed = next((at for at in story.own(consumer) if at not in consumer.fates), None)
+            needed = next((at for at in model.own(consumer) if at not in consumer.results), None)
             if needed and self.truth.positions[needed][0] < process.journal.first_index:
                 self.fail(
                     f"{process.name}'s log begins at {process.journal.first_index}, after {needed} "

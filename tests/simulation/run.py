@@ -17,7 +17,7 @@ from collections import Counter
 import msgspec
 
 from tests.simulation import plans
-from tests.simulation.cluster import Cluster, Figures
+from tests.simulation.cluster import Cluster, RunResult
 from tests.simulation.plans import make_plan
 
 COMMAND = "tests/simulation/run"
@@ -38,7 +38,7 @@ def run_seed(work):
     except Exception as error:  # noqa: BLE001  must not abort the other seeds
         last = traceback.extract_tb(error.__traceback__)[-1]
         detail = f"Crashed: {error!r} at {last.filename}:{last.lineno}"
-        return Figures(seed=seed, profile=plan.profile, size=plan.size, violation=detail)
+        return RunResult(seed=seed, profile=plan.profile, size=plan.size, violation=detail)
 
 
 def run_seeds(seeds, *, jobs=1, profile=None, size=None):
@@ -51,46 +51,46 @@ def run_seeds(seeds, *, jobs=1, profile=None, size=None):
         yield from pool.imap(run_seed, work, chunksize=4)
 
 
-def summary(figures, elapsed_s):
+def summary(runs, elapsed_s):
     """Return the aggregated statistics of many runs."""
     kinds = Counter()
-    for one in figures:
-        kinds.update(one.faults)
-    count = max(1, len(figures))
+    for run in runs:
+        kinds.update(run.faults)
+    count = max(1, len(runs))
     return {
-        "seeds": len(figures),
-        "violations": sum(one.violation is not None for one in figures),
-        "simulated_hours": round(sum(one.simulated_s for one in figures) / 3600, 3),
-        "clusters": dict(sorted(Counter(str(one.size) for one in figures).items())),
-        "profiles": dict(sorted(Counter(one.profile for one in figures).items())),
+        "seeds": len(runs),
+        "violations": sum(run.violation is not None for run in runs),
+        "simulated_hours": round(sum(run.simulated_s for run in runs) / 3600, 3),
+        "clusters": dict(sorted(Counter(str(run.size) for run in runs).items())),
+        "profiles": dict(sorted(Counter(run.profile for run in runs).items())),
         "faults": sum(kinds.values()),
         "faults_by_kind": {
             kind: kinds[kind]
             for kind in (*plans.KINDS, *plans.ADDED, *plans.TARGETED_KINDS)
             if kinds[kind]
         },
-        "posted": sum(one.posted for one in figures),
-        "acknowledged": sum(one.acknowledged for one in figures),
-        "reused": sum(one.reused for one in figures),
-        "replayed": sum(one.replayed for one in figures),
-        "keys_evicted": sum(one.evicted for one in figures),
-        "keys_expired": sum(one.expired for one in figures),
-        "deliveries": sum(one.deliveries for one in figures),
-        "duplicates": sum(one.duplicates for one in figures),
-        "entries": sum(one.entries for one in figures),
-        "elections": sum(one.elections for one in figures),
-        "longest_unavailability_s": max((one.longest_wait_s for one in figures), default=0.0),
-        "longest_healing_s": max((one.healed_s for one in figures), default=0.0),
-        "cpu_s_a_seed": round(sum(one.cpu_s for one in figures) / count, 3),
+        "posted": sum(run.posted for run in runs),
+        "acknowledged": sum(run.acknowledged for run in runs),
+        "reused": sum(run.reused for run in runs),
+        "replayed": sum(run.replayed for run in runs),
+        "keys_evicted": sum(run.evicted for run in runs),
+        "keys_expired": sum(run.expired for run in runs),
+        "deliveries": sum(run.deliveries for run in runs),
+        "duplicates": sum(run.duplicates for run in runs),
+        "entries": sum(run.entries for run in runs),
+        "elections": sum(run.elections for run in runs),
+        "longest_unavailability_s": max((run.longest_wait_s for run in runs), default=0.0),
+        "longest_healing_s": max((run.healed_s for run in runs), default=0.0),
+        "cpu_s_a_seed": round(sum(run.cpu_s for run in runs) / count, 3),
         "elapsed_s": round(elapsed_s, 1),
     }
 
 
-def report(one, out=sys.stdout):
+def report(run, out=sys.stdout):
     """Print a violation and the command that reproduces it."""
     out.write(
-        f"seed {one.seed} ({one.profile}, {one.size} nodes): {one.violation}\n"
-        f"  trace sha256 {one.trace_sha256}; replay: {COMMAND} --seed {one.seed} --trace\n"
+        f"seed {run.seed} ({run.profile}, {run.size} nodes): {run.violation}\n"
+        f"  trace sha256 {run.trace_sha256}; replay: {COMMAND} --seed {run.seed} --trace\n"
     )
     out.flush()
 
@@ -103,8 +103,8 @@ def shrink(plan):
     check = violation.partition(":")[0]
     kept = list(range(len(plan.faults)))
 
-    def fails(places):
-        smaller = msgspec.structs.replace(plan, faults=tuple(plan.faults[p] for p in places))
+    def fails(numbers):
+        smaller = msgspec.structs.replace(plan, faults=tuple(plan.faults[p] for p in numbers))
         found = run_plan(smaller)[0].violation
         return found is not None and found.startswith(check)
 
@@ -121,8 +121,8 @@ def shrink(plan):
     return msgspec.structs.replace(plan, faults=tuple(plan.faults[p] for p in kept)), kept
 
 
-def _places(text):
-    return [int(place) for place in text.split(",") if place]
+def _numbers(text):
+    return [int(number) for number in text.split(",") if number]
 
 
 def _span(text):
@@ -130,16 +130,16 @@ def _span(text):
     return range(int(first), int(last))
 
 
-def _one(options):
+def _run_single(options):
     """Replay one seed."""
     plan = make_plan(options.seed, profile=options.profile, size=options.size)
     if options.keep is not None:
-        kept = tuple(plan.faults[place] for place in options.keep)
+        kept = tuple(plan.faults[number] for number in options.keep)
         plan = msgspec.structs.replace(plan, faults=kept)
-    one, trace = run_plan(plan, keep_trace=options.trace, raise_errors=options.trace)
+    run, trace = run_plan(plan, keep_trace=options.trace, raise_errors=options.trace)
     sys.stdout.write(trace)
-    print(json.dumps(msgspec.to_builtins(one), indent=1))
-    return 0 if one.violation is None else 1
+    print(json.dumps(msgspec.to_builtins(run), indent=1))
+    return 0 if run.violation is None else 1
 
 
 def _shrink(options):
@@ -148,30 +148,32 @@ def _shrink(options):
     if smaller is None:
         print(f"seed {options.shrink} violates no invariant")
         return 0
-    one = run_plan(smaller)[0]
-    print(one.violation)
-    for place, fault in zip(kept, smaller.faults, strict=True):
-        print(f"  {place}: {fault}")
-    places = ",".join(map(str, kept))
-    print(f"replay: {COMMAND} --seed {options.shrink} --keep '{places}' --trace")
+    run = run_plan(smaller)[0]
+    print(run.violation)
+    for number, fault in zip(kept, smaller.faults, strict=True):
+        print(f"  {number}: {fault}")
+    numbers = ",".join(map(str, kept))
+    print(f"replay: {COMMAND} --seed {options.shrink} --keep '{numbers}' --trace")
     return 1
 
 
-def _many(options):
+def _run_range(options):
     began_s = time.monotonic()
     done = []
-    runs = run_seeds(options.seeds, jobs=options.jobs, profile=options.profile, size=options.size)
-    for one in runs:
-        done.append(one)
-        if one.violation is not None:
-            report(one, sys.stderr if options.json else sys.stdout)
+    results = run_seeds(
+        options.seeds, jobs=options.jobs, profile=options.profile, size=options.size
+    )
+    for run in results:
+        done.append(run)
+        if run.violation is not None:
+            report(run, sys.stderr if options.json else sys.stdout)
             if options.until_violation:
                 break
         if len(done) % 500 == 0:
             sys.stderr.write(f"{len(done)} of {len(options.seeds)} seeds\n")
     found = summary(done, time.monotonic() - began_s)
     if options.json:
-        found["violated"] = {str(one.seed): one.violation for one in done if one.violation}
+        found["violated"] = {str(run.seed): run.violation for run in done if run.violation}
         print(json.dumps(found))
     else:
         for name, value in found.items():
@@ -184,13 +186,13 @@ def _many(options):
 def main(arguments=None):
     """Run the command and return the exit status."""
     parser = argparse.ArgumentParser(prog=COMMAND, description=__doc__.partition("\n")[0])
-    what = parser.add_mutually_exclusive_group(required=True)
-    what.add_argument("--seeds", type=_span, metavar="FIRST:LAST", help="run these; LAST excluded")
-    what.add_argument("--seed", type=int, metavar="N", help="run one seed")
-    what.add_argument("--shrink", type=int, metavar="N", help="minimize a failing seed's faults")
+    mode = parser.add_mutually_exclusive_group(required=True)
+    mode.add_argument("--seeds", type=_span, metavar="FIRST:LAST", help="run these; LAST excluded")
+    mode.add_argument("--seed", type=int, metavar="N", help="run one seed")
+    mode.add_argument("--shrink", type=int, metavar="N", help="minimize a failing seed's faults")
     parser.add_argument("--jobs", type=int, default=1, help="processes for --seeds")
     parser.add_argument("--trace", action="store_true", help="with --seed: print the trace")
-    parser.add_argument("--keep", type=_places, help="with --seed: only these faults, by index")
+    parser.add_argument("--keep", type=_numbers, help="with --seed: only these faults, by index")
     parser.add_argument(
         "--profile",
         choices=(*plans.PROFILES, plans.COMBINED, *plans.TARGETED_PROFILES),
@@ -203,8 +205,8 @@ def main(arguments=None):
     )
     options = parser.parse_args(arguments)
     if options.seed is not None:
-        return _one(options)
-    return _shrink(options) if options.shrink is not None else _many(options)
+        return _run_single(options)
+    return _shrink(options) if options.shrink is not None else _run_range(options)
 
 
 if __name__ == "__main__":

@@ -23,7 +23,7 @@ READ_MAX = 8
 FRESH_MAX = 32
 ASKED_AT_ONCE = 3
 ROWS_AT_ONCE = 8
-REFUSED_S, MISPLACED_S, EVICT_HEAD_S = 0.4, 1.0, 1.5
+CONTENT_ERROR_S, AUTH_OR_ROUTING_S, EVICT_HEAD_S = 0.4, 1.0, 1.5
 """Short enough that messages rejected while others succeed are dead-lettered within a run."""
 BLOCK_BYTES = 64
 BATCH_MESSAGES = 12
@@ -61,11 +61,14 @@ _OWN = tuple(
 
 def use(plan):
     """Set crowd's module constants for a plan."""
-    put_back()
+    restore_defaults()
     pending_queue.WINDOW = plan.window
     pending_queue.PARK_AT = plan.window // 2
     pending_queue.PARK_SPAN = max(1, plan.window // 10)
-    outcome.CONTENT_ERROR_RETRY_S, outcome.AUTH_OR_ROUTING_RETRY_S = REFUSED_S, MISPLACED_S
+    outcome.CONTENT_ERROR_RETRY_S, outcome.AUTH_OR_ROUTING_RETRY_S = (
+        CONTENT_ERROR_S,
+        AUTH_OR_ROUTING_S,
+    )
     circuit_breaker.EVICT_HEAD_AFTER_S = EVICT_HEAD_S
     pending_queue.KEY_QUEUED_MAX = max(2 * FRESH_MAX, min(plan.window, 10_000))
     pending_queue.READ_MAX, pending_queue.FRESH_MAX = READ_MAX, FRESH_MAX
@@ -79,8 +82,8 @@ def use(plan):
         relocate_eagerly()
     if plan.mixed:
         definitions.FORMAT_1_LIMITS = format_version.FORMAT_1_LIMITS = (ROUTES_BEFORE, 256)
-    if plan.bytes_a_second:
-        proposer.ASSUMED_BYTES_PER_S = plan.bytes_a_second // 4
+    if plan.bytes_per_s:
+        proposer.ASSUMED_BYTES_PER_S = plan.bytes_per_s // 4
     if plan.keys:
         proposer.BATCH_MESSAGES_MAX = BATCH_MESSAGES
 
@@ -92,7 +95,7 @@ def relocate_eagerly():
     compaction.SIZE_FACTOR = 0  # a release past pending messages takes three checkpoints
 
 
-def put_back():
+def restore_defaults():
     """Restore crowd's module constants."""
     for module, name, value in _OWN:
         setattr(module, name, value)

@@ -17,16 +17,16 @@ from crowd.model.command import FORMAT
 from tests.simulation import sizes, versions
 from tests.simulation.cluster import Cluster
 from tests.simulation.filter_checks import FiltersAreExact
-from tests.simulation.front_checks import RejectionsAreFinal, UnrepeatableSentOnce
+from tests.simulation.keyed_requests import ATTEMPT_HEADER, RequestGenerator
 from tests.simulation.mutate import ROOT, is_tested, main, try_one
 from tests.simulation.mutations import MUTATIONS
 from tests.simulation.plans import ADDED, COMBINED, FAMILIES, KINDS, PROFILES, make_plan
-from tests.simulation.postings import TRY, Postings
+from tests.simulation.rejection_checks import RejectionsAreFinal, UnrepeatableSentOnce
 from tests.simulation.run import run_plan, run_seeds, summary
 from tests.simulation.wait_checks import WaitsAreTrue
 from tests.simulation.world import START_S, World
 
-KEY_FIGURES = ("replayed", "reused", "evicted", "expired")
+KEY_COUNTERS = ("replayed", "reused", "evicted", "expired")
 SEEDS = (range(2), pytest.param(range(2, 40), marks=pytest.mark.long))
 
 
@@ -34,8 +34,8 @@ SEEDS = (range(2), pytest.param(range(2, 40), marks=pytest.mark.long))
 def own_sizes():
     """Restore crowd's constants and options for other tests."""
     yield
-    sizes.put_back()
-    versions.put_back()
+    sizes.restore_defaults()
+    versions.restore_defaults()
 
 
 def trace_of(seed, hash_seed):
@@ -52,18 +52,18 @@ def trace_of(seed, hash_seed):
 @pytest.mark.parametrize("seeds", SEEDS, ids=str)
 def test_first_seeds_violate_no_invariant(seeds):
     """I1 to I5, I7 and I8 hold, and the cluster recovers, in the first seeds."""
-    figures = list(run_seeds(seeds))
-    found = summary(figures, 0.0)
-    assert [(one.seed, one.violation) for one in figures if one.violation] == []
+    runs = list(run_seeds(seeds))
+    found = summary(runs, 0.0)
+    assert [(run.seed, run.violation) for run in runs if run.violation] == []
     assert found["acknowledged"] + found["reused"] == found["posted"] > 0
 
 
 @pytest.mark.long
 def test_trace_is_identical_across_processes_and_hash_seeds():
     """Two processes with different hash seeds write identical traces."""
-    one, other = trace_of(3, "0"), trace_of(3, "4711")
-    assert one == other
-    assert one.count(b"\n") > 20
+    run, other = trace_of(3, "0"), trace_of(3, "4711")
+    assert run == other
+    assert run.count(b"\n") > 20
 
 
 @pytest.mark.long
@@ -79,10 +79,10 @@ def test_plan_is_serializable_and_runs_without_its_faults():
     plan = make_plan(8, profile="storm", size=3)
     assert msgspec.json.decode(msgspec.json.encode(plan), type=type(plan)) == plan
     quiet = msgspec.structs.replace(plan, faults=())
-    figures, _ = run_plan(quiet)
-    assert figures.violation is None
-    assert figures.faults == {}
-    assert figures.acknowledged + figures.reused == figures.posted == plan.messages
+    runs, _ = run_plan(quiet)
+    assert runs.violation is None
+    assert runs.faults == {}
+    assert runs.acknowledged + runs.reused == runs.posted == plan.messages
 
 
 def test_generator_draws_every_fault_kind_and_profile():
@@ -95,17 +95,17 @@ def test_generator_draws_every_fault_kind_and_profile():
 def test_keys_profile_covers_dedup_reuse_eviction_and_expiry():
     """The ``keys`` profile reaches deduplication, key reuse, eviction and expiry."""
     plans = [make_plan(seed, profile="keys") for seed in range(8)]
-    figures = [run_plan(plan)[0] for plan in plans]
-    assert [one.violation for one in figures] == [None] * len(plans)
-    assert min(sum(getattr(one, name) for one in figures) for name in KEY_FIGURES) > 0
-    assert any(plan.are_apart for plan in plans)
+    runs = [run_plan(plan)[0] for plan in plans]
+    assert [run.violation for run in runs] == [None] * len(plans)
+    assert min(sum(getattr(run, name) for run in runs) for name in KEY_COUNTERS) > 0
+    assert any(plan.has_clock_skew for plan in plans)
 
 
 @pytest.mark.long
 def test_ids_profile_deduplicates_by_provider_id():
-    figures = [run_plan(make_plan(seed, profile="ids"))[0] for seed in range(2)]
-    assert [one.violation for one in figures] == [None, None]
-    assert sum(one.replayed for one in figures) > 0
+    runs = [run_plan(make_plan(seed, profile="ids"))[0] for seed in range(2)]
+    assert [run.violation for run in runs] == [None, None]
+    assert sum(run.replayed for run in runs) > 0
 
 
 @pytest.mark.long
@@ -114,7 +114,7 @@ def test_waiting_profile_covers_delivered_dead_and_settled_results():
     for seed in range(8):
         cluster = Cluster(make_plan(seed, profile="waiting"))
         assert cluster.run().violation is None
-        for state, count in cluster.checks.one(WaitsAreTrue).counts.items():
+        for state, count in cluster.checks.find(WaitsAreTrue).counts.items():
             counts[state] = counts.get(state, 0) + count
     assert counts.keys() == {"delivered", "dead", "settled"}
 
@@ -123,10 +123,10 @@ def test_waiting_profile_covers_delivered_dead_and_settled_results():
 def test_front_profile_covers_rejections_and_non_idempotent_requests():
     rejected = unrepeated = 0
     for seed in range(6):
-        cluster = Cluster(make_plan(seed, profile="front"))
+        cluster = Cluster(make_plan(seed, profile="responses"))
         assert cluster.run().violation is None
-        rejected += cluster.checks.one(RejectionsAreFinal).counts["rejected"]
-        unrepeated += cluster.checks.one(UnrepeatableSentOnce).count
+        rejected += cluster.checks.find(RejectionsAreFinal).counts["rejected"]
+        unrepeated += cluster.checks.find(UnrepeatableSentOnce).count
     assert rejected
     assert unrepeated
 
@@ -137,7 +137,7 @@ def test_filters_profile_covers_changes_of_a_filter_during_failovers():
     for seed in range(3):
         cluster = Cluster(make_plan(seed, profile="filters", size=3))
         assert cluster.run().violation is None
-        filtered += cluster.checks.one(FiltersAreExact).count
+        filtered += cluster.checks.find(FiltersAreExact).count
         changes += cluster.injector.occurred.get("consumer-filter", 0)
     assert filtered
     assert changes
@@ -159,11 +159,11 @@ def test_mixed_version_cluster_works_and_upgrades():
 
 def test_generated_requests_omit_attempt_token_and_reuse_keys():
     """The attempt token is not part of a generated request, and keys and texts repeat."""
-    postings = Postings(random.Random(1), 0.5)
-    drawn = [postings.draw(number, (b"Host", b"h"), 60) for number in range(200)]
-    assert all(posting.target and TRY not in dict(posting.headers) for posting in drawn)
-    keys = [named for posting in drawn for named in posting.keys if named.request]
-    names = {named.name for named in keys}
+    generator = RequestGenerator(random.Random(1), 0.5)
+    drawn = [generator.draw(number, (b"Host", b"h"), 60) for number in range(200)]
+    assert all(spec.target and ATTEMPT_HEADER not in dict(spec.headers) for spec in drawn)
+    keys = [key_span for spec in drawn for key_span in spec.keys if key_span.request]
+    names = {key_span.name for key_span in keys}
     assert len(keys) > len(names), "some keys are reused with a different request"
     assert len({text for _, _, text in names}) < len(names), (
         "some key texts are used in several scopes"
@@ -193,10 +193,10 @@ def test_events_of_paused_process_are_deferred_in_order():
 def test_a_violation_ends_the_run_and_is_in_the_trace():
     cluster = Cluster(make_plan(1, profile="quiet"), keep_trace=True)
     cluster.world.after(2.0, cluster.world.fail, "Planted", "for this test")
-    figures = cluster.run()
-    assert figures.violation == "Planted: for this test"
+    runs = cluster.run()
+    assert runs.violation == "Planted: for this test"
     assert "VIOLATION Planted" in cluster.world.trace_text
-    assert figures.simulated_s == pytest.approx(2.0)
+    assert runs.simulated_s == pytest.approx(2.0)
 
 
 def test_every_mutation_matches_source_exactly_once():
@@ -209,7 +209,7 @@ def test_every_mutation_matches_source_exactly_once():
 @pytest.mark.parametrize(
     ("name", "check"),
     [
-        ("no fsync of a batch", "FailedSyncIsTheEnd"),
+        ("no fsync of a batch", "FailedSyncIsFatal"),
         ("I1 leader ignores its own disk", "DurableThenAcknowledged"),
     ],
 )

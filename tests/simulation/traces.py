@@ -25,11 +25,11 @@ RECORD = Path(__file__).with_name("traces.json")
 DISASTERS = "disasters"
 PROFILES = (
     "letters",
-    "orders",
+    "ordering",
     "keys",
     "replays",
     "waiting",
-    "front",
+    "responses",
     "snapshots",
     "versions",
     "erased",
@@ -54,10 +54,10 @@ def run_case(case):
     else:
         command = f"{COMMAND} --seed {seed}" + (f" --profile {profile}" if profile else "")
         cluster = Cluster(make_plan(seed, profile=profile))
-        figures = cluster.run()
-        world, violation, trace = cluster.world, figures.violation, figures.trace_sha256
-        counts = [figures.acknowledged, figures.deliveries, figures.entries]
-    state = json.dumps([trace, world.events, world.chance.random(), counts])
+        stats = cluster.run()
+        world, violation, trace = cluster.world, stats.violation, stats.trace_sha256
+        counts = [stats.acknowledged, stats.deliveries, stats.entries]
+    state = json.dumps([trace, world.events, world.rng.random(), counts])
     return command, hashlib.sha256(state.encode()).hexdigest(), violation and str(violation)
 
 

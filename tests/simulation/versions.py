@@ -36,7 +36,7 @@ MORE_ROUTES_FORMAT = 2
 OPTION = "simulated"
 USED = ((OPTION, "true"),)
 OLD = 0.5
-ASKED = 6
+REQUESTS = 6
 """Number of requests for a new-format feature during the fault phase."""
 
 
@@ -46,7 +46,7 @@ def declare():
         options.CONSUMER.add_option(OPTION, value_types.FLAG, False, "", since_format=FORMAT)
 
 
-def put_back():
+def restore_defaults():
     """Unregister the option, so that other tests do not see it."""
     options.CONSUMER.known.pop(OPTION, None)
 
@@ -62,16 +62,16 @@ class Versions:
         self.is_raised = False
         """Whether any leader has appended a format upgrade. No node is downgraded after that."""
         self.refusals = 0
-        self._asked = 0
+        self._requests = 0
         self.leaders = set()
         """The `is_old` values of the leaders seen so far."""
 
     def plan(self):
         """Schedule the requests for new-format features."""
-        for _ in range(ASKED if self.is_mixed else 0):
-            self._cluster.world.after(self._rng.uniform(1.0, FAULTS_S), self.ask)
+        for _ in range(REQUESTS if self.is_mixed else 0):
+            self._cluster.world.after(self._rng.uniform(1.0, FAULTS_S), self.request_format)
 
-    def take(self, process):
+    def attach(self, process):
         """Assign a version to a process that is being built."""
         process.is_old = self.is_mixed and not self.is_raised and self._rng.random() < OLD
         process.peer_formats = {}
@@ -83,9 +83,9 @@ class Versions:
             process.peer_formats[name] = hello.format
             connected(name, hello)
 
-        def noted_left(name, why):
+        def noted_left(name, reason):
             process.peer_formats.pop(name, None)
-            left(name, why)
+            left(name, reason)
 
         engine.peers.on_peer_connected, engine.peers.on_peer_disconnected = (
             noted_connected,
@@ -120,7 +120,9 @@ class Versions:
             apply(index, term, command)
             self._expect_known(engine.ledger.format)
             if len(engine.ledger.routes) > ROUTES_BEFORE:
-                self._cluster.world.fail("OldOnesAreSpared", f"{process.name} has too many routes")
+                self._cluster.world.fail(
+                    "OldMembersKeepWorking", f"{process.name} has too many routes"
+                )
 
         def old_restore(checkpoint, loaded):
             restore(checkpoint, loaded)
@@ -132,14 +134,16 @@ class Versions:
                 and not self.is_raised
             ):
                 self._cluster.world.fail(
-                    "OldOnesAreSpared", f"{name} forwards a new-format command to {process.name}"
+                    "OldMembersKeepWorking",
+                    f"{name} forwards a new-format command to {process.name}",
                 )
             on_offer(name, proposal)
 
         def old_take_message(name, message):
             if type(message) in {WallClockReading, ForwardedKeyedProposal}:
                 self._cluster.world.fail(
-                    "OldOnesAreSpared", f"{name} sends {type(message).__name__} to {process.name}"
+                    "OldMembersKeepWorking",
+                    f"{name} sends {type(message).__name__} to {process.name}",
                 )
             return take_message(name, message)
 
@@ -180,7 +184,7 @@ class Versions:
             behind = process.engine.ledger.format < version and "the log's format"
         if behind:
             self._cluster.world.fail(
-                "OldOnesAreSpared", f"{process.name} appends {value}: {behind}"
+                "OldMembersKeepWorking", f"{process.name} appends {value}: {behind}"
             )
 
     def _outdated_members(self, process):
@@ -191,7 +195,7 @@ class Versions:
 
     # --- Requests for new-format features ---------------------------------------------------------
 
-    def ask(self):
+    def request_format(self):
         """Request the new option, or more routes, on a random upgraded node."""
         able = [
             process
@@ -200,40 +204,40 @@ class Versions:
         ]
         if able:
             process = self._rng.choice(able)
-            process.turn(self._ask, (process,))
+            process.turn(self._request_format, (process,))
 
-    def _ask(self, process):
+    def _request_format(self, process):
         ledger = process.engine.ledger
         known = self._rng.choice(list(ledger.consumers.values())).definition
-        self._asked += 1
-        needed = FORMAT if self._asked % 2 else MORE_ROUTES_FORMAT
+        self._requests += 1
+        needed = FORMAT if self._requests % 2 else MORE_ROUTES_FORMAT
         behind = ledger.format < needed and self._outdated_members(process)
         try:
-            if self._asked % 2:
+            if self._requests % 2:
                 self._cluster.injector.operators.define(
                     process, msgspec.structs.replace(known, options=USED)
                 )
-            elif not self._ask_for_routes(process):
+            elif not self._request_routes(process):
                 return
         except ChangeRefusedError as error:
             self.refusals += 1
             self._cluster.world.trace(f"{process.name} refuses: {error}")
             if not behind or any(f"{name} " not in str(error) for name in behind):
                 self._cluster.world.fail(
-                    "OldOnesAreNamed", f"{behind} are outdated, but the error is: {error}"
+                    "OldMembersAreNamed", f"{behind} are outdated, but the error is: {error}"
                 )
         else:
             if behind:
                 self._cluster.world.fail(
-                    "OldOnesAreNamed", f"not refused, although {behind} are outdated"
+                    "OldMembersAreNamed", f"not refused, although {behind} are outdated"
                 )
 
-    def _ask_for_routes(self, process):
+    def _request_routes(self, process):
         """Request more routes; return whether they exceed an old node's limit."""
         ledger = process.engine.ledger
-        path = f"/more-{self._asked}-"
-        named = next(iter(ledger.routes.values())).definition
-        routes = tuple(msgspec.structs.replace(named, path=f"{path}{n}") for n in range(4))
+        path = f"/more-{self._requests}-"
+        template = next(iter(ledger.routes.values())).definition
+        routes = tuple(msgspec.structs.replace(template, path=f"{path}{n}") for n in range(4))
         define = ApplyConfig(process.name, NO_FILE_HASH, routes, ())
         process.operator_commands.propose(path, define)
         return ledger.route_and_consumer_counts_with(define)[0] > ROUTES_BEFORE
@@ -251,7 +255,7 @@ class Versions:
 
     _is_due = False
 
-    def lacking(self):
+    def missing(self):
         """Return "" once the option is in use; otherwise request it and return a description."""
         leader = self._cluster.leader
         if not self._is_due or leader is None or not leader.engine.ledger.consumers:
@@ -260,5 +264,5 @@ class Versions:
         if leader.engine.ledger.format == FORMAT and USED in used:
             return ""
         if not self._outdated_members(leader):
-            self.ask()
+            self.request_format()
         return "the option is not used yet"

@@ -1,7 +1,7 @@
 """Simulated producers that wait for a delivery result after their 200.
 
 They use crowd's real wait logic over the simulated network, and `tests.simulation.wait_checks`
-verifies the results. Only ``front`` runs mark messages; in other runs each producer waits like one
+verifies the results. Only ``responses`` runs mark messages; in other runs each producer waits like one
 that retries with an idempotency key.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from crowd.model.message import Position
 from crowd.waiting.registry import WaitingClientRegistry
-from tests.simulation import front
+from tests.simulation import waiting_clients
 
 WITHIN_S = 3.0
 GONE_S = 0.2
@@ -27,18 +27,20 @@ class Waits:
         self._process = process
         self._ledger = engine.ledger
         self._waits = WaitingClientRegistry(process.clock, engine, dispatcher.awaited)
-        self._waits.upstream_routes = (front.ROUTE,) if process.node.cluster.plan.front else ()
+        self._waits.upstream_routes = (
+            (waiting_clients.ROUTE,) if process.node.cluster.plan.relays else ()
+        )
 
-    def marking(self):
+    def make_marker(self):
         """Return the marker for messages whose clients get the API's response."""
-        return front.Marking(self._waits, self._process.clock)
+        return waiting_clients.MarkingRelay(self._waits, self._process.clock)
 
     def wait(self, positions, path):
         """Have a producer wait for the messages of its request, each for another consumer."""
         consumers = list(self._ledger.consumers)
         for position in map(Position, positions if consumers else ()):
             consumer = consumers[position % len(consumers)]
-            if self._process.node.cluster.plan.front and path == front.ROUTE:
+            if self._process.node.cluster.plan.relays and path == waiting_clients.ROUTE:
                 consumer = self._waits.consumer_to_wait_for(self._ledger.route_id(path)) or consumer
             ended = self._wait(position, consumer)
             if position % GONE_EVERY == 0:
@@ -49,7 +51,7 @@ class Waits:
     def _wait(self, position, consumer):
         ended = self._waits.wait_for_delivery_result(position, consumer, WITHIN_S)
         ended.addCallback(self._on_result, consumer, position)
-        ended.addErrback(self._process.broke)
+        ended.addErrback(self._process.report_failure)
         return ended
 
     def _again(self, position, consumer, first):
@@ -59,14 +61,14 @@ class Waits:
 
     def _later(self, delay_s, call, *args):
         process = self._process
-        process.node.world.at(process.clock.look() + delay_s, call, *args, owner=process)
+        process.node.world.at(process.clock.monotonic_s() + delay_s, call, *args, owner=process)
 
-    def _on_result(self, ending, consumer, position):
+    def _on_result(self, outcome, consumer, position):
         checks = self._process.node.cluster.checks
-        if ending is None:
+        if outcome is None:
             checks.acknowledged_after_wait(consumer, position)
         else:
-            checks.waited(self._process, consumer, position, ending)
+            checks.waited(self._process, consumer, position, outcome)
 
     def close(self):
         """End all waits, because the node is stopping."""

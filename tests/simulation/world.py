@@ -19,7 +19,7 @@ from heapq import heappop, heappush
 
 START_S = 1000.0
 WALL_AT_START_US = 1_700_000_000_000_000
-LOOK_S = 20e-6
+CLOCK_READ_S = 20e-6
 """Time added by each clock read; about the cost of applying one entry."""
 
 
@@ -65,8 +65,8 @@ class World:
 
     def __init__(self, seed, *, keep_trace=False):
         self.now = START_S
-        self.chance = random.Random(f"{seed} world")
-        self.guard_chance = random.Random(f"{seed} guard")
+        self.rng = random.Random(f"{seed} world")
+        self.consensus_rng = random.Random(f"{seed} guard")
         self.current = None
         """The process whose event is running, if any."""
         self.violation = None
@@ -140,9 +140,9 @@ class World:
 
     def digest(self):
         """Return the trace's SHA-256, in hexadecimal."""
-        whole = self._hash.copy()
-        whole.update("".join(self._lines).encode())
-        return whole.hexdigest()
+        combined = self._hash.copy()
+        combined.update("".join(self._lines).encode())
+        return combined.hexdigest()
 
     def fail(self, check, detail):
         """Record the first violation, which ends the run."""
@@ -162,16 +162,16 @@ class ProcessClock:
         self._seen_s = world.now
 
     def seconds(self):
-        """Return the monotonic time, and advance it by `LOOK_S`."""
+        """Return the monotonic time, and advance it by `CLOCK_READ_S`."""
         now_s = self._world.now
         seen_s = self._seen_s
         if self._world.current is not self._process:  # reads by observers take no time
             return max(seen_s, now_s)
-        seen_s = max(seen_s, now_s) + LOOK_S
+        seen_s = max(seen_s, now_s) + CLOCK_READ_S
         self._seen_s = seen_s
         return seen_s
 
-    def look(self):
+    def monotonic_s(self):
         """Return the process's current time without advancing it."""
         return max(self._world.now, self._seen_s)
 
@@ -181,7 +181,7 @@ class ProcessClock:
 
     def callLater(self, delay, call, *args):  # noqa: N802  Twisted's name
         assert delay >= 0, delay
-        return self._world.at(self.look() + delay, call, *args, owner=self._process)
+        return self._world.at(self.monotonic_s() + delay, call, *args, owner=self._process)
 
     def callFromThread(self, call, *args):  # noqa: N802  Twisted's name
-        self._world.at(self.look(), call, *args, owner=self._process)
+        self._world.at(self.monotonic_s(), call, *args, owner=self._process)

@@ -15,17 +15,17 @@ from crowd.http.client.failure import FailureKind
 from crowd.model.message import decode_message
 from tests.simulation import bugs
 from tests.simulation.check import Check
+from tests.simulation.consumer_settings import counts_every_response
 from tests.simulation.destinations import LOGIN_FAILURES, status_of
 from tests.simulation.filters import verdict
-from tests.simulation.front import NOT_IDEMPOTENT
-from tests.simulation.manners import counts_every_response
-from tests.simulation.pace_checks import ends, is_delivered, is_fronted
+from tests.simulation.rate_limit_checks import is_dead_letter_status, is_delivered, relays_responses
+from tests.simulation.waiting_clients import NOT_IDEMPOTENT
 
 REPLICATED_AFTER_S = 1.2
 """A leader replicates its retry state once a second; the rest is scheduling slack."""
 TOLERANCE_S = 0.001
-REFUSED = frozenset({400, 409, 410, 413, 415, 422})
-MISPLACED = frozenset({401, 403, 404, 405, 407, 421, *range(300, 400)})
+CONTENT_ERRORS = frozenset({400, 409, 410, 413, 415, 422})
+AUTH_OR_ROUTING = frozenset({401, 403, 404, 405, 407, 421, *range(300, 400)})
 UNAVAILABLE = frozenset({408, 425, 429, 502, 503, 504})
 """Gateway errors and "try later" statuses, which are not a verdict on the message."""
 APPENDS_KEPT = 4096
@@ -33,10 +33,10 @@ APPENDS_KEPT = 4096
 
 def _attempt_limit(retry):
     """Return the maximum number of attempts, or infinity if there is no limit."""
-    bounds = [retry.attempts] if retry.attempts else []
+    limits = [retry.attempts] if retry.attempts else []
     if retry.schedule_us:
-        bounds.append(len(retry.schedule_us) + 1)
-    return min(bounds, default=math.inf)
+        limits.append(len(retry.schedule_us) + 1)
+    return min(limits, default=math.inf)
 
 
 class _Failures:
@@ -61,11 +61,11 @@ class _Failures:
         """(term, time) of each failed attempt."""
         self.counted = []
         """The failures that count toward the attempt limit."""
-        self.spent = None
+        self.exhausted = None
         """Set once retries are exhausted: (pipeline, (term, time), reason)."""
         self.pipeline = None
         self.last_s = 0.0
-        self.recalled = False
+        self.is_due_now = False
         self.shared = False
         """Whether it failed in a batch, where another message may be the cause."""
 
@@ -75,7 +75,7 @@ def _is_unbounded(retry):
     return _attempt_limit(retry) == math.inf and retry.for_us == DEFAULT_MAX_AGE_US
 
 
-class TrialsBounded(Check):
+class RetriesBounded(Check):
     """A message is dead-lettered when its retry limit is reached, even across leaders.
 
     A failure counts as replicated if the leader saw it more than `REPLICATED_AFTER_S` before appending an entry
@@ -87,7 +87,7 @@ class TrialsBounded(Check):
 
     def __init__(self, checks):
         super().__init__(checks)
-        self._trials = {}
+        self._retry_states = {}
         self._cut_off_s = {}
         """Start times of first attempts that were aborted, or of messages whose delivery may not
         have been committed.
@@ -101,7 +101,7 @@ class TrialsBounded(Check):
         self._head_evictions = {}
         """By pipeline: its delivery count when it last dead-lettered a blocking message."""
         self._exempt = set()
-        """Consumers for which one failure may be final; `tests.simulation.front_checks` covers
+        """Consumers for which one failure may be final; `tests.simulation.rejection_checks` covers
         them.
         """
         self._unreachable = set()
@@ -136,20 +136,20 @@ class TrialsBounded(Check):
             key = letter.consumer, 0, letter.position
         else:
             key = older.target, older.number, letter.position
-        trial = self._trials.pop(key, None)
+        state = self._retry_states.pop(key, None)
         self._cut_off_s.pop(key, None)
         if key[0] in self._exempt or self.cluster.plan.profile == bugs.PROFILE:
             return
-        whose = self.truth.story.consumers[key[0]]
-        if letter_payload.reason == "undeliverable" and self._is_blocked(whose, letter, older):
+        owner = self.truth.model.consumers[key[0]]
+        if letter_payload.reason == "undeliverable" and self._is_blocked(owner, letter, older):
             return
-        due = trial is not None and self._is_due(letter_payload.reason, trial, whose)
+        due = state is not None and self._is_due(letter_payload.reason, state, owner)
         if due and older is None and letter_payload.reason != "window":
-            self._check_others_delivered(letter, trial, whose)
+            self._check_others_delivered(letter, state, owner)
         if not due and letter_payload.reason != "window":
             self.fail(
-                f"position {letter.position} of {whose.name} is dead-lettered for {letter_payload.reason} after "
-                f"{trial.total if trial else 0} counted attempts"
+                f"position {letter.position} of {owner.name} is dead-lettered for {letter_payload.reason} after "
+                f"{state.total if state else 0} counted attempts"
             )
 
     def _is_blocked(self, consumer, letter, older):
@@ -163,47 +163,47 @@ class TrialsBounded(Check):
             "excluded" in found and (older is not None or "passes" in found)
         )
 
-    def _check_others_delivered(self, letter, trial, consumer):
+    def _check_others_delivered(self, letter, state, consumer):
         """Check that a response which every message gets does not dead-letter one.
 
-        This does not apply if the status is in `answers.dead` or a retry limit is configured. With
+        This does not apply if the status is in `responses.dead` or a retry limit is configured. With
         ordering, one blocking message may be dead-lettered, but no second one before a delivery.
         """
         plain = all(
             _is_unbounded(definition.retry) and not definition.answers.dead
             for _, definition in consumer.defined
         )
-        if not plain or trial.others or trial.is_reported:
+        if not plain or state.others or state.is_reported:
             return
         ordered = any(definition.order != "none" for _, definition in consumer.defined)
-        delivered = self._delivered.get(trial.pipeline, 0)
-        if not ordered or self._head_evictions.get(trial.pipeline) == delivered:
+        delivered = self._delivered.get(state.pipeline, 0)
+        if not ordered or self._head_evictions.get(state.pipeline) == delivered:
             self.fail(
                 f"position {letter.position} of {consumer.name} is dead-lettered, but no message "
                 "was delivered since it first failed"
             )
-        self._head_evictions[trial.pipeline] = delivered
+        self._head_evictions[state.pipeline] = delivered
 
-    def _is_due(self, reason, trial, consumer):
+    def _is_due(self, reason, state, consumer):
         """Return whether any past definition of the consumer justifies this reason."""
         if reason == "attempts":
-            bounds = [_attempt_limit(definition.retry) for _, definition in consumer.defined]
-            return trial.total >= min(bounds)
+            limits = [_attempt_limit(definition.retry) for _, definition in consumer.defined]
+            return state.total >= min(limits)
         if reason == "age":
             for_us = min(definition.retry.for_us for _, definition in consumer.defined)
-            return trial.last_s - trial.began_s >= for_us / 1e6 - TOLERANCE_S
-        return trial.refused
+            return state.last_s - state.began_s >= for_us / 1e6 - TOLERANCE_S
+        return state.refused
 
     def letter_removed(self, letter):
-        if letter.fate != "again":
-            for key in [key for key in self._trials if key[1] == letter.number]:
-                del self._trials[key]
+        if letter.result != "again":
+            for key in [key for key in self._retry_states if key[1] == letter.number]:
+                del self._retry_states[key]
 
     # --- Observed attempts ------------------------------------------------------------------------
 
-    def answering(self, request, answers):
+    def responding(self, request, responses):
         """Record the breaker's state and waiting producers before the response is processed."""
-        request.held = request.pipeline.scheduler.breaker.is_open
+        request.breaker_open = request.pipeline.scheduler.breaker.is_open
         awaited = request.process.dispatcher.awaited
         self._is_awaited = len(request.items) == 1 and awaited.is_waiting(
             request.consumer, request.position
@@ -213,36 +213,36 @@ class TrialsBounded(Check):
         return request.consumer, request.letter, metadata.position
 
     def attempted(self, request):
-        if is_fronted(request) or NOT_IDEMPOTENT in request.definition.options:
+        if relays_responses(request) or NOT_IDEMPOTENT in request.definition.options:
             self._exempt.add(request.consumer)
         if request.consumer in self._exempt:
             return
         self._began[request] = self._delivered.get(request.pipeline, 0)
         for _, metadata in request.items:
-            trial = self._trials.get(self._key(request, metadata))
-            if trial is not None:
-                self._number(request, metadata, trial)
-                self._spent(request, metadata, trial)
-                self._wait(request, metadata, trial)
+            state = self._retry_states.get(self._key(request, metadata))
+            if state is not None:
+                self._check_attempt_number(request, metadata, state)
+                self._check_not_exhausted(request, metadata, state)
+                self._check_backoff(request, metadata, state)
 
-    def _number(self, request, metadata, trial):
+    def _check_attempt_number(self, request, metadata, state):
         """Check that the attempt number covers all failures known to the pipeline or log."""
-        is_same = trial.pipeline is request.pipeline
-        known = sum(is_same or self._is_replicated(seen) for seen in trial.failed)
+        is_same = state.pipeline is request.pipeline
+        known = sum(is_same or self._is_replicated(seen) for seen in state.failed)
         if metadata.attempt <= known and not self._has_changed(request):
             self.fail(
                 f"{request.process.name} attempts {metadata.position} of {request.definition.name} "
                 f"as attempt {metadata.attempt}, but {known} failures are known"
             )
 
-    def _spent(self, request, metadata, trial):
+    def _check_not_exhausted(self, request, metadata, state):
         if (
-            trial.spent is None
+            state.exhausted is None
             or request.letter
             or metadata.position in request.pipeline.scheduler.overflow.positions
         ):
             return  # messages waiting for dead-letter capacity are still retried
-        pipeline, seen, why = trial.spent
+        pipeline, seen, reason = state.exhausted
         if pipeline is not request.pipeline and self._is_dead_letter_delayed(
             pipeline, metadata.position
         ):
@@ -250,7 +250,7 @@ class TrialsBounded(Check):
         if pipeline is request.pipeline or self._is_replicated(seen):
             self.fail(
                 f"{request.process.name} attempts {metadata.position} of {request.definition.name}, "
-                f"which is dead: {why}"
+                f"which is dead: {reason}"
             )
 
     def _is_dead_letter_delayed(self, pipeline, position):
@@ -268,9 +268,14 @@ class TrialsBounded(Check):
             or uncommitted.is_being_dead_lettered(position)
         )
 
-    def _wait(self, request, metadata, trial):
+    def _check_backoff(self, request, metadata, state):
         """Check the backoff delay. A consumer's recovery makes all messages due at once."""
-        if request.held or trial.pipeline is not request.pipeline or trial.recalled or trial.shared:
+        if (
+            request.breaker_open
+            or state.pipeline is not request.pipeline
+            or state.is_due_now
+            or state.shared
+        ):
             return
         if request.pipeline in self._unreachable:
             return
@@ -282,104 +287,106 @@ class TrialsBounded(Check):
             ceiling_us = retry.schedule_us[min(counted, len(retry.schedule_us)) - 1]
         else:
             ceiling_us = min(retry.most_us, retry.first_us * retry.factor ** (counted - 1))
-        least_s = ceiling_us * (1 - retry.jitter) / 1e6
-        waited_s = request.started_s - trial.last_s
-        if waited_s < least_s - TOLERANCE_S and not self._has_changed(request):
+        min_s = ceiling_us * (1 - retry.jitter) / 1e6
+        waited_s = request.started_s - state.last_s
+        if waited_s < min_s - TOLERANCE_S and not self._has_changed(request):
             self.fail(
                 f"{request.process.name} attempts {metadata.position} of {definition.name} "
-                f"{waited_s:.3f} s after failure {counted}; expected at least {least_s:g} s"
+                f"{waited_s:.3f} s after failure {counted}; expected at least {min_s:g} s"
             )
 
     def _has_changed(self, request):
-        return len(self.truth.story.consumers[request.consumer].defined) > 1
+        return len(self.truth.model.consumers[request.consumer].defined) > 1
 
-    def response_handled(self, request, answers):
+    def response_handled(self, request, responses):
         """Count failures, using the state at the time the pipeline got the response."""
         pipeline = request.pipeline
         began = self._began.pop(request, 0)
         if pipeline._closed or request.consumer in self._exempt:
             return
         now_s, before = self.world.now, self._delivered.get(pipeline, 0)
-        if any(map(is_delivered, answers)) or any(ends(request.definition, a) for a in answers):
+        if any(map(is_delivered, responses)) or any(
+            is_dead_letter_status(request.definition, a) for a in responses
+        ):
             self._delivered[pipeline] = before + 1
-        for (_, metadata), answer in zip(request.items, answers, strict=True):
+        for (_, metadata), response in zip(request.items, responses, strict=True):
             key = self._key(request, metadata)
-            if is_delivered(answer):
-                before = self._trials.pop(key, None)  # the log may lack this delivery
+            if is_delivered(response):
+                before = self._retry_states.pop(key, None)  # the log may lack this delivery
                 if before is not None:
                     self._cut_off_s.setdefault(key, before.began_s)
                 continue
-            if not isinstance(answer, ConsumerResponse) and answer.kind is FailureKind.FENCED:
+            if not isinstance(response, ConsumerResponse) and response.kind is FailureKind.FENCED:
                 continue
-            if not isinstance(answer, ConsumerResponse) and answer.kind is FailureKind.STOPPED:
+            if not isinstance(response, ConsumerResponse) and response.kind is FailureKind.STOPPED:
                 self._cut_off_s.setdefault(key, request.started_s)  # its age starts here
                 continue
-            trial = self._trials.get(key)
-            if trial is None:
+            state = self._retry_states.get(key)
+            if state is None:
                 began_s = self._cut_off_s.pop(key, request.started_s)
-                trial = self._trials[key] = _Failures(began_s)
+                state = self._retry_states[key] = _Failures(began_s)
                 if metadata.attempt == 1:
-                    trial.aged_s, trial.delivered = request.aged_s, began
+                    state.aged_s, state.delivered = request.aged_s, began
                 # Otherwise the log has failures from before an uncommitted delivery.
-            elif trial.pipeline is not pipeline:
-                trial.aged_s = None
+            elif state.pipeline is not pipeline:
+                state.aged_s = None
                 # A leader without replicated retry state treats this as the first attempt.
-                trial.delivered = began if metadata.attempt == 1 else None
+                state.delivered = began if metadata.attempt == 1 else None
                 # Failures that were not replicated before this pipeline started are lost.
-                trial.failed = list(filter(self._is_replicated, trial.failed))
-                trial.counted = list(filter(self._is_replicated, trial.counted))
-            trial.pipeline, trial.last_s, trial.recalled = pipeline, now_s, False
-            trial.shared = trial.shared or len(request.items) > 1
+                state.failed = list(filter(self._is_replicated, state.failed))
+                state.counted = list(filter(self._is_replicated, state.counted))
+            state.pipeline, state.last_s, state.is_due_now = pipeline, now_s, False
+            state.shared = state.shared or len(request.items) > 1
             seen = request.term, now_s
-            trial.failed.append(seen)
-            trial.is_reported = self._is_awaited
-            self._count(request, trial, answer, seen)
-        is_unreachable = getattr(answers[0], "kind", None) in {
+            state.failed.append(seen)
+            state.is_reported = self._is_awaited
+            self._count(request, state, response, seen)
+        is_unreachable = getattr(responses[0], "kind", None) in {
             FailureKind.CONNECT,
             *LOGIN_FAILURES,
         }
         if is_unreachable:
             self._unreachable.add(pipeline)
         elif pipeline in self._unreachable or (
-            request.held and not pipeline.scheduler.breaker.is_open
+            request.breaker_open and not pipeline.scheduler.breaker.is_open
         ):
             self._unreachable.discard(pipeline)
-            for trial in self._trials.values():
-                if trial.pipeline is pipeline:
-                    trial.recalled = True
+            for state in self._retry_states.values():
+                if state.pipeline is pipeline:
+                    state.is_due_now = True
 
-    def _count(self, request, trial, answer, seen):
+    def _count(self, request, state, response, seen):
         """Count a failure toward both permitted and required dead-lettering."""
-        status = status_of(answer)
+        status = status_of(response)
         delivered = self._delivered.get(request.pipeline, 0)
-        is_first = trial.delivered is None
-        is_own = bool(request.letter) or delivered > (trial.delivered or 0)
-        trial.delivered = delivered
-        trial.others += is_own
-        is_there = bool(status) and status not in UNAVAILABLE
-        trial.refused = trial.refused or is_there
-        if ends(request.definition, answer):
-            if not trial.shared:
-                trial.spent = request.pipeline, seen, f"status {status}"
+        is_first = state.delivered is None
+        is_own = bool(request.letter) or delivered > (state.delivered or 0)
+        state.delivered = delivered
+        state.others += is_own
+        is_responding = bool(status) and status not in UNAVAILABLE
+        state.refused = state.refused or is_responding
+        if is_dead_letter_status(request.definition, response):
+            if not state.shared:
+                state.exhausted = request.pipeline, seen, f"status {status}"
             return
         if counts_every_response(request.definition):
-            trial.total += (bool(status) or is_own) and not request.probe
+            state.total += (bool(status) or is_own) and not request.probe
             counts = bool(status) and not request.probe
-        elif status in MISPLACED or getattr(answer, "kind", None) in LOGIN_FAILURES:
+        elif status in AUTH_OR_ROUTING or getattr(response, "kind", None) in LOGIN_FAILURES:
             return
         else:
-            trial.total += is_there or bool(status) or is_own
+            state.total += is_responding or bool(status) or is_own
             counts = is_own and bool(status)
-            counts = counts or (is_there and not request.held and not is_first)
+            counts = counts or (is_responding and not request.breaker_open and not is_first)
         if not counts or _is_unbounded(request.definition.retry):
             return
-        trial.counted.append(seen)
-        if trial.shared:
+        state.counted.append(seen)
+        if state.shared:
             return
         retry = request.definition.retry
-        if len(trial.counted) >= _attempt_limit(retry):
-            trial.spent = request.pipeline, seen, f"{len(trial.counted)} attempts"
-        elif trial.aged_s is not None:
-            age_s = request.pipeline.scheduler.retry_stopwatch.elapsed_s(seen[1]) - trial.aged_s
+        if len(state.counted) >= _attempt_limit(retry):
+            state.exhausted = request.pipeline, seen, f"{len(state.counted)} attempts"
+        elif state.aged_s is not None:
+            age_s = request.pipeline.scheduler.retry_stopwatch.elapsed_s(seen[1]) - state.aged_s
             if age_s >= retry.for_us / 1e6:
-                trial.spent = request.pipeline, seen, f"{age_s:.3f} s old"
+                state.exhausted = request.pipeline, seen, f"{age_s:.3f} s old"

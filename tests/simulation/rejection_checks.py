@@ -6,8 +6,8 @@ from collections import Counter
 
 from crowd.http.client.failure import FailureKind
 from tests.simulation.check import Check
-from tests.simulation.front import NOT_IDEMPOTENT
 from tests.simulation.key_checks import remembered
+from tests.simulation.waiting_clients import NOT_IDEMPOTENT
 
 
 class RejectionsAreFinal(Check):
@@ -26,14 +26,14 @@ class RejectionsAreFinal(Check):
         if not as_letter:
             self._final[position] = index
 
-    def waited(self, process, consumer, position, ending):
-        self.counts[ending.state] += 1
-        if ending.state == "delivered" and 400 <= ending.status <= 499:
+    def waited(self, process, consumer, position, outcome):
+        self.counts[outcome.state] += 1
+        if outcome.state == "delivered" and 400 <= outcome.status <= 499:
             self.fail(
-                f"{process.name} reports {position} as delivered, with status {ending.status}"
+                f"{process.name} reports {position} as delivered, with status {outcome.status}"
             )
-        fate = self.truth.story.consumers[consumer].fates.get(position)
-        if ending.state == "delivered" and fate == "rejected":
+        result = self.truth.model.consumers[consumer].results.get(position)
+        if outcome.state == "delivered" and result == "rejected":
             self.fail(f"{process.name} reports {position} as delivered, which was rejected")
 
     def attempted(self, request):
@@ -43,7 +43,7 @@ class RejectionsAreFinal(Check):
                 self.fail(f"{request.definition.name} gets {position}, which was rejected")
 
 
-class RejectedWritesReachNobodyElse(Check):
+class RejectedWritesAreIsolated(Check):
     """No other consumer was ever sent a write that is logged as rejected, under any leader."""
 
     def __init__(self, checks):
@@ -56,8 +56,8 @@ class RejectedWritesReachNobodyElse(Check):
             self._sent_to.setdefault(position, set()).add(request.consumer)
 
     def rejected(self, position, index, as_letter):
-        living = {consumer.id for consumer in self.truth.story.living()}
-        receivers = self._sent_to.get(position, set()) & living
+        current_consumers = {consumer.id for consumer in self.truth.model.current_consumers()}
+        receivers = self._sent_to.get(position, set()) & current_consumers
         if not as_letter and len(receivers) > 1:  # one of them is the API
             self.fail(f"{position} is rejected, but was sent to consumers {sorted(receivers)}")
 
@@ -78,9 +78,9 @@ class EarlierAttemptsAreRejectedToo(Check):
         self._rejections = {}
         """(position, time of the API's response) of the last rejected write, by key name."""
 
-    def answering(self, request, answers):
-        for position, answer in zip(request.positions, answers, strict=True):
-            if 300 <= getattr(answer, "status", 0) <= 499:
+    def responding(self, request, responses):
+        for position, response in zip(request.positions, responses, strict=True):
+            if 300 <= getattr(response, "status", 0) <= 499:
                 self._refused_s.setdefault(position, self.world.now)
 
     def rejected(self, position, index, as_letter):
@@ -95,18 +95,18 @@ class EarlierAttemptsAreRejectedToo(Check):
 
     def batch(self, batch):
         for attempt, offset, _ in batch.requests:
-            for key in attempt.post.posting.keys if attempt is not None else ():
-                position = batch.stored.get(offset + key.place)
+            for key in attempt.post.spec.keys if attempt is not None else ():
+                position = batch.stored.get(offset + key.offset)
                 if position is not None:
                     self._keys[position] = key.name
                     self._check_is_new(attempt, key.name, position)
 
     def _check_is_new(self, attempt, key, position):
         rejected, rejected_s = self._rejections.get(key, (None, 0.0))
-        if attempt.taken_s < rejected_s and not attempt.process.is_old:
+        if attempt.received_s < rejected_s and not attempt.process.is_old:
             self.fail(
                 f"{attempt.token} is stored at {position}, but {attempt.process.name} received it "
-                f"{rejected_s - attempt.taken_s:.3f} s before {rejected} was rejected under {key}"
+                f"{rejected_s - attempt.received_s:.3f} s before {rejected} was rejected under {key}"
             )
 
 
@@ -121,12 +121,12 @@ class UnrepeatableSentOnce(Check):
     def count(self):
         return len(self._maybe_processed)
 
-    def response_handled(self, request, answers):
+    def response_handled(self, request, responses):
         if NOT_IDEMPOTENT not in request.definition.options or request.letter:
             return
-        for position, answer in zip(request.positions, answers, strict=True):
-            is_timeout = getattr(answer, "kind", None) is FailureKind.TIMEOUT
-            if is_timeout or getattr(answer, "status", 0) in {500, 504, 599}:
+        for position, response in zip(request.positions, responses, strict=True):
+            is_timeout = getattr(response, "kind", None) is FailureKind.TIMEOUT
+            if is_timeout or getattr(response, "status", 0) in {500, 504, 599}:
                 self._maybe_processed.add((request.pipeline, position))
 
     def attempted(self, request):
@@ -144,8 +144,8 @@ class OutagesKeepOrder(Check):
         self._unsent = {}
         """By pipeline: the messages whose every attempt failed to connect."""
 
-    def response_handled(self, request, answers):
-        kind = getattr(answers[0], "kind", None)
+    def response_handled(self, request, responses):
+        kind = getattr(responses[0], "kind", None)
         if request.letter or kind in {FailureKind.FENCED, FailureKind.STOPPED}:
             return
         unsent = self._unsent.setdefault(request.pipeline, set())
@@ -167,7 +167,7 @@ class OutagesKeepOrder(Check):
         for position in self._unsent[pipeline]:
             is_pending = not ledger.is_settled(request.consumer, position)
             is_waiting = any(
-                trial.position == position for trial in pipeline.scheduler.queue.retries
+                state.position == position for state in pipeline.scheduler.queue.retries
             )
             if position < request.position and is_pending and is_waiting:
                 self.fail(f"{request.position} probes {name} in an outage, ahead of {position}")

@@ -17,25 +17,25 @@ FAILOVER = "tests/unit/delivery/test_scenarios.py::test_scenario[oldest-first-af
 FRONT = (
     Mutation(
         "keys of all clients", "a key belongs to one client of the API", "crowd/producers/api.py",
-        "if identity else producer", "if False else producer", profile="front",
+        "if identity else producer", "if False else producer", profile="responses",
     ),
     Mutation(
         "keys of all sessions", "cookies count where the response is returned",
-        "crowd/producers/api.py", "with_cookies=may_get_consumer_response", "with_cookies=False", profile="front",
+        "crowd/producers/api.py", "with_cookies=may_get_consumer_response", "with_cookies=False", profile="responses",
     ),
     Mutation(
         "a rejection is a delivery", "a rejection that the client receives is logged", POLICY,
         "if not is_write_rejected_by_consumer(result, self._scheduler.settings.overrides):", "if True:",
-        profile="front",
+        profile="responses",
     ),
     Mutation(
         "a rejection is settled first", "MarkMessagesDelivered does not overtake RecordConsumerRejections",
         "crowd/delivery/progress_reporter.py", "        if not self._try_propose_upstream_rejections(self._rejected, are_dead_letters=False):\n",
-        "        if not (self._propose_deliveries() and self._try_propose_upstream_rejections(self._rejected, are_dead_letters=False)):\n", profile="front",
+        "        if not (self._propose_deliveries() and self._try_propose_upstream_rejections(self._rejected, are_dead_letters=False)):\n", profile="responses",
     ),
     Mutation(
         "a rejected key stays", "a retry after a rejection is stored", LEDGER,
-        "            self.idempotency.delete_idempotency_key_of(position)\n", "", profile="front",
+        "            self.idempotency.delete_idempotency_key_of(position)\n", "", profile="responses",
     ),
     Mutation(
         "append a stale attempt", "the leader drops a proposal that was sent before a rejection", ENGINE,
@@ -72,12 +72,12 @@ FRONT = (
     Mutation(
         "a rejected write is replayed", "replays and new consumers skip rejected writes", LEDGER,
         "consumer.settle(rejected)", "pass",
-        profile="front",
+        profile="responses",
     ),
     Mutation(
         "rejections are not restored", "checkpoints hold the rejections", LEDGER,
         "[self.erasures.snapshot_state(), origins, self._rejections.snapshot_state()]",
-        "[self.erasures.snapshot_state(), origins]", profile="front",
+        "[self.erasures.snapshot_state(), origins]", profile="responses",
     ),
     Mutation(
         "log a rejection despite old members", "RecordConsumerRejections needs every member's support",
@@ -92,7 +92,7 @@ FRONT = (
     ),
     Mutation(
         "repeat what may be processed", "idempotent = false makes a dead letter", PLAN,
-        "        if not may_repeat:\n", "        if False:\n", profile="front",
+        "        if not may_repeat:\n", "        if False:\n", profile="responses",
     ),
     Mutation(
         "repeat a batch", "idempotent = false holds for batches too",
@@ -107,7 +107,7 @@ FRONT = (
     ),
     Mutation(
         "a new message probes", "the oldest message probes an unreachable consumer", PLAN,
-        "        if not breaker.is_second_probe:\n", "        if not self.queue.has_unattempted_messages:\n", profile="front",
+        "        if not breaker.is_second_probe:\n", "        if not self.queue.has_unattempted_messages:\n", profile="responses",
     ),
     Mutation(
         "only the oldest probes", "a message that always fails does not block the rest", PLAN,
@@ -127,7 +127,7 @@ FRONT = (
     Mutation(
         "bypass without a limit", "concurrency applies to waiting clients", PLAN,
         "        if bypassing >= self.limiter.limit:\n",
-        "        if False:\n", profile="front",
+        "        if False:\n", profile="responses",
         also=((PLAN, "is_full = len(self._in_flight) >= self.settings.concurrency", "is_full = False"),),
     ),
     Mutation(
@@ -155,7 +155,7 @@ FRONT = (
     Mutation(
         "acknowledge an expired wait unasked", "a client never gets 200 for a rejected write",
         "crowd/waiting/registry.py", ".route) in self.upstream_routes", ".route) in ()",
-        profile="front", seeds=150,
+        profile="responses", seeds=150,
     ),
     Mutation(
         "reject an acknowledged write", "a write that got a 200 becomes a dead letter instead",

@@ -31,7 +31,7 @@ def _covered(node):
     return newest.index if newest is not None else 0
 
 
-class LettersKept(Check):
+class DeadLettersKept(Check):
     """I3: a letter's payload is the accepted message, and at the end every disk has it."""
 
     def letter_created(self, letter, letter_payload, older):
@@ -54,16 +54,16 @@ class LettersKept(Check):
                 self.fail(f"{process.name} has letters {sorted(good)} of {sorted(letters)}")
 
 
-class LettersCount(Check):
+class DeadLettersReplicated(Check):
     """I3: complete nodes have every letter, and a majority has those in released entries."""
 
     def polled(self, process):
         """Check that a node that reports no missing letters has every payload."""
         if not process.engine.letters.has_all_payloads or process.node.has_corrupt_letters:
             return
-        story, store = self.truth.story, process.engine.letter_store
+        model, store = self.truth.model, process.engine.letter_store
         for number in process.engine.ledger.dead_letters:
-            letter = story.letters.get(number)
+            letter = model.letters.get(number)
             if (
                 letter is not None
                 and not has(process.node, letter)
@@ -76,7 +76,7 @@ class LettersCount(Check):
         if not process.engine.letters.has_all_payloads or process.node.has_corrupt_letters:
             return
         node, covered = process.node, _covered(process.node)
-        for letter in self.truth.story.letters.values():
+        for letter in self.truth.model.letters.values():
             if letter.index <= covered and not has(node, letter):
                 self.fail(
                     f"{node.name}'s checkpoint {covered} covers letter {letter.number}, "
@@ -92,32 +92,32 @@ class LettersCount(Check):
             return
         if ledger.last_membership_change_index != ledger.applied_index or node.process is None:
             return
-        letters = self.truth.story.letters.values()
+        letters = self.truth.model.letters.values()
         # Letters in entries that it has not received yet arrive with those entries.
-        behind = {one.number for one in letters if one.index > node.durable.last}
+        behind = {each.number for each in letters if each.index > node.durable.last}
         missing = [number for number in self._missing_letters([node]) if number not in behind]
         if missing and not node.has_corrupt_letters:
             self.fail(f"{command.name} is promoted, but lacks letters {missing[:5]}")
 
-    def released(self, process, floor):
+    def released(self, process, base):
         """Check that a majority has each letter created at or below the released index."""
         members = process.engine.ledger.members
         voters = [self.cluster.nodes[name] for name, m in members.items() if m.is_voter]
-        for letter in self.truth.story.letters.values():
-            if letter.index > floor:
+        for letter in self.truth.model.letters.values():
+            if letter.index > base:
                 continue
             # Corruption of a node's letters is a tolerated fault, so that node still counts.
-            having = [n.name for n in voters if n.has_corrupt_letters or has(n, letter)]
-            if len(having) * 2 <= len(voters):
+            holders = [n.name for n in voters if n.has_corrupt_letters or has(n, letter)]
+            if len(holders) * 2 <= len(voters):
                 self.fail(
-                    f"entries up to {floor} are released, but letter {letter.number} is only on "
-                    f"{having} of {sorted(node.name for node in voters)}"
+                    f"entries up to {base} are released, but letter {letter.number} is only on "
+                    f"{holders} of {sorted(node.name for node in voters)}"
                 )
                 return
 
     def _missing_letters(self, nodes):
-        letters = self.truth.story.letters.values()
-        return [one.number for one in letters if not all(has(node, one) for node in nodes)]
+        letters = self.truth.model.letters.values()
+        return [each.number for each in letters if not all(has(node, each) for node in nodes)]
 
 
 class ReplaysArrive(Check):
@@ -133,27 +133,27 @@ class ReplaysArrive(Check):
     def attempted(self, request):
         is_period = is_replay(request.definition)
         if not request.letter:
-            said, state = request.items[0][1].replay, "message"
-            wanted = is_period
+            has_header, state = request.items[0][1].replay, "message"
+            expected = is_period
         else:
             letter = request.process.engine.ledger.dead_letters.get(request.letter)
             state = letter.state if letter is not None else "gone"
-            said, wanted = request.items[0][1].replay, state == "replay" or is_period
+            has_header, expected = request.items[0][1].replay, state == "replay" or is_period
             if state not in {"replay", "parked"} or letter.target != request.consumer:
                 self.fail(
                     f"{request.process.name} attempts letter {request.letter} at "
                     f"{request.definition.name}; it is {state}"
                 )
-        if said != wanted:
-            self.fail(f"an attempt of a {state} has Crowd-Replay: {said}")
+        if has_header != expected:
+            self.fail(f"an attempt of a {state} has Crowd-Replay: {has_header}")
 
-    def answering(self, request, answers):
-        if not request.letter or getattr(answers[0], "status", 0) // 100 != 2:
+    def responding(self, request, responses):
+        if not request.letter or getattr(responses[0], "status", 0) // 100 != 2:
             return
         self._had.add((request.consumer, request.letter))
 
     def letter_removed(self, letter):
-        if letter.fate != "delivered":
+        if letter.result != "delivered":
             return
         if (letter.target, letter.number) not in self._had:
             self.fail(
@@ -174,16 +174,18 @@ class NothingEvicted(Check):
         """Check that a new letter does not exceed the consumer's dead-letter byte limit."""
         if older is not None:
             return
-        story = self.truth.story
-        consumer = story.consumers[letter.consumer]
-        held = sum(one.size for one in story.letters.values() if one.consumer == consumer.id)
-        bound = max(definition.dead.bytes_max for _, definition in consumer.defined)
-        if held > bound:
-            self.fail(f"{consumer.name} has {held} bytes of letters; at most {bound}")
+        model = self.truth.model
+        consumer = model.consumers[letter.consumer]
+        stored_bytes = sum(
+            each.size for each in model.letters.values() if each.consumer == consumer.id
+        )
+        limit = max(definition.dead.bytes_max for _, definition in consumer.defined)
+        if stored_bytes > limit:
+            self.fail(f"{consumer.name} has {stored_bytes} bytes of letters; at most {limit}")
 
     def letter_removed(self, letter):
-        if letter.fate == "expired":
-            definition = self.truth.story.consumers[letter.consumer].definition
+        if letter.result == "expired":
+            definition = self.truth.model.consumers[letter.consumer].definition
             if letter.state != "dead" or definition.dead.for_us > 10**9:
                 self.fail(f"letter {letter.number} expired wrongly, in state {letter.state}")
 

@@ -1,4 +1,4 @@
-"""Simulation of crowd in front of an API: `ROUTE` has ``answer = "upstream"``.
+"""Simulation of crowd in front of an API: `ROUTE` has ``response_from = "upstream"``.
 
 The real handler marks the messages. A simulated producer first gets the acknowledgement, as in
 every other run, and then waits for the API's response through the node's real wait logic
@@ -18,7 +18,7 @@ WAIT_S = 3.0
 NOT_IDEMPOTENT = ("idempotent", "false")
 
 
-class Marking(ConsumerResponseRelay):
+class MarkingRelay(ConsumerResponseRelay):
     """Marks the messages of `ROUTE`, and leaves the wait itself to the simulated producer."""
 
     def __init__(self, waits, clock):
@@ -31,11 +31,11 @@ class Marking(ConsumerResponseRelay):
         return wait, headers
 
 
-def in_front(definition, plan):
+def adapt_consumer(definition, plan):
     """Adapt a consumer definition to this mode; about half become non-idempotent."""
-    chance = random.Random(f"{plan.seed} {definition.name} front")
-    if chance.random() < 0.7:
+    rng = random.Random(f"{plan.seed} {definition.name} front")
+    if rng.random() < 0.7:
         definition = msgspec.structs.replace(definition, batch=None)
-    if chance.random() < 0.5 and not plan.mixed:  # the option needs the newest log format
+    if rng.random() < 0.5 and not plan.mixed:  # the option needs the newest log format
         definition = msgspec.structs.replace(definition, options=(NOT_IDEMPOTENT,))
     return definition

@@ -62,7 +62,7 @@ class ConsumerModel:
         self.text = dict(definition.options).get("replay.text", '""').strip('"').encode()
         """A replay's body filter; empty matches every message."""
         self.epochs = [(after, definition.routes)]
-        self.fates = {}
+        self.results = {}
         """Result by position: ``delivered``, ``letter``, ``skipped`` (by an operator), ``full``,
         ``rejected``, ``filtered``, or ``not meant`` (by a replay's text filter).
         """
@@ -74,7 +74,7 @@ class ConsumerModel:
         self.gone = False
         self.remembered = None
 
-    def takes(self, position, route):
+    def includes(self, position, route):
         """Return whether a message is in this consumer's range and routes."""
         if position <= self.after or (self.replay_of and position > self.through):
             return False
@@ -83,7 +83,7 @@ class ConsumerModel:
 
 
 class Letter:
-    """A letter in the reference model. `fate` is empty until it is removed."""
+    """A letter in the reference model. `result` is empty until it is removed."""
 
     def __init__(self, number, consumer, letter_payload, index, log_time_us):
         self.number = number
@@ -96,10 +96,10 @@ class Letter:
         self.created_us = log_time_us
         self.sha256 = hashlib.sha256(letter_payload.message).digest()
         self.size = len(letter_payload.message)
-        self.fate = ""
+        self.result = ""
 
 
-class Story:
+class ReferenceModel:
     """The reference model. Reports changes by calling the event methods of `listener`."""
 
     def __init__(self, listener):
@@ -118,7 +118,7 @@ class Story:
         self._paths = {}
         self._at = {}
         self._files = {}
-        self._orders = set()
+        self._request_ids = set()
         self.erased = {}
         """The index of the erase entry, by erased position."""
         self.rejected = set()
@@ -127,13 +127,13 @@ class Story:
     def last_position(self):
         return len(self.messages)
 
-    def living(self):
+    def current_consumers(self):
         return [self.consumers[number] for number in self.names.values()]
 
     def own(self, consumer):
         """Yield the positions of a consumer's messages in ascending order."""
         for position in range(consumer.after + 1, self.last_position + 1):
-            if consumer.takes(position, self.messages[position - 1][0]):
+            if consumer.includes(position, self.messages[position - 1][0]):
                 yield position
 
     def letter_at(self, consumer, position):
@@ -148,13 +148,13 @@ class Story:
             if name not in ledger.members:
                 del self._files[name]
         if isinstance(value, IdempotentOperatorCommand):
-            if value.request_id in self._orders:
+            if value.request_id in self._request_ids:
                 return
-            self._orders.add(value.request_id)
+            self._request_ids.add(value.request_id)
             value = value.command
-        act = _ACTS.get(type(value))
-        if act is not None:
-            act(self, index, value, ledger, now_s)
+        handler = _HANDLERS.get(type(value))
+        if handler is not None:
+            handler(self, index, value, ledger, now_s)
 
     # --- Definitions ------------------------------------------------------------------------------
 
@@ -176,14 +176,14 @@ class Story:
             consumer.defined.append((now_s, definition))
             if definition.routes != consumer.epochs[-1][1]:
                 consumer.epochs.append((self.last_position, definition.routes))
-        for consumer in self.living():
+        for consumer in self.current_consumers():
             if consumer.replay_of in self.names:
                 of = self.consumers[self.names[consumer.replay_of]].definition
-                wanted = inherit_consumer_settings(consumer.definition, of)
-                if wanted != consumer.definition:
+                inherited = inherit_consumer_settings(consumer.definition, of)
+                if inherited != consumer.definition:
                     consumer.replaced.append((self.last_position, consumer.definition))
-                    consumer.definition = wanted
-                    consumer.defined.append((now_s, wanted))
+                    consumer.definition = inherited
+                    consumer.defined.append((now_s, inherited))
 
     def _begin(self, definition, ledger, now_s):
         if replay_of(definition)[0] not in {"", *self.names}:
@@ -201,26 +201,28 @@ class Story:
             consumer.own += 1
             consumer.backlog_bytes += self.messages[position - 1][1]
         for position in self.erased:
-            self._end(consumer, position, "skipped")
+            self._settle_as(consumer, position, "skipped")
         for position in self.rejected:
-            self._end(consumer, position, "rejected")
+            self._settle_as(consumer, position, "rejected")
 
     def _remove_consumer(self, index, value, ledger, now_s):
-        consumer = self._living(value.consumer)
-        if consumer is None or (value.backlog == "refuse" and consumer.own > len(consumer.fates)):
+        consumer = self._current(value.consumer)
+        if consumer is None or (value.backlog == "refuse" and consumer.own > len(consumer.results)):
             return
-        self._leave(consumer)
-        for replay in [one for one in self.living() if one.replay_of == consumer.name]:
-            self._leave(replay)
+        self._remove(consumer)
+        for replay in [
+            each for each in self.current_consumers() if each.replay_of == consumer.name
+        ]:
+            self._remove(replay)
 
-    def _leave(self, consumer):
+    def _remove(self, consumer):
         consumer.gone = True
         del self.names[consumer.name]
         for letter in self.letters.values():
             if letter.target == consumer.id:
                 letter.state, letter.target = "dead", NO_CONSUMER
 
-    def _living(self, number):
+    def _current(self, number):
         consumer = self.consumers.get(number)
         return None if consumer is None or consumer.gone else consumer
 
@@ -234,100 +236,100 @@ class Story:
         for route, message in zip(value.routes, value.messages, strict=True):
             self.messages.append((paths[route], len(message)))
             self.bodies.append(b"" if is_tombstone(message) else decode_message(message).body)
-        for consumer in self.living():
+        for consumer in self.current_consumers():
             before_bytes = consumer.backlog_bytes
-            taken = [
+            recipients = [
                 position
                 for position in range(first, self.last_position + 1)
-                if consumer.takes(position, self.messages[position - 1][0])
+                if consumer.includes(position, self.messages[position - 1][0])
             ]
-            for position in taken:
+            for position in recipients:
                 consumer.own += 1
                 consumer.backlog_bytes += self.messages[position - 1][1]
-            if not taken:
+            if not recipients:
                 continue
-            is_skipped = ledger.is_settled(consumer.id, taken[0])
-            self._listener.took(consumer, before_bytes, now_s, is_skipped)
+            is_skipped = ledger.is_settled(consumer.id, recipients[0])
+            self._listener.backlog_grew(consumer, before_bytes, now_s, is_skipped)
             if is_skipped:
-                for position in taken:
-                    self._end(consumer, position, "full")
+                for position in recipients:
+                    self._settle_as(consumer, position, "full")
 
-    def _end(self, consumer, position, fate):
+    def _settle_as(self, consumer, position, result):
         """Record a result if the message is pending for the consumer; return whether it was."""
-        if position in consumer.fates or not 0 < position <= self.last_position:
+        if position in consumer.results or not 0 < position <= self.last_position:
             return False
         path, size = self.messages[position - 1]
-        if not consumer.takes(position, path):
+        if not consumer.includes(position, path):
             return False
-        consumer.fates[position] = fate
-        consumer.skipped += fate in {"skipped", "full"}
+        consumer.results[position] = result
+        consumer.skipped += result in {"skipped", "full"}
         consumer.backlog_bytes -= size
         return True
 
-    def means(self, consumer, position):
+    def matches_filter(self, consumer, position):
         """Return whether a message passes the consumer's replay filter, if it has one."""
         return consumer.text in self.bodies[position - 1]
 
     def _settle(self, index, value, ledger, now_s):
-        consumer = self._living(value.consumer)
+        consumer = self._current(value.consumer)
         for first, last in value.ranges if consumer is not None else ():
             for position in range(first, last + 1):
-                if position <= self.last_position and not self.means(consumer, position):
-                    self._end(consumer, position, "not meant")
-                elif self._end(consumer, position, "delivered"):
+                if position <= self.last_position and not self.matches_filter(consumer, position):
+                    self._settle_as(consumer, position, "not meant")
+                elif self._settle_as(consumer, position, "delivered"):
                     self._listener.settled(consumer, position)
 
     def _settle_filtered(self, index, value, ledger, now_s):
-        consumer = self._living(value.consumer)
+        consumer = self._current(value.consumer)
         for first, last in value.ranges if consumer is not None else ():
             for position in range(first, last + 1):
-                if self._end(consumer, position, "filtered"):
+                if self._settle_as(consumer, position, "filtered"):
                     consumer.filtered += 1
                     self._listener.filtered(consumer, position)
 
     def _skip(self, index, value, ledger, now_s):
-        consumer = self._living(value.consumer)
+        consumer = self._current(value.consumer)
         for position in range(1, value.through + 1) if consumer is not None else ():
-            self._end(consumer, position, "skipped")
+            self._settle_as(consumer, position, "skipped")
 
     def _erase(self, index, value, ledger, now_s):
         for position in value.positions:
             self.erased.setdefault(position, index)
-            for consumer in self.living():
-                self._end(consumer, position, "skipped")
-            for letter in [one for one in self.letters.values() if one.position == position]:
+            for consumer in self.current_consumers():
+                self._settle_as(consumer, position, "skipped")
+            for letter in [each for each in self.letters.values() if each.position == position]:
                 self._remove_letter(letter, "purged")
 
     def _reject(self, index, value, ledger, now_s):
-        api = self._living(value.consumer)
+        api = self._current(value.consumer)
         for position in value.positions if api is not None else ():
             if value.as_letters:
                 if self.letter_at(api.id, position) is None:
                     continue
-            elif self._end(api, position, "rejected"):
-                for consumer in self.living():
-                    self._end(consumer, position, "rejected")
+            elif self._settle_as(api, position, "rejected"):
+                for consumer in self.current_consumers():
+                    self._settle_as(consumer, position, "rejected")
             else:
                 continue
             self.rejected.add(position)
             self._listener.rejected(position, index, value.as_letters)
 
     def _control(self, index, value, ledger, now_s):
-        consumer = self._living(value.consumer)
+        consumer = self._current(value.consumer)
         if consumer is not None:
-            for each in self.living():
+            for each in self.current_consumers():
                 if consumer.name in {each.name, each.replay_of}:
                     each.paused = value.action == "pause"
 
     def _remember(self, index, value, ledger, now_s):
-        consumer = self._living(value.consumer)
+        consumer = self._current(value.consumer)
         if consumer is not None:
             consumer.remembered = value
 
     # --- Letters ----------------------------------------------------------------------------------
 
     def _make_letters(self, index, value, ledger, now_s):
-        consumer = self._living(value.consumer)
+        consumer = self._current(value.consumer)
         for letter_payload in value.letters:
             older = self.letter_at(value.consumer, letter_payload.position)
             if older is not None:
@@ -336,7 +338,9 @@ class Story:
                 ):
                     continue
                 self._remove_letter(older, "again")
-            elif consumer is None or not self._end(consumer, letter_payload.position, "letter"):
+            elif consumer is None or not self._settle_as(
+                consumer, letter_payload.position, "letter"
+            ):
                 continue
             self.last_letter += 1
             letter = Letter(
@@ -346,8 +350,8 @@ class Story:
             self._at[value.consumer, letter_payload.position] = letter.number
             self._listener.letter_created(letter, letter_payload, older)
 
-    def _remove_letter(self, letter, fate):
-        letter.fate = fate
+    def _remove_letter(self, letter, result):
+        letter.result = result
         del self.letters[letter.number]
         del self._at[letter.consumer, letter.position]
         self._listener.letter_removed(letter)
@@ -359,7 +363,7 @@ class Story:
                 self._remove_letter(letter, "delivered")
 
     def _replay(self, index, value, ledger, now_s):
-        if self._living(value.consumer) is None:
+        if self._current(value.consumer) is None:
             return
         for number in value.letters:
             letter = self.letters.get(number)
@@ -382,19 +386,19 @@ class Story:
                 self._remove_letter(letter, "expired")
 
 
-_ACTS = {
-    ApplyConfig: Story._define,
-    RemoveConsumer: Story._remove_consumer,
-    AcceptMessages: Story._accept,
-    MarkMessagesDelivered: Story._settle,
-    MarkMessagesFilteredOut: Story._settle_filtered,
-    SkipMessages: Story._skip,
-    EraseMessages: Story._erase,
-    RecordConsumerRejections: Story._reject,
-    PauseOrResumeConsumer: Story._control,
-    StoreRetryStates: Story._remember,
-    CreateDeadLetters: Story._make_letters,
-    RemoveDeliveredDeadLetters: Story._settle_letters,
-    ReplayDeadLetters: Story._replay,
-    PurgeDeadLetters: Story._purge,
+_HANDLERS = {
+    ApplyConfig: ReferenceModel._define,
+    RemoveConsumer: ReferenceModel._remove_consumer,
+    AcceptMessages: ReferenceModel._accept,
+    MarkMessagesDelivered: ReferenceModel._settle,
+    MarkMessagesFilteredOut: ReferenceModel._settle_filtered,
+    SkipMessages: ReferenceModel._skip,
+    EraseMessages: ReferenceModel._erase,
+    RecordConsumerRejections: ReferenceModel._reject,
+    PauseOrResumeConsumer: ReferenceModel._control,
+    StoreRetryStates: ReferenceModel._remember,
+    CreateDeadLetters: ReferenceModel._make_letters,
+    RemoveDeliveredDeadLetters: ReferenceModel._settle_letters,
+    ReplayDeadLetters: ReferenceModel._replay,
+    PurgeDeadLetters: ReferenceModel._purge,
 }

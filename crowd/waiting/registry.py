@@ -1,4 +1,4 @@
-"""Waiting for a consumer's response on behalf of a producer, on any node.
+"""Registry of a node's waiting clients, which subscribes to their results at the leader.
 
 Only the leader delivers messages, so a node registers each wait with the leader, either locally or
 over the peer connection (`crowd.peers.wire.SubscribeToDelivery`). The leader's side is
@@ -39,6 +39,7 @@ from crowd.waiting.results import (
     REJECTION_UNKNOWN,
     build_502_response_unavailable,
 )
+from crowd.waiting.states import Phase
 from crowd.waiting.table import UNKNOWN, WaitingClientResult
 from crowd.waiting.transfer import (
     CHUNKS_SINCE,
@@ -97,6 +98,15 @@ class ResponseWaitCounters(msgspec.Struct):
     gone: int = 0
 
 
+class _Subscription(msgspec.Struct):
+    """This node's waits for one message. A retry with the same idempotency key shares them."""
+
+    waits: dict[Deferred[WaitingClientResult | None], tuple[Timer, float]] = {}
+    """Each client's timeout and deadline."""
+    phase: Phase = Phase.SUBSCRIBED
+    release_retry: Timer | None = None
+
+
 class WaitingClientRegistry:
     """Registry of this node's HTTP clients that wait for a consumer's response to their message."""
 
@@ -109,11 +119,7 @@ class WaitingClientRegistry:
         self._clock = clock
         self._engine = engine
         self._waiters = waiters
-        self._waiting: dict[
-            _WaitKey, dict[Deferred[WaitingClientResult | None], tuple[Timer, float]]
-        ] = {}
-        self._resent: set[_WaitKey] = set()  # waits re-sent after a leader change
-        self._releasing: dict[_WaitKey, Timer] = {}  # expired waits, with their next request
+        self._subscriptions: dict[_WaitKey, _Subscription] = {}
         self._sender = ConsumerResponseChunker(clock, engine.peers.send)
         self._receiver = ConsumerResponseReassembler()
         self.in_flight = 0
@@ -150,9 +156,11 @@ class WaitingClientRegistry:
         pending: Deferred[WaitingClientResult | None] = Deferred()
         key = (position, consumer)
         timer = self._clock.callLater(within_s, self._on_wait_timeout, key, pending)
-        self._waiting.setdefault(key, {})[pending] = timer, self._clock.seconds() + within_s
+        known = self._subscriptions.get(key)
+        subscription = self._subscriptions[key] = known or _Subscription()
+        subscription.waits[pending] = timer, self._clock.seconds() + within_s
         self.in_flight += 1
-        if key in self._releasing or self._try_subscribe_to_delivery(key, within_s):
+        if (known and known.phase.is_releasing) or self._try_subscribe_to_delivery(key, within_s):
             return pending
         if self._may_be_rejected(key):  # the leader may have an earlier wait with the same key
             self._end_wait(key)
@@ -179,7 +187,8 @@ class WaitingClientRegistry:
     ) -> None:
         """Stop waiting for a consumer's response because the client left. `pending` will not fire."""
         key = (position, consumer)
-        wait = self._waiting.get(key, {}).pop(pending, None)
+        subscription = self._subscriptions.get(key)
+        wait = None if subscription is None else subscription.waits.pop(pending, None)
         if wait is None:
             return
         _cancel_if_active(wait[0])
@@ -189,12 +198,10 @@ class WaitingClientRegistry:
 
     def _unsubscribe_from_unawaited_delivery(self, key: _WaitKey) -> None:
         """Cancel a message's wait at the leader if no client of this node waits for it any more."""
-        if self._waiting[key]:
+        if self._subscriptions[key].waits:
             return
         position, consumer = key
-        del self._waiting[key]
-        self._resent.discard(key)
-        _cancel_if_active(self._releasing.pop(key, None))
+        _cancel_if_active(self._subscriptions.pop(key).release_retry)
         leader = self._engine.raft.leader
         if self._engine.raft.is_leader:
             self._waiters.remove_waiter(consumer, position, _LOCAL_NODE)
@@ -204,13 +211,13 @@ class WaitingClientRegistry:
     def start_graceful_shutdown(self) -> None:
         """Let no more clients wait, and end the active waits after `DRAIN_S`."""
         self._closed = True
-        if self._waiting:
+        if self._subscriptions:
             self._clock.callLater(DRAIN_S, self._end_all_waits)
 
     def close(self) -> None:
         """Reject new waits and end the active ones immediately."""
         self._closed = True
-        for key in list(self._waiting):
+        for key in list(self._subscriptions):
             self._end_wait_without_release(key)
 
     def _subscribe_to_delivery_as_leader(
@@ -277,30 +284,36 @@ class WaitingClientRegistry:
         self._engine.peers.send(peer, notice)
 
     def _on_leader_result(self, key: _WaitKey, result: WaitingClientResult) -> None:
-        if key in self._resent and key not in self._releasing and result == UNKNOWN:
+        subscription = self._subscriptions.get(key)
+        if subscription is None:
+            return  # late or unsolicited
+        phase = subscription.phase
+        if phase is Phase.RESUBSCRIBED and result == UNKNOWN:
             self._end_wait(key)  # the sender may not know what an earlier leader logged
-        elif key in self._resent and result.state == "delivered" and not result.status:
+        elif not result.status and result.state == "delivered" and phase.has_leader_changed:
             self._respond_to_clients(key, self._error_if_consumer_response_lost(key) or result)
         else:
             self._respond_to_clients(key, result)
 
     def _respond_to_clients(self, key: _WaitKey, result: WaitingClientResult) -> None:
-        """Complete all waits for a message. A late or unsolicited outcome is ignored."""
-        self._resent.discard(key)
-        _cancel_if_active(self._releasing.pop(key, None))
-        waiting = self._waiting.pop(key, {})
-        self.in_flight -= len(waiting)
-        for pending, (timer, _) in waiting.items():
+        """Complete all waits for a message. Does nothing if they have ended."""
+        subscription = self._subscriptions.pop(key, None)
+        if subscription is None:
+            return
+        _cancel_if_active(subscription.release_retry)
+        self.in_flight -= len(subscription.waits)
+        for pending, (timer, _) in subscription.waits.items():
             counter = result.state if timer.active() else "late"
             _cancel_if_active(timer)
             setattr(self.counters, counter, getattr(self.counters, counter) + 1)
             pending.callback(None if result == UNKNOWN else result)
 
     def _on_wait_timeout(self, key: _WaitKey, result: Deferred[WaitingClientResult | None]) -> None:
-        if key in self._releasing or self._may_be_rejected(key):
+        subscription = self._subscriptions[key]
+        if subscription.phase.is_releasing or self._may_be_rejected(key):
             self._end_wait(key)  # also for a retry with the same key, which shares the subscription
             return
-        del self._waiting[key][result]
+        del subscription.waits[result]
         self._unsubscribe_from_unawaited_delivery(key)
         self.in_flight -= 1
         self.counters.late += 1
@@ -317,7 +330,8 @@ class WaitingClientRegistry:
 
     def _end_wait(self, key: _WaitKey) -> None:
         """Respond to a message's clients now, or once the leader has released their wait."""
-        if key in self._waiting and key not in self._releasing:
+        subscription = self._subscriptions.get(key)
+        if subscription is not None and not subscription.phase.is_releasing:
             self._request_release(key, self._clock.seconds() + RELEASE_TIMEOUT_S)
 
     def _request_release(self, key: _WaitKey, until_s: float) -> None:
@@ -328,8 +342,11 @@ class WaitingClientRegistry:
         elif self._clock.seconds() >= until_s or not self._may_be_rejected(key):
             self._end_wait_without_release(key)
         else:
-            retry = self._clock.callLater(RELEASE_RETRY_S, self._request_release, key, until_s)
-            self._releasing[key] = retry
+            subscription = self._subscriptions[key]
+            subscription.phase = subscription.phase.after_expiry()
+            subscription.release_retry = self._clock.callLater(
+                RELEASE_RETRY_S, self._request_release, key, until_s
+            )
             self._try_subscribe_to_delivery(key, _NO_TIME_LEFT_S)
 
     def _end_wait_without_release(self, key: _WaitKey) -> None:
@@ -359,20 +376,20 @@ class WaitingClientRegistry:
         That may answer a client, which may post again at once, so it must run outside this Raft
         tick.
         """
-        if self._waiting and not self._resend_scheduled:
+        if self._subscriptions and not self._resend_scheduled:
             self._resend_scheduled = True
             self._clock.callLater(0, self._resubscribe_to_deliveries)
 
     def _resubscribe_to_deliveries(self) -> None:
         self._resend_scheduled = False
-        for key, waits in list(self._waiting.items()):
-            self._resent.add(key)
-            until_s = max((until_s for _, until_s in waits.values()), default=0.0)
-            if until_s > self._clock.seconds() and key not in self._releasing:
+        for key, subscription in list(self._subscriptions.items()):
+            subscription.phase = subscription.phase.after_leader_change()
+            until_s = max((until_s for _, until_s in subscription.waits.values()), default=0.0)
+            if until_s > self._clock.seconds() and not subscription.phase.is_releasing:
                 self._try_subscribe_to_delivery(key, until_s - self._clock.seconds())
 
     def _end_all_waits(self) -> None:
-        for key in list(self._waiting):
+        for key in list(self._subscriptions):
             self._end_wait(key)
 
 

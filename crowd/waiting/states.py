@@ -1,10 +1,45 @@
-"""How a client waits for an attempt, and the verdict on the attempt's result. Pure."""
+"""States of a wait: its phase on the client's node, and its mode and verdict on the leader. Pure."""
 
 from __future__ import annotations
 
 from enum import Enum, auto
 
 from crowd.delivery.scheduling.outcome import ClientErrorAction
+
+
+class Phase(Enum):
+    """How far a node's subscription to a message's result has got. A result ends it in any phase.
+
+    | phase                  | on a leader change     | when a wait expires    |
+    |------------------------|------------------------|------------------------|
+    | SUBSCRIBED             | RESUBSCRIBED           | RELEASING              |
+    | RESUBSCRIBED           | RESUBSCRIBED           | RELEASING_RESUBSCRIBED |
+    | RELEASING              | RELEASING_RESUBSCRIBED | RELEASING              |
+    | RELEASING_RESUBSCRIBED | RELEASING_RESUBSCRIBED | RELEASING_RESUBSCRIBED |
+
+    A wait for a write that cannot be rejected needs no release, and simply ends when it expires.
+    """
+
+    SUBSCRIBED = auto()
+    RESUBSCRIBED = auto()
+    """The leader has changed, so the API's response may have been lost with the previous one."""
+    RELEASING = auto()
+    """The node has asked the leader to confirm that it will not drop the write."""
+    RELEASING_RESUBSCRIBED = auto()
+
+    @property
+    def is_releasing(self) -> bool:
+        return self in {Phase.RELEASING, Phase.RELEASING_RESUBSCRIBED}
+
+    @property
+    def has_leader_changed(self) -> bool:
+        return self in {Phase.RESUBSCRIBED, Phase.RELEASING_RESUBSCRIBED}
+
+    def after_leader_change(self) -> Phase:
+        return Phase.RELEASING_RESUBSCRIBED if self.is_releasing else Phase.RESUBSCRIBED
+
+    def after_expiry(self) -> Phase:
+        return Phase.RELEASING_RESUBSCRIBED if self.has_leader_changed else Phase.RELEASING
 
 
 class WaitMode(Enum):

@@ -1,0 +1,240 @@
+"""Runs each row of the table in `crowd.waiting`, from a client's request to the ledger.
+
+Three real engines, dispatchers and HTTP servers run in virtual time. Only the senders are fakes.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import NamedTuple
+
+import pytest
+from twisted.internet.defer import Deferred, succeed
+from twisted.internet.error import ConnectionLost
+from twisted.python.failure import Failure
+
+import crowd.waiting
+from crowd.config.loader import from_text
+from crowd.delivery.dispatcher import Dispatcher
+from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
+from crowd.delivery.waiting_hooks import TOO_LARGE
+from crowd.http.client.failure import FailureKind
+from crowd.http.server.listener import HTTPChannelFactory
+from crowd.model.message import Position
+from crowd.node.engine_adapters import LocalMessageLog
+from crowd.producers.ingress import RequestHandlerDependencies, RouterBuilder, per_process_limits
+from crowd.producers.proxy.upstream import UpstreamRegistry
+from crowd.waiting.client import ConsumerResponseRelay
+from crowd.waiting.policy import waiting_hooks
+from crowd.waiting.registry import RELEASE_TIMEOUT_S, WaitingClientRegistry
+from crowd.waiting.table import WaiterTable
+from tests.unit.producers.conftest import Producer
+from tests.unit.replica.cluster import Cluster
+
+WAIT_S = 3
+API_BODY = b"from the API"
+CONFIGURATION = """
+[node]
+directory = "/data"
+
+[[route]]
+path = "/orders"
+wait = "{wait_s} s"
+{route}
+
+[[consumer]]
+name = "api"
+url = "http://127.0.0.1:8080"
+{consumer}
+"""
+HEADERS = {"upstream": b"", "prefer": b"Prefer: wait=9\r\n", "conditional": b'If-Match: "1"\r\n'}
+NOT_IDEMPOTENT = "idempotent = false"
+BATCH = 'batch = { format = "ndjson", count = 2, linger = "10 ms" }'
+AUDIT = '[[consumer]]\nname = "audit"\nurl = "http://127.0.0.1:8081"'
+
+
+class Row(NamedTuple):
+    wait: str
+    result: str
+    client_gets: str
+    state: str
+    log_records: str
+
+
+def table_rows():
+    lines = [line for line in crowd.waiting.__doc__.splitlines() if line.startswith("|")]
+    return [Row(*map(str.strip, line.strip("|").split("|"))) for line in lines[2:]]
+
+
+class FakeSender:
+    """Returns `results` in turn and repeats the last. A Deferred is returned as it is."""
+
+    def __init__(self, results):
+        self._results = list(results)
+
+    def attempt(self, message, metadata):
+        result = self._results.pop(0) if len(self._results) > 1 else self._results[0]
+        return result if isinstance(result, Deferred) else succeed(result)
+
+    def attempt_batch(self, items):
+        return self.attempt(*items[0]).addCallback(lambda result: [result] * len(items))
+
+    def close(self):
+        pass
+
+    def abort(self):
+        pass
+
+
+class Site:
+    """A cluster in front of an API that returns `results`. Clients connect to a follower."""
+
+    def __init__(self, wait, *results, consumer=""):
+        route = 'response_from = "upstream"' if wait == "upstream" else ""
+        text = CONFIGURATION.format(wait_s=WAIT_S, route=route, consumer=consumer)
+        self._configuration = configuration = from_text(text, "/")
+        self._headers = HEADERS[wait]
+        self._senders = {"api": FakeSender(results), "audit": FakeSender([ConsumerResponse(200)])}
+        self.cluster = cluster = Cluster()
+        cluster.definitions = configuration.routes, configuration.consumers
+        cluster.start().run(4)
+        self.leader, self.follower = cluster.engines[cluster.leader], cluster.followers[0]
+        self._servers = {name: self._serve(engine) for name, engine in cluster.engines.items()}
+        cluster.run(1)
+
+    def _serve(self, engine):
+        clock, waiters, configuration = self.cluster.clock, WaiterTable(), self._configuration
+        dispatcher = Dispatcher(
+            clock, self.cluster.chance, engine.ledger, engine, lambda each: self._senders[each.name],
+            waiting_hooks(waiters), lambda: False, self.cluster.fatal.append,
+        )  # fmt: skip
+        engine.applied_hooks.append(dispatcher.on_entries_applied)
+        if engine is self.leader:
+            dispatcher.start_delivering()
+        registry = WaitingClientRegistry(clock, engine, waiters)
+        registry.configure(configuration)
+        log = LocalMessageLog(engine)
+        backend = RequestHandlerDependencies(log, log, partial(ConsumerResponseRelay, registry))
+        routes = RouterBuilder(backend, UpstreamRegistry(clock, 1, b"node"))
+        router = routes.build_router(configuration)
+        return HTTPChannelFactory(clock, router, per_process_limits(configuration), lambda: 0)
+
+    def post(self, run_s=0.3, node=None):
+        """Send the write from a new client. A second call is a retry with the same key."""
+        self.client = Producer(self._servers[node or self.follower].buildProtocol(None))
+        self.client.send(
+            b"POST /orders HTTP/1.1\r\nHost: shop.test\r\nIdempotency-Key: 1\r\n%b"
+            b"Content-Length: 3\r\n\r\npen" % self._headers
+        )
+        self.cluster.run(run_s)
+        return self
+
+    def disconnect(self):
+        self.client.channel.connectionLost(Failure(ConnectionLost()))
+        self.cluster.run(0.1)
+
+    def observe(self):
+        """Return the table's last three columns, once every wait has ended."""
+        cluster = self.cluster
+        until_s = cluster.clock.seconds() + WAIT_S + RELEASE_TIMEOUT_S
+        cluster.run_until(lambda: self.client.answers or cluster.clock.seconds() > until_s)
+        cluster.run(0.5)
+        assert not cluster.fatal
+        ledger, position = self.leader.ledger, Position(1)
+        assert ledger.last_position == position
+        logged = ledger.final_outcome(ledger.consumer_id("api"), position) or "pending"
+        answers = self.client.answers
+        self.post(node=cluster.leader)
+        is_key_freed = ledger.last_position > position
+        if logged == "rejected":
+            assert is_key_freed
+        elif is_key_freed:
+            logged += ", key freed"
+        if not answers:
+            return "nothing", "", logged
+        (answer,) = answers
+        source = "API's" if answer.body == API_BODY else "crowd's"
+        return f"{source} {answer.status}", answer.fields[b"crowd-state"].decode(), logged
+
+
+def response(status, **fields):
+    return ConsumerResponse(status, headers_and_body=((), API_BODY), **fields)
+
+
+def plain(*results, consumer=""):
+    return lambda wait: Site(wait, *results, consumer=consumer).post()
+
+
+def never_responds(consumer=""):
+    return lambda wait: Site(wait, Deferred(), consumer=consumer).post()
+
+
+def rejected_after_a_200(wait):
+    site = Site(wait, attempt := Deferred()).post(WAIT_S + 0.5)
+    assert site.client.statuses == [200]
+    site.post()
+    attempt.callback(response(422))
+    return site
+
+
+def rejected_after_another_delivery(wait):
+    site = Site(wait, attempt := Deferred(), consumer=AUDIT).post()
+    site.disconnect()
+    ledger = site.leader.ledger
+    site.cluster.run_until(lambda: ledger.is_settled(ledger.consumer_id("audit"), Position(1)))
+    site.post()
+    attempt.callback(response(422))
+    return site
+
+
+def rejected_with_an_old_member(wait):
+    site = Site(wait, response(422))
+    site.leader.formats.record_peer_format(site.cluster.followers[1], 2)
+    return site.post()
+
+
+def rejected_after_the_client_left(wait):
+    site = Site(wait, attempt := Deferred(), response(422)).post()
+    site.disconnect()
+    attempt.callback(response(422))
+    return site
+
+
+def leader_unreachable(wait):
+    site = Site(wait, Deferred()).post()
+    site.cluster.wires.partition(site.follower)
+    return site
+
+
+SCENARIOS = {
+    **{str(status): plain(response(status)) for status in (201, 412, 422, 429, 500)},
+    "303 after a write": plain(response(303, is_successful_redirect=True)),
+    "201, too large to keep": plain(ConsumerResponse(201, unavailable_reason=TOO_LARGE)),
+    "422, too large to keep": plain(ConsumerResponse(422, unavailable_reason=TOO_LARGE)),
+    "201, to a batch": plain(ConsumerResponse(201), consumer=BATCH),
+    "422, the write had got a 200": rejected_after_a_200,
+    "422, another consumer has it": rejected_after_another_delivery,
+    "422, a member is too old": rejected_with_an_old_member,
+    "422, the client has left": rejected_after_the_client_left,
+    "500, and 201 to a retry": plain(response(500), response(201)),
+    "500, not idempotent": plain(response(500), consumer=NOT_IDEMPOTENT),
+    "timeout, not idempotent": plain(
+        AttemptFailure(FailureKind.TIMEOUT, "slow"), consumer=NOT_IDEMPOTENT
+    ),
+    "no connection": plain(AttemptFailure(FailureKind.CONNECT, "refused")),
+    "cannot be sent": plain(AttemptFailure(FailureKind.UNDELIVERABLE, "invalid")),
+    "none in time": never_responds(),
+    "none in time, not idempotent": never_responds(NOT_IDEMPOTENT),
+    "none in time, leader unreachable": leader_unreachable,
+    "none, the filter excludes it": never_responds('filter = { "header:X-Shop" = "a" }'),
+}
+
+
+@pytest.mark.parametrize("row", table_rows(), ids=lambda row: f"{row.wait}: {row.result}")
+def test_client_and_log_get_what_the_table_says(row):
+    site = SCENARIOS[row.result](row.wait)
+    assert site.observe() == (row.client_gets, row.state, row.log_records)
+
+
+def test_every_scenario_has_a_row():
+    assert {row.result for row in table_rows()} == SCENARIOS.keys()

@@ -39,10 +39,8 @@ from crowd.http.client.buffered_exchange import (
     LargeResponseSemaphore,
 )
 from crowd.http.client.client import TreqClient
-from crowd.http.client.endpoint import make_endpoint
-from crowd.http.client.failure import FailureKind
-from crowd.http.client.pool import Pool
-from crowd.http.client.request import parse_destination
+from crowd.http.client.failure import FailureKind, InstanceDownError
+from crowd.http.client.pool_factory import make_pool, parse_destinations
 from crowd.model.definition import url_origin
 from crowd.model.disclosure import own_text
 from crowd.model.errors import AttemptFailedError, MessageProcessingError, SecretUnreadableError
@@ -58,6 +56,7 @@ if TYPE_CHECKING:
     from crowd.delivery.formats.encoder import EncodedRequest
     from crowd.delivery.oauth2 import AccessToken
     from crowd.delivery.scheduling.outcome import AttemptResult
+    from crowd.http.client.instance import InstanceStatus
     from crowd.http.client.request import DeliveryMetadata, HTTPAddress
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import Message
@@ -81,16 +80,13 @@ class HTTPSender:
     ) -> None:
         """Raise ValueError for a bad address. Secrets are read on first use.
 
-        `wall_s` returns Unix time, for signatures. `make_pool` describes the other callbacks.
+        `wall_s` returns Unix time, for signatures. `Pool` describes the other callbacks.
         """
-        self._destination = destination = parse_destination(
-            definition.url,
-            definition.path,
-            preserves_host_header=options.KEEP_HOST.value_or_default(definition),
-        )
+        self._destinations = parse_destinations(definition)
         self._pool = make_pool(
-            reactor, destination, definition, holds_leader_lease, record_reactor_time_s
-        )
+            reactor, self._destinations, definition, may_send=holds_leader_lease,
+            record_time=record_reactor_time_s, concurrency_max=definition.concurrency,
+        )  # fmt: skip
         self._client = TreqClient(self._pool)
         self._keyring: SecretKeyring[SigningKey] = SecretKeyring(
             definition.secrets, reactor.seconds
@@ -101,7 +97,7 @@ class HTTPSender:
         self._has_credentials = self._credentials.is_configured or has_oauth2
         self._name = definition.name
         self._overrides = OutcomesByStatus.from_definition(definition)
-        self._encoder = RequestEncoder(definition, destination)
+        self._encoder = RequestEncoder(definition, self._destinations[0])
         self._wall_s = wall_s
         self._slots = LargeResponseSemaphore()
         self._redirects_logged: set[bool] = set()
@@ -151,7 +147,7 @@ class HTTPSender:
 
     def _send(self, request: EncodedRequest, metadata: DeliveryMetadata) -> Deferred[Any]:
         exchange = BufferedExchange(request.head, request.body, request.response_bytes_max)
-        exchange.no_retry = not metadata.repeatable
+        exchange.is_repeatable = metadata.repeatable
         return self._client.send_request(exchange)
 
     def _send_and_buffer_full_response(
@@ -160,8 +156,11 @@ class HTTPSender:
         """Send a request whose complete response is kept for a waiting client."""
         exchange = BufferedExchange(request.head, request.body, BODY_BYTES_MAX, awaited=True)
         exchange.slots, exchange.on_slow_body = self._slots, metadata.on_slow_body
-        exchange.no_retry = not metadata.repeatable
+        exchange.is_repeatable = metadata.repeatable
         return self._client.send_request(exchange)
+
+    def instance_statuses(self) -> list[InstanceStatus]:
+        return self._pool.balancer.statuses()
 
     def close(self) -> None:
         self._stop_refreshing_credentials()
@@ -242,10 +241,16 @@ class HTTPSender:
             date = headers.getRawHeaders(b"date")
             wait_s = parse_retry_after_s(retry_after[0], date[0] if date else None)
         is_bulk_rejected = status >= 300 and self._encoder.has_results_in_body
-        result = ConsumerResponse(status, wait_s, excerpt, is_bulk_rejected=is_bulk_rejected)
+        is_isolated = status >= 500 and self._pool.balancer.is_failure_isolated(original.instance)
+        result = ConsumerResponse(
+            status, wait_s, excerpt, is_bulk_rejected=is_bulk_rejected, is_isolated=is_isolated
+        )
         if 300 <= status <= 399:
             return self._mark_redirect_success_or_failure(
-                result, headers.getRawHeaders(b"location", []), message
+                result,
+                headers.getRawHeaders(b"location", []),
+                message,
+                self._destinations[original.instance.server_index],
             )
         return result
 
@@ -265,14 +270,16 @@ class HTTPSender:
         return replace(result, unavailable_reason=dropped)
 
     def _mark_redirect_success_or_failure(
-        self, result: ConsumerResponse, locations: list[bytes], message: Message | None
+        self,
+        result: ConsumerResponse,
+        locations: list[bytes],
+        message: Message | None,
+        destination: HTTPAddress,
     ) -> ConsumerResponse:
         """Add a redirect's target to the result, and whether it counts as success."""
         target = self._encoder.request_target(message)
-        leads_to, reason = classify_redirect(
-            result.status, locations, self._destination, target, message
-        )
-        if self._destination.prefix or self._destination.path is not None:
+        leads_to, reason = classify_redirect(result.status, locations, destination, target, message)
+        if destination.prefix or destination.path is not None:
             leads_to = url_origin(leads_to)  # the path may repeat a token from the configured path
         is_truncated = len(leads_to) >= URL_LENGTH_MAX
         leads_to = redact_text(leads_to, self._recent_secrets(), is_truncated=is_truncated)
@@ -299,28 +306,9 @@ class HTTPSender:
         """Return the result for an expected error, and raise any other again."""
         error = failure.value
         if isinstance(error, AttemptFailedError):
-            return AttemptFailure(FailureKind(error.kind), own_text(error.detail))
+            is_isolated = isinstance(error, InstanceDownError)
+            return AttemptFailure(FailureKind(error.kind), own_text(error.detail), is_isolated)
         if isinstance(error, SecretUnreadableError):
             return AttemptFailure(FailureKind.UNSIGNED, own_text(str(error)))
         assert error is not None
         raise error
-
-
-def make_pool(
-    reactor: Any, destination: HTTPAddress, definition: ConsumerDefinition,
-    holds_leader_lease: Callable[[], bool], record_reactor_time_s: Callable[[float], None],
-) -> Pool:  # fmt: skip
-    """Return a consumer's connection pool; raise ValueError if its host or networks are invalid.
-
-    The pool writes a request only if `holds_leader_lease()` returns true. It reports
-    the seconds that it spends on responses to `record_reactor_time_s`.
-    """
-    return Pool(
-        reactor,
-        make_endpoint(reactor, destination, definition),
-        definition.timeout_us / 1e6,
-        secure=destination.scheme == "https",
-        may_send=holds_leader_lease,
-        record_time=record_reactor_time_s,
-        concurrency_max=definition.concurrency,
-    )

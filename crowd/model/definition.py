@@ -262,8 +262,19 @@ class ConsumerDefinition(CborStruct, frozen=True):
         _require_sorted_options(self.options)
 
 
+_SOCKET_URL: Final = re.compile(r"https?://unix:(/[^:]*)")
+
+
+def unix_socket_path(url: str) -> str | None:
+    """Return the socket of a URL in nginx's form ``http://unix:/run/app.sock:/path``, else None."""
+    match = _SOCKET_URL.match(url)
+    return None if match is None else match[1]
+
+
 def url_origin(url: str) -> str:
     """Return the scheme, host and port of `url`, without the path, which may contain a token."""
+    if socket_url := _SOCKET_URL.match(url):
+        return socket_url[0]
     scheme, separator, rest = url.partition("://")
     return scheme + separator + rest.partition("/")[0]
 

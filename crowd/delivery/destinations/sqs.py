@@ -24,11 +24,11 @@ from crowd.config.destinations.sqs import SESSION_TOKEN, parse_sqs_queue, uses_c
 from crowd.delivery.destinations.aws_credentials import ConfiguredAWSKey, CredentialChain
 from crowd.delivery.destinations.record import combine_repeated_headers, header_value_as_utf8
 from crowd.delivery.destinations.sender import QueueOrTableSender, error_to_failure
-from crowd.delivery.http_sender import make_pool
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
 from crowd.http.client.buffered_exchange import BufferedExchange
 from crowd.http.client.client import TreqClient
 from crowd.http.client.failure import FailureKind
+from crowd.http.client.pool_factory import make_pool
 from crowd.http.client.request import parse_destination
 from crowd.model.disclosure import ErrorText, own_text
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
@@ -206,10 +206,11 @@ class SQSSender(QueueOrTableSender):
         destination = parse_destination(self._queue.endpoint, None)
         self._pool = make_pool(
             self.reactor,
-            destination,
+            [destination],
             definition,
-            self.holds_leader_lease,
-            self.record_reactor_time_s,
+            may_send=self.holds_leader_lease,
+            record_time=self.record_reactor_time_s,
+            concurrency_max=definition.concurrency,
         )
         self._keys: CredentialChain | ConfiguredAWSKey
         if uses_credential_chain(definition):

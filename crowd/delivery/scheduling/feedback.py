@@ -81,6 +81,8 @@ class AttemptFeedback:
         - A failure on crowd's side is ignored.
         - So is that of a redelivered dead letter, which has failed before, unless it tests an open
           breaker.
+        - So is that of one instance while another is healthy, unless it tests an open breaker or is
+          configured to open it. The pool avoids that instance, so the consumer is not failing.
         - A status that is configured to dead-letter the message counts as a success.
         """
         breaker, queue, position = self.breaker, self._queue, flight.message.position
@@ -88,6 +90,8 @@ class AttemptFeedback:
             return
         if outcome is Outcome.DEAD:
             self.record_success(now_s)
+            return
+        if result.is_isolated and not flight.is_probe and outcome is not Outcome.HOLD:
             return
         reason, wait_s = describe_result(result), self._settings.backoff.retry_after_s(result)
         if wait_s is not None:

@@ -69,6 +69,7 @@ class ConsumerResponse(msgspec.Struct, frozen=True, gc=False):
     - `is_bulk_rejected`: a bulk API stored none of a batch, even if the status would count as
       delivered for one message.
     - `unavailable_reason`: why the full response could not be kept for a waiting client.
+    - `is_isolated`: the instance that responded is down, while another is healthy.
     """
 
     status: int
@@ -79,16 +80,19 @@ class ConsumerResponse(msgspec.Struct, frozen=True, gc=False):
     is_successful_redirect: bool = False
     is_bulk_rejected: bool = False
     unavailable_reason: str = ""
+    is_isolated: bool = False
 
 
 class AttemptFailure(msgspec.Struct, frozen=True, gc=False):
     """An attempt that got no response, with a human-readable reason.
 
-    The reason is private, unless it is an `ErrorText` with a public form.
+    The reason is private, unless it is an `ErrorText` with a public form. `is_isolated` is as in
+    `ConsumerResponse`.
     """
 
     kind: FailureKind
     reason: str
+    is_isolated: bool = False
 
 
 AttemptResult: TypeAlias = ConsumerResponse | AttemptFailure
@@ -246,7 +250,8 @@ def may_have_been_processed(result: AttemptResult, overrides: OutcomesByStatus) 
         return False
     if result.status in _AFTER_A_WRITE:
         return not is_login_page(result.redirect_target)
-    return result.status >= 500 and result.status not in {502, 503}
+    # A gateway responds 502 both if it could not connect and if the application died mid-request.
+    return result.status >= 500 and result.status != 503
 
 
 def is_consumer_wide_failure(result: AttemptResult) -> bool:

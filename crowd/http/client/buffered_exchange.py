@@ -75,6 +75,7 @@ class BufferedResponse(TwistedResponseAdapter):
 
     def __init__(self, connection: ClientConnection, body: bytes, *, is_complete: bool) -> None:
         self.code = connection.status
+        self.instance = connection.instance
         self.raw_headers = connection.headers
         self.body = body
         self.is_complete = is_complete

@@ -8,6 +8,8 @@ of one transport read.
 
 from __future__ import annotations
 
+from contextlib import suppress
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import httptools
@@ -28,10 +30,11 @@ from crowd.sockets.direct_write import DirectWriteProtocol
 from crowd.sockets.error_text import describe_failure
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from twisted.internet.defer import Deferred
 
+    from crowd.http.client.instance import Instance
     from crowd.http.client.proxy_headers import Header
     from crowd.model.clock import Clock
 
@@ -94,8 +97,14 @@ class HTTPExchange:
     head: bytes
     body: bytes
     deferred: Deferred[Any] | None = None
-    connect_until_s = deadline_s = 0.0
-    reused = no_retry = False
+    started_s = connect_until_s = deadline_s = 0.0
+    is_repeatable = True
+    """Whether the server may receive the request twice. This decides how the pool sends it."""
+    outlasts_timeout = False
+    """Whether a timeout may be followed by a second one on another instance."""
+    reused = was_resent = False
+    errors: Mapping[Instance, AttemptFailedError] = MappingProxyType({})
+    """The instances on which it has failed, and which are not tried again."""
     closes_connection = False
     ntlm_client_key: object = None
     """The client, if this is part of an NTLM or Negotiate handshake."""
@@ -105,8 +114,6 @@ class HTTPExchange:
     """Whether more than `head` and `body` may follow, so that `on_request_sent` must be called."""
     is_websocket = False
     """Whether this is a WebSocket handshake, so that 101 (Switching Protocols) ends it."""
-    idle_s_max = float("inf")
-    """Maximum idle time of a connection that this exchange may reuse."""
 
     @property
     def awaits_request_body(self) -> bool:
@@ -124,6 +131,9 @@ class HTTPExchange:
 
     def on_slow_response(self, connection: ClientConnection) -> None:
         """React to a slow response. Called at least twice a second until it ends or times out."""
+
+    def record_error(self, instance: Instance, error: AttemptFailedError) -> None:
+        self.errors = {**self.errors, instance: error}
 
     def succeed(self, response: Any) -> None:
         deferred, self.deferred = self.deferred, None
@@ -151,6 +161,9 @@ class ClientConnectionPool(Protocol):
     def on_connection_broken(
         self, connection: ClientConnection, exchange: HTTPExchange, error: AttemptFailedError
     ) -> None: ...
+    def record_failure(
+        self, connection: ClientConnection, exchange: HTTPExchange, error: AttemptFailedError
+    ) -> AttemptFailedError: ...
     def remove_connection(self, connection: ClientConnection) -> None: ...
 
 
@@ -170,14 +183,17 @@ class ClientConnection(DirectWriteProtocol):
     closing = False
     """Whether it is sending its last buffered bytes; see `close_after_writes`."""
 
-    def __init__(self, pool: ClientConnectionPool, first_exchange: HTTPExchange) -> None:
-        self.exchange: HTTPExchange | None = first_exchange
+    def __init__(
+        self, pool: ClientConnectionPool, instance: Instance, first_exchange: HTTPExchange | None
+    ) -> None:
+        self.instance = instance
+        self.exchange = first_exchange
         self.deadline_s = self.reusable_until_s = 0.0
         self.is_ready = self.is_closed = False
         self.pool = pool
         self._seconds = pool.clock.seconds
         self._write_some = None
-        self._paused = self._request_sent = False
+        self._paused = self.is_request_sent = False
         self._keeps_alive = True
         self._parser: Any = httptools.HttpResponseParser(self)
         self._reset_response_state()
@@ -192,7 +208,8 @@ class ClientConnection(DirectWriteProtocol):
     # --- The transport's side -------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        self.transport.setTcpNoDelay(True)
+        with suppress(AttributeError):  # a UNIX socket has no such option
+            self.transport.setTcpNoDelay(True)
         if not self.pool.secure:
             self._write_some = getattr(self.transport, "writeSomeData", None)
             self.handshakeCompleted()
@@ -204,22 +221,23 @@ class ClientConnection(DirectWriteProtocol):
     def assign_exchange(self, exchange: HTTPExchange) -> None:
         self._reset_response_state()
         self.exchange = exchange
-        self._request_sent = False
+        self.is_request_sent = False
         self.deadline_s = exchange.deadline_s
 
-    def send_request(self, exchange: HTTPExchange) -> None:
-        self._request_sent = True
+    def send_request(self, exchange: HTTPExchange, head: bytes) -> None:
+        """Write the request, with `head` as adapted to this connection."""
+        self.is_request_sent = True
         if self._write_some is None:
-            self.transport.writeSequence((exchange.head, exchange.body))
+            self.transport.writeSequence((head, exchange.body))
         else:
-            self.write(exchange.head + exchange.body)
+            self.write(head + exchange.body)
         if exchange.is_duplex:
             self.got_continue = False
             exchange.on_request_sent(self)
 
     def dataReceived(self, data: bytes) -> None:
         exchange = self.exchange
-        if exchange is None or not self._request_sent:  # unsolicited data
+        if exchange is None or not self.is_request_sent:  # unsolicited data
             if self.closing:
                 return
             self.abort()
@@ -331,7 +349,8 @@ class ClientConnection(DirectWriteProtocol):
         exchange = self.exchange
         self.abort()
         if exchange is not None:
-            exchange.on_connection_error(self, AttemptFailedError(kind, reason))
+            error = self.pool.record_failure(self, exchange, AttemptFailedError(kind, reason))
+            exchange.on_connection_error(self, error)
 
     @property
     def is_reusable(self) -> bool:
@@ -374,6 +393,8 @@ class ClientConnection(DirectWriteProtocol):
             self.version = self._parser.get_http_version()
             self._keeps_alive = self._parser.should_keep_alive()
             self.head_complete = True
+            if (status >= 500 or self.instance.needs_successes) and self.exchange is not None:
+                self.instance.record_response(status, self.exchange.started_s, self._seconds())
             if self.version == "1.0" and has_header(self.headers, TRANSFER_ENCODING):
                 self.has_excess_data = True  # the framing is unreliable (RFC 9112, 6.1)
         elif status < 100:

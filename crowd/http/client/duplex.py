@@ -4,7 +4,7 @@
 Supports ``Expect: 100-continue`` (RFC 9110, 10.1.1), responses that arrive before the request body
 has ended (RFC 9112, 9.5) and WebSocket tunnels (RFC 6455, 4).
 
-Invariants: the request is written to at most one connection. The upstream sees the end of the body
+Invariants: a streamed body is written to at most one connection. The upstream sees the end of the body
 only if the client sent all of it. The client is not read while the upstream's write buffer is full.
 """
 
@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from crowd.http.client.streaming_exchange import StreamedResponse
     from crowd.model.errors import AttemptFailedError
 
-REUSE_WITHIN_S: Final = 1.0
-"""Maximum idle time of a reused connection, because these requests cannot be retried. It is half of
-the shortest keep-alive timeout in common use (Gunicorn's 2 s).
+_SAFE_REQUESTS: Final = (b"GET ", b"HEAD ", b"OPTIONS ")
+"""Starts of the requests that may be repeated (RFC 9110, 9.2.1). PUT and DELETE are idempotent, but
+a copy left on a hung instance could take effect after the client's next write.
 """
 
 CONTINUE_AFTER_CHECKS: Final = 2
@@ -65,19 +65,17 @@ def build_hop_by_hop_header_lines(source: RequestBodySource, *, is_websocket: bo
 
 
 class UnstoredRequestExchange(StreamedResponseExchange):
-    """A request proxied without being stored, and never retried. `body` is sent with the head."""
+    """A request proxied without being stored. `body` is sent with the head."""
 
-    is_duplex = True
-    idle_s_max = REUSE_WITHIN_S
-
-    def on_request_sent(self, connection: ClientConnection) -> None:  # noqa: ARG002  the interface
-        self.no_retry = True
+    def __init__(self, head: bytes, body: bytes, ntlm_client_key: object = None) -> None:
+        super().__init__(head, body, ntlm_client_key)
+        self.is_repeatable = head.startswith(_SAFE_REQUESTS)
 
 
 class FullDuplexExchange(UnstoredRequestExchange):
     """A proxied request whose body, or WebSocket frames, are streamed from the client `source`."""
 
-    _streams_request = True
+    is_duplex = _streams_request = True
 
     def __init__(
         self, head: bytes, body: bytes, ntlm_client_key: object = None,
@@ -85,6 +83,8 @@ class FullDuplexExchange(UnstoredRequestExchange):
     ) -> None:  # fmt: skip
         super().__init__(head, body, ntlm_client_key)
         self.is_websocket = is_websocket
+        # A body can be read from `source` only once. WebSocket frames follow only the response.
+        self.is_repeatable = is_websocket
         self._source: RequestBodySource | None = source  # until the body has ended
         self._chunked = source.length is None and not is_websocket
         self._connection: ClientConnection | None = None  # while the body is being written to it
@@ -104,7 +104,6 @@ class FullDuplexExchange(UnstoredRequestExchange):
     # --- The request ------------------------------------------------------------------------------
 
     def on_request_sent(self, connection: ClientConnection) -> None:
-        super().on_request_sent(connection)
         if not self.is_websocket:
             self._attach_body_source(connection)
 

@@ -1,16 +1,22 @@
 # ruff: noqa: N802, N803 - Twisted's names
 """Client endpoints: DNS lookup, egress filtering, connecting and TLS.
 
-A name is resolved once per connection, and only addresses that pass the egress filter are connected
-to, which defeats DNS rebinding. Several addresses are raced 0.3 s apart (RFC 8305).
+Only addresses that have passed the egress filter are connected to, which defeats DNS rebinding. An
+HTTP pool balances over all addresses of a name (`NamedServer`). For other protocols, the name is
+resolved for each connection, and its addresses are raced 0.3 s apart (RFC 8305).
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias
 
 from twisted.internet.defer import Deferred, fail, succeed
-from twisted.internet.endpoints import HostnameEndpoint, TCP4ClientEndpoint, TCP6ClientEndpoint
+from twisted.internet.endpoints import (
+    HostnameEndpoint,
+    TCP4ClientEndpoint,
+    TCP6ClientEndpoint,
+    UNIXClientEndpoint,
+)
 from twisted.internet.interfaces import (
     IHostnameResolver,
     IHostResolution,
@@ -26,6 +32,8 @@ from crowd.model.errors import AttemptFailedError
 from crowd.sockets.descriptors import is_near_open_file_limit
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from crowd.http.client.request import HTTPAddress
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
@@ -38,6 +46,8 @@ ADDRESSES_MAX: Final = 16
 _LISTED_MAX: Final = 4
 """Rejected addresses listed in an error, which appears in the log and the status."""
 
+_NO_DESCRIPTORS: Final = "too few file descriptors; raise ulimit -n"
+
 
 class ClientEndpoint(Protocol):
     """Twisted's IStreamClientEndpoint, together with the address that it connects to."""
@@ -46,6 +56,17 @@ class ClientEndpoint(Protocol):
     """Host and port, as written in a URL."""
 
     def connect(self, protocolFactory: Any, /) -> Deferred[Any]: ...
+
+
+class NamedServer(NamedTuple):
+    """A host name and port. `resolve` fires with an endpoint for each of its permitted addresses."""
+
+    authority: str
+    resolve: Callable[[], Deferred[list[ClientEndpoint]]]
+
+
+Server: TypeAlias = ClientEndpoint | NamedServer
+"""What one configured URL refers to."""
 
 
 @implementer(IResolutionReceiver)
@@ -125,9 +146,7 @@ class EgressFilteredEndpoint:
     def connect(self, protocolFactory: Any, /) -> Deferred[Any]:
         """Connect; fail with AttemptFailedError if the host has no permitted address."""
         if is_near_open_file_limit():
-            return fail(
-                AttemptFailedError(FailureKind.CONNECT, "too few file descriptors; raise ulimit -n")
-            )
+            return fail(AttemptFailedError(FailureKind.CONNECT, _NO_DESCRIPTORS))
         if self._address is None:
             return self._resolve().addCallback(self._connect_to_addresses, protocolFactory)
         kind = TCP4ClientEndpoint if self._address.version == 4 else TCP6ClientEndpoint
@@ -180,6 +199,20 @@ class EgressFilteredEndpoint:
         return endpoint.connect(factory)  # type: ignore[no-any-return]  # untyped
 
 
+class UnixEndpoint:
+    """A `ClientEndpoint` for a UNIX socket. Egress rules concern networks, so they do not apply."""
+
+    def __init__(self, reactor: Any, path: str) -> None:
+        kind: Any = UNIXClientEndpoint  # untyped in Twisted
+        self._endpoint = kind(reactor, path, timeout=int(CONNECT_TIMEOUT_S))
+        self.authority = f"unix:{path}"
+
+    def connect(self, protocolFactory: Any, /) -> Deferred[Any]:
+        if is_near_open_file_limit():
+            return fail(AttemptFailedError(FailureKind.CONNECT, _NO_DESCRIPTORS))
+        return self._endpoint.connect(protocolFactory)  # type: ignore[no-any-return]  # untyped
+
+
 class TLSEndpoint:
     def __init__(self, endpoint: ClientEndpoint, tls: ConsumerTLS) -> None:
         self._endpoint = endpoint
@@ -198,11 +231,31 @@ class TLSEndpoint:
 
 def make_endpoint(
     reactor: Any, destination: HTTPAddress, definition: ConsumerDefinition | RouteDefinition
-) -> ClientEndpoint:
-    """Return a consumer's or upstream's endpoint. Raises ValueError for a bad host or network."""
-    host = destination.host
+) -> Server:
+    """Return the server of a consumer's or upstream's URL. Raises ValueError for a bad host or network."""
+    host, port = destination.host, destination.port
+    tls = None
+    if destination.scheme == "https":
+        tls = ConsumerTLS(reactor, destination.tls_server_name or host, definition.proof)
+
+    def with_tls(endpoint: ClientEndpoint) -> ClientEndpoint:
+        return endpoint if tls is None else TLSEndpoint(endpoint, tls)
+
+    if destination.socket_path is not None:
+        return with_tls(UnixEndpoint(reactor, destination.socket_path))
     egress_filter = EgressFilter(definition.reach)
-    plain = EgressFilteredEndpoint(reactor, host, destination.port, egress_filter)
-    if destination.scheme != "https":
-        return plain
-    return TLSEndpoint(plain, ConsumerTLS(reactor, host, definition.proof))
+    plain = EgressFilteredEndpoint(reactor, host, port, egress_filter)
+    if parse_ip(host) is not None:
+        return with_tls(plain)
+
+    def to_endpoints(addresses: list[str]) -> list[ClientEndpoint]:
+        endpoints = []
+        for address in dict.fromkeys(addresses):
+            endpoint = EgressFilteredEndpoint(reactor, address, port, egress_filter)
+            endpoint.authority += f" ({host})"
+            endpoints.append(with_tls(endpoint))
+        return endpoints
+
+    return NamedServer(
+        plain.authority, lambda: plain.resolve_allowed_addresses().addCallback(to_endpoints)
+    )

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from enum import StrEnum
 
+from crowd.model.errors import AttemptFailedError
+
 
 class FailureKind(StrEnum):
     """Why a delivery attempt or proxied request got no complete response."""
@@ -44,3 +46,7 @@ class FailureKind(StrEnum):
     """A queue or table rejected the message for its permissions or routing, like HTTP 403."""
     MISPLACED = "misplaced"
     """No message can be written: the login failed, or the queue or table is missing or unusable."""
+
+
+class InstanceDownError(AttemptFailedError):
+    """A request failed on an instance that is down, while another instance is healthy."""

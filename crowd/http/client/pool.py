@@ -1,14 +1,23 @@
 """Connection pool for one consumer or upstream: the IAgent under treq.
 
-It enforces connect, response and idle timeouts, and sends an `HTTPExchange`'s bytes unchanged
-(invariant I9; docs/internals/decisions/0007-treq-over-own-agent.md).
+It spreads requests over the service's instances (`crowd.http.client.balancer`), enforces connect,
+response and idle timeouts, and sends an `HTTPExchange`'s bytes unchanged, except for Host and
+Connection (invariant I9; docs/internals/decisions/0007-treq-over-own-agent.md).
+
+A server may close an idle connection just as a request is written to it, and the client cannot tell
+whether that request was processed (RFC 9112, 9.3.1). One flag, `is_repeatable`, decides:
+
+- A repeatable request reuses a connection. If no byte of a response arrives, it is resent once: on
+  a new connection if the old one was reused, or else to another healthy instance.
+- Any other request gets a new connection, and is written at most once.
+- A request of either kind that has not been written moves on to the next instance.
 
 NTLM and Negotiate authenticate the connection (RFC 4559, section 6), so any later request on it
 would run as that user. Such a request gets a dedicated connection, which is kept only after a 401,
 and only for the same client's next handshake step.
 
-Invariant: open connections never exceed the peak number of concurrent exchanges, plus
-`AUTH_CONNECTIONS_MAX`. An idle connection is used before a new one is opened.
+Invariant: an instance's idle connections never exceed its peak number of concurrent exchanges. At
+most `AUTH_CONNECTIONS_MAX` further connections wait for a handshake step.
 """
 
 from __future__ import annotations
@@ -17,29 +26,29 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred
-from twisted.internet.protocol import Factory
 from twisted.web.iweb import IAgent
 from zope.interface import implementer
 
+from crowd.http.client.balancer import Balancer
 from crowd.http.client.connection import ClientConnection, HTTPExchange
+from crowd.http.client.dial import Dial
 from crowd.http.client.endpoint import CONNECT_TIMEOUT_S
-from crowd.http.client.failure import FailureKind
+from crowd.http.client.failure import FailureKind, InstanceDownError
+from crowd.http.client.request import with_connection_close, with_host
 from crowd.model.errors import AttemptFailedError
-from crowd.sockets.error_text import describe_failure
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
-    from twisted.python.failure import Failure
-
-    from crowd.http.client.endpoint import ClientEndpoint
+    from crowd.http.client.endpoint import Server
+    from crowd.http.client.instance import Instance
     from crowd.model.clock import Clock, Timer
 
 IDLE_S: Final = 4.0
 """Below the 5 s idle timeout of Node.js and Apache, so that requests rarely race with a close."""
 
 CONNECTION_AGE_MAX_S: Final = 30.0
-"""Makes a DNS change take effect within a minute, even under steady traffic."""
+"""Lets a layer 4 balancer in front of the service move the load, even under steady traffic."""
 
 TIMEOUT_CHECK_S: Final = 0.5
 """Maximum interval between timeout checks. One shared timer avoids a per-request cost."""
@@ -55,28 +64,23 @@ once.
 AUTH_CONNECTIONS_MAX: Final = 256
 """Maximum connections reserved for unfinished handshakes. The oldest is evicted."""
 
-
-class _ClientConnectionFactory(Factory):
-    noisy = False  # do not log every connection
-
-    def __init__(self, connection: ClientConnection) -> None:
-        self._connection = connection
-
-    def buildProtocol(self, addr: Any) -> ClientConnection:  # noqa: ARG002, N802  Twisted's names
-        return self._connection
+_INSTANCE_FAULTS: Final = frozenset(
+    {FailureKind.TLS, FailureKind.TIMEOUT, FailureKind.BROKEN, FailureKind.MALFORMED}
+)
 
 
 @implementer(IAgent)
 class Pool:
-    """HTTP/1.1 connection pool for one server, which runs `HTTPExchange`s and times them out."""
+    """HTTP/1.1 connection pool for one service, which runs `HTTPExchange`s and times them out."""
 
     def __init__(
         self,
         clock: Clock,
-        endpoint: ClientEndpoint,
+        servers: Server | list[Server],
         timeout_s: float,
         *,
         secure: bool,
+        host_headers: Sequence[bytes] = (),
         may_send: Callable[[], bool] | None = None,
         record_time: Callable[[float], None] | None = None,
         concurrency_max: float = float("inf"),
@@ -87,10 +91,12 @@ class Pool:
         a streamed response it applies to the head and then to each chunk. `may_send` checks the
         leader lease just before writing. `record_time` receives the time spent processing
         responses. Exchanges beyond `concurrency_max` are queued; the caller must limit their
-        number.
+        number. `host_headers`, if any, has the Host header to send to each of `servers`.
         """
         self.clock = clock
-        self._endpoint = endpoint
+        self._servers = servers if isinstance(servers, list) else [servers]
+        self.balancer = Balancer(clock, self._servers, timeout_s)
+        self._host_headers = host_headers
         self.timeout_s = timeout_s
         self.secure = secure
         self._may_send = may_send
@@ -98,9 +104,9 @@ class Pool:
         self.concurrency_max = concurrency_max
         self._check_interval_s = min(TIMEOUT_CHECK_S, max(TIMEOUT_CHECK_MIN_S, timeout_s / 10))
         self._open: set[ClientConnection] = set()
-        self._idle: list[ClientConnection] = []  # subset of `_open`
+        self._idle_count = 0  # each instance lists its own
         self._auth_connections: dict[object, ClientConnection] = {}  # subset of `_open`
-        self._connecting: dict[HTTPExchange, Deferred[Any]] = {}
+        self._connecting: dict[HTTPExchange, Dial] = {}
         self._queued: deque[HTTPExchange] = deque()
         self._unsent: list[tuple[ClientConnection, HTTPExchange]] = []  # for the next iteration
         self._check_timer: Timer | None = None
@@ -108,8 +114,8 @@ class Pool:
 
     @property
     def origin(self) -> str:
-        """Scheme, host and port of the server, as the start of a URL."""
-        return f"{'https' if self.secure else 'http'}://{self._endpoint.authority}"
+        """Scheme, host and port of the first server, as the start of a URL."""
+        return f"{'https' if self.secure else 'http'}://{self._servers[0].authority}"
 
     # --- IAgent -----------------------------------------------------------------------------------
 
@@ -122,8 +128,9 @@ class Pool:
     ) -> Deferred[Any]:
         """Send an `HTTPExchange`. Fires with its response, or fails with AttemptFailedError.
 
-        Fires within the timeout plus `TIMEOUT_CHECK_S`. The timeout starts when the exchange leaves
-        the queue, where it waits at most one further timeout. Cancelling aborts the exchange.
+        Fires within the timeout plus `TIMEOUT_CHECK_S`, or twice that if it `outlasts_timeout`. The
+        timeout starts when the exchange leaves the queue, where it waits at most one further
+        timeout. Cancelling aborts the exchange.
         """
         exchange = bodyProducer
         if not isinstance(exchange, HTTPExchange):
@@ -139,28 +146,26 @@ class Pool:
 
     @property
     def _is_full(self) -> bool:
-        in_flight = len(self._connecting) + len(self._open) - len(self._idle)
+        in_flight = len(self._connecting) + len(self._open) - self._idle_count
         return in_flight >= self.concurrency_max
 
     def _start_exchange(self, exchange: HTTPExchange) -> None:
-        now_s = self.clock.seconds()
+        now_s = exchange.started_s = self.clock.seconds()
         exchange.deadline_s = now_s + self.timeout_s
+        connection = None
         if exchange.ntlm_client_key is not None:
             connection = self._auth_connections.pop(exchange.ntlm_client_key, None)
-        else:
-            connection = self._idle.pop() if self._idle else None
-            if (
-                connection is not None
-                and now_s + IDLE_S - connection.deadline_s > exchange.idle_s_max
-            ):
-                connection.close_idle()
-                connection = None
         if connection is None:
-            self._connect(exchange)
-            return
+            instance = self.balancer.only_instance or self.balancer.choose(now_s)
+            may_reuse = exchange.is_repeatable and exchange.ntlm_client_key is None
+            if instance is None or not (may_reuse and instance.idle):
+                self._connect(exchange, instance)
+                return
+            connection = instance.idle.pop()
+            self._idle_count -= 1
         exchange.reused = True
         connection.assign_exchange(exchange)
-        if len(self._open) - len(self._idle) <= IMMEDIATE_WRITES_MAX:
+        if len(self._open) - self._idle_count <= IMMEDIATE_WRITES_MAX:
             self._send_unless_lease_expired(connection, exchange)
             return
         if not self._unsent:
@@ -178,7 +183,14 @@ class Pool:
     ) -> None:
         # The leader lease may have expired since the attempt began, if the process was suspended.
         if self._may_send is None or self._may_send():
-            connection.send_request(exchange)
+            head = exchange.head
+            if self._host_headers:
+                head = with_host(head, self._host_headers[connection.instance.server_index])
+            if not exchange.is_repeatable and exchange.ntlm_client_key is None:
+                # No such request can reuse the connection. If the server closes it, no local port
+                # is left in TIME_WAIT.
+                head, exchange.closes_connection = with_connection_close(head), True
+            connection.send_request(exchange, head)
         else:
             connection.abort()
             exchange.fail(
@@ -188,7 +200,8 @@ class Pool:
     def close(self) -> None:
         """Reject new exchanges, and close each connection once it is idle."""
         self._closed = True
-        for connection in [*self._idle, *self._auth_connections.values()]:
+        idle = [each for each in self._open if each in each.instance.idle]
+        for connection in [*idle, *self._auth_connections.values()]:
             connection.close_idle()
 
     def abort(self) -> None:
@@ -218,38 +231,38 @@ class Pool:
     def _fail_unconnected_exchange(
         self, exchange: HTTPExchange, kind: FailureKind, reason: str
     ) -> None:
-        exchange.fail(AttemptFailedError(kind, reason))
-        connecting = self._connecting.get(exchange)
-        if connecting is not None:
-            connecting.cancel()
+        dial = self._connecting.pop(exchange, None)
+        if dial is not None:
+            dial.cancel()
         elif exchange in self._queued:
             self._queued.remove(exchange)
+        exchange.fail(AttemptFailedError(kind, reason))
 
     # --- Connecting -------------------------------------------------------------------------------
 
-    def _connect(self, exchange: HTTPExchange) -> None:
-        now_s = self.clock.seconds()
+    def _connect(self, exchange: HTTPExchange, instance: Instance | None) -> None:
         exchange.reused = False
-        exchange.connect_until_s = min(exchange.deadline_s, now_s + CONNECT_TIMEOUT_S)
-        connection = ClientConnection(self, exchange)
-        connection.deadline_s = exchange.connect_until_s
-        connection.reusable_until_s = now_s + CONNECTION_AGE_MAX_S
-        connecting = self._endpoint.connect(_ClientConnectionFactory(connection))
-        self._connecting[exchange] = connecting
-        connecting.addCallback(self._on_connected, exchange)
-        connecting.addErrback(self._on_connect_failed, exchange)
+        exchange.connect_until_s = min(
+            exchange.deadline_s, self.clock.seconds() + CONNECT_TIMEOUT_S
+        )
+        dial = self._connecting[exchange] = Dial(self, exchange)
+        dial.start(instance)
         self._schedule_timeout_check()
 
-    def _on_connected(self, connection: ClientConnection, exchange: HTTPExchange) -> None:
-        del self._connecting[exchange]
-        if not connection.is_closed:
+    def create_connection(
+        self, instance: Instance, exchange: HTTPExchange | None
+    ) -> ClientConnection:
+        connection = ClientConnection(self, instance, exchange)
+        if exchange is not None:
+            del self._connecting[exchange]
+            connection.deadline_s = exchange.connect_until_s
+            connection.reusable_until_s = self.clock.seconds() + CONNECTION_AGE_MAX_S
             self._open.add(connection)
+            instance.connections.add(connection)
+        return connection
 
-    def _on_connect_failed(self, reason: Failure, exchange: HTTPExchange) -> None:
+    def on_dial_failed(self, exchange: HTTPExchange, error: AttemptFailedError) -> None:
         del self._connecting[exchange]
-        error = reason.value
-        if not isinstance(error, AttemptFailedError):
-            error = AttemptFailedError(FailureKind.CONNECT, describe_failure(reason))
         exchange.fail(error)
 
     def on_connection_ready(self, connection: ClientConnection) -> None:
@@ -279,7 +292,8 @@ class Pool:
         ):  # the age limit does not apply during a handshake
             self._pin_connection_for_auth_handshake(connection, exchange.ntlm_client_key)
         elif now_s < connection.reusable_until_s:
-            self._idle.append(connection)
+            connection.instance.idle.append(connection)
+            self._idle_count += 1
         else:
             connection.close_idle()
         if self._queued:
@@ -296,31 +310,73 @@ class Pool:
         connection.ntlm_client_key = ntlm_client_key
         self._auth_connections[ntlm_client_key] = connection
 
+    # --- Failures ---------------------------------------------------------------------------------
+
     def on_connection_broken(
         self, connection: ClientConnection, exchange: HTTPExchange, error: AttemptFailedError
     ) -> None:
-        """Retry once on a new connection if a reused one broke before any response byte.
-
-        The server most likely closed it while idle. If it did process the request, the duplicate is
-        acceptable: reads are idempotent (RFC 9110, 9.2.2), and messages are delivered at least once
-        with the same id (invariant I4).
-        """
-        got_no_response = error.kind == FailureKind.BROKEN and connection.received == 0
-        if (
-            got_no_response and exchange.reused and not exchange.no_retry and not self._closed
-            and exchange.deferred is not None and self.clock.seconds() < exchange.deadline_s
-        ):  # fmt: skip
-            exchange.no_retry = True
-            self._connect(exchange)
-            self.remove_connection(connection)
-        else:
-            self.remove_connection(connection)
+        error = self.record_failure(connection, exchange, error)
+        # Reconnect first, so that a queued exchange does not take this one's slot.
+        is_continued = self._continue_on_new_connection(connection, exchange, error)
+        self.remove_connection(connection)
+        if not is_continued:
             exchange.on_connection_error(connection, error)
+
+    def record_failure(
+        self, connection: ClientConnection, exchange: HTTPExchange, error: AttemptFailedError
+    ) -> AttemptFailedError:
+        """Charge an error to the connection's instance, if it is at fault. Return what to report."""
+        if (
+            error.kind not in _INSTANCE_FAULTS
+            or connection.head_complete
+            or _was_closing(connection, exchange, error)
+        ):
+            return error
+        instance, now_s = connection.instance, self.clock.seconds()
+        if error.kind == FailureKind.TLS:
+            instance.record_connect_failure(error.detail, now_s)
+        else:
+            instance.record_failure(error.detail, exchange.started_s, now_s)
+        if self.balancer.is_failure_isolated(instance):
+            return InstanceDownError(error.kind, error.detail)
+        return error
+
+    def _continue_on_new_connection(
+        self, connection: ClientConnection, exchange: HTTPExchange, error: AttemptFailedError
+    ) -> bool:
+        """Give a failed exchange a new connection if that is safe and may help; return whether so."""
+        if connection.received or exchange.deferred is None:
+            return False
+        is_written = connection.is_request_sent
+        if is_written and (not exchange.is_repeatable or exchange.was_resent or self._closed):
+            return False
+        instance, now_s = connection.instance, self.clock.seconds()
+        was_closing = _was_closing(connection, exchange, error)
+        has_other = self.balancer.has_healthy_instance(besides=instance)
+        # Instances that are down are offered only requests that have not been written.
+        if not (was_closing or has_other or (instance.has_peers and not is_written)):
+            return False
+        is_late = now_s >= exchange.deadline_s
+        if is_late and (exchange.was_resent or not exchange.outlasts_timeout):
+            return False
+        if is_late:
+            exchange.deadline_s = now_s + self.timeout_s
+        exchange.was_resent |= is_written or is_late
+        exchange.started_s = now_s
+        if was_closing:
+            # The instance may be stopping, so another is preferred. It remains a candidate.
+            self._connect(exchange, self.balancer.choose(now_s, [instance]) if has_other else None)
+        else:
+            exchange.record_error(instance, error)
+            self._connect(exchange, None)
+        return True
 
     def remove_connection(self, connection: ClientConnection) -> None:
         self._open.discard(connection)
-        if connection in self._idle:
-            self._idle.remove(connection)
+        connection.instance.connections.discard(connection)
+        if connection in connection.instance.idle:
+            connection.instance.idle.remove(connection)
+            self._idle_count -= 1
         if self._auth_connections.get(connection.ntlm_client_key) is connection:
             del self._auth_connections[connection.ntlm_client_key]
         if self._queued:
@@ -340,7 +396,8 @@ class Pool:
         self._check_timer = None
         now_s = self.clock.seconds()
         for exchange in [each for each in self._connecting if each.connect_until_s <= now_s]:
-            self._fail_unconnected_exchange(exchange, FailureKind.CONNECT, "connection timed out")
+            if exchange in self._connecting:  # unless an earlier failure's callback cancelled it
+                self._connecting[exchange].time_out()
         for connection in list(self._open):
             active = connection.exchange
             if active is None:
@@ -352,8 +409,25 @@ class Pool:
                 active.on_slow_response(connection)
             elif connection.is_ready:
                 reason = f"{active.timeout_text} within {self.timeout_s:g} s"
-                connection.abort_with_error(FailureKind.TIMEOUT, reason)
+                self._time_out(connection, active, AttemptFailedError(FailureKind.TIMEOUT, reason))
             else:
-                connection.abort_with_error(FailureKind.TLS, "TLS handshake timed out")
+                error = AttemptFailedError(FailureKind.TLS, "TLS handshake timed out")
+                self._time_out(connection, active, error)
         self._start_queued_exchanges()
         self._schedule_timeout_check()
+
+    def _time_out(
+        self, connection: ClientConnection, exchange: HTTPExchange, error: AttemptFailedError
+    ) -> None:
+        error = self.record_failure(connection, exchange, error)
+        is_continued = self._continue_on_new_connection(connection, exchange, error)
+        connection.abort()
+        if not is_continued:
+            exchange.on_connection_error(connection, error)
+
+
+def _was_closing(
+    connection: ClientConnection, exchange: HTTPExchange, error: AttemptFailedError
+) -> bool:
+    """Return whether the server most likely closed the connection because it was idle."""
+    return exchange.reused and error.kind == FailureKind.BROKEN and connection.received == 0

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from crowd.http.client.header_templates import OMITTED, HeaderTemplateCache, header_line_template
+from crowd.model.definition import unix_socket_path, url_origin
 from crowd.model.message import INTERNAL_HEADER_NAMES, VERSION_HEADER
 from crowd.model.units import format_timestamp
 
@@ -56,6 +57,8 @@ class HTTPAddress(msgspec.Struct, frozen=True):
       header is sent instead, if it has one.
     - `prefix`: the path of the consumer's URL, which is prepended to every target.
     - `path`: if set, replaces the producer's path, and also the query if `path` contains one.
+    - `socket_path`: if set, the UNIX socket to connect to. The host is then ``localhost``.
+    - `tls_server_name`: if set, replaces `host` in SNI and certificate verification.
     """
 
     scheme: str
@@ -65,6 +68,8 @@ class HTTPAddress(msgspec.Struct, frozen=True):
     prefix: bytes
     path: bytes | None
     preserves_host_header: bool = False
+    socket_path: str | None = None
+    tls_server_name: str | None = None
 
 
 class DeliveryMetadata(msgspec.Struct, frozen=True, gc=False):
@@ -88,6 +93,10 @@ def parse_destination(
     url: str, fixed_path: str | None, *, preserves_host_header: bool = False
 ) -> HTTPAddress:
     """Parse an HTTP consumer's URL; raise ValueError with the reason if it is invalid."""
+    socket_path = unix_socket_path(url)
+    if socket_path is not None:
+        path = url.removeprefix(url_origin(url)).removeprefix(":")
+        url = f"{url.partition(':')[0]}://localhost{path}"
     parts = urlsplit(url)
     if parts.scheme not in _PORTS:
         raise ValueError("url: expected http:// or https://")
@@ -108,7 +117,20 @@ def parse_destination(
         parts.path.rstrip("/").encode("ascii"),
         None if fixed_path is None else fixed_path.encode("ascii"),
         preserves_host_header,
+        socket_path,
     )
+
+
+def with_host(head: bytes, host: bytes) -> bytes:
+    """Replace the value of Host, which is the first header of every head that crowd serializes."""
+    start = head.index(b"\r\nHost: ") + len(b"\r\nHost: ")
+    return head[:start] + host + head[head.index(b"\r\n", start) :]
+
+
+def with_connection_close(head: bytes) -> bytes:
+    """Append ``Connection: close`` to a head that ends with its blank line, unless it has one."""
+    line = CONNECTION_CLOSE + b"\r\n"
+    return head if b"\r\n" + line in head else head[:-2] + line + b"\r\n"
 
 
 def to_origin_form(target: bytes) -> bytes:

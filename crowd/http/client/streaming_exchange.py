@@ -122,6 +122,7 @@ class StreamedResponseExchange(HTTPExchange):
     _streams_request = False
     """If so, the end of the response also depends on the request."""
     timeout_text = "no data received"
+    outlasts_timeout = True  # nothing else would retry the request
     _response: StreamedResponse | None = None
     _overhead_bytes = 0  # bytes since the last body chunk
 

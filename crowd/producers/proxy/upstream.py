@@ -13,9 +13,8 @@ from crowd.credentials.http_auth import HTTPAuthCredentials, replace_headers
 from crowd.http.client.client import TreqClient
 from crowd.http.client.endpoint import make_endpoint
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.pool import Pool
+from crowd.http.client.pool_factory import make_pool, parse_destinations
 from crowd.http.client.proxy_headers import build_upstream_request_head
-from crowd.http.client.request import parse_destination
 from crowd.http.client.streaming_exchange import StreamedResponseExchange
 from crowd.model.definition import url_origin
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
@@ -25,8 +24,7 @@ if TYPE_CHECKING:
 
     from twisted.internet.defer import Deferred
 
-    from crowd.http.client.endpoint import ClientEndpoint
-    from crowd.http.client.request import HTTPAddress
+    from crowd.http.client.pool_factory import EndpointFactory
     from crowd.model.clock import Clock
     from crowd.model.definition import RouteDefinition
     from crowd.model.message import Message
@@ -85,27 +83,22 @@ class ProxyMetrics:
 
 
 class Upstream:
-    """HTTP client for one upstream server, with a limit on concurrent GET, HEAD and OPTIONS."""
+    """HTTP client for one upstream service, with a limit on concurrent GET, HEAD and OPTIONS."""
 
     _log = Logger()
 
     def __init__(self, registry: UpstreamRegistry, route: RouteDefinition) -> None:
         """Create the client without connecting. Raises ValueError for an invalid upstream URL."""
         assert route.upstream is not None, "a proxied route must have an upstream URL"
-        self.url = route.upstream
+        self.name = url_origin(route.upstream)
         self.counters = registry.counters
         clock = registry.reactor
         self._clock: Clock = clock
         self._reads_max = registry.reads_max
-        endpoint = registry.endpoint_for(clock, parse_destination(route.upstream, None), route)
         self._in_flight = 0
-        self._destination = parse_destination(
-            route.upstream,
-            None,
-            preserves_host_header=options.UPSTREAM_KEEP_HOST.value_or_default(route),
-        )
-        secure = self._destination.scheme == "https"
-        self.pool = Pool(clock, endpoint, route.timeout_us / 1e6, secure=secure)
+        destinations = parse_destinations(route)
+        self._destination = destinations[0]
+        self.pool = make_pool(clock, destinations, route, registry.endpoint_for)
         self._client = TreqClient(self.pool)
         self._credentials = HTTPAuthCredentials(options.UPSTREAM_LOGIN, route, clock.seconds)
         self._unlogged = 0
@@ -177,7 +170,7 @@ class Upstream:
             self._next_log_s = now_s + LOG_EVERY_S
             self._log.warn(
                 "{what} {upstream} failed: {why}: {words} ({count} since the last report)",
-                what=log_prefix, upstream=url_origin(self.url), why=_FAILURE_LABELS[error.kind],
+                what=log_prefix, upstream=self.name, why=_FAILURE_LABELS[error.kind],
                 words=error.detail, count=self._unlogged,
             )  # fmt: skip
             self._unlogged = 0
@@ -195,7 +188,7 @@ class UpstreamRegistry:
     reactor: Any
     reads_max: int
     node_id: bytes
-    endpoint_for: Callable[[Any, HTTPAddress, RouteDefinition], ClientEndpoint] = make_endpoint
+    endpoint_for: EndpointFactory = make_endpoint
     spool_storage: SpoolStorage | None = None
 
     def __post_init__(self) -> None:

@@ -25,7 +25,7 @@ def front_with(answer, **definition):
 @pytest.mark.parametrize("method", [b"POST", b"PATCH"])
 @pytest.mark.parametrize(
     ("answer", "status"),
-    [(response(500), 500), (response(504), 504), (TIMEOUT, 504), (BROKEN, 504)],
+    [*((response(each), each) for each in (500, 502, 504)), (TIMEOUT, 504), (BROKEN, 504)],
 )
 def test_request_that_may_have_been_processed_becomes_a_dead_letter(answer, status, method):
     front = front_with(answer)
@@ -39,10 +39,11 @@ def test_request_that_may_have_been_processed_becomes_a_dead_letter(answer, stat
 @pytest.mark.parametrize(
     ("answer", "method", "definition"),
     [
-        *((each, b"POST", {}) for each in (DOWN, response(429), response(502), response(503))),
+        *((each, b"POST", {}) for each in (DOWN, response(429), response(503))),
         (response(500), b"PUT", {}),
         (TIMEOUT, b"DELETE", {}),
         (response(500), b"POST", {"answers": ResponseStatusRules(retry=("500",))}),
+        (response(502), b"POST", {"answers": ResponseStatusRules(retry=("502",))}),
     ],
 )
 def test_request_that_is_safe_to_repeat_is_retried(answer, method, definition):

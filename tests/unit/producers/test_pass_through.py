@@ -209,6 +209,7 @@ class TestRouting:
         assert (api.taken().count(b"HTTP/1.1"), proxy.endpoint.asked) == (1, [])
         api.says(OK)
         proxy.turn()
+        api = proxy.accept()
         assert api.taken().endswith(b"\r\n\r\n" + b"x" * LARGE)
         assert proxy.endpoint.asked == []
         api.says(OK)
@@ -282,21 +283,23 @@ class TestFailures:
         proxy.wait(61)
         assert (client.statuses, api.aborted, proxy.is_idle) == ([504], True, True)
 
-    @pytest.mark.parametrize("method", [b"POST", b"GET"])
-    def test_request_is_never_sent_twice(self, proxy, method):
-        client, api = proxy.open(head(b"GET"))
-        api.says(OK)
+    @pytest.mark.parametrize("method", [b"POST", b"PUT", b"PATCH", b"DELETE"])
+    def test_write_gets_a_new_connection_and_is_never_sent_twice(self, proxy, method):
+        client, idle = proxy.open(head(b"GET"))
+        idle.says(OK)
         client.send(head(method, length=0))
-        assert api.taken().count(b"HTTP/1.1") == 2
-        api.lose()
+        assert idle.taken().count(b"HTTP/1.1") == 1
+        proxy.accept().lose()
         assert (client.statuses, proxy.endpoint.asked) == ([200, 502], [])
 
-    def test_connection_that_the_api_may_be_closing_is_not_reused(self, proxy):
+    def test_read_is_resent_if_the_api_was_closing_its_connection(self, proxy):
         client, api = proxy.open(head(b"GET"))
         api.says(OK)
-        proxy.wait(1.5)
-        client.send(head(length=0))
-        assert (api.closed, len(proxy.endpoint.asked)) == (True, 1)
+        client.send(head(b"GET"))
+        assert api.taken().count(b"HTTP/1.1") == 2
+        api.lose()
+        proxy.accept().says(OK)
+        assert client.statuses == [200, 200]
 
 
 class TestUploads:

@@ -21,6 +21,7 @@ from zope.interface import implementer
 
 from crowd.delivery.http_sender import HTTPSender
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
+from crowd.http.client.balancer import DNS_REFRESH_S
 from crowd.http.client.egress_filter import EgressFilter
 from crowd.http.client.endpoint import EgressFilteredEndpoint
 from crowd.http.client.failure import FailureKind
@@ -114,10 +115,10 @@ def create_sender(reactor, url, *, proof=None, reach=None):
     return HTTPSender(reactor, definition, lambda: True, lambda _: None)
 
 
-def attempts(reactor, sender, count=1):
+def attempts(reactor, sender, count=1, metadata=NAMING):
     answers = []
     for _ in range(count):
-        sender.attempt(MESSAGE, NAMING).addBoth(answers.append)
+        sender.attempt(MESSAGE, metadata).addBoth(answers.append)
     until = time.monotonic() + 120
     while len(answers) < count:
         assert time.monotonic() < until, "no answer"
@@ -221,7 +222,7 @@ def test_dns_change_is_followed_under_steady_traffic(reactor, names, consumer, r
     names.known["api.internal"] = [[ELSEWHERE]]
     for _ in range(60):
         ask()
-    assert names.asked == ["api.internal"] * 2
+    assert names.asked == ["api.internal"] * (1 + int(60 / DNS_REFRESH_S))
     assert consumer.read.count(b"POST /leads") + moved.read.count(b"POST /leads") == 61
     before = consumer.read
     ask()
@@ -371,6 +372,23 @@ def test_tls_verifies_hostname_and_sends_sni(reactor, names, files, consumer):
     assert attempt(reactor, url, proof=TlsFiles(files.authority)) == ConsumerResponse(200)
     assert consumer.called == [b"api.internal"]
     assert consumer.read.startswith(b"POST /leads HTTP/1.1\r\nHost: api.internal:")
+
+
+def test_tls_failure_moves_even_an_unrepeatable_request_to_the_next_address(
+    reactor, names, files, consumer
+):
+    port = listen(reactor, consumer, files.server_options())
+    untrusted = TLSMemoryBIOFactory(files.server_options(authority=files.theirs), False, consumer)
+    reactor.listenTCP(port, untrusted, interface=ELSEWHERE)
+    names.known["api.internal"] = [[ELSEWHERE, HERE]]
+    sender = create_sender(reactor, f"https://api.internal:{port}", proof=TlsFiles(files.authority))
+    once = DeliveryMetadata("0123abcd-0000000000000009", Position(9), 1, repeatable=False)
+    assert attempts(reactor, sender, metadata=once) == [ConsumerResponse(200)]
+    assert consumer.read.count(b"POST /leads") == 1
+    assert [(each.address, each.state) for each in sender.instance_statuses()] == [
+        (f"{ELSEWHERE}:{port} (api.internal)", "down"),
+        (f"{HERE}:{port} (api.internal)", "up"),
+    ]
 
 
 def test_tls_verifies_ip_address_without_sni(reactor, files, consumer):

@@ -1,0 +1,193 @@
+"""Load balancer over the instances of one HTTP service: every address of every configured URL.
+
+It chooses the instance with the fewest requests in flight, and takes turns among equals. Instances
+that are down (`crowd.http.client.instance`) are chosen only if no other is left, so balancing
+never rejects a request that could have been sent.
+
+Host names are resolved on demand. A request waits for DNS only if no current address is left.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Final
+
+from crowd.http.client.endpoint import NamedServer
+from crowd.http.client.instance import Instance, InstanceState, InstanceStatus
+from crowd.sockets.error_text import describe_failure
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container, Sequence
+
+    from twisted.python.failure import Failure
+
+    from crowd.http.client.endpoint import ClientEndpoint, Server
+    from crowd.model.clock import Clock
+
+DNS_REFRESH_S: Final = 10.0
+"""Interval between lookups while there is traffic. The system's resolver does not report TTLs."""
+
+DNS_EXPIRY_S: Final = 30.0
+"""An address that no lookup has confirmed for this long is not used: it may have a new owner."""
+
+
+class _ResolvedName:
+    """A host name, and its instances according to the last successful lookup."""
+
+    def __init__(self, server: NamedServer, server_index: int) -> None:
+        self.server = server
+        self.server_index = server_index
+        self.instances: list[Instance] = []
+        self.expires_s = -math.inf
+        self.is_resolving = False
+        self.error = ""
+
+    def set_endpoints(self, endpoints: Sequence[ClientEndpoint]) -> None:
+        """Replace the addresses. Those that remain keep their health and connections."""
+        known = {each.endpoint.authority: each for each in self.instances}
+        self.instances = [
+            known.get(each.authority) or Instance(each, self.server_index) for each in endpoints
+        ]
+        is_dual_stack = len({"[" in each.authority for each in endpoints}) > 1
+        for instance in self.instances:
+            instance.is_dual_stack = is_dual_stack
+
+
+class Balancer:
+    """Chooses an instance for each request, and keeps the set of instances current."""
+
+    def __init__(self, clock: Clock, servers: Sequence[Server], probe_timeout_s: float) -> None:
+        """`probe_timeout_s` is how long the result of a probe is awaited before the next one."""
+        self._clock = clock
+        self._probe_timeout_s = probe_timeout_s
+        self._fixed: list[Instance] = []
+        self._names: list[_ResolvedName] = []
+        for index, server in enumerate(servers):
+            if isinstance(server, NamedServer):
+                self._names.append(_ResolvedName(server, index))
+            else:
+                self._fixed.append(Instance(server, index))
+        self._instances: list[Instance] = []
+        self.only_instance: Instance | None = None
+        """The instance, if there is exactly one and it never changes. Saves calling `choose`."""
+        self._refresh_s = -math.inf if self._names else math.inf
+        self._turn = 0
+        self._lookup_waiters: list[Callable[[], None]] = []
+        self._collect_instances()
+        if len(servers) == 1 and self._fixed:
+            self.only_instance = self._fixed[0]
+
+    # --- Choosing ---------------------------------------------------------------------------------
+
+    def choose(self, now_s: float, excluded: Container[Instance] = ()) -> Instance | None:
+        """Return the best instance that is not `excluded`, or None if none is known."""
+        if now_s >= self._refresh_s:
+            self.refresh()
+        instances = self._instances
+        if len(instances) == 1 and not excluded:
+            return instances[0]
+
+        def rank(instance: Instance) -> tuple[int, float, int]:
+            load = (instance.in_flight + 1) / instance.weight(now_s)
+            if now_s >= instance.avoided_until_s:
+                return 0, load, instance.last_turn
+            # Trying an unreachable instance is harmless, unlike trying one that may hang.
+            return (1 if instance.is_unreachable else 2), load, instance.last_turn
+
+        chosen = min((each for each in instances if each not in excluded), key=rank, default=None)
+        if chosen is not None:
+            self._turn = chosen.last_turn = self._turn + 1
+            if chosen.is_down and now_s >= chosen.avoided_until_s:  # one probe at a time
+                chosen.avoided_until_s = now_s + self._probe_timeout_s
+        return chosen
+
+    def has_healthy_instance(self, besides: Instance) -> bool:
+        return any(each.is_healthy and each is not besides for each in self._instances)
+
+    def is_failure_isolated(self, instance: Instance) -> bool:
+        """Return whether `instance` is down while another is healthy, so that the service is up."""
+        return instance.is_down and self.has_healthy_instance(besides=instance)
+
+    # --- DNS --------------------------------------------------------------------------------------
+
+    @property
+    def is_resolving(self) -> bool:
+        return any(name.is_resolving for name in self._names)
+
+    @property
+    def lookup_errors(self) -> list[str]:
+        """Why each name's latest lookup failed, if it did."""
+        return [name.error for name in self._names if name.error]
+
+    def refresh(self) -> None:
+        """Drop expired addresses, and start a lookup for each name that has none in flight."""
+        if not self._names:
+            return
+        self._refresh_s = self._clock.seconds() + DNS_REFRESH_S
+        self._collect_instances()
+        for name in self._names:
+            if not name.is_resolving:
+                name.is_resolving = True
+                name.server.resolve().addCallbacks(
+                    self._on_resolved, self._on_lookup_failed, (name,), errbackArgs=(name,)
+                )
+
+    def wait_for_lookup(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once, when the next lookup in flight ends."""
+        self._lookup_waiters.append(callback)
+
+    def stop_waiting(self, callback: Callable[[], None]) -> None:
+        if callback in self._lookup_waiters:
+            self._lookup_waiters.remove(callback)
+
+    def _on_resolved(self, endpoints: list[ClientEndpoint], name: _ResolvedName) -> None:
+        name.set_endpoints(endpoints)
+        name.error, name.expires_s = "", self._clock.seconds() + DNS_EXPIRY_S
+        self._finish_lookup(name)
+
+    def _on_lookup_failed(self, reason: Failure, name: _ResolvedName) -> None:
+        name.error = describe_failure(reason)
+        self._finish_lookup(name)
+
+    def _finish_lookup(self, name: _ResolvedName) -> None:
+        name.is_resolving = False
+        self._collect_instances()
+        waiters, self._lookup_waiters = self._lookup_waiters, []
+        for waiter in waiters:
+            waiter()
+
+    def _collect_instances(self) -> None:
+        now_s = self._clock.seconds()
+        current = [name for name in self._names if now_s < name.expires_s]
+        self._refresh_s = min([self._refresh_s, *(name.expires_s for name in current)])
+        self._instances = [*self._fixed, *(each for name in current for each in name.instances)]
+        self._instances.sort(key=lambda instance: instance.server_index)
+        for instance in self._instances:
+            instance.has_peers = len(self._instances) > 1
+            instance.needs_successes = True
+
+    # --- Status -----------------------------------------------------------------------------------
+
+    def statuses(self) -> list[InstanceStatus]:
+        """Return the state of each known address, and of each name that cannot be resolved."""
+        now_s = self._clock.seconds()
+        statuses = [_status_of(each, each.state(now_s)) for each in self._fixed]
+        for name in self._names:
+            if name.error and now_s >= name.expires_s:
+                statuses.append(
+                    InstanceStatus(name.server.authority, InstanceState.DOWN, last_error=name.error)
+                )
+                continue
+            works = any(each.has_responded for each in name.instances)
+            for each in name.instances:
+                is_unused = works and each.may_be_unused
+                state = InstanceState.UNUSED if is_unused else each.state(now_s)
+                statuses.append(_status_of(each, state))
+        return statuses
+
+
+def _status_of(instance: Instance, state: InstanceState) -> InstanceStatus:
+    address = instance.endpoint.authority
+    return InstanceStatus(
+        address, state, instance.in_flight, instance.failures, instance.last_error
+    )

@@ -1,0 +1,162 @@
+"""Passive health tracking for one address of an HTTP service.
+
+Health is inferred from ordinary requests, as in nginx's ``max_fails`` and Envoy's outlier
+detection. There are no separate health checks.
+
+    UP --failure--> DOWN --response--> RECOVERING --SLOW_START_S--> UP
+
+An instance that is down is avoided for as long as it has been down, within limits, so the interval
+doubles. Then it gets one request as a probe.
+
+Results are ordered by when their requests started, because they arrive out of order. If request 1
+times out but request 2 succeeded meanwhile, the fault lies with request 1, and the instance stays
+up. If a stopping instance refuses request 2 and then completes request 1, it stays down.
+"""
+
+from __future__ import annotations
+
+import math
+from enum import StrEnum
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from twisted.logger import Logger
+
+if TYPE_CHECKING:
+    from crowd.http.client.connection import ClientConnection
+    from crowd.http.client.endpoint import ClientEndpoint
+
+UNREACHABLE_AVOID_S: Final = (1.0, 10.0)
+"""Shortest and longest avoidance after a failure to connect. Short, because a probe that fails this
+way moves to another instance unharmed.
+"""
+
+FAILING_AVOID_S: Final = (10.0, 120.0)
+"""The same after any other failure, where each probe risks a request. nginx always waits 10 s."""
+
+SERVER_ERRORS_MAX: Final = 3
+"""Consecutive 5xx responses that mark an instance as down. One or two may concern the requests."""
+
+SLOW_START_S: Final = 10.0
+"""Time in which a recovered instance's share of the load rises to normal, while its caches fill."""
+
+_WEIGHT_MIN: Final = 0.1
+
+LOG_EVERY_S: Final = 60.0
+"""Minimum interval between log lines about one instance going down, in case it flaps."""
+
+
+class InstanceState(StrEnum):
+    UP = "up"
+    RECOVERING = "recovering"
+    DOWN = "down"
+    UNUSED = "unused"
+    """Never reachable, but the same name works over the other IP version, as ``localhost`` may."""
+
+
+class InstanceStatus(msgspec.Struct, frozen=True):
+    """One address as reported to operators. `failures` counts since the pool was created."""
+
+    address: str
+    state: InstanceState
+    in_flight: int = 0
+    failures: int = 0
+    last_error: str = ""
+
+
+class Instance:
+    """One address of a service, with its connections and its health."""
+
+    _log = Logger()
+
+    def __init__(self, endpoint: ClientEndpoint, server_index: int) -> None:
+        """`server_index` identifies the configured URL that the address belongs to."""
+        self.endpoint = endpoint
+        self.server_index = server_index
+        self.connections: set[ClientConnection] = set()
+        self.idle: list[ClientConnection] = []  # subset of `connections`
+        self.connecting = 0
+        self.last_turn = 0
+        self.has_peers = False
+        """Whether the service has other instances."""
+        self.is_dual_stack = False
+        """Whether its host name has both IPv4 and IPv6 addresses."""
+        self.needs_successes = True
+        """Whether `record_response` has to see successes. A lone healthy instance saves the call."""
+        self.has_responded = self.is_down = self.is_unreachable = False
+        self.server_errors = self.failures = 0
+        self.last_error = ""
+        self.avoided_until_s = -math.inf
+        self._down_since_s = self._failed_s = self._recovered_s = -math.inf
+        self._success_started_s = -math.inf  # of the latest request that succeeded
+        self._next_log_s = -math.inf
+        self._is_logged_as_down = False
+
+    @property
+    def in_flight(self) -> int:
+        return len(self.connections) - len(self.idle) + self.connecting
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether its latest result, if it has any, was a success."""
+        return not (self.is_down or self.server_errors)
+
+    def weight(self, now_s: float) -> float:
+        """Return its share of the load relative to other instances: below 1 during slow start."""
+        if self.is_down:
+            return 1.0  # so that a probe is not postponed
+        return max(_WEIGHT_MIN, min(1.0, (now_s - self._recovered_s) / SLOW_START_S))
+
+    def state(self, now_s: float) -> InstanceState:
+        if self.is_down:
+            return InstanceState.DOWN
+        return InstanceState.RECOVERING if self.weight(now_s) < 1 else InstanceState.UP
+
+    def record_response(self, status: int, started_s: float, now_s: float) -> None:
+        """Record the status of a request that started at `started_s`."""
+        self.has_responded = True
+        if status >= 500:
+            self.needs_successes = True
+            self.server_errors += 1
+            if self.is_down or self.server_errors >= SERVER_ERRORS_MAX:
+                self.record_failure(f"responded {status}", started_s, now_s)
+            return
+        self.server_errors = 0
+        self._success_started_s = max(self._success_started_s, started_s)
+        if self.is_down and started_s >= self._failed_s:
+            self.is_down = self.is_unreachable = False
+            self.avoided_until_s, self._recovered_s, self.last_error = -math.inf, now_s, ""
+            if self._is_logged_as_down:
+                self._is_logged_as_down = False
+                self._log.info("{address} responds again", address=self.endpoint.authority)
+        self.needs_successes = self.has_peers or self.is_down
+
+    def record_failure(self, reason: str, started_s: float, now_s: float) -> None:
+        """Record that a request was sent and failed. Ignored if a later request has succeeded."""
+        if started_s >= self._success_started_s:
+            self._mark_down(reason, now_s, is_unreachable=False)
+
+    def record_connect_failure(self, reason: str, now_s: float) -> None:
+        self._mark_down(reason, now_s, is_unreachable=True)
+
+    def _mark_down(self, reason: str, now_s: float, *, is_unreachable: bool) -> None:
+        if not self.is_down:
+            self._down_since_s = now_s
+        self.is_down = self.needs_successes = True
+        self.is_unreachable, self.last_error, self._failed_s = is_unreachable, reason, now_s
+        self.failures += 1
+        shortest_s, longest_s = UNREACHABLE_AVOID_S if is_unreachable else FAILING_AVOID_S
+        self.avoided_until_s = now_s + max(shortest_s, min(longest_s, now_s - self._down_since_s))
+        # The pool's user logs the failures of a lone instance.
+        is_news = self.has_peers and not (self._is_logged_as_down or self.may_be_unused)
+        if is_news and now_s >= self._next_log_s:
+            self._is_logged_as_down, self._next_log_s = True, now_s + LOG_EVERY_S
+            self._log.warn(
+                "{address} is down, so the service's other addresses are preferred: {reason}",
+                address=self.endpoint.authority, reason=reason,
+            )  # fmt: skip
+
+    @property
+    def may_be_unused(self) -> bool:
+        """Whether the service may simply not listen on this IP version."""
+        return self.is_dual_stack and self.is_unreachable and not self.has_responded

@@ -7,13 +7,11 @@ dead-lettered. Messages with different keys, or without a key, are unordered.
 from __future__ import annotations
 
 from collections import deque
-from functools import lru_cache
 from hashlib import blake2b
 from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Final
 
 import msgspec
-from twisted.logger import Logger
 
 from crowd.delivery.scheduling.retry_state import dead_letter_number
 from crowd.model.selector import MessageFieldSelector, MessageView, UnreadableBodyError
@@ -36,8 +34,6 @@ LETTERS_QUEUED_MAX: Final = 1_000
 """Dead letters queued behind their keys at which no more keys are read. Each payload is read twice:
 for its key, and for the attempt.
 """
-
-_log = Logger()
 
 
 class OrderingKeyExtractor(msgspec.Struct, frozen=True):
@@ -88,8 +84,7 @@ class OrderingKeyExtractor(msgspec.Struct, frozen=True):
         """
         try:
             return self.read_key(message)
-        except UnreadableBodyError as error:
-            _warn_of_unreadable_key(f"{self.by}:{self.argument}", str(error))
+        except UnreadableBodyError:
             return None
 
     def read_key(self, message: Message) -> bytes | None:
@@ -128,15 +123,6 @@ def _select_from_undecoded_body(message: Message, selector: MessageFieldSelector
         return MessageView(b"", (), message.body).select_json(selector, single=True)
     except UnreadableBodyError:
         return None
-
-
-@lru_cache(maxsize=1_024)  # Logs each reason once, so that producers cannot flood the log.
-def _warn_of_unreadable_key(selector: str, reason: str) -> None:
-    _log.warn(
-        'cannot evaluate order = "{selector}": {reason}; such messages are delivered without an '
-        "ordering key (logged once)",
-        selector=selector, reason=reason,
-    )  # fmt: skip
 
 
 class OrderingKeyQueues:

@@ -8,7 +8,6 @@ import json
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from twisted.logger import capturedLogs, formatEvent
 
 from crowd.delivery.scheduling.order import ALL, KEY_BYTES, OrderingKeyExtractor, OrderingKeyQueues
 from crowd.model.message import Message, Position
@@ -142,11 +141,3 @@ def test_star_step_and_form_field_give_the_same_key_as_a_plain_pointer():
         ("form-json:payload/shop", message(headers=FORM, body=b"payload=%7B%22shop%22:%22a%22%7D")),
     ):
         assert OrderingKeyExtractor.from_text(order).unhashed_ordering_key(each) == b'"a"'
-
-
-def test_key_that_cannot_be_evaluated_is_logged_once():
-    order = OrderingKeyExtractor.from_text("json:/*/logged-once")
-    mixed = message(body=b'[{"logged-once": 1}, {"logged-once": 2}]')
-    with capturedLogs() as events:
-        assert [order.ordering_key_of(mixed), order.ordering_key_of(mixed)] == [None, None]
-    assert ["the items have different values" in formatEvent(each) for each in events] == [True]

@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 
 from crowd.config import destinations, key_format, options, successors, value_types
 from crowd.config.policy import ANY_METHOD
+from crowd.config.selector_uses import consumer_selectors
 from crowd.config.table_reader import format_for_error, repeated_strings
 from crowd.model.definition import (
     ConsumerDefinition,
@@ -17,10 +18,10 @@ from crowd.model.definition import (
     url_origin,
 )
 from crowd.model.message_filter import conditions_imply
-from crowd.model.selector import MessageFieldSelector, route_regex
+from crowd.model.selector import route_regex
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
+    from collections.abc import Collection, Iterable
 
     from crowd.config.table_reader import TableReader
 
@@ -221,38 +222,20 @@ def _check_consumer_selectors(
 
     It reports a path variable that none of `route_paths` has, and a filter that matches nothing.
     """
-
-    def check_path_variables(key: str, selectors: Iterable[MessageFieldSelector]) -> None:
-        for name in sorted({each.name for each in selectors if each.source == "path"}):
-            if route_paths and all(
-                name not in route_regex(path).groupindex for path in route_paths
-            ):
-                expected = f'a variable of one of the consumer\'s routes, as in "/shops/<{name}>"'
-                table.add_problem(key, expected, found=f'"path:{name}"')
-
+    for key, selector in dict.fromkeys(consumer_selectors(consumer)):
+        if selector.source != "path" or not route_paths:
+            continue
+        if all(selector.name not in route_regex(path).groupindex for path in route_paths):
+            example = f'"/shops/<{selector.name}>"'
+            expected = f"a variable of one of the consumer's routes, as in {example}"
+            table.add_problem(key, expected, found=f'"{selector}"')
     only, unless = (
         options.ONLY.value_or_default(consumer) or (),
         options.UNLESS.value_or_default(consumer) or (),
     )
-    for key, tables in (("filter", only), ("exclude", unless)):
-        check_path_variables(key, (condition.selector for each in tables for condition in each))
-    if consumer.order.startswith("path:"):
-        check_path_variables("order", [MessageFieldSelector.parse(consumer.order)])
     if only and all(any(conditions_imply(wanted, each) for each in unless) for wanted in only):
         expected = "conditions that do not exclude every message that matches filter"
         table.add_problem("exclude", expected)
-    check_path_variables(
-        "transform", _selectors_in_template(options.BODY_CONVERSION.value_or_default(consumer))
-    )
-
-
-def _selectors_in_template(
-    template: str | value_types.BodyTemplate,
-) -> Iterator[MessageFieldSelector]:
-    for value in () if isinstance(template, str) else template.values():
-        yield from (
-            (value,) if isinstance(value, MessageFieldSelector) else _selectors_in_template(value)
-        )
 
 
 def _check_retry_delays(table: TableReader, consumer: ConsumerDefinition) -> None:

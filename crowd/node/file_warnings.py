@@ -13,6 +13,7 @@ from crowd.config.destinations import error_text_if_library_missing, sqs_over_ht
 from crowd.credentials.secrets import load_secret_key
 from crowd.ledger.route_warnings import no_consumer_warning_text, routes_without_consumer
 from crowd.model.errors import SecretUnreadableError
+from crowd.node.selector_warnings import selector_warnings
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,6 +29,7 @@ def startup_warnings(checked: CheckedConfiguration) -> Iterator[str]:
     """Yield the warnings that do not depend on the consumers that the cluster already has."""
     yield from checked.warnings
     configuration = checked.configuration
+    yield from selector_warnings(configuration)
     for consumer in configuration.consumers:
         if error := error_text_if_library_missing(consumer):
             yield f"consumer {consumer.name}: {error}"

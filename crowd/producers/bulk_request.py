@@ -32,7 +32,7 @@ assert ELEMENTS_MAX <= BATCH_MESSAGES_MAX, "a bulk request must fit in one Raft 
 
 # Headers that describe the whole body (encoding, digests, signatures) would be wrong for an
 # element. Request-level ids are dropped too, or a consumer would treat the elements as duplicates.
-_WHOLE_BODY_HEADERS: Final = frozenset({
+WHOLE_BODY_HEADERS: Final = frozenset({
     b"content-length", b"content-encoding", b"content-range",
     b"content-md5", b"content-digest", b"repr-digest", b"digest",
     b"signature", b"signature-input", b"x-hub-signature", b"x-hub-signature-256",
@@ -81,7 +81,7 @@ def _headers_for_split_message(headers: Iterable[Header], content_type: bytes) -
         lowered = name.lower()
         if lowered == b"content-type":
             yield name, content_type
-        elif lowered not in _WHOLE_BODY_HEADERS and not (is_event and lowered.startswith(b"ce-")):
+        elif lowered not in WHOLE_BODY_HEADERS and not (is_event and lowered.startswith(b"ce-")):
             yield name, value
     if is_event:
         yield EVENT_MARK

@@ -1,0 +1,103 @@
+"""Warnings about selectors that are valid, but do not see the value that their author expects.
+
+Selectors read the stored request. Admission has removed some values from it, and delivery adds
+others only afterwards.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from crowd.config import options
+from crowd.config.selector_uses import consumer_selectors
+from crowd.http.server.headers import classify_headers, without_forwarding_headers
+from crowd.model.selector import MessageFieldSelector
+from crowd.producers.bulk_request import WHOLE_BODY_HEADERS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from crowd.config.loader import Configuration
+    from crowd.config.policy import AdmissionPolicy
+    from crowd.model.definition import ConsumerDefinition
+
+_ANY_TEXT: Final = ("", "")
+"""The glob ``*``, as the literal parts around its wildcard."""
+
+
+def selector_warnings(configuration: Configuration) -> Iterator[str]:
+    has_proxies = bool(configuration.node.trusted_proxies)
+    for consumer in configuration.consumers:
+        routes = consumer.routes or [each.path for each in configuration.routes]
+        policies = [each for each in configuration.policies if each.path in routes]
+        for key, selector in dict.fromkeys(consumer_selectors(consumer)):
+            reasons = (
+                _reason_on_every_route(selector, has_proxies=has_proxies),
+                _reason_of_consumer(selector, consumer),
+                *(_reason_of_route(selector, each) for each in policies),
+            )
+            if reason := next(filter(None, reasons), ""):
+                yield f"consumer {consumer.name}: {key} selects {selector}, but {reason}"
+        yield from _broad_exclusion_warnings(consumer)
+    for policy in configuration.policies:
+        for text in policy.idempotency_selectors:
+            selector = MessageFieldSelector.parse(text)
+            if selector.source == "header" and _is_dropped_on_arrival(selector.name.encode()):
+                yield f"route {policy.path}: idempotency selects {text}, but crowd removes that header"
+
+
+def _is_dropped_on_arrival(header_name: bytes) -> bool:
+    return not classify_headers([(header_name, b"0")]).forwarded
+
+
+def _reason_on_every_route(selector: MessageFieldSelector, *, has_proxies: bool) -> str:
+    if selector.source != "header" or selector.name == "crowd-producer":
+        return ""
+    name = selector.name.encode()
+    if name.startswith(b"crowd-"):
+        return "Crowd-* headers are added only on delivery, after selectors are evaluated"
+    if _is_dropped_on_arrival(name):
+        return "crowd removes that header before it stores a request"
+    is_forwarding = name == b"x-forwarded-for" or not without_forwarding_headers([(name, b"")])
+    if is_forwarding and not has_proxies:
+        return (
+            "crowd adds its own forwarding headers only on delivery, after selectors are evaluated; "
+            "if a load balancer sets this one, list it in node.trusted_proxies"
+        )
+    return ""
+
+
+def _reason_of_consumer(selector: MessageFieldSelector, consumer: ConsumerDefinition) -> str:
+    added = {name.lower() for name, _ in options.LOGIN.headers.value_or_default(consumer)}
+    if selector.source == "header" and selector.name in added:
+        return "it reads the producer's request, not the consumer's `headers`"
+    return ""
+
+
+def _reason_of_route(selector: MessageFieldSelector, policy: AdmissionPolicy) -> str:
+    key_sources = {
+        "header:authorization" if each in {"bearer", "basic"} else each
+        for each in (policy.key_from if policy.keys else ())
+    }
+    if str(selector) in key_sources and not selector.reads_body:
+        return f'route {policy.path} removes the API key from it; select "producer" instead'
+    if policy.many and selector.source == "header" and selector.name.encode() in WHOLE_BODY_HEADERS:
+        return f"route {policy.path} removes that header when it splits a bulk request"
+    return ""
+
+
+def _broad_exclusion_warnings(consumer: ConsumerDefinition) -> Iterator[str]:
+    """Warn of ``exclude`` conditions that also drop what their author wants to keep."""
+    for table in options.UNLESS.value_or_default(consumer) or ():
+        for condition in table:
+            if condition.selector.has_wildcard:
+                yield (
+                    f"consumer {consumer.name}: exclude {condition.text} drops the whole message if "
+                    "one item matches; list the wanted values in `filter` instead"
+                )
+            # The usual mistake in a spam trap: browsers also submit the fields that are empty.
+            elif condition.selector.source == "form" and _ANY_TEXT in condition.globs:
+                yield (
+                    f"consumer {consumer.name}: exclude {condition.text} also matches an empty field; "
+                    f'to require an empty field, use filter = {{ "{condition.selector}" = "" }}'
+                )

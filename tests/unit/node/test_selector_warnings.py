@@ -1,0 +1,62 @@
+"""Warnings about selectors that do not see what their author expects."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.config.loader import from_text
+from crowd.node.selector_warnings import selector_warnings
+
+KEY = f'key = [{{ name = "shop", sha256 = ["{"a" * 64}"] }}]\n'
+PROXIES = 'trusted_proxies = ["10.0.0.0/8"]'
+
+
+def warnings(consumer, route="", node=""):
+    text = f"""
+[node]
+{node}
+[[route]]
+path = "/a"
+{route}
+[[route]]
+path = "/b"
+[[consumer]]
+name = "crm"
+url = "http://127.0.0.1:1"
+{consumer}
+"""
+    return list(selector_warnings(from_text(text, "node.toml")))
+
+
+@pytest.mark.parametrize(
+    ("consumer", "route", "warning"),
+    [
+        ('filter = { "header:X-Forwarded-For" = "127.*" }', "", "only on delivery"),
+        ('transform = { a = "header:X-Forwarded-Proto" }', "", "only on delivery"),
+        ('order = "header:Crowd-Message-Id"', "", "only on delivery"),
+        ('filter = { "header:Transfer-Encoding" = "*" }', "", "removes that header"),
+        ('filter = { "header:Authorization" = "*" }', KEY, "removes the API key"),
+        ('filter = { "query:k" = "*" }', KEY + 'key_from = ["query:k"]', "removes the API key"),
+        ('order = "header:Webhook-Id"', "bulk = true", "splits a bulk request"),
+        ('headers = { X-Shop = "a" }\norder = "header:X-Shop"', "", "not the consumer's `headers`"),
+        ('exclude = { "form:website" = "*" }', "", 'filter = { "form:website" = "" }'),
+        ('exclude = { "json:/*/test" = true }', "", "drops the whole message"),
+        ("", 'idempotency = "header:Keep-Alive"', "route /a: idempotency selects"),
+    ],
+)
+def test_selector_that_misses_its_value_gets_one_warning(consumer, route, warning):
+    assert [warning in each for each in warnings(consumer, route)] == [True]
+
+
+@pytest.mark.parametrize(
+    ("consumer", "route", "node"),
+    [
+        ('filter = { "header:X-Forwarded-For" = "10.*" }', "", PROXIES),
+        ('filter = { "header:Crowd-Producer" = "shop", "header:Host" = "a" }', KEY, ""),
+        ('routes = ["/b"]\nfilter = { "header:Authorization" = "*" }', KEY, ""),
+        ('filter = { "form:website" = "", "json:/*/a" = 1 }', "", ""),
+        ('exclude = { "form:email" = "*@shop.example" }', "", ""),
+    ],
+)
+def test_selector_that_works_gets_no_warning(consumer, route, node):
+    assert warnings(consumer, route, node) == []

@@ -621,6 +621,10 @@ REPLAY_TEXT: Final = CONSUMER.add_key_not_settable_in_file(
     "replay.text", value_types.TEXT, since_format=2
 )
 """Text that a message's body must contain to be replayed (`crowd.model.body_search`)."""
+REPLAY_FILTERED: Final = CONSUMER.add_key_not_settable_in_file(
+    "replay.filtered", FLAG, since_format=4
+)
+"""Whether a replay covers only the messages that its consumer's filter excluded."""
 
 
 def message_filter_of(consumer: definition.ConsumerDefinition) -> MessageFilter | None:

@@ -21,6 +21,7 @@ CONCURRENCY_DIVISOR: Final = 4
 """A replay gets a quarter of its consumer's concurrency, leaving most capacity for new messages."""
 
 _REPLAY_OPTIONS: Final = (
+    options.REPLAY_FILTERED.name,
     options.REPLAY_OF.name,
     options.REPLAY_TEXT.name,
     options.REPLAY_THROUGH.name,
@@ -56,14 +57,18 @@ def is_replay(definition: ConsumerDefinition) -> bool:
 def build_replay_consumer(
     original: ConsumerDefinition, name: str, routes: tuple[str, ...], rate_limit: str,
     first_position: Position, last_position: Position, body_substring: str | None = None,
+    *, only_filtered: bool = False,
 ) -> ConsumerDefinition:  # fmt: skip
     """Define a temporary consumer that redelivers a range of the messages on `routes` to `original`.
 
-    If `body_substring` is given, only messages whose body contains it are replayed.
+    If `body_substring` is given, only messages whose body contains it are replayed. With
+    `only_filtered`, only those that the consumer's filter excluded are.
     """
     own = {options.REPLAY_OF.name: original.name, options.REPLAY_THROUGH.name: last_position}
     if body_substring is not None:
         own[options.REPLAY_TEXT.name] = body_substring
+    if only_filtered:
+        own[options.REPLAY_FILTERED.name] = True
     encoded = tuple(
         (key, msgspec.json.encode(value).decode()) for key, value in sorted(own.items())
     )

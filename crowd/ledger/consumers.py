@@ -15,7 +15,7 @@ is the position before the oldest pending message, like a committed offset. Inva
 from __future__ import annotations
 
 from itertools import islice, pairwise
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -45,6 +45,18 @@ SCAN_POSITIONS_MAX: Final = 16_384
 FILTERED_RANGES_MAX: Final = 4_096
 """Maximum ranges of filtered positions: 64 KiB per consumer in each checkpoint and digest."""
 
+STREAK_MESSAGES_MIN: Final = 10
+STREAK_US_MIN: Final = 10 * 60 * 1_000_000
+"""Messages and log time after which a filter that excludes everything is pointed out."""
+
+
+class _FilterStreak(NamedTuple):
+    """The start of a run of filtered messages: its log time, and the consumer's counts before it."""
+
+    since_us: int
+    filtered_count: int
+    passed_count: int
+
 
 class FilteredOutMessages:
     """The number of messages that a consumer's filter excluded, and the most recent positions.
@@ -63,6 +75,11 @@ class FilteredOutMessages:
 
     def __iter__(self) -> Iterator[tuple[int, int]]:
         return iter(self._positions)
+
+    def gaps(self, first: int, last: int) -> Iterator[tuple[int, int]]:
+        """Yield the ranges from `first` to `last` that are not known to be filtered out."""
+        if first <= last:
+            yield from self._positions.gaps(first, last)
 
     def add_range(self, first: int, last: int) -> None:
         """Record messages `first` to `last` as filtered out; if full, forget the oldest eighth."""
@@ -128,6 +145,7 @@ class Consumer:
         self.settled_count = 0
         self.skipped = 0
         self.filtered = FilteredOutMessages()
+        self._filter_streak: _FilterStreak | None = None  # not replicated
         self.backlog_bytes = 0
         """Size of the pending messages. It is an estimate while a batch is partly delivered."""
         self.settled_bytes = 0
@@ -152,6 +170,7 @@ class Consumer:
         replaced = FilterText.of(self.definition)
         if replaced != FilterText.of(definition):
             self.filter_history.add(replaced, self._index.last, self.watermark, log_format)
+            self._filter_streak = None
         self._set_definition(definition)
 
     def _set_definition(self, definition: ConsumerDefinition) -> None:
@@ -278,9 +297,13 @@ class Consumer:
         self.skipped += self.settled_count - before
 
     def drop_filtered_out_messages(
-        self, position_ranges: Sequence[tuple[Position, Position]]
+        self, position_ranges: Sequence[tuple[Position, Position]], log_time_us: int
     ) -> None:
         """Settle the messages in the inclusive `position_ranges` as excluded by the filter."""
+        if self._filter_streak is None or self._filter_streak.passed_count != self._passed_count:
+            self._filter_streak = _FilterStreak(
+                log_time_us, self.filtered.count, self._passed_count
+            )
         for start, end in position_ranges:
             first, last = max(start, self.watermark + 1), min(end, self._index.last)
             for a, b in self.settled.gaps(first, last) if first <= last else ():
@@ -289,6 +312,24 @@ class Consumer:
                     self.filtered.count += count
                     self.filtered.add_range(a, b)
         self.settle(position_ranges)
+
+    @property
+    def _passed_count(self) -> int:
+        return self.settled_count - self.filtered.count
+
+    def all_filtered(self, log_time_us: int) -> dict[str, int] | None:
+        """Return since when the filter has excluded every message, and how many; None if it has not.
+
+        A short run is not reported, and a restart from a checkpoint begins a new one.
+        """
+        streak = self._filter_streak
+        # A settled range above the watermark follows a message that passed and is still pending.
+        if streak is None or streak.passed_count != self._passed_count or self.settled:
+            return None
+        count = self.filtered.count - streak.filtered_count
+        if count < STREAK_MESSAGES_MIN or log_time_us - streak.since_us < STREAK_US_MIN:
+            return None
+        return {"since_us": streak.since_us, "messages": count}
 
     def settle(self, position_ranges: Iterable[tuple[int, int]]) -> None:
         """Settle the messages in the inclusive `position_ranges`.

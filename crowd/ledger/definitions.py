@@ -201,7 +201,7 @@ class RoutesAndConsumers:
     ) -> Consumer:
         """Build a consumer with its backlog, from where `resolve_start` puts its ``from`` setting.
 
-        A replay also gets a fixed end.
+        A replay also gets a fixed end. A replay of filtered messages skips all others.
         """
         from_position = resolve_start(definition.from_)
         consumer = Consumer(
@@ -215,6 +215,9 @@ class RoutesAndConsumers:
             through = options.REPLAY_THROUGH.value_or_default(definition) or self._index.last
             consumer.subscribe(0, Position(min(max(from_position, through), self._index.last)))
         consumer.initialize_backlog_counts()
+        if consumer.replay_of is not None and options.REPLAY_FILTERED.value_or_default(definition):
+            filtered = self.consumers[self.consumer_ids[consumer.replay_of]].filtered
+            consumer.skip_ranges(filtered.gaps(from_position + 1, self._index.last))
         return consumer
 
     def remove_consumer(self, consumer: Consumer, index: Index, log_time_us: int) -> None:

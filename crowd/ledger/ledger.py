@@ -245,7 +245,7 @@ class Ledger(LedgerQueries):
         if consumer is None:
             return
         if isinstance(command, MarkMessagesFilteredOut):
-            consumer.drop_filtered_out_messages(command.ranges)
+            consumer.drop_filtered_out_messages(command.ranges, self.log_time_us)
         elif isinstance(command, MarkMessagesDelivered):
             self.missed.before_delivered(self, consumer, command.ranges)
             consumer.settle(command.ranges)

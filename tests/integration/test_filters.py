@@ -82,7 +82,7 @@ def test_filter_survives_a_failover_and_can_be_corrected(tmp_path, capsys):
             crowd("consumer", "apply", str(tmp_path / "billing.toml"))
             crowd("consumer", "resume", "billing")
             eventually("the new filter", lambda: "has changed since" in crowd("why", charge[2]))
-            crowd("replay", "billing", "--since", charge[2], "--until", xml[2], "--yes")
+            crowd("replay", "billing", "--filtered", "--until", xml[2], "--yes")
             eventually("the replay", lambda: charge[2] in received)
             assert set(received) == {invoice[2], charge[2]}
         finally:

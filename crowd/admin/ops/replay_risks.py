@@ -24,6 +24,10 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
     """Whether the time range starts before the oldest message that can be replayed."""
     has_filter: bool = False
     """Whether the consumer's configuration filters its messages."""
+    only_filtered: bool = False
+    """Whether only the messages that the filter excluded are replayed."""
+    forgotten: int = 0
+    """With `only_filtered`: messages left out because it is no longer known if they were filtered."""
 
     def format_warnings(self, consumer_name: str) -> list[str]:
         found = []
@@ -31,7 +35,16 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
             found.append(
                 "The period starts before the oldest retained message. Earlier messages cannot be replayed."
             )
-        if self.has_filter:
+        if self.forgotten:
+            found.append(
+                f"The replay leaves out {format_count(self.forgotten, 'older message')}: crowd no longer knows "
+                "which of them were filtered. To cover them, replay their period without --filtered."
+            )
+        if self.has_filter and self.only_filtered:
+            found.append(
+                f"The current filter of {consumer_name} applies. Correct it first, or it excludes these messages again."
+            )
+        elif self.has_filter:
             found.append(
                 f"The current filter of {consumer_name} applies, so fewer messages may be sent. Those that it has already received are sent again."
             )

@@ -65,7 +65,8 @@ class ReplayRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Request body that selects the messages to redeliver to a consumer, and the rate.
 
     ``since`` (inclusive) and ``until`` (exclusive) are times or message ids. ``text`` is matched
-    against the message body, as in `crowd find`.
+    against the message body, as in `crowd find`. ``filtered`` selects only the messages that the
+    consumer's filter excluded.
     """
 
     consumer: str
@@ -74,6 +75,7 @@ class ReplayRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     routes: tuple[str, ...] = ()
     rate: str | None = None
     text: str | None = None
+    filtered: bool = False
 
 
 @dataclass(frozen=True)
@@ -116,7 +118,8 @@ class ReplayAdmin:
     ) -> Deferred[list[int] | None]:
         """Fire with the replay's positions whose messages contain `text`; None on timeout."""
         ledger, routes = self.engine.ledger, definition.routes
-        after = ledger.build_unregistered_consumer(definition).watermark
+        replay = ledger.build_unregistered_consumer(definition)
+        after = replay.watermark
         last = options.REPLAY_THROUGH.value_or_default(definition)
         assert last is not None, "a replay has an end"
         done: Deferred[list[int] | None] = Deferred()
@@ -134,7 +137,8 @@ class ReplayAdmin:
                 is_complete = coverage["end"] == "all" and not coverage["unread"]
             elif record["position"] <= last and record["route"] is not None:  # None: dead letter
                 is_on_route = not routes or record["route"] in routes
-                if is_on_route and not ledger.was_rejected_by_consumer(record["position"]):
+                # It starts with the rejected, erased and unselected messages already settled.
+                if is_on_route and not replay.is_own_settled(record["position"]):
                     matches.append(record["position"])
 
         until_us = self._read_accepted_time_us(last) + 1
@@ -153,8 +157,9 @@ class ReplayAdmin:
             )
         preview = self._build_replay_preview(request, definition)
         if not preview["messages"]:
+            verb = "filtered out" if request.filtered else "already processed"
             raise ChangeRefusedError(
-                f"nothing to replay: the log has no messages from that period that {request.consumer} has already processed"
+                f"nothing to replay: the log has no messages from that period that {request.consumer} has {verb}"
             )
         command = ApplyConfig(self.engine.member.node, NO_FILE_HASH, (), (definition,))
         self.commands.propose(f"definition of {definition.name}", command)
@@ -178,6 +183,7 @@ class ReplayAdmin:
                 "routes": replay.definition.routes,
                 "rate": replay.definition.rate,
                 "text": options.REPLAY_TEXT.value_or_default(replay.definition),
+                **({"filtered": True} if _is_only_filtered(replay.definition) else {}),
             },
         }
 
@@ -227,7 +233,7 @@ class ReplayAdmin:
             rate = min(consumer.definition.rate or DEFAULT_RATE, DEFAULT_RATE, key=parse_rate_per_s)
         return build_replay_consumer(
             consumer.definition, self._generate_replay_name(request.consumer), routes, rate, Position(max(1, first)),
-            Position(last), _validate_filter_text(request.text),
+            Position(last), _validate_filter_text(request.text), only_filtered=request.filtered,
         )  # fmt: skip
 
     def _generate_replay_name(self, consumer: str) -> str:
@@ -251,6 +257,7 @@ class ReplayAdmin:
             "messages": replay.backlog,
             "bytes": replay.backlog_bytes,
             "text": options.REPLAY_TEXT.value_or_default(definition),
+            "filtered": request.filtered,
             "meant": None,
             "rate": rate,
             "takes_s": replay.backlog / parse_rate_per_s(rate),
@@ -284,7 +291,11 @@ class ReplayAdmin:
             if text_match_positions is not None:
                 return bisect_right(text_match_positions, position)
             return self._count_replayable_messages(
-                consumer, definition.routes, first, min(position, last)
+                consumer,
+                definition.routes,
+                first,
+                min(position, last),
+                only_filtered=request.filtered,
             )
 
         # `_build_replay_definition` allows only routes that the consumer subscribes to, or only others.
@@ -299,6 +310,13 @@ class ReplayAdmin:
         had = self._count_replayable_messages(
             consumer, consumer.definition.routes, own_first, consumer.highest_settled_position
         )
+        forgotten = 0
+        if request.filtered:  # such messages were always the consumer's own
+            new = maybe_new = 0
+            start = max(consumer.from_position, ledger.resolve_start_position(definition.from_)) + 1
+            forgotten = self._count_replayable_messages(
+                consumer, definition.routes, start, min(last, consumer.filtered.horizon)
+            )
         risks = ReplaySideEffects(
             new=new,
             maybe_new=maybe_new,
@@ -307,24 +325,29 @@ class ReplayAdmin:
             is_ordered=consumer.definition.order != "none",
             is_truncated=self._is_too_old_to_replay(request.since),
             has_filter=options.message_filter_of(definition) is not None,
+            only_filtered=request.filtered,
+            forgotten=forgotten,
         )
         return {
             "new": risks.new,
             "maybe_new": risks.maybe_new,
             "later": risks.later,
             "truncated": risks.is_truncated,
-            "warnings": risks.format_warnings(request.consumer) if replayed else [],
+            "forgotten": forgotten,
+            "warnings": risks.format_warnings(request.consumer) if replayed or forgotten else [],
         }
 
     def _count_replayable_messages(
-        self, consumer: Consumer, routes: tuple[str, ...], first: int, last: int
-    ) -> int:
+        self, consumer: Consumer, routes: tuple[str, ...], first: int, last: int,
+        *, only_filtered: bool = False,
+    ) -> int:  # fmt: skip
         """Count the messages on `routes` in a range of positions, except erased and rejected ones."""
         if first > last:
             return 0
         replay = build_replay_consumer(
-            consumer.definition, "count", routes, DEFAULT_RATE, Position(first), Position(last)
-        )
+            consumer.definition, "count", routes, DEFAULT_RATE, Position(first), Position(last),
+            only_filtered=only_filtered,
+        )  # fmt: skip
         return self.engine.ledger.build_unregistered_consumer(replay).backlog
 
     def _is_too_old_to_replay(self, time_or_message_id: str | None) -> bool:
@@ -415,6 +438,7 @@ class ReplayAdmin:
             "rate": replay.definition.rate,
             "routes": replay.definition.routes,
             "text": options.REPLAY_TEXT.value_or_default(replay.definition),
+            "filtered": _is_only_filtered(replay.definition),
             "per_s": per_s,
             "ends_in_s": replay.backlog / per_s if has_estimate else None,
             "troubles": troubles,
@@ -435,6 +459,10 @@ def _validate_filter_text(text: str | None) -> str | None:
                 f"invalid text filter of {len(text):,} characters; expected one line of 1 to {TEXT_MAX - 2:,} printable characters"
             )
     return text
+
+
+def _is_only_filtered(replay: ConsumerDefinition) -> bool:
+    return bool(options.REPLAY_FILTERED.value_or_default(replay))
 
 
 def _last_position_to_replay(replay: Consumer) -> int:

@@ -375,9 +375,13 @@ def _explain_filtered_message(
     name, message_filter = consumer.definition.name, options.message_filter_of(consumer.definition)
     condition = ""
     if message is not None and message_filter is not None:
-        with suppress(UnreadableBodyError):
+        try:
             condition = message_filter.describe_exclusion(message)
-    replay = f"`crowd replay {consumer.replay_of or name} --since TIME`"
+        except UnreadableBodyError as error:  # an earlier filter or version decided otherwise
+            condition = f"the current filter {error}" if state == "filtered" else ""
+    # Only the positions that are still recorded as filtered can be selected.
+    selection = "--filtered" if state == "filtered" and not consumer.replay_of else "--since TIME"
+    replay = f"`crowd replay {consumer.replay_of or name} {selection}`"
     do = f"If {name} needs this message, correct its filter, then run {replay}"
     if state != "filtered":
         why = f"no longer pending for {name}, and probably filtered: {condition}"

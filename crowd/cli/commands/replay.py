@@ -60,6 +60,7 @@ def add_arguments(command: CommandParser) -> None:
         "Redeliver the messages of a time range to one consumer.",
         "crowd replay crm --since 10:00 --until 12:00 --route /leads --rate 50/s",
         "crowd replay crm --since 10:00 --text anna@example.com",
+        "crowd replay crm --filtered",
         "crowd replay list",
         "crowd replay cancel crm.replay-3f9a",
     )
@@ -70,6 +71,7 @@ def add_arguments(command: CommandParser) -> None:
     command.add_time_range_options("accepted")
     add("--route", action="append", metavar="PATH", help="filter by route; may be repeated")
     add("--text", help="only messages whose body contains this text, as in `crowd find`")
+    add("--filtered", action="store_true", help="only messages that the consumer's filter excluded")
     add(
         "--rate",
         type=normalize_rate_text,
@@ -108,6 +110,8 @@ def run_replay(options: argparse.Namespace) -> ExitStatus:
     }  # fmt: skip
     if options.text is not None:  # nodes of the previous release reject this key
         request["text"] = options.text
+    if options.filtered:  # likewise
+        request["filtered"] = True
     return start_replay(endpoints, request, confirm=not options.yes, watch=not options.detach)
 
 
@@ -139,6 +143,9 @@ def start_replay(
             "the replay covers only part of the time range: the log does not go back far enough"
         )
         return 1
+    if preview.get("forgotten"):
+        print_error("the replay covers only part of the time range: see the warning above")
+        return 1
     return status
 
 
@@ -156,12 +163,18 @@ def _wait_until_committed(endpoint: AdminEndpoint, name: str) -> None:
 def format_replay_preview(preview: JsonObject) -> list[str]:
     consumer, text = preview["consumer"], preview.get("text")
     log_start = format_log_start_time(preview["log_from_us"])
+    if not preview["messages"] and preview.get("filtered"):
+        return [
+            f"nothing to replay: no message in that time range is recorded as filtered for {consumer}; {log_start}",
+            *(f"warning: {each}" for each in preview["warnings"]),
+        ]
     if not preview["messages"]:
         return [
             f"nothing to replay: the log has no messages delivered to {consumer} in that time range; {log_start}",
             "messages that are still pending need no replay: they will be delivered normally",
         ]
-    messages, matches = format_count(preview["messages"], "message"), preview.get("meant")
+    noun = "filtered message" if preview.get("filtered") else "message"
+    messages, matches = format_count(preview["messages"], noun), preview.get("meant")
     if matches == 0:
         return [
             f"nothing to replay: {text!r} was not found in {messages} in that time range; {log_start}"
@@ -171,7 +184,8 @@ def format_replay_preview(preview: JsonObject) -> list[str]:
         messages = f"the {matches:,} of {messages} that contain {text!r}"
     elif text is not None:
         messages, duration = f"those of {messages} that contain {text!r}", f"{duration} at most"
-    action = "delivered" if preview.get("new") or preview.get("maybe_new") else "redelivered"
+    is_new = any(map(preview.get, ("new", "maybe_new", "filtered")))
+    action = "delivered" if is_new else "redelivered"
     summary = f"{messages} will be {action} to {consumer}, starting from {format_time(preview['first_us'])}"
     warnings = [f"warning: {each}" for each in preview.get("warnings", [_OLDER_NODE])]
     return [f"{summary}; {log_start}", duration, *warnings]
@@ -291,6 +305,7 @@ def format_args_to_continue_replay(request: JsonObject) -> str:
     routes = "".join(f" --route {shlex.quote(path)}" for path in request["routes"])
     text = request.get("text")
     contains = "" if text is None else f" --text={shlex.quote(text)}"
+    contains += " --filtered" if request.get("filtered") else ""
     return (
         f"{request['consumer']} --since {request['since']} --until {request['until']}{routes}{contains} --rate "
         f"{request['rate']}"

@@ -277,3 +277,21 @@ def test_replay_is_rejected_when_the_disk_is_nearly_full(replays, cluster):
     cluster.space = cluster.space._replace(free_bytes=1 << 30)
     with pytest.raises(ChangeRefusedError, match="nearly full"):
         replays.start(ReplayRequest(NAME))
+
+
+def test_replay_can_select_only_filtered_messages_and_reports_forgotten_ones(replays, cluster):
+    engine = replays.engine
+    consumer = engine.ledger.consumers[engine.ledger.consumer_id(NAME)]
+    request = ReplayRequest(NAME, filtered=True)
+    with pytest.raises(ChangeRefusedError, match="has filtered out"):
+        replays.start(request)
+    consumer.filtered.add_range(5, 7)
+    found = preview(replays, request)
+    assert (found["messages"], found["forgotten"], found["later"]) == (3, 0, 5)
+    consumer.filtered.horizon = 2
+    started = replays.start(request)
+    assert "leaves out 2 older messages" in started["warnings"][0]
+    cluster.run(2)
+    (replay,) = replays.describe_replays()["replays"]
+    assert (replay["messages"], replay["filtered"], engine.ledger.format) == (3, True, 4)
+    assert replays.cancel(replay["name"])["again"]["filtered"]

@@ -11,7 +11,7 @@ from crowd.config.replays import build_replay_consumer
 from crowd.delivery.message_reader import ParsedMessageCache
 from crowd.ledger import Ledger
 from crowd.ledger.backlog import cluster_backlog
-from crowd.ledger.consumers import FILTERED_RANGES_MAX
+from crowd.ledger.consumers import FILTERED_RANGES_MAX, STREAK_US_MIN
 from crowd.ledger.message_status import message_status_of
 from crowd.ledger.snapshot_header import EARLIER_FILTERS_MAX
 from crowd.model.command import (
@@ -346,3 +346,37 @@ def test_grouped_events_are_kept_until_the_filter_has_a_star_step():
     stage.accept(b"[%b]" % CHARGE, b"[%b]" % INVOICE)
     assert sorted(stage.positions()) == [1, 3]
     assert stage.outcomes()[1] == "filtered"
+
+
+def test_replay_of_filtered_messages_sends_no_other_message_and_follows_the_filter():
+    stage = Stage(crm({"json:/key": 1}))
+    stage.accept(event(b"invoice", 1), INVOICE, CHARGE, event(b"invoice", 1), INVOICE)
+    replay = build_replay_consumer(crm(), "crm.replay-1", (), "100/s", 1, 5, only_filtered=True)
+    stage.cluster.append(UpgradeLogFormat(4))
+    stage.cluster.append(PauseOrResumeConsumer(1, "pause"))
+    stage.cluster.define(replay)
+    stage.cluster.define(crm())
+    assert ("replay.filtered", "true") in stage.ledger.consumers[2].definition.options
+    stage.cluster.append(PauseOrResumeConsumer(1, "resume"))
+    stage.node.pass_s(3)
+    assert (stage.positions(), stage.positions("crm.replay-1")) == ([1, 4], [2, 5])
+
+
+@pytest.mark.parametrize("ending", ["delivery", "pending message", "new filter"])
+def test_filter_that_excludes_everything_for_a_while_is_pointed_out(ending):
+    stage = Stage(crm())
+
+    def all_filtered(after_us=STREAK_US_MIN):
+        return stage.crm.all_filtered(stage.ledger.log_time_us + after_us)
+
+    stage.accept(INVOICE)
+    stage.accept(*[CHARGE] * 9)
+    assert all_filtered() is None
+    stage.accept(CHARGE)
+    assert (all_filtered(0), all_filtered()["messages"]) == (None, 10)
+    if ending == "new filter":
+        stage.cluster.define(crm({"json:/type": "charge.*"}))
+    else:
+        stage.response = OK if ending == "delivery" else DOWN
+        stage.accept(INVOICE, CHARGE)
+    assert all_filtered() is None

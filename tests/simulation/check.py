@@ -17,6 +17,10 @@ class Truth:
         """By position: (index, stored message, token)."""
         self.tokens = {}
         """The position of each accepted message, by token."""
+        self.event_copies = {}
+        """By event id: the ascending positions at which the event is stored."""
+        self.ever_abandoned = set()
+        """The positions of the events that some node may have found abandoned."""
         self.model = None
         """The reference model of the ledger (`tests.simulation.reference_model`)."""
 

@@ -28,6 +28,7 @@ from tests.simulation import (
     rejection_checks,
     relocation_checks,
     replay_checks,
+    resend_checks,
     retry_checks,
     wait_checks,
 )
@@ -45,6 +46,7 @@ CHECK_MODULES = (
     retry_checks,
     node_checks,
     key_checks,
+    resend_checks,
     wait_checks,
     rejection_checks,
     erasure_checks,

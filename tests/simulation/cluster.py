@@ -29,6 +29,7 @@ from tests.simulation.network import Network
 from tests.simulation.node import Node
 from tests.simulation.process import route_definitions
 from tests.simulation.producers import Producers
+from tests.simulation.resend_checks import ResendsAreStored
 from tests.simulation.versions import Versions
 from tests.simulation.waiting_clients import adapt_consumer
 from tests.simulation.world import START_S, World
@@ -72,6 +73,8 @@ class RunResult(msgspec.Struct):
     """Requests refused because their idempotency key was reused."""
     replayed: int = 0
     """Messages deduplicated by their idempotency key."""
+    resends: int = 0
+    """Events that were stored again because their earlier copy was abandoned."""
     evicted: int = 0
     """Keys evicted by the count limit."""
     expired: int = 0
@@ -266,6 +269,7 @@ class Cluster:
             acknowledged=sum(p.acknowledged is not None for p in self.producers.posts),
             reused=sum(p.is_over and p.acknowledged is None for p in self.producers.posts),
             **self.checks.find(KeyStoresOnce).stats(),
+            **self.checks.find(ResendsAreStored).stats(),
             deliveries=deliveries,
             duplicates=deliveries - sum(map(len, done)),
             entries=len(self.checks.truth.entries),

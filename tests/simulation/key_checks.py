@@ -89,6 +89,9 @@ class KeyStoresOnce(Check):
     different one is refused. This also holds on a node with a full backlog, which refuses only new
     keys.
 
+    An event is stored again once its newest copy was abandoned (`tests.simulation.resend_checks`).
+    The copies' keys then form a chain, which starts again when an earlier key is forgotten.
+
     Eviction takes the oldest keys. Once the log records owners, it takes them from producers with
     many keys and spares those with few.
     """
@@ -129,7 +132,10 @@ class KeyStoresOnce(Check):
             )
         self.entry_applied(batch.ledger)
         self._check_limits(batch.ledger)
-        for stored_key, label in again:
+        for stored_key, name, label in again:
+            abandoned = self._abandoned_copies(name)
+            if stored_key.position in abandoned or not abandoned <= self._stored_keys.keys():
+                continue
             if stored_key.position in self._stored_keys:
                 self.fail(f"{label} is stored again, but {stored_key.position} still has the key")
 
@@ -150,7 +156,7 @@ class KeyStoresOnce(Check):
         )
         if at in batch.stored:
             if stored_key is not None:
-                again.append((stored_key, label))
+                again.append((stored_key, key_span.name, label))
             if batch.ledger.idempotency.limits.count_max:
                 stored_key = StoredKey(
                     batch.stored[at], batch.ledger.log_time_us, key_span.request,
@@ -160,7 +166,11 @@ class KeyStoresOnce(Check):
             return
         self._replayed += key_span.count
         position = batch.left_out[at]
-        if stored_key is None:
+        if self._abandoned_copies(key_span.name):
+            # The sender may have lagged, and used the key of an earlier copy.
+            if position not in (*self.truth.event_copies[key_span.name], *self._added_keys):
+                self.fail(f"{label} is a duplicate of {position}, which is another event")
+        elif stored_key is None:
             self.fail(f"{label} was deduplicated, but is the first with its key")
         elif (
             stored_key.position not in self._stored_keys
@@ -175,8 +185,13 @@ class KeyStoresOnce(Check):
                 f"{label} is a duplicate of {position}; the original is at {stored_key.position}"
             )
 
+    def _abandoned_copies(self, name):
+        return self.truth.ever_abandoned.intersection(self.truth.event_copies.get(name, ()))
+
     def responded(self, process, attempt, wire):
         keys, ledger = attempt.post.spec.keys, process.engine.ledger
+        if any(self._abandoned_copies(key_span.name) for key_span in keys):
+            return  # a resend needs space in the backlog
         if BACKLOG_FULL not in wire or sum(key_span.count for key_span in keys) != len(
             attempt.tokens
         ):

@@ -11,6 +11,8 @@ LEDGER = "crowd/ledger/ledger.py"
 PACKED = "crowd/model/idempotency.py"
 NAMED = "crowd/producers/idempotency.py"
 PROVIDER_IDS = "crowd/producers/admission/provider_ids.py"
+RESENDS = "crowd/ledger/resends.py"
+MISSED = "crowd/ledger/missed_messages.py"
 PROPOSAL = "crowd/replica/proposal.py"
 PROPOSER = "crowd/replica/proposer.py"
 
@@ -360,5 +362,34 @@ KEYED = (
         "crowd/producers/bulk_request.py",
         "    if result.replayed and result.replayed[0][0] == 0:\n", "    if False:\n",
         profile="keys",
+    ),
+    # --- Resends of abandoned events --------------------------------------------------------------
+    Mutation(
+        "resend a dead letter", "an id stays taken while its message is a dead letter", RESENDS,
+        "and not ledger.dead_letters.has_message_of_any_consumer(at)", "",
+        test="tests/unit/ledger/test_resends.py"
+        "::test_id_stays_taken_while_any_consumer_holds_or_has_the_message",
+    ),
+    Mutation(
+        "resend an erased event", "an id stays taken after an erasure", LEDGER,
+        "        self.missed.on_final(self, positions)\n", "",
+        test="tests/unit/ledger/test_resends.py::test_erased_event_is_not_stored_again",
+    ),
+    Mutation(
+        "resend a replayed event", "an id stays taken after a replay delivered its message", LEDGER,
+        "            self.missed.before_delivered(self, consumer, command.ranges)\n", "",
+        test="tests/unit/ledger/test_resends.py::test_id_stays_taken_during_and_after_a_replay",
+    ),
+    Mutation(
+        "missed messages change format 3", "older members compute the same state", MISSED,
+        "self.replicated if ledger.format >= MISSED_MESSAGES_SINCE else self._local", "self.replicated",
+        test="tests/unit/ledger/test_resends.py"
+        "::test_format_3_state_does_not_depend_on_what_a_node_remembers",
+    ),
+    Mutation(
+        "lagging node drops a resend", "a node that lagged asks the provider to retry", PROPOSAL,
+        "is_lost = bool(own) and has_abandoned_original(request.route, own)", "is_lost = False",
+        test="tests/unit/replica/test_resends.py"
+        "::test_node_that_has_not_applied_the_loss_asks_for_a_retry",
     ),
 )  # fmt: skip

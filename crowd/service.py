@@ -44,6 +44,7 @@ from crowd.model.errors import (
     SecretUnreadableError,
 )
 from crowd.node import gc_tuning, reactor_patch
+from crowd.node.access_log_file import AccessLogFile
 from crowd.node.config_record import ConfigRecord
 from crowd.node.config_sync import ConfigFileProposer
 from crowd.node.engine_adapters import LocalMessageLog
@@ -57,6 +58,7 @@ from crowd.node.readiness import ReadinessReporter
 from crowd.node.reload import ConfigReloader
 from crowd.node.stale_files import PidFile, remove_stale_socket
 from crowd.node.systemd import SystemdNotifier
+from crowd.node.traffic_monitor import TrafficMonitor
 from crowd.peers.dialer import client_endpoint
 from crowd.peers.transport import PeerTransport
 from crowd.producers.handshakes import challenge_responders_by_route
@@ -227,6 +229,11 @@ class Node(Service):
             reactor, wall_us, self.engine.ledger, lambda: self.engine.proposer.has_open_session
         )
         self._tls = tls
+        self._access_log: AccessLogFile | None = None
+        self._traffic = TrafficMonitor(
+            reactor, self.engine.ledger.accepted_on_route, self._access_log
+        )
+        self._traffic.configure(configuration)
         self.ingress = self._make_ingress()
         self._reload = self._make_reloader(path, checked)
 
@@ -263,7 +270,10 @@ class Node(Service):
         self.ingress.listening.addCallback(self._readiness_reporter.on_ports_open)
         self.ingress.startService()
         if self._notifier is not None:
-            self._notifier.start(self._admin.overview.poll_storage_alerts)
+            overview = self._admin.overview
+            self._notifier.start(overview.poll_alerts, overview.local_route_alerts)
+        self._traffic.start()
+        self._reopen_access_log()
         self._history.start()
         sys.setswitchinterval(reactor_patch.SWITCH_INTERVAL_S)
         gc_tuning.tune_gc_after_startup()
@@ -284,6 +294,7 @@ class Node(Service):
         self._admin.stop_background_work()
         self._waits.start_graceful_shutdown()
         await self.ingress.stopService()
+        self._traffic.stop()
         await self.dispatcher.stopService()
         try:
             await self.engine.stopService()
@@ -291,6 +302,8 @@ class Node(Service):
             self._exit_on_fatal_error(error)
         if self._admin_port is not None:
             await self._admin_port.stopListening()
+        if self._access_log is not None:
+            await self._access_log.flush()  # its thread is not joined, because a write may hang
         self._record.close()
         for thread in (self._writer, self._background, self._letters):
             thread.close()
@@ -302,7 +315,7 @@ class Node(Service):
         """Open the admin port, and start reporting readiness to the log and to systemd."""
         tls, peer = self._tls, self._peer_certificates
         components = RunningNodeServices(
-            self.engine, self.dispatcher, self.ingress, self._waits, self._history, self._config,
+            self.engine, self.dispatcher, self.ingress, self._waits, self._history, self._config, self._traffic,
             reload_failure=lambda: self._reload.failure,
             http_certificate_expiry=None if tls is None else lambda: tls.expires,
             peer_certificate_expiry=None if peer is None else lambda: peer.security.expires,
@@ -345,8 +358,17 @@ class Node(Service):
         activate = await self._run_in_thread(self.ingress.prepare_reload, configuration)
         self._config.require_log_format_supports_config(configuration)
         activate()
+        self._traffic.configure(configuration)
         self._waits.configure(configuration)
         self._config.replace_configuration(configuration)
+
+    def _reload_files(self) -> None:
+        self._reopen_access_log()
+        self._reload_credentials()
+
+    def _reopen_access_log(self) -> None:
+        if self._access_log is not None:
+            self._access_log.reopen()
 
     def _reload_credentials(self) -> None:
         """Reload the certificates and the admin token. Invalid files are logged and ignored."""
@@ -429,7 +451,7 @@ class Node(Service):
     def _make_reloader(self, path: Path | None, checked: CheckedConfiguration) -> ConfigReloader:
         return ConfigReloader(
             self._reactor, path, checked, self._apply_configuration,
-            self._reload_credentials, self._run_in_thread,
+            self._reload_files, self._run_in_thread,
             self._config.describe_overridden_consumers,
             load=lambda file: load_with_defaults_and_warnings(file, self._selection, secret_warning),
         )  # fmt: skip
@@ -504,14 +526,22 @@ class Node(Service):
                 log, log, partial(ConsumerResponseRelay, self._waits)
             )
             return InProcessIngress(
-                self._reactor, configuration, backend, endpoints, name, self._tls
+                self._reactor,
+                configuration,
+                backend,
+                endpoints,
+                name,
+                self._tls,
+                traffic=self._traffic,
             )
         return WorkerSupervisor(
             self._reactor,
             configuration,
             endpoints,
             spawn=partial(spawn_worker, self._reactor, configuration.node.name),
-            services=MainProcessServices(engine.proposer.accept_requests, log, self._waits),
+            services=MainProcessServices(
+                engine.proposer.accept_requests, log, self._waits, self._traffic
+            ),
             build_state=partial(build_route_table_update, engine, self._waits),
             node_id=name,
             tls=self._tls,

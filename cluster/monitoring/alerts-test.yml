@@ -42,6 +42,29 @@ tests:
               runbook_url: docs/operate.md#crowdnoleader
       - {alertname: CrowdNoLeader, eval_time: 12m, exp_alerts: []}
 
+  - name: routes
+    interval: 15s
+    input_series:
+      - {series: 'crowd_route_rejecting{job="crowd-eu", instance="a", route="/hooks", problem="wrong-signature", kind="regression"}', values: "1x30 stale"}
+      - {series: 'crowd_route_rejecting{job="crowd-eu", instance="a", route="/new", problem="schema-mismatch", kind="new"}', values: "1x30 stale"}
+    alert_rule_test:
+      - alertname: CrowdRouteRejecting
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: crowd-eu, route: /hooks, problem: wrong-signature, severity: page}
+            exp_annotations:
+              summary: "Route /hooks is rejecting most requests with wrong-signature: run crowd rejected"
+              runbook_url: docs/operate.md#crowdrouterejecting
+      - {alertname: CrowdRouteRejecting, eval_time: 9m, exp_alerts: []}
+      - alertname: CrowdRouteNeverAccepted
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: crowd-eu, route: /new, problem: schema-mismatch, severity: ticket}
+            exp_annotations:
+              summary: "Route /new has only rejected requests, with schema-mismatch: run crowd rejected"
+              runbook_url: docs/operate.md#crowdrouteneveraccepted
+      - {alertname: CrowdRouteNeverAccepted, eval_time: 9m, exp_alerts: []}
+
   - name: consumers
     interval: 1m
     input_series:

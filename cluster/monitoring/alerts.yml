@@ -57,6 +57,23 @@ groups:
           summary: "{{ $labels.job }} is rejecting messages with 503: a backlog or a disk is full"
           runbook_url: docs/operate.md#crowdproducersrefused
 
+      # Each node decides this itself, because only it can tell scanners from senders.
+      - alert: CrowdRouteRejecting
+        expr: max by (job, route, problem) (crowd_route_rejecting{kind="regression"}) == 1
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "Route {{ $labels.route }} is rejecting most requests with {{ $labels.problem }}: run crowd rejected"
+          runbook_url: docs/operate.md#crowdrouterejecting
+
+      - alert: CrowdRouteNeverAccepted
+        expr: max by (job, route, problem) (crowd_route_rejecting{kind="new"}) == 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Route {{ $labels.route }} has only rejected requests, with {{ $labels.problem }}: run crowd rejected"
+          runbook_url: docs/operate.md#crowdrouteneveraccepted
+
       - alert: CrowdConsumerHeld
         expr: max by (job, consumer) (crowd_consumer_trouble{kind="held"}) == 1
         for: 5m

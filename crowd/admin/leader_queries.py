@@ -52,6 +52,9 @@ _NODE_REPORT_QUERY: Final = Position(INTEGER_MAX)
 """Reserved message position: a query for it requests a node's status. Older nodes find no message.
 """
 
+_REJECTIONS_QUERY: Final = Position(INTEGER_MAX - 1)
+"""Reserved message position: a query for it requests a node's recently rejected requests."""
+
 
 class LeaderUnavailableReason(msgspec.Struct, frozen=True):
     """Why the leader's delivery progress is unavailable: a code, an explanation and a remedy."""
@@ -167,6 +170,10 @@ class StatusQueryClient:
         """Fire with a peer's report on its own health, or ``b""`` if it gives none in time."""
         return self._query_peer(peer, _NODE_REPORT_QUERY)
 
+    def fetch_rejections_json(self, peer: str) -> Deferred[bytes]:
+        """Fire with a peer's rejected requests. An old or silent peer gives something else."""
+        return self._query_peer(peer, _REJECTIONS_QUERY)
+
     def _query_peer(self, peer: str, message_position: Position) -> Deferred[bytes]:
         """Ask a peer about a message; fire with its JSON reply, or ``b""`` if none."""
         number = self._number = self._number + 1
@@ -215,6 +222,7 @@ class StatusQueryResponder:
     progress: Callable[[], tuple[DeliveryProgress, ...]]
     explain: Callable[[Position], Deferred[dict[str, Any]]]
     node_report: Callable[[], object]
+    rejected_requests: Callable[[], object] = list
 
     def __post_init__(self) -> None:
         self.engine.peers.status_hooks.append(self._on_peer_message)
@@ -230,6 +238,8 @@ class StatusQueryResponder:
 
         if message.position == _NODE_REPORT_QUERY:
             send(msgspec.json.encode(self.node_report()))
+        elif message.position == _REJECTIONS_QUERY:
+            send(msgspec.json.encode(self.rejected_requests()))
         elif not self.engine.raft.is_leader:
             send(b"")
         elif message.position == _PROGRESS_QUERY:

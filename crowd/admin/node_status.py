@@ -43,6 +43,7 @@ class NodeStatusCallbacks(NamedTuple):
     own_routes: Callable[[], Iterable[str]] = tuple
     config_drift: Callable[[], str] = str
     last_backup_s: Callable[[], float] = float
+    traffic_metrics: Callable[[], Mapping[str, float]] = dict
     http_certificate_expiry: Callable[[], datetime] | None = None
     peer_certificate_expiry: Callable[[], datetime] | None = None
 
@@ -225,13 +226,17 @@ class NodeStatusReporter:
     def collect_metrics(self) -> Mapping[str, float | LatencyHistogram]:
         """Return this node's metric values, keyed as ``name{label="value"}``."""
         ages_s = self._backlog_ages.backlog_age_s_by_consumer()
+        ingress_samples = self.ingress.metric_samples()
         values: dict[str, float | LatencyHistogram] = {
             "crowd_node_ready": all(ok for _, ok, _ in self.readiness_checks()),
-            **node_metrics(self.engine, self.ingress.metric_samples()),
+            **node_metrics(self.engine, ingress_samples),
             "crowd_last_backup_timestamp_seconds": self.sources.last_backup_s(),
             **waiting_producer_metrics(self.waits),
             **consumer_metrics(self.engine, self.dispatcher, ages_s),
         }
+        # Workers count the access log lines that they drop themselves.
+        for key, count in self.sources.traffic_metrics().items():
+            values[key] = ingress_samples.get(key, 0) + count
         for each in self.sources.config_warnings():
             if each.kind:
                 labels = f'consumer="{each.consumer}",kind="{each.kind}"'

@@ -13,6 +13,7 @@ from crowd.admin.api.erase import has_pending_erasure
 from crowd.admin.backlog_age import BacklogAgeCalculator
 from crowd.admin.leader_queries import REFRESH_INTERVAL_S
 from crowd.admin.ops.dead_letter_reasons import DeadLetterReasonCache
+from crowd.admin.traffic import alerts_for_routes, describe_routes
 from crowd.node.alerts import (
     Alert,
     backlog_full_alerts,
@@ -26,6 +27,7 @@ from crowd.node.alerts import (
     unreachable_node_alert,
 )
 from crowd.node.storage_alerts import StorageReport, local_storage_report, storage_alerts
+from crowd.node.traffic_monitor import RouteTraffic  # noqa: TC001  msgspec resolves it
 from crowd.raft.membership import MembershipState
 
 if TYPE_CHECKING:
@@ -40,8 +42,8 @@ if TYPE_CHECKING:
     from crowd.node.readiness import ReadinessCheckResult
     from crowd.replica.engine import RaftEngine
 
-STORAGE_POLL_INTERVAL_S: Final = 10.0
-"""Interval at which a leader with `notify.url` queries its peers' state hashes."""
+PEER_POLL_INTERVAL_S: Final = 10.0
+"""Interval at which a leader with `notify.url` queries its peers' reports."""
 
 
 class NodeStatusReport(msgspec.Struct, frozen=True):
@@ -65,6 +67,15 @@ class NodeStatusReport(msgspec.Struct, frozen=True):
     """None from release 0.3 and earlier."""
     superseded_entries: bool = False
     """Whether the node's files have entries from before a snapshot, which an erasure may miss."""
+    traffic: tuple[RouteTraffic, ...] | None = None
+    """None from release 0.3 and earlier."""
+
+
+def _without_traffic(report: NodeStatusReport) -> dict[str, Any]:
+    """Return a report as JSON, without the traffic that the overview has already summed."""
+    described: dict[str, Any] = msgspec.to_builtins(msgspec.structs.replace(report, traffic=None))
+    del described["traffic"]
+    return described
 
 
 @dataclass(eq=False)
@@ -72,7 +83,8 @@ class ClusterOverview:
     """Builds the JSON-ready cluster overview. Read-only; reactor thread only.
 
     `readiness` returns the checks of ``/readyz``, `config_warnings` the warnings about mismatched
-    routes and consumers, and `connections` the number of producer connections.
+    routes and consumers, `connections` the number of producer connections, and `route_traffic`
+    this node's responses by route.
     """
 
     clock: Clock
@@ -82,11 +94,13 @@ class ClusterOverview:
     readiness: Callable[[], list[ReadinessCheckResult]]
     config_warnings: Callable[[], list[ConfigWarning]]
     connections: Callable[[], int]
+    route_traffic: Callable[[], tuple[RouteTraffic, ...]] = tuple
 
     def __post_init__(self) -> None:
         self._peer_reports: dict[str, tuple[float, NodeStatusReport]] = {}  # with arrival times
         # Kept after a timeout, so that a slow reply does not end an alert.
         self._storage_reports: dict[str, StorageReport] = {}
+        self._peer_traffic: dict[str, tuple[RouteTraffic, ...]] = {}
         self._peers_queried_s = float("-inf")
         self._backlog_ages = BacklogAgeCalculator(self.engine)
         self._reasons = DeadLetterReasonCache(self.engine.ledger)
@@ -108,10 +122,23 @@ class ClusterOverview:
             if peer != self.engine.member.node and membership.is_connected(peer)
         ]
 
-    def poll_storage_alerts(self) -> list[Alert]:
-        """Return the storage alerts, and refresh the peers' reports in the background if due."""
-        self._query_peers(STORAGE_POLL_INTERVAL_S)
-        return self._storage_alerts()
+    def poll_alerts(self) -> list[Alert]:
+        """Return the storage and route alerts; refresh the peers' reports in the background if due."""
+        self._query_peers(PEER_POLL_INTERVAL_S)
+        return [*self._storage_alerts(), *alerts_for_routes(self._traffic_by_node())]
+
+    def local_route_alerts(self) -> list[Alert]:
+        return alerts_for_routes({self.engine.member.node: self.route_traffic()})
+
+    def _traffic_by_node(self) -> dict[str, tuple[RouteTraffic, ...]]:
+        """Return the traffic of this node and of the connected peers that report theirs."""
+        membership = self.engine.membership
+        self._peer_traffic = {
+            name: routes
+            for name, routes in self._peer_traffic.items()
+            if name in membership.member_names and membership.is_connected(name)
+        }
+        return self._peer_traffic | {self.engine.member.node: self.route_traffic()}
 
     def _storage_alerts(self) -> list[Alert]:
         engine = self.engine
@@ -126,6 +153,8 @@ class ClusterOverview:
         try:
             report = msgspec.json.decode(document, type=NodeStatusReport)
             self._peer_reports[peer] = self.clock.seconds(), report
+            if report.traffic is not None:
+                self._peer_traffic[peer] = report.traffic
             if report.storage is not None:
                 self._storage_reports[peer] = report.storage
         except msgspec.MsgspecError:
@@ -141,11 +170,13 @@ class ClusterOverview:
         accepted_per_s, rates = self.history.current_rates()
         consumers, alerts_for_consumers = self._describe_consumers(rates)
         nodes, alerts_for_nodes = self._describe_members()
+        traffic = self._traffic_by_node()
         alerts = [
             *idempotency_eviction_alerts(ledger),
             *config_alerts(self.config_warnings()),
             *alerts_for_consumers,
             *alerts_for_nodes,
+            *alerts_for_routes(traffic),
             *self._storage_alerts(),
         ]
         return {
@@ -161,6 +192,10 @@ class ClusterOverview:
             "consumers": consumers,
             "nodes": nodes,
             "routes": sorted(ledger.routes),
+            "traffic": describe_routes(traffic),
+            "traffic_missing_nodes": [
+                each["name"] for each in nodes if each["name"] not in traffic
+            ],
         }
 
     def _describe_consumers(
@@ -236,7 +271,7 @@ class ClusterOverview:
                 "away_s": away_s,
                 "leads": name == engine.raft.leader,
                 "age_s": age_s,
-                "said": None if report is None else msgspec.to_builtins(report),
+                "said": None if report is None else _without_traffic(report),
             })  # fmt: skip
         return found, alerts
 
@@ -258,4 +293,5 @@ class ClusterOverview:
             unerased_entries=engine.eraser.skipped_corrupt_entry_count,
             superseded_entries=engine.installer.has_superseded_entries,
             storage=local_storage_report(engine),
+            traffic=self.route_traffic(),
         )

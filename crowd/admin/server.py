@@ -30,6 +30,7 @@ from crowd.admin.ops.search_manager import SearchManager
 from crowd.admin.ops.why import MessageDeliveryExplainer
 from crowd.admin.overview import ClusterOverview
 from crowd.admin.site import create_admin_site
+from crowd.admin.traffic import RejectedRequestsApi
 from crowd.config.value_types import split_address
 from crowd.sockets.child_process import spawn_helper_process
 
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from crowd.model.errors import ConfigurationError
     from crowd.node.config_sync import ConfigFileProposer
     from crowd.node.history import ThroughputHistory
+    from crowd.node.traffic_monitor import TrafficMonitor
     from crowd.producers.ingress import Ingress
     from crowd.replica.engine import RaftEngine
     from crowd.waiting.registry import WaitingClientRegistry
@@ -58,6 +60,7 @@ class RunningNodeServices(NamedTuple):
     waits: WaitingClientRegistry
     history: ThroughputHistory
     config: ConfigFileProposer
+    traffic: TrafficMonitor
     reload_failure: Callable[[], type[ConfigurationError] | None]
     http_certificate_expiry: Callable[[], datetime] | None
     peer_certificate_expiry: Callable[[], datetime] | None
@@ -85,6 +88,7 @@ class AdminServer:
             own_routes=config.route_paths_in_file,
             config_drift=lambda: config.describe_config_file_drift(node.reload_failure()),
             last_backup_s=last_backup.timestamp_s,
+            traffic_metrics=node.traffic.metric_samples,
             http_certificate_expiry=node.http_certificate_expiry,
             peer_certificate_expiry=node.peer_certificate_expiry,
         )
@@ -100,10 +104,14 @@ class AdminServer:
             self.status.readiness_checks,
             config.warnings_including_config_drift,
             lambda: node.ingress.connection_count,
+            node.traffic.route_traffic,
         )
         explainer = MessageDeliveryExplainer(reactor, engine, node.dispatcher, queries)
         explain = explainer.explain_delivery_locally
-        StatusQueryResponder(reactor, engine, progress, explain, overview.local_node_report)
+        rejected = node.traffic.recent_rejections
+        StatusQueryResponder(
+            reactor, engine, progress, explain, overview.local_node_report, rejected
+        )
 
         commands = OperatorCommandProposer(engine, reactor.seconds, rng)
         self._jobs = DeadLetterJobRunner(reactor, commands)
@@ -117,6 +125,7 @@ class AdminServer:
             DashboardApi(),
             NodeApi(self.status, auth, refresh, run_in_thread),
             ClusterApi(overview, auth),
+            RejectedRequestsApi(engine, queries, rejected, auth),
             MemberApi(MemberAdmin(engine), auth),
             ConsumerApi(
                 ConsumerAdmin(commands, name, progress, config.route_paths_in_file), auth, refresh

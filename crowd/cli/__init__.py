@@ -32,6 +32,7 @@ COMMANDS: Final = {
     "consumer": "list, configure, pause or remove consumers",
     "why": "explain why a message has not been delivered",
     "find": "search messages by content and delivery state",
+    "rejected": "list recently rejected requests",
     "erase": "permanently erase the content of messages",
     "replay": "redeliver the messages of a time range",
     "dlq": "list, replay or purge dead letters",

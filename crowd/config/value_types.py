@@ -356,6 +356,11 @@ FLAG: Final = ValueType(
     json_schema={"type": "boolean"},
 )
 LOCAL_PATH: Final[ValueType[str]] = TEXT.replace(is_local_path=True)
+STANDARD_OUTPUT: Final = "/dev/stdout"
+LOG_OUTPUT: Final = LOCAL_PATH.replace(
+    expected='a file path, or "stdout"',
+    canonical=lambda value: STANDARD_OUTPUT if value in ("stdout", "-") else value,
+)
 # Absolute, because a definition is shared by all nodes, wherever their configuration files are.
 SHARED_PATH: Final = ValueType(
     "an absolute file path that is the same on every node", "", _parse_absolute_path

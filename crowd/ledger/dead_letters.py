@@ -387,6 +387,13 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         """Return a copy of the dead-letter counters of a current or removed consumer."""
         return msgspec.structs.replace(self._by_consumer.get(consumer, _NO_DEAD_LETTERS).counters)
 
+    def newest_dead(self, consumer: ConsumerId) -> DeadLetterEntry | None:
+        """Return a consumer's newest dead letter that is neither parked nor being replayed."""
+        table = self._by_consumer.get(consumer, _NO_DEAD_LETTERS)
+        numbers = table.numbers_by_state.get(("dead", NO_CONSUMER))
+        number = None if numbers is None else numbers.end_of_last_range_below(self.last + 1)
+        return None if number is None else self[number]
+
     def counts_by_state(self, consumer: ConsumerId) -> dict[State, int]:
         counts: dict[State, int] = {"dead": 0, "parked": 0, "replay": 0}
         table = self._by_consumer.get(consumer, _NO_DEAD_LETTERS)

@@ -143,6 +143,11 @@ class LedgerQueries:
         route = self._definitions.routes.get(path)
         return None if route is None else route.id
 
+    def accepted_on_route(self, path: str) -> int:
+        """Return the number of messages ever accepted on a route; 0 if it does not exist."""
+        route = self._definitions.routes.get(path)
+        return 0 if route is None else self._definitions.accepted.get(route.id, 0)
+
     def route_path(self, route_id: RouteId) -> str | None:
         """Return the path of the route with this id, or None if the route has been removed."""
         return next((path for path, route in self.routes.items() if route.id == route_id), None)

@@ -2,7 +2,7 @@
 
 ``crowd.admin.site`` exports the values, and ``python -m tests.tables`` generates
 ``docs/reference/metrics.md`` from this table. Names start with ``crowd_`` and end with their base
-unit; counters end with ``_total``. Ids, paths and URLs are never labels, because labels must have
+unit; counters end with ``_total``. Ids, request paths and URLs are never labels, because labels must have
 low cardinality.
 """
 
@@ -36,6 +36,8 @@ _COUNTER, _GAUGE, _HISTOGRAM = MetricType
 METRICS: Final = (
     Metric("crowd_accepted_messages_total", _COUNTER,
         "Messages accepted since the cluster was created. Every node reports the same value: aggregate with max, not sum."),
+    Metric("crowd_access_log_dropped_total", _COUNTER,
+        "Access log lines that were dropped because the file or standard output was too slow or not writable."),
     Metric("crowd_acknowledgement_seconds", _HISTOGRAM, "Latency from the end of a request to its 200 response on this node."),
     Metric("crowd_backlog_bytes", _GAUGE, "Total size of the pending messages of all consumers. Limited by limits.backlog."),
     Metric("crowd_backlog_messages", _GAUGE, "Pending messages of all consumers. Limited by limits.backlog_messages."),
@@ -108,6 +110,10 @@ METRICS: Final = (
     Metric("crowd_http_in_flight_bytes", _GAUGE,
         "Memory used by requests in flight. As it approaches limits.in_flight, the node delays reading large bodies."),
     Metric("crowd_http_requests_total", _COUNTER, "Fully received requests, regardless of the response status."),
+    Metric("crowd_http_responses_total", _COUNTER,
+        "Responses to producers. The route is its configured path, or empty if none matched. The outcome is accepted (stored), proxied, "
+        "rejected or other (preflights, handshakes and status queries). The problem is the type of crowd's own error, or empty. "
+        "Status 499 means that the client left first.", ("route", "status", "outcome", "problem")),
     Metric("crowd_idempotency_evicted_total", _COUNTER,
         "Idempotency keys evicted before the end of limits.idempotency_window, since the cluster was created. Alert if it "
         "grows: retried requests may be stored twice."),
@@ -182,6 +188,9 @@ METRICS: Final = (
     Metric("crowd_retry_after_seconds", _GAUGE,
         "Shortest Retry-After currently sent with rejected requests, or 0. If routes have different minimums, this is the largest of those "
         "values."),
+    Metric("crowd_route_rejecting", _GAUGE,
+        "1 while a route rejects most requests on this node, with the main problem type; absent otherwise. The kind is regression if "
+        "the route has accepted requests before, or else new.", ("route", "problem", "kind")),
     Metric("crowd_scrub_flaws_total", _COUNTER,
         "Corrupt regions found by the background checksum scrub. A value above 0 indicates a failing disk."),
     Metric("crowd_scrub_passes_total", _COUNTER,

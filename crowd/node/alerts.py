@@ -27,8 +27,11 @@ if TYPE_CHECKING:
 OLD_BACKLOG_S: Final = 900.0
 """Backlog age that raises an alert, unless the consumer is paused or its breaker is open."""
 
+ROUTE_REJECTING: Final = "CrowdRouteRejecting"
+ROUTE_NEVER_ACCEPTED: Final = "CrowdRouteNeverAccepted"
+
 URGENT: Final = (
-    "CrowdNoLeader", "CrowdProducersRefused", "CrowdConsumerHeld", "CrowdConsumerFull", "CrowdDiskLow",
+    "CrowdNoLeader", "CrowdProducersRefused", ROUTE_REJECTING, "CrowdConsumerHeld", "CrowdConsumerFull", "CrowdDiskLow",
 )  # fmt: skip
 """Alerts that should page an operator, most severe first."""
 
@@ -42,7 +45,7 @@ LOG_PINNED: Final = "CrowdLogPinned"
 
 NON_URGENT: Final = (
     STATE_DIVERGED, "CrowdNodeDown", "CrowdNodeNotReady", "CrowdDiskDamaged", "CrowdConsumerDuplicate", "CrowdMessagesWait",
-    LOG_PINNED, "CrowdDeadLetters", "CrowdConsumerOrphaned", "CrowdCertificateEnds", "CrowdKeysForgotten",
+    LOG_PINNED, ROUTE_NEVER_ACCEPTED, "CrowdDeadLetters", "CrowdConsumerOrphaned", "CrowdCertificateEnds", "CrowdKeysForgotten",
 )  # fmt: skip
 """Alerts that can wait for working hours, most severe first."""
 
@@ -58,7 +61,7 @@ visible as soon as the file is loaded.
 class Alert(msgspec.Struct, frozen=True):
     """An operator alert: the problem, its cause and the remedy.
 
-    ``who`` names the affected consumer or node, and is "" for the whole cluster. ``why`` is the
+    ``who`` names the affected consumer, node or route, and is "" for the whole cluster. ``why`` is the
     cause, ``do`` the remedy, and ``command`` a command line to run.
     """
 

@@ -1,4 +1,4 @@
-"""Webhook notifications to `notify.url` about open breakers, rejected requests and storage.
+"""Webhook notifications to `notify.url` about delivery, rejected requests and storage.
 
 One notification is sent when a condition begins and one when it ends. They use the same sender as a
 consumer, including its egress filter and credentials. The leader reports cluster-wide conditions.
@@ -15,6 +15,7 @@ from collections import deque
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from urllib.parse import quote
 
 import msgspec
 from twisted.internet.defer import maybeDeferred
@@ -26,15 +27,17 @@ from crowd.delivery.scheduling.outcome import Outcome, describe_result, outcome_
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.backoff import exponential_delay_s
 from crowd.model.message import Message, Position
+from crowd.model.units import format_count
 from crowd.node.alerts import (
     LOG_PINNED,
+    ROUTE_REJECTING,
     STATE_DIVERGED,
     why_cluster_rejects_messages,
     why_node_rejects_messages,
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
+    from collections.abc import Callable, Collection, Iterable, Mapping
 
     from twisted.python.failure import Failure
 
@@ -57,15 +60,24 @@ EXPIRY_S: Final = 3600.0
 QUEUE_MAX: Final = 64
 """Maximum queued notifications (about 30 KB). Beyond that the oldest is dropped."""
 
+NEW_DEAD_LETTER_S: Final = 900.0
+"""How long a dead letter counts as new, as in the Prometheus rule. A trickle is thus one problem."""
+
+ROUTE_REPORTS_SINCE: Final = 4
+"""First log format whose nodes collect their peers' route alerts while they lead."""
+
 BREAKER_OPEN: Final = "consumer_held"
 REFUSED: Final = "producers_refused"
 DIVERGED: Final = "state_diverged"
 PINNED: Final = "log_pinned"
-_KIND_BY_STORAGE_ALERT: Final = {STATE_DIVERGED: DIVERGED, LOG_PINNED: PINNED}
+REJECTING: Final = "route_rejecting"
+DEAD_LETTERS: Final = "dead_letters"
+_KIND_BY_ALERT: Final = {STATE_DIVERGED: DIVERGED, LOG_PINNED: PINNED, ROUTE_REJECTING: REJECTING}
+_SUBJECT_BY_KIND: Final = {BREAKER_OPEN: "consumer", DEAD_LETTERS: "consumer", REJECTING: "route"}
 
 
 class AlertCondition(NamedTuple):
-    """Key of an alert: its kind, and the consumer or node that it affects ("" for the cluster)."""
+    """Key of an alert: its kind, and the consumer, route or node it affects ("" for the cluster)."""
 
     kind: str
     name: str
@@ -142,7 +154,8 @@ class WebhookNotifier:
         self._poll_loop.clock = self._clock
         self._cluster_conditions = AlertConditionDebouncer()
         self._node_conditions = AlertConditionDebouncer()
-        self._poll_storage_alerts: Callable[[], list[Alert]] = list
+        self._poll_cluster_alerts: Callable[[], list[Alert]] = list
+        self._local_route_alerts: Callable[[], list[Alert]] = list
         self._is_leader = False
         self._queue: deque[_Notification] = deque()
         self._attempts = 0
@@ -150,9 +163,14 @@ class WebhookNotifier:
         self._retry_timer: Timer | None = None
         self._engine.leading_hooks.append(self._on_leadership_changed)
 
-    def start(self, poll_storage_alerts: Callable[[], list[Alert]]) -> None:
-        """Start polling. `poll_storage_alerts` is called only while this node is leader."""
-        self._poll_storage_alerts = poll_storage_alerts
+    def start(
+        self,
+        poll_cluster_alerts: Callable[[], list[Alert]],
+        local_route_alerts: Callable[[], list[Alert]],
+    ) -> None:
+        """Start polling. `poll_cluster_alerts` is called only while this node is leader."""
+        self._poll_cluster_alerts = poll_cluster_alerts
+        self._local_route_alerts = local_route_alerts
         self._poll_loop.start(POLL_INTERVAL_S, now=False).addErrback(self._log_failure)
 
     def _log_failure(self, failure: Failure) -> None:
@@ -182,11 +200,16 @@ class WebhookNotifier:
     def _poll_alert_conditions(self) -> None:
         now_s, reason = self._clock.seconds(), why_node_rejects_messages(self._engine)
         own = {AlertCondition(REFUSED, self._engine.member.node): reason} if reason else {}
-        transitions = self._node_conditions.detect_alert_transitions(now_s, own, lambda _: True)
+        routes = _to_conditions(self._local_route_alerts())
+        if routes and self._is_leader_too_old_for_routes():
+            own |= routes
+        transitions = self._node_conditions.detect_alert_transitions(
+            now_s, own, lambda condition: condition not in routes
+        )
         self._enqueue_notifications(transitions, own)
         if self._is_leader:
             active = self._cluster_backpressure_alerts() | self._open_breaker_alerts(now_s)
-            active |= self._storage_alerts()
+            active |= _to_conditions(self._poll_cluster_alerts()) | self._dead_letter_alerts()
             transitions = self._cluster_conditions.detect_alert_transitions(
                 now_s, active, self._is_alert_resolved
             )
@@ -196,13 +219,27 @@ class WebhookNotifier:
         reason = why_cluster_rejects_messages(self._engine)
         return {AlertCondition(REFUSED, ""): reason} if reason else {}
 
-    def _storage_alerts(self) -> dict[AlertCondition, str]:
-        return {
-            AlertCondition(
-                _KIND_BY_STORAGE_ALERT[each.name], each.who
-            ): f"{each.title}. {each.why}. {each.do}"
-            for each in self._poll_storage_alerts()
-        }
+    def _is_leader_too_old_for_routes(self) -> bool:
+        leader = self._engine.raft.leader
+        if self._is_leader or leader is None:
+            return False
+        return not self._engine.formats.peer_supports_format(leader, ROUTE_REPORTS_SINCE)
+
+    def _dead_letter_alerts(self) -> dict[AlertCondition, str]:
+        """Return an alert for each consumer with a new dead letter. The ledger has all the state."""
+        ledger, found = self._engine.ledger, {}
+        new_since_us = self._wall_us() - NEW_DEAD_LETTER_S * 1e6
+        for consumer in ledger.consumers.values():
+            newest = ledger.dead_letters.newest_dead(consumer.id)
+            if newest is not None and newest.created_us > new_since_us:
+                name = consumer.definition.name
+                count = ledger.dead_letters.counts_by_state(consumer.id)["dead"]
+                status = f" (the last one after HTTP {newest.status})" if newest.status else ""
+                found[AlertCondition(DEAD_LETTERS, name)] = (
+                    f"new dead letters{status}; it now has {format_count(count, 'dead letter')}. "
+                    f"Run `crowd dlq list --consumer {name}`, fix the cause, then replay or purge them"
+                )
+        return found
 
     def _open_breaker_alerts(self, now_s: float) -> dict[AlertCondition, str]:
         return {
@@ -245,13 +282,17 @@ class WebhookNotifier:
         member, now_us = self._engine.member, self._wall_us()
         time = datetime.fromtimestamp(now_us / 1e6, UTC).isoformat(timespec="seconds")
         for condition, began in transitions:
-            subject = f"{'consumer' if condition.kind == BREAKER_OPEN else 'node'} {condition.name}"
+            noun = _SUBJECT_BY_KIND.get(condition.kind, "node")
+            # A route alert's own text begins with the route.
+            is_named = condition.name and not (began and noun == "route")
+            subject = f"{noun} {condition.name}: " if is_named else ""
             text = descriptions[condition] if began else _RESOLVED_TEXTS[condition.kind]
             notification = {
-                "text": f"cluster {member.cluster}: {subject + ': ' if condition.name else ''}{text}",
+                "text": f"cluster {member.cluster}: {subject}{text}",
                 "what": condition.kind,
                 "state": "began" if began else "over",
-                "consumer": condition.name if condition.kind == BREAKER_OPEN else None,
+                "consumer": condition.name if noun == "consumer" else None,
+                **({"route": condition.name} if noun == "route" else {}),
                 "cluster": member.cluster,
                 "node": member.node,
                 "time": time,
@@ -259,7 +300,7 @@ class WebhookNotifier:
             if len(self._queue) == QUEUE_MAX:
                 self._log.error("dropped the oldest notification: the queue for notify.url is full")
                 self._queue.popleft()
-            name = f"{member.node}-{now_us:x}-{condition.kind}-{condition.name}"
+            name = f"{member.node}-{now_us:x}-{condition.kind}-{quote(condition.name, safe='')}"
             body = msgspec.json.encode(notification)
             self._queue.append(_Notification(name, body, self._clock.seconds()))
         if self._queue and not self._is_busy and self._retry_timer is None:
@@ -305,9 +346,20 @@ class WebhookNotifier:
             self._queue.popleft()
 
 
+def _to_conditions(alerts: Iterable[Alert]) -> dict[AlertCondition, str]:
+    """Return the conditions and texts of those `alerts` that are worth a notification."""
+    return {
+        AlertCondition(_KIND_BY_ALERT[each.name], each.who): f"{each.title}. {each.why}. {each.do}"
+        for each in alerts
+        if each.name in _KIND_BY_ALERT
+    }
+
+
 _RESOLVED_TEXTS: Final = {
     BREAKER_OPEN: "circuit breaker closed, delivery has resumed",
     REFUSED: "accepting messages again",
+    REJECTING: "no longer rejecting most requests",
+    DEAD_LETTERS: "no dead letters from the last 15 minutes remain",
     DIVERGED: "its state hash is no longer different or missing",
     PINNED: "pending messages no longer prevent log compaction",
 }

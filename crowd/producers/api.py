@@ -70,6 +70,7 @@ from crowd.producers.replies import (
 )
 from crowd.producers.route_admission import AdmissionChecksByRoute
 from crowd.producers.url_rules import (
+    OPTIONS_SUFFIX,
     READS_SUFFIX,
     matching_route_pattern,
     url_patterns_and_endpoints,
@@ -255,7 +256,7 @@ class ProducerAPI:
             self._options_handlers.get(found, own_handler)(request)
 
         self._options_handlers[path] = own_handler
-        self._register_handler(path, ["OPTIONS"], f"{path} options", handle_options)
+        self._register_handler(path, ["OPTIONS"], path + OPTIONS_SUFFIX, handle_options)
 
     def _register_handler(
         self, path: str, methods: Sequence[str] | None, endpoint: str, handler: Callable[..., Any]
@@ -363,6 +364,7 @@ class _IngestRequestHandler:
         verdict: AdmittedRequest, received_s: float,
     ) -> None:  # fmt: skip
         fields, admission, headers = request.fields, self.admission, verdict.headers
+        request.producer = verdict.producer_name
         if fields.has_proxy_only or request.is_http_10:
             headers = self.header_filter.filter_headers(request, headers)
         if fields.event:
@@ -436,7 +438,7 @@ class _IngestRequestHandler:
         replies = self.replies.applicable_to_request(request.method, request.fields.forwarded)
         if isinstance(verdict, RequestRejection):
             rejection = self.admissions.rejection_reply(verdict)
-            request.reply(replies.failure_redirect or rejection, cors_headers)
+            request.reply(replies.error_reply(rejection), cors_headers)
             return
 
         received_s = self.admissions.monotonic_s()
@@ -528,12 +530,14 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         if isinstance(result, DuplicateOfStoredMessage):
             result, headers = result.position, (_REPLAYED, *headers)
         message_id = self.message_log.message_id_codec.id_for_position(result).encode("ascii")
+        self.request.message_id = message_id
         reply = self.replies.success_redirect or self.replies.acknowledgement or accepted
         self.request.reply(reply, ((_ID, message_id), *headers))
 
     def acknowledge_bulk_request(self, result: BulkRequestResult) -> None:
         ids, fields = self.message_log.message_id_codec, self.request.fields
-        headers: tuple[Header, ...] = ((_ID, first_message_id(ids, result)), *self.cors_headers)
+        message_id = self.request.message_id = first_message_id(ids, result)
+        headers: tuple[Header, ...] = ((_ID, message_id), *self.cors_headers)
         if sum(count for _, count, _ in result.replayed) == result.count:
             headers = (_REPLAYED, *headers)
         status = 202 if fields.conditional else 200  # bulk requests never wait for the consumer
@@ -550,6 +554,7 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         else:
             position, replayed = store_result, []
         message_id = self.message_log.message_id_codec.id_for_position(position).encode("ascii")
+        self.request.message_id = message_id
         headers = (*replayed, (_ID, message_id), *self.cors_headers)
 
         def acknowledge(status_headers: tuple[Header, ...], *, is_delivered: bool) -> None:
@@ -569,9 +574,7 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         error = failure_value(failure)
         if not is_expected_error(error):
             _log.failure("internal error while storing a message", failure=failure)
-        self.request.reply(
-            self.replies.failure_redirect or reply_for_exception(error), self.cors_headers
-        )
+        self.request.reply(self.replies.error_reply(reply_for_exception(error)), self.cors_headers)
 
 
 def _idempotency_key_namespace(

@@ -39,6 +39,7 @@ from crowd.producers.replies import replies_by_route
 from crowd.producers.route_admission import AdmissionChecksByRoute, RejectionCounters
 from crowd.producers.router import KleinRouter
 from crowd.producers.status_api import MessageStatusAPI
+from crowd.producers.traffic.reporter import TrafficReporter
 from crowd.producers.validation_queue import ValidationQueue
 from crowd.sockets.child_process import spawn_helper_process
 from crowd.storage.journal.io_thread import IoThread
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
     from crowd.producers.api import MessageLog
     from crowd.producers.proxy.pass_through_slots import RouteAndPolicy
     from crowd.producers.status_api import MessageStatusSource
+    from crowd.producers.traffic.recorder import TrafficSink
     from crowd.producers.waiting_hooks import RouteWaitsFactory
 
 DRAIN_S: Final = 10.0
@@ -244,7 +246,7 @@ class InProcessIngress(Service):
 
     `endpoints` correspond to `node.listen`, in order, and are wrapped here in PROXY protocol and TLS
     as configured. `node_id` is for loop detection in proxied requests. The node's limits are split
-    among `process_count` processes.
+    among `process_count` processes. `traffic` receives the counts of responses and the access log.
     """
 
     def __init__(
@@ -256,6 +258,7 @@ class InProcessIngress(Service):
         node_id: bytes,
         tls: ProducerTLS | None = None,
         *,
+        traffic: TrafficSink,
         process_count: int = 1,
     ) -> None:
         self._reactor = reactor
@@ -279,6 +282,8 @@ class InProcessIngress(Service):
         self._producers = HTTPChannelFactory(
             reactor, router, per_process_limits(configuration, process_count), time.time
         )
+        self._traffic = TrafficReporter(reactor, time.time, configuration.node, traffic)
+        self._traffic.attach(self._producers, router, configuration)
         ports = [
             self._add_proxy_protocol_and_tls(text, endpoint)
             for text, endpoint in zip(configuration.node.http, endpoints, strict=True)
@@ -295,6 +300,7 @@ class InProcessIngress(Service):
         return self._producers.connection_count
 
     def metric_samples(self) -> dict[str, float]:
+        self._traffic.report()  # so that the counts of responses are as current as these
         producers, in_use = self._producers, self._limiter.in_use
         rejected = {
             f'crowd_door_refused_total{{reason="{reason.value}"}}': count
@@ -326,6 +332,7 @@ class InProcessIngress(Service):
 
         def activate() -> None:
             self._producers.set_router(router)
+            self._traffic.attach(self._producers, router, configuration)
             self._upstreams.close_unused_upstreams(
                 (*configuration.routes, *configuration.pass_through)
             )
@@ -341,20 +348,23 @@ class InProcessIngress(Service):
 
     def startService(self) -> None:  # noqa: N802  Twisted's name
         super().startService()  # type: ignore[no-untyped-call]  # Twisted's
+        self._traffic.start()
         self._listener.startService()
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
         """Stop accepting requests, and finish those in flight within `DRAIN_S`."""
         super().stopService()  # type: ignore[no-untyped-call]  # Twisted's
         self._limiter.close_streams_of_obsolete_routes(())
-        return self._listener.stopService().addCallback(lambda _: self._upstreams.abort())
+        return self._listener.stopService().addCallback(self._on_drained)
 
     def shut_down_within(self, timeout_s: float) -> Deferred[None]:
         """Close the ports now, send the ready responses, and drop all clients after `timeout_s`."""
         self._limiter.close_streams_of_obsolete_routes(())
-        return self._listener.shut_down_within(timeout_s).addCallback(
-            lambda _: self._upstreams.abort()
-        )
+        return self._listener.shut_down_within(timeout_s).addCallback(self._on_drained)
+
+    def _on_drained(self, _result: None) -> None:
+        self._upstreams.abort()
+        self._traffic.stop()
 
     def _add_proxy_protocol_and_tls(self, listener_setting: str, endpoint: Any) -> Any:
         """Add PROXY protocol and TLS to `endpoint`, if its entry in `node.listen` asks for them."""

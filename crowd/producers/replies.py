@@ -62,6 +62,12 @@ class ConfiguredProducerReplies(NamedTuple):
             return ConfiguredProducerReplies(self.success_redirect, self.failure_redirect, stored)
         return ConfiguredProducerReplies(None, None, stored)
 
+    def error_reply(self, error: Reply) -> Reply:
+        """Return `error`, or the redirect to the error page, which still counts as that error."""
+        if self.failure_redirect is None:
+            return error
+        return msgspec.structs.replace(self.failure_redirect, error=error.error)
+
 
 DEFAULT_REPLIES: Final = ConfiguredProducerReplies()
 

@@ -195,4 +195,5 @@ class AdmissionChecksByRoute:
             retry_after_s=rejection.retry_after_s,
             extension_members=rejection.facts,
             headers=rejection.headers,
+            lacks_credential=rejection.absent,
         )

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from twisted.logger import Logger
 from twisted.python.failure import Failure
-from werkzeug.exceptions import HTTPException
+from werkzeug.exceptions import HTTPException, MethodNotAllowed
 
 from crowd.http.server.headers import normalize_host_name
 from crowd.http.server.problems import (
@@ -80,6 +80,7 @@ class KleinRouter:
             return
         try:
             endpoint = self._match(request.method, request.uri.partition(b"?")[0])
+            request.endpoint = endpoint
             result = self._execute(endpoint, request)
             if result is not None:
                 result.addErrback(self._on_handler_failure, request)
@@ -95,6 +96,17 @@ class KleinRouter:
         except (BadPathError, HTTPException) as error:
             return _error_reply(error)
         return None
+
+    def find_endpoint(self, method: bytes, target: bytes) -> str:
+        """Return the endpoint that a request was meant for, even with a wrong method, or ""."""
+        path = target.partition(b"?")[0]
+        try:
+            try:
+                return self._match(method, path) if path else ""
+            except MethodNotAllowed as error:
+                return self._match(max(error.valid_methods or [""]).encode(), path)
+        except (BadPathError, HTTPException, UnicodeDecodeError):
+            return ""
 
     def _should_stream_body(self, method: bytes, target: bytes) -> bool:
         try:
@@ -129,7 +141,7 @@ class KleinRouter:
             replies = self._replies.get(
                 matching_route_pattern(self._url_map, method, target), DEFAULT_REPLIES
             )
-            reply = replies.failure_redirect or reply
+            reply = replies.error_reply(reply)
         return reply, extra
 
     def _on_handler_failure(self, failure: Failure, request: Request) -> None:

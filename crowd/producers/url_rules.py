@@ -6,6 +6,7 @@ same route.
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from werkzeug.exceptions import HTTPException, MethodNotAllowed
@@ -22,6 +23,11 @@ PREFIX_ROOT_SUFFIX: Final = " itself"
 
 READS_SUFFIX: Final = " reads"
 """Endpoint suffix of a route's proxied reads."""
+
+OPTIONS_SUFFIX: Final = " options"
+"""Endpoint suffix of a route's OPTIONS requests."""
+
+_STATUS_API: Final = "/.crowd"
 
 USUAL_METHODS: Final = ("DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT")
 """The methods that ``Allow`` lists for a route that accepts every method."""
@@ -65,6 +71,15 @@ def matching_route_pattern(url_map: Map, method: bytes, target: bytes) -> str:
     except (BadPathError, HTTPException, UnicodeDecodeError):
         return ""
     return endpoint.removesuffix(PREFIX_ROOT_SUFFIX).removesuffix(READS_SUFFIX)
+
+
+@lru_cache(maxsize=4096)
+def route_of_endpoint(endpoint: str) -> str:
+    """Return the path of the route that an endpoint belongs to; "/.crowd" for crowd's own."""
+    if endpoint.startswith(".crowd "):
+        return _STATUS_API
+    route = endpoint.removesuffix(PREFIX_ROOT_SUFFIX)
+    return route.removesuffix(READS_SUFFIX).removesuffix(OPTIONS_SUFFIX)
 
 
 def _match_decoded_path(url_map: Map, method: bytes, path: str) -> str:

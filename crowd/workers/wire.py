@@ -135,6 +135,18 @@ class MetricSamples(CborStruct, frozen=True, tag=2):
     ]
 
 
+class ReportTraffic(CborStruct, frozen=True, tag=6):
+    """Frame from a worker with a `crowd.model.traffic.TrafficReport` as JSON, once a second."""
+
+    data: bytes
+
+
+class AccessLogLines(CborStruct, frozen=True, tag=7):
+    """Frame from a worker with complete lines for the access log."""
+
+    data: bytes
+
+
 _Files = Annotated[tuple[tuple[str, bytes], ...], Meta(max_length=FILES_MAX)]
 
 
@@ -272,7 +284,13 @@ class DeliveryResultResponse(CborStruct, frozen=True, tag=24):
 
 
 FromWorker: TypeAlias = (
-    ProposeMessages | MetricSamples | MessageStatusQuery | AwaitDeliveryResult | CancelDeliveryWait
+    ProposeMessages
+    | MetricSamples
+    | MessageStatusQuery
+    | AwaitDeliveryResult
+    | CancelDeliveryWait
+    | ReportTraffic
+    | AccessLogLines
 )
 ToWorker: TypeAlias = (
     ConfigureWorker

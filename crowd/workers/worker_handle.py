@@ -21,7 +21,9 @@ from crowd.replica.proposal import max_encoded_size_of_messages
 from crowd.sockets.frames import FRAME_BYTES_MAX
 from crowd.waiting.table import UNKNOWN
 from crowd.workers.proposal_client import PROPOSAL_BYTES_MAX, WINDOW_BYTES
+from crowd.workers.traffic import decode_traffic_report
 from crowd.workers.wire import (
+    AccessLogLines,
     AwaitDeliveryResult,
     BulkRequestStored,
     CancelDeliveryWait,
@@ -32,6 +34,7 @@ from crowd.workers.wire import (
     MessageStatusQuery,
     MessageStatusResponse,
     ProposeMessages,
+    ReportTraffic,
     decode_from_worker,
     error_to_wire,
 )
@@ -45,6 +48,7 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId, Position
     from crowd.producers.status_api import MessageStatusSource
+    from crowd.producers.traffic.recorder import TrafficSink
     from crowd.replica.proposal import AcceptResult, ProducerRequest
     from crowd.waiting.client import DeliveryResultSource
     from crowd.waiting.table import WaitingClientResult
@@ -61,13 +65,14 @@ class MainProcessServices(NamedTuple):
     """The functions of the main process that serve a worker's requests.
 
     They store a batch of producers' requests (``accept_requests``, which also gets the seconds that
-    the batch has waited and when its first keyed request arrived), look up message status, and wait
-    for consumers' responses.
+    the batch has waited and when its first keyed request arrived), look up message status, wait
+    for consumers' responses, and account for the worker's own responses.
     """
 
     accept_requests: Callable[[Iterable[ProducerRequest], float, float], None]
     statuses: MessageStatusSource
     waits: DeliveryResultSource
+    traffic: TrafficSink
 
 
 class _PendingWorkerBatch(msgspec.Struct, eq=False):
@@ -176,6 +181,10 @@ class WorkerHandle:
             self._start_consumer_result_wait(frame)
         elif isinstance(frame, CancelDeliveryWait):
             self._cancel_delivery_wait(frame.query_id)
+        elif isinstance(frame, ReportTraffic):
+            self._services.traffic.add_report(decode_traffic_report(frame))
+        elif isinstance(frame, AccessLogLines):
+            self._services.traffic.add_access_log_lines(frame.data)
         else:
             self._store_worker_metrics(frame)
 

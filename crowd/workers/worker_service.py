@@ -22,6 +22,7 @@ from crowd.workers import wire
 from crowd.workers.ipc import WorkerIpcConnection
 from crowd.workers.proposal_client import ProposalClient
 from crowd.workers.queries import DeliveryQueryClient
+from crowd.workers.traffic import TrafficForwarder
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -59,6 +60,7 @@ class WorkerService:
         self._endpoints = endpoints
         self._on_done = on_done
         self._queries = DeliveryQueryClient(self.link)
+        self._traffic = TrafficForwarder(self.link)
         self._message_log: ProposalClient | None = None
         self._ingress: InProcessIngress | None = None
         self._files: dict[str, bytes] = {}
@@ -93,6 +95,7 @@ class WorkerService:
         """Send the messages that were queued during backpressure."""
         if self._message_log is not None:
             self._message_log.send_queued()
+        self._traffic.send_queued()
 
     def on_ipc_closed(self, reason: str) -> None:
         if self._message_log is not None:
@@ -156,7 +159,7 @@ class WorkerService:
         backend = RequestHandlerDependencies(message_log, self._queries, waits)
         self._ingress = InProcessIngress(
             self._clock, configuration, backend, self._endpoints, frame.node_id, tls,
-            process_count=frame.workers,
+            traffic=self._traffic, process_count=frame.workers,
         )  # fmt: skip
 
     def _adopt_state_and_start_ingress(self, state: wire.RouteTableUpdate) -> None:
@@ -174,6 +177,8 @@ class WorkerService:
             counters = self._ingress.metric_samples()
             if self._message_log is not None:
                 counters["crowd_refused_requests_total"] = self._message_log.refused_count
+            if self._traffic.dropped_lines:
+                counters["crowd_access_log_dropped_total"] = self._traffic.dropped_lines
             samples = tuple((sample, float(value)) for sample, value in counters.items())
             self.link.write([wire.MetricSamples(samples)])
 
@@ -182,6 +187,7 @@ class WorkerService:
             await self._ingress.stopService()
             self._metrics_timer.stop()
             self._send_metrics()
+            self._traffic.send_queued(is_final=True)
         if self.link.open:
             self._drained = True
             self.link.flush_and_close()  # and `on_ipc_closed` follows

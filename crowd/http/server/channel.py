@@ -34,7 +34,7 @@ from crowd.http.server import problems
 from crowd.http.server.headers import ParsedRequestHeaders
 from crowd.http.server.limits import PARSE_BYTES_MAX, HTTPServerLimits
 from crowd.http.server.read_timer import ReadTimer
-from crowd.http.server.request import Request
+from crowd.http.server.request import CLIENT_CLOSED, Request
 from crowd.http.server.request_parser import (
     BODY,
     ENDED,
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 
     from crowd.http.server.headers import Header
     from crowd.http.server.memory_budget import BodyMemoryBudget
-    from crowd.http.server.request import ResponseStreamControl
+    from crowd.http.server.request import ResponseRecorder, ResponseStreamControl
     from crowd.http.server.request_parser import ParserStage
     from crowd.http.server.response import Reply
 
@@ -103,6 +103,7 @@ class HTTPServerState(RequestRouter, Protocol):
     """Deadline for the response to a request that completes now."""
     draining: bool
     requests: int
+    recorder: ResponseRecorder
 
     def schedule_flush(self, channel: HTTPChannel) -> None:
         """Call the channel's `send_responses_and_resume_reading` in the next reactor iteration."""
@@ -251,6 +252,8 @@ class HTTPChannel(DirectWriteProtocol):
                 request.stream.on_connection_lost()
             if request.on_lost is not None:
                 request.on_lost()
+                if request.message_id and not request.finished:  # it was waiting for a consumer
+                    self.record_stream(request, CLIENT_CLOSED, 0)
         self._queue.clear()
 
     def pauseProducing(self) -> None:
@@ -329,7 +332,7 @@ class HTTPChannel(DirectWriteProtocol):
             return
         self._budget.remove_waiter(self)
         partial = self._parser.partial_request
-        request = Request(self, partial.method, b"", [], ParsedRequestHeaders([]), b"", 0, False)
+        request = Request(self, *partial, ParsedRequestHeaders([]), b"", 0, False)
         self._release_body_read_reservation(request)
         self._awaits_continue = None
         self._unparsed.clear()
@@ -600,6 +603,7 @@ class HTTPChannel(DirectWriteProtocol):
 
     def send_response(self, request: Request, response_bytes: bytes) -> None:
         """Send a serialized response, once all earlier pipelined responses have been sent."""
+        self._server.recorder.record_reply(request)
         self._budget.release(request.budget_bytes, request)
         queue = self._queue
         if len(queue) == 1 and not self._is_parsing:
@@ -610,6 +614,9 @@ class HTTPChannel(DirectWriteProtocol):
             request.response_bytes = response_bytes
             if queue[0] is request and not self._is_parsing:
                 self._server.schedule_flush(self)  # batch this iteration's responses
+
+    def record_stream(self, request: Request, status: int, body_bytes: int) -> None:
+        self._server.recorder.record_stream(request, status, body_bytes)
 
     def _flush_ready_responses(self) -> None:
         queue = self._queue

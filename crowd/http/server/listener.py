@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
     from crowd.http.server.channel import RequestRouter
     from crowd.http.server.limits import HTTPServerLimits
+    from crowd.http.server.request import Request, ResponseRecorder
     from crowd.model.clock import Clock
 
 ACCEPT_QUEUED_S: Final = 0.05
@@ -98,6 +99,14 @@ class ConnectionLimit:
             self.on_change()
 
 
+class _NullRecorder:
+    def record_reply(self, request: Request) -> None:
+        """Record nothing."""
+
+    def record_stream(self, request: Request, status: int, body_bytes: int) -> None:
+        """Record nothing."""
+
+
 @implementer(IProtocolNegotiationFactory)
 class HTTPChannelFactory(Factory):
     """Factory of the server's connections, and the state they share (`HTTPServerState`)."""
@@ -117,6 +126,7 @@ class HTTPChannelFactory(Factory):
         self._logged_shortage = False
         self.budget = BodyMemoryBudget(limits.in_flight_bytes_max)
         self.set_router(router)
+        self.recorder: ResponseRecorder = _NullRecorder()
         self.draining = False
         self.connections_refused = 0
         self.requests = 0  # incremented by `HTTPChannel`
@@ -135,7 +145,7 @@ class HTTPChannelFactory(Factory):
     def set_router(self, router: RequestRouter) -> None:
         """Send new requests to `router`. Requests in flight are not affected."""
         self.routing_error_response = router.routing_error_response
-        self.handle = router.handle
+        self.handle: Callable[[Request], None] = router.handle
         self.check_before_body = router.check_before_body
         self.adapt_error = router.adapt_error
         self.streams_body = router.streams_body

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from werkzeug.exceptions import HTTPException, MethodNotAllowed, NotFound
 
-from crowd.http.server.response import Reply, make_reply
+from crowd.http.server.response import ErrorSummary, Reply, make_reply
 from crowd.model.errors import (
     BacklogFullError,
     CrowdError,
@@ -132,16 +132,18 @@ def problem_reply(
     allow: tuple[str, ...] | None = None,
     extension_members: tuple[tuple[str, int | str], ...] = (),
     headers: tuple[Header, ...] = (),
+    lacks_credential: bool = False,
 ) -> Reply:
     """Return the response for `problem`. `extension_members` are added to the JSON body."""
     # Extension members are specific to one request, so caching would be useless.
     make = _build_reply if extension_members else _cached_reply
-    return make(problem, detail, retry_after_s, allow, extension_members, headers)
+    summary = ErrorSummary(problem.status, problem.name, problem.title, detail, lacks_credential)
+    return make(problem, summary, retry_after_s, allow, extension_members, headers)
 
 
 def _build_reply(
     problem: Problem,
-    detail: str,
+    summary: ErrorSummary,
     retry_after_s: int | None,
     allow: tuple[str, ...] | None,
     extension_members: tuple[tuple[str, int | str], ...],
@@ -152,8 +154,8 @@ def _build_reply(
         "title": problem.title,
         "status": problem.status,
     }
-    if detail:
-        document["detail"] = detail
+    if summary.detail:
+        document["detail"] = summary.detail
     document |= dict(extension_members)
     fields: list[Header] = [CONTENT_TYPE, *headers]
     if problem.status in _CACHEABLE:
@@ -164,7 +166,7 @@ def _build_reply(
         fields.append((b"Retry-After", b"%d" % retry_after_s))
     if allow is not None:
         fields.append((b"Allow", ", ".join(allow).encode("ascii")))
-    return make_reply(problem.status, tuple(fields), json.dumps(document).encode("ascii"))
+    return make_reply(problem.status, tuple(fields), json.dumps(document).encode("ascii"), summary)
 
 
 # During an outage all producers get the same response, so build it only once.

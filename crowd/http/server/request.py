@@ -2,20 +2,36 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
+
+from crowd.http.server.response import Reply
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from crowd.http.server.headers import Header, ParsedRequestHeaders
     from crowd.http.server.limits import HTTPServerLimits
-    from crowd.http.server.response import Reply
     from crowd.http.server.streamed_body import StreamedRequestBody
 
 KEEP_ALIVE_HEADER = b"Connection: keep-alive\r\n\r\n"
 CLOSE_HEADER = b"Connection: close\r\n\r\n"
+
+CLIENT_CLOSED: Final = 499
+"""nginx's status, for logs and metrics, of a request whose client left before the response."""
+
+_NOT_SENT: Final = Reply(0, (), b"", b"")
+
+
+class ResponseRecorder(Protocol):
+    """Receiver of every response that a server writes: exactly one call per request."""
+
+    def record_reply(self, request: Request) -> None:
+        """Record the complete response `request.sent_reply`."""
+
+    def record_stream(self, request: Request, status: int, body_bytes: int) -> None:
+        """Record a streamed or abandoned response, when it ends."""
 
 
 class RequestConnection(Protocol):
@@ -33,6 +49,7 @@ class RequestConnection(Protocol):
     @property
     def date_header(self) -> bytes: ...
     def send_response(self, request: Request, response_bytes: bytes) -> None: ...
+    def record_stream(self, request: Request, status: int, body_bytes: int) -> None: ...
     def start_websocket_tunnel(self, request: Request) -> StreamedRequestBody: ...
     def release_request_body(self, request: Request) -> None: ...
     def is_first_in_pipeline(self, request: Request) -> bool: ...
@@ -67,6 +84,8 @@ class Request(msgspec.Struct, eq=False):
     - `stream`: set if the response is streamed.
     - `on_half_close`, `on_lost`: callbacks that a waiting handler may set. Until the response is
       sent, they are called when the client half-closes and when the connection is lost.
+    - `endpoint` and the fields after it describe the request for a `ResponseRecorder`, and are set
+      by whoever learns them. `message_id` is set once the request is stored.
     """
 
     connection: RequestConnection
@@ -83,11 +102,18 @@ class Request(msgspec.Struct, eq=False):
     on_lost: Callable[[], object] | None = None
     response_bytes: bytes | None = None
     stream: ResponseStreamControl | None = None
+    endpoint: str = ""
+    producer: str = ""
+    message_id: bytes = b""
+    upstream: str = ""
+    started_s: float = 0.0
+    sent_reply: Reply = _NOT_SENT
 
     def reply(self, reply: Reply, extra: Sequence[Header] = ()) -> None:
         """Send a complete response with `extra` headers. Call at most once per request."""
         assert not self.finished, "the response was already sent"
         self.finished = True
+        self.sent_reply = reply
         connection = self.connection
         head = reply.head
         for field in extra:

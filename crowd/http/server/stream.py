@@ -17,7 +17,7 @@ from __future__ import annotations
 import enum
 from typing import TYPE_CHECKING, Final, Protocol
 
-from crowd.http.server.request import CLOSE_HEADER, KEEP_ALIVE_HEADER
+from crowd.http.server.request import CLIENT_CLOSED, CLOSE_HEADER, KEEP_ALIVE_HEADER
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -68,6 +68,8 @@ class ResponseStream:
     _start: Callable[[], None] | None = None
     _head = b""  # followed by the body if `_is_complete`
     _corked: list[bytes] | None = None
+    _status = CLIENT_CLOSED  # until the head is available
+    _body_bytes = 0
 
     def __init__(self, request: Request, source: ResponseBodySource) -> None:
         """Attach the stream to `request`. The handler must then respond only through the stream."""
@@ -109,16 +111,19 @@ class ResponseStream:
                 end = _CHUNKED + end
         if body is not None:
             self._is_complete = True
+            self._body_bytes = len(body)
             if self._chunked:
                 body = b"%x\r\n%b\r\n%b" % (len(body), body, _LAST_CHUNK) if body else _LAST_CHUNK
             end += body
         date = b"" if head.dated else self._channel.date_header
         self._head = b"HTTP/1.1 %d %b\r\n%b%b%b" % (head.status, head.phrase, head.lines, date, end)
         self.phase = _READY
+        self._status = head.status
         self._channel.on_response_head_ready(request)
 
     def write(self, data: bytes) -> None:
         if self.phase is _STREAMING:
+            self._body_bytes += len(data)
             self._write_or_buffer(b"%x\r\n%b\r\n" % (len(data), data) if self._chunked else data)
 
     def end(self) -> None:
@@ -246,4 +251,5 @@ class ResponseStream:
         self._start = None
         self._request.finished = True
         self._request.stream = None  # break the reference cycle, which keeps the source alive
+        self._channel.record_stream(self._request, self._status, self._body_bytes)
         self._source.on_stream_closed(complete=complete)

@@ -149,6 +149,7 @@ class PassThroughRoute(ReverseProxyRoute):
                 request.reply(reply, admission.cors_headers(forwarded))
                 return
             forwarded, cors_headers = verdict.headers, verdict.cors_headers
+            request.producer = verdict.producer_name
         headers = self._header_filter.filter_headers(request, forwarded)
         proxied = PassThroughRequest(self, request, cors_headers)
         stream = ResponseStream(request, proxied)

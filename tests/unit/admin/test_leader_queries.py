@@ -48,9 +48,11 @@ class Member:
         )
         self.why = MessageDeliveryExplainer(cluster.clock, engine, self.dispatcher, self.queries)
         self.node_report = dict
+        self.rejected = []
         StatusQueryResponder(
             cluster.clock, engine, self.queries.delivery_progress, self.why.explain_delivery_locally,
             lambda: self.node_report(),  # noqa: PLW0108  tests replace it
+            lambda: self.rejected,
         )  # fmt: skip
 
 

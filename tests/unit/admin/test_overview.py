@@ -134,9 +134,9 @@ def test_every_node_reports_the_member_whose_state_hash_differs(cluster):
     for name, engine in cluster.engines.items():
         engine.ledger.digests[4096] = bytes([name == odd]) * 32
     leader = cluster.overviews[cluster.leader]
-    leader.poll_storage_alerts()
+    leader.poll_alerts()
     cluster.run(0.2)
-    assert [each.who for each in leader.poll_storage_alerts()] == [odd], "without a dashboard"
+    assert [each.who for each in leader.poll_alerts()] == [odd], "without a dashboard"
     for name in cluster.names:
         found = overview_on(cluster, name)
         assert alerts(found) == [("CrowdStateDiverged", odd)]

@@ -13,11 +13,18 @@ from crowd.config.loader import from_text
 from crowd.delivery.health import ConsumerHealth
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.model.errors import BacklogFullError, ConfigurationError
-from crowd.node.alerts import LOG_PINNED, STATE_DIVERGED, Alert
+from crowd.node.alerts import (
+    LOG_PINNED,
+    ROUTE_NEVER_ACCEPTED,
+    ROUTE_REJECTING,
+    STATE_DIVERGED,
+    Alert,
+)
 from crowd.node.notifier import (
     BREAKER_OPEN,
     DEBOUNCE_S,
     EXPIRY_S,
+    NEW_DEAD_LETTER_S,
     QUEUE_MAX,
     REFUSED,
     AlertCondition,
@@ -57,6 +64,9 @@ class Node:
         self.ledger = SimpleNamespace(
             consumers={1: known}, pending_message_count=lambda _: 5,
             saved_retry_states=lambda _: SimpleNamespace(opened=int(held_before)),
+            dead_letters=SimpleNamespace(
+                newest_dead=lambda _: self.newest_dead, counts_by_state=lambda _: {"dead": 3}
+            ),
         )  # fmt: skip
         self.engine = SimpleNamespace(
             member=NodeIdentity("a", "leads", {}), ledger=self.ledger,
@@ -66,8 +76,8 @@ class Node:
         )  # fmt: skip
         dispatcher = SimpleNamespace(pipelines=lambda: (self.pipeline,), failures={})
         self.notifier = WebhookNotifier(self.clock, self.wall_us, self.engine, dispatcher, self)
-        self.storage_alerts = []
-        self.notifier.start(lambda: self.storage_alerts)
+        self.storage_alerts, self.route_alerts, self.newest_dead = [], [], None
+        self.notifier.start(lambda: self.storage_alerts, lambda: self.route_alerts)
         self.leads(True)
 
     def leads(self, leads):
@@ -121,6 +131,52 @@ def test_storage_alert_is_notified_with_its_remedy(name, who, what):
     node.pass_s(2)
     over, _ = node.answer()
     assert (over["what"], over["state"]) == (what, "over")
+
+
+def test_rejecting_route_is_notified_only_if_it_used_to_accept():
+    node = Node()
+    node.storage_alerts = [
+        Alert(ROUTE_REJECTING, "/h\u00e9 ks", "Route is rejecting", "Cause", "Remedy"),
+        Alert(ROUTE_NEVER_ACCEPTED, "/new", "Title", "Cause", "Remedy"),
+    ]
+    node.pass_s(DEBOUNCE_S + 2)
+    began, metadata = node.answer()
+    assert began["text"] == "cluster leads: Route is rejecting. Cause. Remedy"
+    assert (began["what"], began["route"], began["consumer"]) == (
+        "route_rejecting",
+        "/h\u00e9 ks",
+        None,
+    )
+    assert metadata.id.endswith("%2Fh%C3%A9%20ks"), "the id is sent as a header"
+    node.pass_s(2)
+    assert len(node.calls) == 1
+
+
+@pytest.mark.parametrize(("leader_format", "notifications"), [(3, 1), (4, 0)])
+def test_follower_notifies_of_its_routes_only_under_an_older_leader(leader_format, notifications):
+    node = Node()
+    node.leads(False)
+    node.engine.formats = SimpleNamespace(
+        peer_supports_format=lambda _, needed: leader_format >= needed
+    )
+    node.route_alerts = [Alert(ROUTE_REJECTING, "/hooks", "Title", "Cause", "Remedy")]
+    node.pass_s(DEBOUNCE_S + 2)
+    assert len(node.calls) == notifications
+
+
+def test_new_dead_letters_are_notified_once_until_they_stop():
+    node = Node()
+    node.newest_dead = SimpleNamespace(created_us=WALL_US - 3600 * 10**6, status=422)
+    node.pass_s(DEBOUNCE_S + 2)
+    assert node.calls == [], "an old dead letter is not news after a restart"
+    node.newest_dead.created_us = node.wall_us()
+    node.pass_s(DEBOUNCE_S + 2)
+    began, _ = node.answer()
+    assert (began["what"], began["state"], began["consumer"]) == ("dead_letters", "began", "api")
+    assert "HTTP 422" in began["text"]
+    assert "crowd dlq list --consumer api" in began["text"]
+    node.pass_s(NEW_DEAD_LETTER_S)
+    assert [call[0]["state"] for call in node.calls] == ["began", "over"]
 
 
 def test_breaker_opening_and_closing_are_notified():

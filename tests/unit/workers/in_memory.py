@@ -6,6 +6,7 @@ from twisted.internet.task import Clock
 
 from crowd.config.loader import from_text
 from crowd.model.message import MessageIdCodec
+from crowd.node.traffic_monitor import TrafficMonitor
 from crowd.workers.ipc import WorkerIpcConnection
 from crowd.workers.supervisor import WorkerSupervisor
 from crowd.workers.wire import RouteTableUpdate, error_to_wire
@@ -59,10 +60,11 @@ class Node:
         self.clock, self.proposer, self.port = Clock(), Proposer(), Port()
         self.processes, self.refusal, self.fails = [], None, False
         self.waits = Waits()
+        self.traffic = TrafficMonitor(self.clock, lambda _: 0)
         self.supervisor = WorkerSupervisor(
             self.clock, custom_configuration or configuration(workers), [self.port],
             spawn=self.spawn, build_state=self.state, node_id=b"thisnode",
-            services=MainProcessServices(self.proposer.accept_requests, FakeStatuses(), self.waits),
+            services=MainProcessServices(self.proposer.accept_requests, FakeStatuses(), self.waits, self.traffic),
         )  # fmt: skip
         self.supervisor.startService()
         settle(self.clock)

@@ -44,6 +44,17 @@ def test_worker_responds_only_after_engine_accepts_message(node):
     assert ids == {b"0123abcd-%016x" % position for position in (1, 2, 3)}
 
 
+def test_responses_are_summed_over_workers_and_outlive_them(node):
+    node.post(0, b"/nope"), node.post(1, b"/nope"), node.post(1)
+    node.proposer.accept_all()
+    node.pass_s(1.5)
+    node.processes[1].end("signal 9")
+    node.pass_s(1.5)
+    totals = {each.route: each.totals for each in node.traffic.route_traffic()}
+    assert totals == {"": {"rejected": 2}, "/leads": {"accepted": 1}}
+    assert [each.path for each in node.traffic.recent_rejections()] == ["/nope"] * 2
+
+
 def test_engine_process_listens_but_only_workers_accept(node):
     assert not node.port.reads
     assert node.port.open

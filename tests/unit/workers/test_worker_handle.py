@@ -63,7 +63,9 @@ class Harness:
     def __init__(self):
         self.clock, self.proposer, self.peer = Clock(), Proposer(), FakeWorker()
         self.waits = Waits()
-        engine = MainProcessServices(self.proposer.accept_requests, FakeStatuses(), self.waits)
+        engine = MainProcessServices(
+            self.proposer.accept_requests, FakeStatuses(), self.waits, None
+        )
         self.worker = WorkerHandle(self.clock, engine)
         self.worker.link = WorkerIpcConnection(self.worker)
         self.link = WorkerIpcConnection(self.peer)

@@ -1,0 +1,1 @@
+"""Accounting of responses to producers: counters, rejected requests and the access log."""

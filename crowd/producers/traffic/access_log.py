@@ -1,0 +1,218 @@
+"""Formats the access log of one process, as JSON lines or in the combined format. No I/O.
+
+A node without an access log has no `AccessLogger`, so its requests do not pass through this module.
+Lines are formatted in batches, and `crowd.node.access_log_file` writes them.
+
+Invariants: a line never has a request's credentials, and nothing that a client sends can end a
+field or a line.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final
+from urllib.parse import unquote_plus
+
+import msgspec
+
+from crowd.model.selector import MessageFieldSelector
+from crowd.producers.traffic.recorder import without_userinfo
+from crowd.producers.url_rules import route_of_endpoint
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from crowd.config.loader import Configuration
+    from crowd.http.server.request import Request
+    from crowd.http.server.trusted_proxies import TrustedProxies
+    from crowd.model.clock import Clock
+    from crowd.producers.traffic.recorder import ResponseCounter
+
+FLUSH_DELAY_S: Final = 0.1
+BATCH_ENTRIES_MAX: Final = 128
+"""A batch is formatted in under a millisecond, and stays below 4 MB with the longest fields."""
+
+FIELD_LENGTH_MAX: Final = 1024
+"""Maximum logged length of a request target, Referer or User-Agent."""
+
+REDACTED: Final = "REDACTED"
+
+_SECRET_WORDS: Final = ("auth", "code", "cred", "jwt", "key", "pass", "secret", "session", "sig", "token")  # fmt: skip
+"""A query parameter with one of these in its name may be a credential for the API behind crowd."""
+
+_NAME: Final = re.compile(r"(?:^|;)([^;=]*)=")  # some servers also split a query at ";"
+_UNSAFE: Final = re.compile(r'[^ -~]|["\\]')
+_UNSAFE_UNQUOTED: Final = re.compile(r'[^!-~]|["\\\[\]]')
+_MONTHS: Final = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")  # fmt: skip
+
+_encode_json_lines: Final = msgspec.json.Encoder().encode_lines
+
+
+class AccessLogEntry(msgspec.Struct, gc=False):
+    """One line of the access log. The fields are documented in docs/operate.md.
+
+    Bytes from the client are decoded as Latin-1, which cannot fail and loses nothing.
+    """
+
+    time: datetime
+    client: str
+    method: str
+    target: str
+    protocol: str
+    host: str
+    route: str
+    status: int
+    problem: str
+    request_bytes: int | None
+    response_bytes: int
+    duration_s: float
+    producer: str
+    message_id: str
+    upstream: str
+    referer: str
+    user_agent: str
+
+
+class AccessLogger:
+    """A `ResponseRecorder` that passes each response to `counter`, and then logs it.
+
+    `write` receives complete lines. Reactor thread only.
+    """
+
+    def __init__(
+        self, clock: Clock, wall_s: Callable[[], float], counter: ResponseCounter,
+        proxies: TrustedProxies | None, log_format: str, write: Callable[[bytes], None],
+    ) -> None:  # fmt: skip
+        self._clock = clock
+        self._now_s = clock.seconds
+        self._wall_s = wall_s
+        self._counter = counter
+        self._proxies = proxies
+        self._format = format_combined_lines if log_format == "combined" else _encode_json_lines
+        self._write = write
+        self._entries: list[AccessLogEntry] = []
+        self._key_names: set[str] = set()
+        self._secret_name = _compile_any_of(_SECRET_WORDS)
+
+    def configure(self, configuration: Configuration) -> None:
+        """Hide the query parameters that any route takes API keys from, also after its removal."""
+        self._key_names |= {
+            MessageFieldSelector.parse(source).name
+            for policy in configuration.policies
+            for source in policy.key_from
+            if source.startswith("query:")
+        }
+        self._secret_name = _compile_any_of((*_SECRET_WORDS, *self._key_names))
+
+    def timed(self, handle: Callable[[Request], None]) -> Callable[[Request], None]:
+        """Return a request handler that records the start time, and then calls `handle`."""
+        now_s = self._now_s
+
+        def handle_timed(request: Request) -> None:
+            request.started_s = now_s()
+            handle(request)
+
+        return handle_timed
+
+    def record_reply(self, request: Request) -> None:
+        self._counter.record_reply(request)
+        reply = request.sent_reply
+        body_bytes = 0 if request.method == b"HEAD" else len(reply.body)
+        self._log(request, reply.status, reply.error.problem if reply.error else "", body_bytes)
+
+    def record_stream(self, request: Request, status: int, body_bytes: int) -> None:
+        self._counter.record_stream(request, status, body_bytes)
+        self._log(request, status, "", body_bytes)
+
+    def flush(self) -> None:
+        if self._entries:
+            entries, self._entries = self._entries, []
+            self._write(self._format(entries))
+
+    def _log(self, request: Request, status: int, problem: str, body_bytes: int) -> None:
+        client = request.connection.client
+        if self._proxies is not None:
+            client = self._proxies.client_address(client, request.raw_headers)
+        target = request.uri
+        if b"?" in target or b"@" in target:
+            target = self._without_credentials(target)
+        # Much faster than a loop over the headers, and clients use no other spellings.
+        headers = dict(request.raw_headers)
+        referer = headers.get(b"Referer") or headers.get(b"referer")
+        agent = headers.get(b"User-Agent") or headers.get(b"user-agent", b"")
+        fields, entries = request.fields, self._entries
+        if not entries:
+            self._clock.callLater(FLUSH_DELAY_S, self.flush)
+        entries.append(
+            AccessLogEntry(
+                datetime.fromtimestamp(self._wall_s(), UTC),
+                client.decode("latin-1"),
+                request.method[:FIELD_LENGTH_MAX].decode("latin-1") if target else "",
+                target[:FIELD_LENGTH_MAX].decode("latin-1"),
+                "HTTP/1.0" if request.is_http_10 else "HTTP/1.1",
+                fields.host[:FIELD_LENGTH_MAX].decode("latin-1"),
+                route_of_endpoint(request.endpoint),
+                status,
+                problem,
+                None if fields.transfer else fields.length or 0,
+                body_bytes,
+                round(self._now_s() - request.started_s, 6) if request.started_s else 0.0,
+                request.producer,
+                request.message_id.decode(),
+                request.upstream,
+                referer.partition(b"?")[0][:FIELD_LENGTH_MAX].decode("latin-1") if referer else "",
+                agent[:FIELD_LENGTH_MAX].decode("latin-1"),
+            )
+        )
+        if len(entries) >= BATCH_ENTRIES_MAX:
+            self.flush()
+
+    def _without_credentials(self, target: bytes) -> bytes:
+        path, mark, query = target[:FIELD_LENGTH_MAX].partition(b"?")
+        text = query.decode("latin-1")
+        if self._secret_name.search(unquote_plus(text)):
+            query = "&".join(map(self._redact_if_secret, text.split("&"))).encode("latin-1")
+        return without_userinfo(path) + mark + query
+
+    def _redact_if_secret(self, parameter: str) -> str:
+        for name in _NAME.finditer(parameter):
+            if self._secret_name.search(unquote_plus(name[1])):
+                return parameter[: name.end()] + REDACTED
+        return parameter
+
+
+def _compile_any_of(words: Sequence[str]) -> re.Pattern[str]:
+    return re.compile("|".join(map(re.escape, words)), re.IGNORECASE)
+
+
+def format_combined_lines(entries: Sequence[AccessLogEntry]) -> bytes:
+    """Format entries as Apache's and nginx's combined format, with the producer as the user."""
+    lines = []
+    for each in entries:
+        request = f"{each.method} {each.target} {each.protocol}" if each.target else "-"
+        # Analyzers require an address, which a client on a UNIX socket does not have.
+        client = each.client or "0.0.0.0"  # noqa: S104  not an address to listen on
+        lines.append(
+            f"{client} - {_UNSAFE_UNQUOTED.sub(_escape, each.producer) or '-'} "
+            f"[{_format_time(each.time.replace(microsecond=0))}] "
+            f'"{_UNSAFE.sub(_escape, request)}" {each.status} {each.response_bytes} '
+            f'"{_UNSAFE.sub(_escape, each.referer) or "-"}" '
+            f'"{_UNSAFE.sub(_escape, each.user_agent) or "-"}"\n'
+        )
+    return "".join(lines).encode("ascii")
+
+
+def _escape(character: re.Match[str]) -> str:
+    r"""Escape a character as nginx does: ``\x22``."""
+    text = character[0]
+    data = text.encode("latin-1" if text <= "\xff" else "utf-8", "replace")
+    return "".join(f"\\x{byte:02X}" for byte in data)
+
+
+@lru_cache(maxsize=2)
+def _format_time(time: datetime) -> str:
+    return (
+        f"{time:%d}/{_MONTHS[time.month - 1]}/{time:%Y:%H:%M:%S} +0000"  # %b depends on the locale
+    )

@@ -132,7 +132,7 @@ class Ingress:
     def metric_samples(self):
         own = (
             m for m in METRICS
-            if m.name.startswith(("crowd_http_", "crowd_worker", "crowd_read", "crowd_door_", "crowd_pass_",
+            if m.name.startswith(("crowd_http_", "crowd_worker", "crowd_read", "crowd_door_", "crowd_pass_", "crowd_proxy_",
                                   "crowd_idempotency_missing_"))
             and m.name != "crowd_http_certificate_end_seconds"
         )  # fmt: skip
@@ -317,7 +317,11 @@ def test_a_node_is_ready_once_the_log_has_its_routes():
 def test_every_metric_of_a_node_has_a_value():
     engine = Engine("a", "b")
     engine.enroll("d", "d:2105")
-    values = view(engine).collect_metrics()
+    traffic = {
+        "crowd_access_log_dropped_total": 2,
+        'crowd_route_rejecting{route="/",problem="unchecked",kind="new"}': 1,
+    }
+    values = view(engine, traffic_metrics=lambda: traffic).collect_metrics()
     assert values['crowd_members{role="voter"}'] == 2
     assert values['crowd_members{role="learner"}'] == 1
     assert values["crowd_scrub_read_bytes_total"] == 70

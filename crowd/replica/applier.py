@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
     from crowd.model.command import Command
     from crowd.replica.components import RaftEngineInterface
+    from crowd.replica.duplicate_bodies import DuplicateBodyComparer
     from crowd.replica.housekeeper import Housekeeper
     from crowd.replica.message_reader import LogMessageReader
     from crowd.replica.peer_dispatcher import PeerDispatcher
@@ -51,6 +52,7 @@ class EntryApplier:
     _reader: LogMessageReader
     _housekeeper: Housekeeper
     _peers: PeerDispatcher
+    _duplicates: DuplicateBodyComparer
 
     def __post_init__(self) -> None:
         self.unapplied_batches: set[tuple[int, int]] = set()
@@ -88,6 +90,7 @@ class EntryApplier:
             log_time_us, body = split_timestamp_and_command(entry, len(REGULAR))
             command = self._decode_command(body)
             before_bootstrap = ledger.tag is None
+            duplicates_before = ledger.idempotency.counters.replays
             if type(command) is RecordConsumerRejections:
                 replica.rejections.before_apply(command, index, term)
             ledger.apply(Index(index), Term(term), log_time_us, command)
@@ -107,6 +110,8 @@ class EntryApplier:
             self.unapplied_batches.discard((command.session, command.number))
             if replica.is_leading:
                 self._reader.cached_batch = index, command.messages
+            if ledger.idempotency.counters.replays != duplicates_before:
+                call_hooks([self._duplicates.compare_duplicates], command)
         else:
             self._on_non_message_command_applied(command, before_bootstrap=before_bootstrap)
 

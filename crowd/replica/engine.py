@@ -34,6 +34,7 @@ from crowd.raft.membership import Membership, MembershipState
 from crowd.replica.applier import EntryApplier, MembershipChange
 from crowd.replica.backpressure import Backpressure
 from crowd.replica.delivery_lease import DeliveryLease
+from crowd.replica.duplicate_bodies import DuplicateBodyComparer
 from crowd.replica.format_version import LogFormatNegotiator
 from crowd.replica.hooks import call_hooks
 from crowd.replica.housekeeper import Housekeeper
@@ -130,7 +131,10 @@ class RaftEngine(Service):
             self, self.installer, Relocator(self, self.reader),
             MissingHashDetector(self, self._start_leadership_transfer), rng,
         )  # fmt: skip
-        self.applier = EntryApplier(self, self.reader, self.housekeeper, self.peers)
+        self.duplicates = DuplicateBodyComparer(self, self.reader)
+        self.applier = EntryApplier(
+            self, self.reader, self.housekeeper, self.peers, self.duplicates
+        )
         self.scheduler = TickScheduler(
             clock, self._tick, self.housekeeper.poll, dependencies.on_fatal
         )

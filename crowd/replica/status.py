@@ -60,6 +60,8 @@ def build_status_document(engine: RaftEngine) -> dict[str, Any]:
             "held": ledger.idempotency.key_count,
             **msgspec.to_builtins(msgspec.structs.asdict(ledger.idempotency.limits)),
             **msgspec.structs.asdict(ledger.idempotency.counters),
+            "different_bodies": dict(engine.duplicates.different),
+            "uncompared_bodies": dict(engine.duplicates.uncompared),
         },
         "lacking_letters": engine.letters.not_stored_locally_count,
         "scrub": msgspec.to_builtins(journal.maintenance_counters),

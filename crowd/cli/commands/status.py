@@ -65,7 +65,7 @@ def format_status(status: JsonObject) -> list[str]:
         )
         lines += _format_corruption(node)
         if node["name"] == reporter:
-            lines += _format_members(node) + _format_idempotency_stats(node)
+            lines += _format_members(node) + format_idempotency_stats(node)
             for consumer in node.get("consumers", []):
                 parts = [
                     f"{key.replace('_', ' ')} {consumer[key]}"
@@ -151,14 +151,22 @@ def _format_members(node: JsonObject) -> list[str]:
     return [f"  members: {', '.join(parts)}"] if parts else []
 
 
-def _format_idempotency_stats(node: JsonObject) -> list[str]:
+def format_idempotency_stats(node: JsonObject) -> list[str]:
     """Format the idempotency key counts; empty if no key is stored or was evicted."""
     keys = node.get("idempotency", {})
     if not keys.get("held") and not keys.get("evicted"):
         return []
     parts = f"{keys['held']:,} of {keys['count_max']:,} stored, {keys['replays']:,} duplicates"
     early = f", {keys['evicted']:,} evicted early" if keys["evicted"] else ""
-    return [f"  idempotency keys: {parts}, {keys['mismatches']} mismatches{early}"]
+    lines = [f"  idempotency keys: {parts}, {keys['mismatches']} mismatches{early}"]
+    for route, count in sorted(keys.get("different_bodies", {}).items()):
+        text = f"{format_count(count, 'duplicate')} had a different body; check that `idempotency` selects the event's ID"
+        lines.append(f"    route {route}: {colorize(text, SeverityColor.WARNING)}")
+    for route, count in sorted(keys.get("uncompared_bodies", {}).items()):
+        lines.append(
+            f"    route {route}: {format_count(count, 'duplicate')} could not be compared with the original"
+        )
+    return lines
 
 
 def _format_corruption(node: JsonObject) -> list[str]:

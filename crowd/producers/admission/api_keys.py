@@ -30,19 +30,22 @@ if TYPE_CHECKING:
     from crowd.config.policy import ApiKeyPolicy
     from crowd.producers.admission.verdict import Header, RequestToCheck
 
-KEY_BODY_BYTES_MAX: Final = 64 * 1024
-"""Largest body searched for a key. It is parsed in the reactor before the sender is known."""
-
 _AUTHORIZATION: Final = b"authorization"
 
 _UserAndKey = tuple[str | None, bytes]
-"""A presented API key. Only Basic authentication has a user name."""
+"""A presented API key. Only Basic authentication with a password has a user name."""
 
 
 class ApiKeyAuthenticator:
-    """Verifier of API keys. `sources` (``key_from``) lists where a request may carry its key."""
+    """Verifier of API keys. `sources` (``key_from``) lists where a request may carry its key.
 
-    def __init__(self, policies: Iterable[ApiKeyPolicy], sources: Sequence[str]) -> None:
+    `decoded_bytes_max` limits a body that is decompressed to find a key.
+    """
+
+    def __init__(
+        self, policies: Iterable[ApiKeyPolicy], sources: Sequence[str], decoded_bytes_max: int
+    ) -> None:
+        self._decoded_bytes_max = decoded_bytes_max
         self._producer_by_digest = {
             bytes.fromhex(each): policy.name for policy in policies for each in policy.sha256
         }
@@ -103,15 +106,10 @@ class ApiKeyAuthenticator:
     ) -> AuthenticatedProducer | RequestRejection:
         """Verify the first API key found in the configured query or body fields."""
         view = MessageView(
-            request.target, request.headers, request.body, bytes_max=KEY_BODY_BYTES_MAX
+            request.target, request.headers, request.body, bytes_max=self._decoded_bytes_max
         )
         rejection = self._missing
         for selector in self.selectors:
-            if selector.reads_body and len(request.body) > KEY_BODY_BYTES_MAX:
-                rejection = self._unreadable_key_rejection(
-                    f"the body exceeds {KEY_BODY_BYTES_MAX:,} bytes"
-                )
-                continue
             try:
                 key = view.select_text(selector)
             except UnreadableBodyError as error:
@@ -156,12 +154,14 @@ def without_query_fields(target: bytes, names: frozenset[str]) -> bytes:
     return b"%b?%b" % (path, b"&".join(kept)) if kept else path
 
 
-def _decode_basic_credentials(encoded: bytes) -> tuple[str, bytes]:
+def _decode_basic_credentials(encoded: bytes) -> _UserAndKey:
     """Decode Basic credentials (RFC 7617). Malformed input yields an empty user and key."""
     try:
         user, colon, key = binascii.a2b_base64(encoded, strict_mode=True).partition(b":")
     except binascii.Error:
         return "", b""
+    if colon and not key:  # the key is the user name, as with Segment and Stripe
+        return None, user
     return (user.decode("ascii", "replace"), key) if colon else ("", b"")
 
 

@@ -59,7 +59,11 @@ class RouteAdmissionChecker:
         self, policy: AdmissionPolicy, secrets: SecretKeyring[SignatureVerifier] | None = None
     ) -> None:
         self._requires_any = policy.require == "any"
-        self._keys = ApiKeyAuthenticator(policy.keys, policy.key_from) if policy.keys else None
+        self._keys = (
+            ApiKeyAuthenticator(policy.keys, policy.key_from, policy.decoded_bytes_max)
+            if policy.keys
+            else None
+        )
         self.query_key_names = frozenset() if self._keys is None else self._keys.query_names
         self._cors = CorsChecker(policy.cors, policy.methods) if policy.cors else None
         self.body_check = RouteBodyValidator(body_validator_settings(policy))

@@ -52,7 +52,7 @@ def basic(text):
 
 
 def known(*headers, places=EVERYWHERE):
-    return ApiKeyAuthenticator(PRODUCERS, places).authenticate(request_for(*headers))
+    return ApiKeyAuthenticator(PRODUCERS, places, 1_024).authenticate(request_for(*headers))
 
 
 @pytest.mark.parametrize(
@@ -63,6 +63,7 @@ def known(*headers, places=EVERYWHERE):
         ((b"Authorization", b"Bearer crowd_old"), "shop-a"),
         ((b"Authorization", b"Bearer " + OTHER), "shop-b"),
         (basic(b"shop-b:" + OTHER), "shop-b"),
+        (basic(OTHER + b":"), "shop-b"),
         ((b"X-API-Key", KEY), "shop-a"),
     ],
 )
@@ -85,6 +86,7 @@ def test_api_key_identifies_producer_and_is_removed(field, name):
         basic(b"\0:" + KEY),
         basic(b"shop-a"),
         basic(b"shop-a:"),
+        basic(KEY + b":password"),
         (b"Authorization", b"Basic c2hvcC1h!"),
     ],
 )
@@ -97,7 +99,7 @@ def test_every_wrong_key_gets_same_response(field):
 
 def test_empty_key_is_always_rejected():
     """This holds even if the hash of the empty key is configured, which `crowd check` rejects."""
-    keys = ApiKeyAuthenticator([ApiKeyPolicy("shop", hashed(b""))], EVERYWHERE)
+    keys = ApiKeyAuthenticator([ApiKeyPolicy("shop", hashed(b""))], EVERYWHERE, 1_024)
     for field in ((b"Authorization", b"Bearer "), (b"X-Api-Key", b""), basic(b"shop:")):
         assert keys.authenticate(request_for(field)).reason is RejectionReason.UNKNOWN_CREDENTIAL
 

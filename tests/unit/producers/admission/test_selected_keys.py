@@ -12,7 +12,6 @@ from crowd.config.loader import from_text
 from crowd.config.policy import AdmissionPolicy, ApiKeyPolicy
 from crowd.model.errors import ConfigurationError
 from crowd.model.message import producer_name
-from crowd.producers.admission.api_keys import KEY_BODY_BYTES_MAX
 
 KEYS = tuple(ApiKeyPolicy(name, (sha256(f"{name} key".encode()).hexdigest(),)) for name in "ab")
 FORM = b"Content-Type: application/x-www-form-urlencoded"
@@ -75,15 +74,15 @@ def test_each_request_of_a_connection_is_authenticated(server, post):
     assert [producer_name(message) for message in server.message_log.messages] == ["a", "b"]
 
 
-def test_large_body_needs_its_key_elsewhere(server, post):
-    body = b'{"google_key": "a key", "text": "%b"}' % (b"x" * KEY_BODY_BYTES_MAX)
-    (refused,) = send(server, post(b"/leads", body))
-    assert (refused.status, b"exceeds 65,536 bytes" in refused.body) == (401, True)
-    assert (
-        send(server, post(b"/leads", gzip.compress(body), b"Content-Encoding: gzip"))[0].status
-        == 401
-    )
-    assert send(server, post(b"/leads?key=a+key", body))[0].status == 200
+def test_key_is_found_in_any_body_within_the_limit(server, post):
+    limit, compressed = AdmissionPolicy("/").decoded_bytes_max, b"Content-Encoding: gzip"
+    template = b'{"text": "%b", "google_key": "a key"}'
+    body, larger = (template % (b"x" * size) for size in (limit - 100, limit))
+    assert send(server, post(b"/leads", body))[0].status == 200
+    assert send(server, post(b"/leads", gzip.compress(body), compressed))[0].status == 200
+    assert send(server, post(b"/leads", b"a=%b&key=a+key" % (b"x" * 99_000), FORM))[0].status == 200
+    (refused,) = send(server, post(b"/leads", gzip.compress(larger), compressed))
+    assert (refused.status, b"when decompressed" in refused.body) == (401, True)
 
 
 def test_status_query_accepts_a_key_in_the_query(server):

@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.options import BODY_CONVERSION
-from crowd.delivery.scheduling.retry_state import dead_letter_number
+from crowd.delivery.scheduling.retry_state import dead_letter_number, is_pseudo_position
 from crowd.model.errors import CorruptEntryError, MalformedMessageError, MessageProcessingError
 from crowd.model.message import decode_message, producer_name
 from crowd.model.selector import MessageView, MessageWithParseCache, route_regex
@@ -216,7 +216,7 @@ class MessageReader:
 
     def read_message_or_dead_letter(self, position: Position) -> bytes | None:
         """Return an encoded message or dead letter (negative position), or None if unavailable."""
-        if position > 0:
+        if not is_pseudo_position(position):
             return self.read_encoded_unless_corrupt(position)
         return self._leadership.letters.get_or_load_payload(dead_letter_number(position))
 

@@ -31,7 +31,7 @@ from crowd.delivery.replay_filter import SCAN_EVERY_S, SCAN_MESSAGES_MAX, Replay
 from crowd.delivery.scheduling.order import OrderingKeyExtractor
 from crowd.delivery.scheduling.outcome import Outcome, outcome_of
 from crowd.delivery.scheduling.rate_limit import AttemptRateLimiter
-from crowd.delivery.scheduling.retry_state import dead_letter_number
+from crowd.delivery.scheduling.retry_state import dead_letter_number, is_pseudo_position
 from crowd.delivery.scheduling.scheduler import DeliveryScheduler
 from crowd.delivery.scheduling.settings import SchedulerSettings
 from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
@@ -606,11 +606,15 @@ class DeliveryPipeline:
                 delivered.append(position)
                 self.stats.record_attempt(position, result, Outcome.DELIVERED, now_s)
                 self.waiting.on_late_delivery(position, result, now_s)
-        if messages := sorted(position for position in delivered if position > 0):
+        if messages := sorted(
+            position for position in delivered if not is_pseudo_position(position)
+        ):
             deps.leadership.try_propose(
                 MarkMessagesDelivered(self.consumer, positions_to_ranges(messages))
             )
-        if numbers := sorted(dead_letter_number(each) for each in delivered if each < 0):
+        if numbers := sorted(
+            dead_letter_number(each) for each in delivered if is_pseudo_position(each)
+        ):
             deps.leadership.try_propose(RemoveDeliveredDeadLetters(self.consumer, tuple(numbers)))
 
     def close(self, *, abort: bool = False) -> None:

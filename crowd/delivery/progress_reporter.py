@@ -18,6 +18,7 @@ from crowd.delivery.scheduling.retry_state import (
     SavedSchedulerState,
     dead_letter_number,
     dead_letter_pseudo_position,
+    is_pseudo_position,
 )
 from crowd.model.command import (
     DEAD_LETTER_BATCH_MAX,
@@ -267,7 +268,7 @@ class ProgressReporter:
             target = ConsumerId(0) if owner == self._consumer else self._consumer
             if not self._leadership.try_propose(CreateDeadLetters(owner, ordered, target)):
                 return False
-            if results.dead[0].position > 0:
+            if not is_pseudo_position(results.dead[0].position):
                 self._proposals.append(_DeadLetterProposal(ordered, now_s))
             results.on_dead_letters_proposed(len(payloads), now_s)
         return not results.dead
@@ -278,7 +279,7 @@ class ProgressReporter:
 
     def _consumer_before_replay(self, dead: MessageToDeadLetter) -> ConsumerId:
         """Return the consumer that a failed message was first meant for, before any redelivery."""
-        if dead.position > 0:
+        if not is_pseudo_position(dead.position):
             return self._consumer
         return self._ledger.dead_letters[dead_letter_number(dead.position)].consumer
 
@@ -307,7 +308,7 @@ class ProgressReporter:
         payloads: list[DeadLetterPayload] = []
         entry_bytes = 0
         for dead in map(self._attach_last_failure, self._uncommitted.dead[:DEAD_LETTER_BATCH_MAX]):
-            is_letter = dead.position < 0
+            is_letter = is_pseudo_position(dead.position)
             if payloads and is_letter:
                 break  # proposed alone: it may belong to another consumer
             stored = self._reader.read_message_or_dead_letter(dead.position)
@@ -353,7 +354,7 @@ class ProgressReporter:
         last_us = _to_log_time_us(dead.last_s, now_s, self._leadership.current_log_timestamp_us())
         state: Literal["dead", "parked"] = "parked" if dead.reason == "window" else "dead"
         position = dead.position
-        if position < 0:
+        if is_pseudo_position(position):
             position = self._ledger.dead_letters[dead_letter_number(position)].position
         return DeadLetterPayload(
             position, state, dead.reason, dead.status, dead.error_text, dead.message.attempts,

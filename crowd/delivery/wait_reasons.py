@@ -11,6 +11,7 @@ import msgspec
 
 from crowd.delivery.health import FAILING, failure_cause_and_advice
 from crowd.delivery.scheduling.outcome import ConsumerResponse, describe_result
+from crowd.delivery.scheduling.retry_state import is_pseudo_position
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -86,7 +87,7 @@ def _message_specific_wait_reason(
     retry = scheduler.retry_state_of(message.queue_position)
     if retry is not None and retry.attempts:
         return _retry_wait_reason(name, message, max(0.0, retry.due_s - now_s))
-    if message.queue_position < 0:
+    if is_pseudo_position(message.queue_position):
         return WaitReason(
             "letter", f"this dead letter is queued for redelivery to {name}", NO_ACTION
         )

@@ -141,8 +141,8 @@ DELIVERY = (
     Mutation(
         "release a key on failure", "a retrying message blocks its ordering key",
         "crowd/delivery/scheduling/pending_queue.py",
-        "        if message.position > 0 and message.position not in self.skipped:\n            heappush(self.retries, message)\n",
-        "        if message.position > 0 and message.position not in self.skipped:\n            heappush(self.retries, message)\n            self.unblock_ordered_successors((message.position,))\n",
+        "        if not is_pseudo_position(message.position) and message.position not in self.skipped:\n            heappush(self.retries, message)\n",
+        "        if not is_pseudo_position(message.position) and message.position not in self.skipped:\n            heappush(self.retries, message)\n            self.unblock_ordered_successors((message.position,))\n",
         profile="ordering",
     ),
     Mutation(
@@ -164,7 +164,7 @@ DELIVERY = (
         "a key is blocked until its dead letter is committed",
         "crowd/delivery/scheduling/scheduler.py",
         "            self.uncommitted.add_dead_letter(dead)\n        else:\n",
-        "            self.uncommitted.add_dead_letter(dead)\n            queue.unblock_ordered_successors((message.position,))\n        else:\n",
+        "            self.uncommitted.add_dead_letter(dead)\n            self.queue.unblock_ordered_successors((message.position,))\n        else:\n",
         profile="ordering",
     ),
     Mutation(
@@ -357,7 +357,7 @@ DELIVERY = (
         "dead-letter on uniform failures",
         "a failure is attributed to a message only if another one was delivered",
         "crowd/delivery/scheduling/dead_letter_policy.py",
-        "is_specific = message.position < 0 or delivery_count > max(0, prior_delivery_count)", "is_specific = True",
+        "is_specific = is_letter or delivery_count > max(0, prior_delivery_count)", "is_specific = True",
         profile="retries",
     ),
     Mutation(

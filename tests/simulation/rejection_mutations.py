@@ -145,7 +145,7 @@ FRONT = (
     ),
     Mutation(
         "a failover skips ahead", "after an outage the next leader starts with the oldest message", PLAN,
-        "= was_breaker_open and message.position > 0", "= False and message.position > 0", test=FAILOVER,
+        "was_breaker_open and not is_pseudo_position(message.position)", "False and not is_pseudo_position(message.position)", test=FAILOVER,
     ),
     Mutation(
         "the end of a burst waits", "messages are read as soon as there is capacity",

@@ -18,7 +18,7 @@ from crowd.delivery.scheduling.outcome import (
     is_sender_side_failure,
     retry_time_before_dead_letter_s,
 )
-from crowd.delivery.scheduling.retry_state import FROM_EARLIER_LEADER
+from crowd.delivery.scheduling.retry_state import FROM_EARLIER_LEADER, is_pseudo_position
 
 if TYPE_CHECKING:
     from crowd.delivery.scheduling.outcome import AttemptResult
@@ -52,7 +52,8 @@ def classify_failure(
         or is_sender_side_failure(result)
     ):
         return MessageFaultVerdict(is_caused_by_message=False, counts=False)
-    is_specific = message.position < 0 or delivery_count > max(0, prior_delivery_count)
+    is_letter = is_pseudo_position(message.position)
+    is_specific = is_letter or delivery_count > max(0, prior_delivery_count)
     if is_auth_or_routing_error(result):
         return MessageFaultVerdict(is_specific, counts=False)
     if is_specific or was_breaker_open or not settings.backoff.is_bounded:
@@ -86,7 +87,7 @@ def dead_letter_reason(
     if not any(failure):
         return None
     min_age_s = retry_time_before_dead_letter_s(
-        result, settings.overrides, is_dead_letter=message.position < 0
+        result, settings.overrides, is_dead_letter=is_pseudo_position(message.position)
     )
     is_rejected = failure.is_caused_by_message and min_age_s is not None and age_s >= min_age_s
     if is_rejected and (message.own_failures >= REJECTIONS_MIN or not min_age_s):

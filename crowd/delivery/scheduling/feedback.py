@@ -17,6 +17,7 @@ from crowd.delivery.scheduling.outcome import (
     is_sender_side_failure,
     is_throttling,
 )
+from crowd.delivery.scheduling.retry_state import is_pseudo_position
 from crowd.http.client.failure import FailureKind
 from crowd.model.message import Position
 
@@ -106,7 +107,7 @@ class AttemptFeedback:
                 now_s, reason, wait_s, cause=cause, can_try_other_message=can_try_other_message
             )
             queue.probe_failed_through = max(queue.probe_failed_through, position)
-        elif position > 0:
+        elif not is_pseudo_position(position):
             is_poison = all(message.own_failures for message in flight.all_messages)
             # If only one message triggers the bug, its retries must not keep stopping the others.
             is_bug = isinstance(result, AttemptFailure) and result.kind is FailureKind.INTERNAL
@@ -123,13 +124,18 @@ class AttemptFeedback:
             )
             if has_opened:
                 self._on_breaker_change(now_s)
-        if position > 0 and is_overload(result):
-            # One message that causes overload again and again must not lower the limit.
-            if len(self._overloaded) < 2:
-                self._overloaded.add(position)
-            throttled = is_throttling(result) and len(self._overloaded) > 1
-            if throttled or not flight.message.attempts:
-                self.limiter.record_overload(now_s, flight.started_s, throttled=throttled)
+        if not is_pseudo_position(position) and is_overload(result):
+            self._record_overload(result, flight, now_s)
+
+    def _record_overload(
+        self, result: AttemptResult, flight: InFlightAttempt, now_s: float
+    ) -> None:
+        # One message that causes overload again and again must not lower the limit.
+        if len(self._overloaded) < 2:
+            self._overloaded.add(flight.message.position)
+        throttled = is_throttling(result) and len(self._overloaded) > 1
+        if throttled or not flight.message.attempts:
+            self.limiter.record_overload(now_s, flight.started_s, throttled=throttled)
 
     def record_batch(
         self, results: Sequence[AttemptResult], outcomes: Sequence[Outcome],

@@ -26,6 +26,7 @@ from crowd.delivery.scheduling.retry_state import (
     PendingMessage,
     dead_letter_number,
     dead_letter_pseudo_position,
+    is_pseudo_position,
 )
 from crowd.model.command import RETRY_STATES_MAX
 from crowd.model.message import Position, SkippedOrErasedMessages
@@ -564,10 +565,10 @@ class PendingMessageQueue:
 
     def schedule_retry(self, message: PendingMessage) -> None:
         """Queue a retry, unless the message was skipped or the dead letter no longer exists."""
-        if message.position > 0 and message.position not in self.skipped:
+        if not is_pseudo_position(message.position) and message.position not in self.skipped:
             heappush(self.retries, message)
         elif (
-            message.position < 0
+            is_pseudo_position(message.position)
             and dead_letter_number(message.position) in self.loaded_dead_letters
         ):
             heappush(self.dead_letters, message)

@@ -23,6 +23,14 @@ def dead_letter_pseudo_position(number: int) -> Position:
     return Position(_LETTERS + number)
 
 
+def is_pseudo_position(position: Position) -> bool:
+    """Return whether a position stands for a dead letter that is being redelivered.
+
+    Code that runs for every message writes ``position < 0`` instead, which saves a call.
+    """
+    return position < 0
+
+
 def dead_letter_number(pseudo_position: Position) -> int:
     """Return the dead letter's number that a negative position encodes; 0 for a positive one."""
     return pseudo_position - _LETTERS if pseudo_position < 0 else 0

@@ -68,6 +68,7 @@ from crowd.delivery.scheduling.retry_state import (
     ScheduledAttempt,
     dead_letter_number,
     dead_letter_pseudo_position,
+    is_pseudo_position,
 )
 from crowd.delivery.scheduling.uncommitted_results import (
     DEAD_MAX,
@@ -366,7 +367,7 @@ class DeliveryScheduler:
         ):
             return False
         self._deferred.append(message)
-        if message.position < 0:
+        if is_pseudo_position(message.position):
             queue.give_next_turn_to_dead_letters()
         return True
 
@@ -526,9 +527,8 @@ class DeliveryScheduler:
         )
         if settings.counts_every_response:
             failure = count_every_response(failure, result, is_probe=flight.is_probe)
-        is_split = batch_limit > 0 and not was_breaker_open
-        is_split = is_split and (
-            outcome is Outcome.DEAD or is_caused_by_message(result, settings.overrides)
+        is_split = batch_limit > 0 and self._splits_batch(
+            result, outcome, was_breaker_open=was_breaker_open
         )
         if is_sender_side_failure(result):  # no evidence: keep comparing with the earlier count
             delivered = before
@@ -553,21 +553,35 @@ class DeliveryScheduler:
         if reason is None or batch_limit:
             delay_s = settings.backoff.jittered_delay_s(message.attempts, random_fraction)
             if not batch_limit or (
-                reason is None and (was_breaker_open or not may_be_caused_by_one_message(result))
+                reason is None and _keeps_batch_size(result, was_breaker_open=was_breaker_open)
             ):
                 batch_limit = message.batch_limit
             due_s = max(message.not_before_s, now_s if is_split else now_s + delay_s)
             queue.schedule_retry(replace(message, due_s=due_s, batch_limit=batch_limit))
-        elif (
-            message.position > 0
-            or dead_letter_number(message.position) in queue.loaded_dead_letters
-        ):
+        else:
+            self._dead_letter(message, reason, result, now_s, may_repeat=may_repeat)
+
+    def _splits_batch(
+        self, result: AttemptResult, outcome: Outcome, *, was_breaker_open: bool
+    ) -> bool:
+        """Return whether a batch's failure is due to one message, which bisection must find."""
+        if was_breaker_open:
+            return False
+        return outcome is Outcome.DEAD or is_caused_by_message(result, self.settings.overrides)
+
+    def _dead_letter(
+        self, message: PendingMessage, reason: DeadLetterReason, result: AttemptResult,
+        now_s: float, *, may_repeat: bool,
+    ) -> None:  # fmt: skip
+        number = dead_letter_number(message.position)
+        if not number or number in self.queue.loaded_dead_letters:
             status = result.status if isinstance(result, ConsumerResponse) else 0
             text = dead_letter_error_text(result)
             dead = MessageToDeadLetter(message, reason, status, text, now_s, may_repeat)
             self.uncommitted.add_dead_letter(dead)
         else:
-            queue.unblock_ordered_successors((message.position,))
+            # A dead letter that is no longer to be redelivered, such as a purged one.
+            self.queue.unblock_ordered_successors((message.position,))
 
     def _should_dead_letter_head_of_line(
         self, result: AttemptResult, outcome: Outcome, now_s: float
@@ -583,7 +597,7 @@ class DeliveryScheduler:
 
         The delay grows with the number of such messages, so that about one per second is retried.
         """
-        if dead.position > 0:
+        if not is_pseudo_position(dead.position):
             self.overflow.positions.add(dead.position)
         if not dead.safe_to_resend:
             self.overflow.unrepeatable.append(dead)
@@ -617,12 +631,17 @@ class DeliveryScheduler:
         return chain(self._deferred, islice(self.queue.replay_blocked.values(), SAVED_RETRIES_MAX))
 
 
+def _keeps_batch_size(result: AttemptResult, *, was_breaker_open: bool) -> bool:
+    """Return whether a batch's failure is no reason to retry its messages in smaller batches."""
+    return was_breaker_open or not may_be_caused_by_one_message(result)
+
+
 def _make_due_after_outage(message: PendingMessage, now_s: float) -> PendingMessage:
     """Drop a retry delay that grew during an outage, keeping only its Retry-After.
 
     Dead letters, and messages that failed while others were delivered, keep their delay.
     """
-    if message.position < 0 or message.own_failures >= POISON_FAILURES:
+    if is_pseudo_position(message.position) or message.own_failures >= POISON_FAILURES:
         return message
     return replace(message, due_s=max(now_s, message.not_before_s))
 
@@ -634,6 +653,8 @@ def _restore_retry_state(
 
     If the circuit breaker was open, a message that is already due goes before unattempted ones.
     """
-    is_delayed_by_outage = was_breaker_open and message.position > 0 and message.due_s <= now_s
+    is_delayed_by_outage = (
+        was_breaker_open and not is_pseudo_position(message.position) and message.due_s <= now_s
+    )
     due_s = PRIORITY_DUE_S if is_delayed_by_outage else message.due_s
     return replace(message, deliveries_at_failure=FROM_EARLIER_LEADER, due_s=due_s)

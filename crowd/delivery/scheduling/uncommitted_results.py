@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from crowd.delivery.scheduling.retry_state import dead_letter_number
+from crowd.delivery.scheduling.retry_state import dead_letter_number, is_pseudo_position
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -58,7 +58,7 @@ class UncommittedDeliveryResults:
 
         A redelivered dead letter goes first: its payload is already stored, so it needs no space.
         """
-        if dead.position < 0:
+        if is_pseudo_position(dead.position):
             self.dead.insert(0, dead)
         else:
             self.dead.append(dead)
@@ -73,7 +73,11 @@ class UncommittedDeliveryResults:
 
     def on_dead_letters_proposed(self, count: int, now_s: float) -> None:
         """Record that the first `count` queued dead letters were proposed to the Raft log."""
-        dead_lettered = {dead.position: dead for dead in self.dead[:count] if dead.position > 0}
+        dead_lettered = {
+            dead.position: dead
+            for dead in self.dead[:count]
+            if not is_pseudo_position(dead.position)
+        }
         if dead_lettered:
             self._proposed.append(tuple(sorted(dead_lettered)))  # the order the ledger uses
             self._proposed_letters.update(dead_lettered)
@@ -131,7 +135,7 @@ class UncommittedDeliveryResults:
 
         Stops at the first dead letter whose number `is_still_assigned` to this consumer.
         """
-        while self.dead and self.dead[0].position < 0:
+        while self.dead and is_pseudo_position(self.dead[0].position):
             if is_still_assigned(dead_letter_number(self.dead[0].position)):
                 break
             del self.dead[0]

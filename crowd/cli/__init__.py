@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 COMMANDS: Final = {
     "init": "generate configuration files and certificates",
     "check": "validate configuration files",
+    "test": "show what a configuration would do with a request",
     "run": "run a node in the foreground",
     "schema": "print the JSON Schema of configuration files",
     "key": "generate an API key for a producer",
@@ -57,7 +58,7 @@ RENAMED_COMMANDS: Final = {
 """Old commands, which keep working, and their names in `--help`. Applied in this order."""
 
 _ADVICE_FOR_USUAL_COMMANDS: Final = {
-    **dict.fromkeys(("validate", "configtest", "test", "lint"), "did you mean `crowd check FILE`?"),
+    **dict.fromkeys(("validate", "configtest", "lint"), "did you mean `crowd check FILE`?"),
     **dict.fromkeys(("start", "serve", "server"), "did you mean `crowd run`?"),
     "version": "did you mean `crowd --version`?",
     "reload": "to reload a node's configuration, send it SIGHUP: `kill -HUP PID`",

@@ -144,6 +144,10 @@ def _parse_text(value: Any) -> str:
     return value
 
 
+def is_credential_header(name: str) -> bool:
+    return _CREDENTIAL_HEADER.search(name.lower()) is not None
+
+
 def is_secret_reference(text: str) -> bool:
     return _SECRET.match(text) is not None
 
@@ -321,7 +325,7 @@ def _parse_custom_headers(value: Any) -> tuple[tuple[str, str], ...]:
 def _parse_custom_header_value(name: str, value: Any) -> str:
     """Parse a secret reference or a constant. A mistyped reference is not sent as a constant."""
     resembles_reference = _parse_text(value).lower().startswith(("file:", "env:"))
-    if resembles_reference or _CREDENTIAL_HEADER.search(name.lower()):
+    if resembles_reference or is_credential_header(name):
         return str(_parse_secret_reference(value))
     return parse_header_value(value)
 

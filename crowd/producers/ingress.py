@@ -170,7 +170,8 @@ def _pass_through_routes_and_policies(configuration: Configuration) -> list[Rout
 class RouterBuilder:
     """Builds a request router from each configuration, and keeps the state that survives reloads.
 
-    A process that only validates routes omits `pass_through_limiter`.
+    A process that only validates routes omits `pass_through_limiter`. Without
+    `uses_helper_process`, even large bodies are validated synchronously.
     """
 
     _log = Logger()
@@ -178,6 +179,7 @@ class RouterBuilder:
     def __init__(
         self, backend: RequestHandlerDependencies, upstreams: UpstreamRegistry,
         pass_through_limiter: PassThroughConnectionLimiter | None = None,
+        *, uses_helper_process: bool = True,
     ) -> None:  # fmt: skip
         self.counters = RejectionCounters()
         self._reactor = reactor = upstreams.reactor
@@ -185,7 +187,7 @@ class RouterBuilder:
         self._upstreams = upstreams
         self._limiter = pass_through_limiter or PassThroughConnectionLimiter(1, 1)
         spawn = partial(spawn_helper_process, reactor, "crowd.producers.validation_process")
-        self._validation_queue = ValidationQueue(reactor, spawn)
+        self._validation_queue = ValidationQueue(reactor, spawn) if uses_helper_process else None
 
     def build_router(self, configuration: Configuration) -> KleinRouter:
         """Build a router for `configuration`. Raises ConfigurationError for an invalid route."""

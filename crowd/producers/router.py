@@ -108,6 +108,10 @@ class KleinRouter:
         except (BadPathError, HTTPException, UnicodeDecodeError):
             return ""
 
+    def route_of(self, method: bytes, target: bytes) -> str:
+        """Return the path of the route that matches a request, or "" if there is none."""
+        return matching_route_pattern(self._url_map, method, target)
+
     def _should_stream_body(self, method: bytes, target: bytes) -> bool:
         try:
             endpoint = self._match(method, target.partition(b"?")[0])

@@ -21,11 +21,14 @@ only = {{ "json:/type" = ["invoice.*", "charge.*"] }}
 
 
 def test_filter_survives_a_failover_and_can_be_corrected(tmp_path, capsys):
-    api, received = Flask("billing"), []
+    api, received = Flask("billing"), {}
 
     @api.post("/events")
     def receive():
-        received.append(request.headers["Crowd-Message-Id"])
+        received[request.headers["Crowd-Message-Id"]] = (
+            dict(request.headers),
+            request.get_data(as_text=True),
+        )
         return "", 201
 
     def crowd(*arguments):
@@ -40,6 +43,10 @@ def test_filter_survives_a_failover_and_can_be_corrected(tmp_path, capsys):
             follower, body, "/events", {"Prefer": "wait=30", **headers}
         )
         return status, response["Crowd-State"], response["Crowd-Message-Id"]
+
+    def member_formats():
+        with urlopen(f"{nodes.nodes[follower].admin}/api/status", timeout=30) as response:
+            return json.load(response)["format"]["members"]
 
     def metrics():
         with urlopen(f"{nodes.nodes[follower].admin}/metrics", timeout=30) as response:
@@ -78,13 +85,28 @@ def test_filter_survives_a_failover_and_can_be_corrected(tmp_path, capsys):
             with urlopen(f"{nodes.nodes[follower].http}/.crowd/messages/{charge[2]}") as response:
                 assert json.load(response)["state"] == "filtered"
 
+            (tmp_path / "new.toml").write_text(
+                f'[[route]]\npath = "/events"{CORRECTED.format(url)}'
+            )
+            tried = json.loads(
+                crowd("test", str(tmp_path / "new.toml"), "--id", charge[2], "--json")
+            )
+            (preview,) = tried["messages"][0]["consumers"]
+
             (tmp_path / "billing.toml").write_text(CORRECTED.format(url))
             crowd("consumer", "apply", str(tmp_path / "billing.toml"))
             crowd("consumer", "resume", "billing")
             eventually("the new filter", lambda: "has changed since" in crowd("why", charge[2]))
+            nodes.start()  # a replay of filtered messages needs every member's support
+            nodes.same_ledgers()
+            eventually("all members", lambda: None not in member_formats().values())
             crowd("replay", "billing", "--filtered", "--until", xml[2], "--yes")
             eventually("the replay", lambda: charge[2] in received)
             assert set(received) == {invoice[2], charge[2]}
+            headers, body = received[charge[2]]
+            assert body == preview["body"]
+            differing = {name for name, _ in headers.items() ^ dict(preview["headers"]).items()}
+            assert differing == {"Crowd-Message-Id", "Crowd-Position", "Crowd-Replay"}
         finally:
             nodes.close()
 

@@ -1,0 +1,157 @@
+"""`crowd test`: show what a configuration file would do with a sample request or a stored message."""
+
+from __future__ import annotations
+
+import base64
+import os
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+from urllib.parse import quote, urlsplit
+
+from msgspec.structs import replace
+
+from crowd.cli.admin_client import endpoints_from_options
+from crowd.cli.cluster_status import select_leader_or_freshest_node
+from crowd.cli.dry_run_report import build_report, format_report, has_failure
+from crowd.cli.output import CommandOutput, print_output
+from crowd.cli.terminal import ExitStatus, print_error
+from crowd.config.loader import load_with_defaults_and_warnings, node_selections
+from crowd.config.shared_file import NodeSelection
+from crowd.model.errors import CrowdError, UsageError
+from crowd.model.message import PRODUCER_HEADER, Message, producer_name
+from crowd.node.dry_run import DryRunRequest, dry_run_request, without_authentication
+from crowd.node.file_warnings import all_warnings
+
+if TYPE_CHECKING:
+    import argparse
+
+    from crowd.cli.arguments import CommandParser
+    from crowd.config.loader import Configuration
+    from crowd.http.server.headers import Header
+    from crowd.node.dry_run import DryRunResult
+
+
+def add_arguments(command: CommandParser) -> None:
+    command.set_help_text(
+        "Show what a configuration file would do with a request. Nothing is stored or sent.",
+        "crowd test node.toml /leads -d 'email=anna@example.com'",
+        "crowd test node.toml /stripe --producer stripe -H 'Content-Type: application/json' -d @event.json",
+        "crowd test new.toml --id 5f3a9c01-000000000000002a",
+    )
+    add = command.add_argument
+    add("file", metavar="FILE", help="the configuration file")
+    add("url", metavar="URL", nargs="?", help="the request's path and query, or its URL")
+    add("-X", "--request", metavar="METHOD", help="the method (default: POST with -d, or else GET)")
+    add(
+        "-H", "--header", action="append", default=[], help="a header, as 'Name: value'; repeatable"
+    )
+    add(
+        "-d", "--data", "--data-binary", metavar="BODY",
+        help="the body, or @FILE, or @- for standard input; as in curl, its default type is a form",
+    )  # fmt: skip
+    add("--producer", metavar="NAME", help="skip authentication, and assume this producer")
+    add("--id", help="use this stored message instead of a request; needs the admin token")
+    add("--node", metavar="NAME", help="the node of a shared file (default: the first)")
+    command.add_json_option()
+    command.add_connection_options()
+    command.set_defaults(run=run_test)
+
+
+def run_test(options: argparse.Namespace) -> ExitStatus:
+    if (options.url is None) == (options.id is None):
+        raise UsageError(
+            "expected either a request's path or --id; to validate a file, use `crowd check FILE`"
+        )
+    if options.id and (options.request or options.header or options.data is not None):
+        raise UsageError("-X, -H and -d describe a request, and cannot be combined with --id")
+    selection = NodeSelection(options.node) if options.node else node_selections(options.file)[0]
+    checked = load_with_defaults_and_warnings(options.file, selection)
+    for warning in all_warnings(checked):
+        print_error(f"WARNING: {options.file}: {warning}")
+    configuration, producer = checked.configuration, options.producer
+    if options.id is not None:
+        result = _run_stored_message(configuration, _fetch_message(options), producer)
+    elif producer is not None:
+        result = _run_as_producer(configuration, _sample_request(options, configuration), producer)
+    else:
+        result = dry_run_request(configuration, _sample_request(options, configuration))
+    report = build_report(configuration, result)
+    output = CommandOutput(report, format_report(report), int(has_failure(report)))
+    return print_output(options, lambda: output)
+
+
+def _sample_request(options: argparse.Namespace, configuration: Configuration) -> DryRunRequest:
+    url, host, over_tls = options.url, next(iter(configuration.node.hosts), "localhost"), False
+    if not url.startswith("/"):
+        parts = urlsplit(url)
+        if parts.scheme not in {"http", "https"}:
+            raise UsageError("invalid URL; expected a path such as /leads, or an http(s):// URL")
+        host, over_tls = parts.netloc.rpartition("@")[2], parts.scheme == "https"
+        url = (parts.path or "/") + (parts.query and f"?{parts.query}")
+    headers = [_parse_header(each) for each in options.header]
+    defaults = [(b"Host", os.fsencode(host))]
+    if options.data is not None:
+        defaults.append((b"Content-Type", b"application/x-www-form-urlencoded"))
+    given = {name.lower() for name, _ in headers}
+    headers[:0] = [each for each in defaults if each[0].lower() not in given]
+    method = options.request or ("GET" if options.data is None else "POST")
+    body = _read_body(options.data or "")
+    return DryRunRequest(os.fsencode(method), os.fsencode(url), headers, body, over_tls=over_tls)
+
+
+def _parse_header(text: str) -> Header:
+    name, colon, value = os.fsencode(text).partition(b":")
+    if not colon or "\n" in text:
+        raise UsageError("invalid header; expected -H 'Name: value'")  # it may be a credential
+    return name, value.strip()
+
+
+def _read_body(data: str) -> bytes:
+    if data == "@-":
+        return sys.stdin.buffer.read()
+    return Path(data[1:]).read_bytes() if data.startswith("@") else os.fsencode(data)
+
+
+def _fetch_message(options: argparse.Namespace) -> Message:
+    endpoint = select_leader_or_freshest_node(endpoints_from_options(options))
+    path = f"/api/find/{quote(options.id.strip(), '')}"
+    found = endpoint.request("GET", path, token=endpoint.read_token())["message"]
+    body = base64.b64decode(found["body"])
+    if len(body) < found["body_bytes"]:
+        raise CrowdError(
+            f"the message has {found['body_bytes']:,} bytes, but the admin API returns only the "
+            f"first {len(body):,}; pass the body with -d @FILE instead"
+        )
+    method, target, client, scheme = (
+        found[key].encode("latin-1") for key in ("method", "target", "client", "scheme")
+    )
+    headers = tuple((n.encode("latin-1"), v.encode("latin-1")) for n, v in found["headers"])
+    return Message(method, target, headers, body, found["received_us"], client, scheme)
+
+
+def _run_as_producer(
+    configuration: Configuration, request: DryRunRequest, producer: str
+) -> DryRunResult:
+    result = dry_run_request(without_authentication(configuration), request)
+    added = ((PRODUCER_HEADER, producer.encode()),) if producer else ()
+    messages = [
+        each._replace(message=replace(each.message, headers=(*each.message.headers, *added)))
+        for each in result.messages
+    ]
+    return result._replace(messages=messages)
+
+
+def _run_stored_message(
+    configuration: Configuration, stored: Message, producer: str | None
+) -> DryRunResult:
+    """Run a stored message without authentication: its key is gone, and its signature has expired."""
+    request = DryRunRequest(
+        stored.method, stored.target, stored.headers, stored.body, stored.client.decode("latin-1"),
+        over_tls=stored.scheme == b"https",
+    )  # fmt: skip
+    result = _run_as_producer(configuration, request, producer or producer_name(stored))
+    if producer is None and [each.message.body for each in result.messages] == [stored.body]:
+        # The original has its time of arrival, and the headers that a trusted proxy added.
+        return result._replace(messages=[result.messages[0]._replace(message=stored)])
+    return result

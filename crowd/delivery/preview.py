@@ -1,0 +1,137 @@
+"""Preview of a message's delivery to one consumer, for `crowd test`. No I/O.
+
+It applies the pipeline's filter and conversion and the senders' encoders. Secrets are never read:
+placeholders stand for credentials, signatures and configured paths, which may contain a token.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from crowd.config import options
+from crowd.config.destinations import destination_of
+from crowd.config.value_types import is_secret_reference
+from crowd.credentials.signing import Secret, SymmetricKey
+from crowd.delivery.destinations.record import QueueRecordEncoder
+from crowd.delivery.formats.conversion import convert_body
+from crowd.delivery.formats.encoder import RequestEncoder
+from crowd.delivery.scheduling.order import OrderingKeyExtractor
+from crowd.http.client.request import parse_destination
+from crowd.model.errors import MalformedMessageError
+from crowd.model.selector import MessageView, MessageWithParseCache, UnreadableBodyError
+
+if TYPE_CHECKING:
+    from crowd.delivery.formats.encoder import Headers
+    from crowd.http.client.request import DeliveryMetadata, HTTPAddress
+    from crowd.model.definition import ConsumerDefinition
+    from crowd.model.message import Message
+
+REDACTED: Final = b"[redacted]"
+
+
+class DeliveryPreview(msgspec.Struct, frozen=True):
+    """What a consumer would receive, or the `reason` why it would receive nothing.
+
+    `request_line` is empty for a record of a queue or table. `order_note` says why an ordered
+    consumer has no `ordering_key` for the message.
+    """
+
+    result: Literal["delivered", "filtered", "dead"]
+    reason: str = ""
+    ordering_key: bytes | None = None
+    order_note: str = ""
+    request_line: bytes = b""
+    headers: Headers = ()
+    body: bytes = b""
+
+
+def preview_delivery(
+    consumer: ConsumerDefinition, message: Message, route: str, metadata: DeliveryMetadata
+) -> DeliveryPreview:
+    """Preview the first attempt for a `message` that arrived on the route with the path `route`."""
+    view = MessageView.from_message(message, route)
+    # As in a pipeline, the ordering key is read from the original, even after a conversion.
+    message = MessageWithParseCache(*msgspec.structs.astuple(message), view)  # type: ignore[call-arg]
+    message_filter = options.message_filter_of(consumer)
+    conversion = options.BODY_CONVERSION.value_or_default(consumer)
+    try:
+        if message_filter is not None and (reason := message_filter.describe_exclusion(view)):
+            return DeliveryPreview("filtered", reason)
+        if conversion != "original":
+            message = convert_body(message, conversion)
+    except UnreadableBodyError as error:
+        return DeliveryPreview("dead", f"the filter {error}")
+    except MalformedMessageError as error:
+        return DeliveryPreview("dead", str(error))
+    encode = _encode_request if destination_of(consumer.url) is None else _encode_record
+    return replace(encode(consumer, message, metadata), order_note=_order_note(consumer, message))
+
+
+def _order_note(consumer: ConsumerDefinition, message: Message) -> str:
+    order = OrderingKeyExtractor.from_text(consumer.order)
+    try:
+        is_absent = order.key_depends_on_content and order.read_key(message) is None
+    except UnreadableBodyError as error:
+        return f"cannot evaluate {consumer.order}: {error}"
+    return f"{consumer.order} is absent" if is_absent else ""
+
+
+def _encode_record(
+    consumer: ConsumerDefinition, message: Message, metadata: DeliveryMetadata
+) -> DeliveryPreview:
+    record = QueueRecordEncoder(consumer).encode(message, metadata)
+    headers = (
+        *((name.encode("latin-1"), value.encode("latin-1")) for name, value in record.headers),
+        *((name.encode(), value.encode()) for name, value in record.attributes),
+    )
+    return DeliveryPreview("delivered", ordering_key=record.key, headers=headers, body=record.body)
+
+
+def _encode_request(
+    consumer: ConsumerDefinition, message: Message, metadata: DeliveryMetadata
+) -> DeliveryPreview:
+    encoder = RequestEncoder(consumer, _address_with_placeholders(consumer))
+    keys = [_PlaceholderKey(Secret(b""))] * len(consumer.secrets)
+    now_s, credentials = message.received_us // 1_000_000, _credential_placeholders(consumer)
+    if consumer.batch is None:
+        request = encoder.encode_message(message, metadata, keys, now_s, credentials)
+    else:
+        request = encoder.encode_batch([(message, metadata)], keys, now_s, credentials)
+    request_line, *lines = request.head.removesuffix(b"\r\n\r\n").split(b"\r\n")
+    headers = tuple((name, value) for name, _, value in (each.partition(b": ") for each in lines))
+    key = OrderingKeyExtractor.from_text(consumer.order).unhashed_ordering_key(message)
+    return DeliveryPreview(
+        "delivered", ordering_key=key, request_line=request_line, headers=headers, body=request.body
+    )
+
+
+def _address_with_placeholders(consumer: ConsumerDefinition) -> HTTPAddress:
+    keeps_host = options.KEEP_HOST.value_or_default(consumer)
+    address = parse_destination(consumer.url, consumer.path, preserves_host_header=keeps_host)
+    path = address.path
+    if path is not None:
+        path = b"/[path]?[query]" if b"?" in path else b"/[path]"
+    return replace(address, prefix=address.prefix and b"/[url-path]", path=path)
+
+
+def _credential_placeholders(consumer: ConsumerDefinition) -> Headers:
+    login = options.LOGIN
+    headers = [
+        (name.encode(), REDACTED if is_secret_reference(value) else value.encode())
+        for name, value in login.headers.value_or_default(consumer)
+    ]
+    authorizing = (login.user, login.bearer, options.OAUTH2.token_url)
+    if any(option.value_or_default(consumer) is not None for option in authorizing):
+        headers.append((b"Authorization", REDACTED))
+    return tuple(headers)
+
+
+class _PlaceholderKey(SymmetricKey):
+    __slots__ = ()
+
+    def sign(self, content: bytes) -> bytes:
+        del content
+        return REDACTED

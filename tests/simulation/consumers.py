@@ -93,6 +93,7 @@ class Consumer:
     - ``alike``: the same status for every request.
     - ``stretches``: alternating runs of rejected and accepted messages.
     - ``halved``: one of two replicas rejects everything.
+    - ``degraded``: one of several instances is down, and responds 502.
     - ``far``: long transit times.
 
     The service has two hosts. The mode applies to the first; the second is always healthy.
@@ -153,7 +154,7 @@ class Consumer:
             return [ConsumerResponse(503, retry_after_s)] * count, took_s
         status = self._status_for_all(mode)
         if status:
-            return [ConsumerResponse(status)] * count, took_s
+            return [ConsumerResponse(status, is_isolated=mode == "degraded")] * count, took_s
         responses = [self._response_for(position, mode) for position in request.positions]
         batch = request.definition.batch
         if batch is None or batch.form != "bulk":
@@ -175,6 +176,8 @@ class Consumer:
         """Return the status to send regardless of the request's content, or 0."""
         if mode == "barring" and self.rng.random() < 0.8:
             return self.rng.choice((401, 404))
+        if mode == "degraded" and self.rng.random() < 0.7:
+            return 502
         if mode == "halved" and self.rng.random() < 0.5:
             return 422
         return self.uniform_status if mode == "alike" else 0

@@ -9,6 +9,8 @@ BATCH_PLAN = "crowd/delivery/scheduling/batch_scheduler.py"
 OF_DISPATCHER = "tests/unit/delivery/test_dispatcher.py::"
 OF_BATCHES = "tests/unit/delivery/test_batches.py::"
 OF_EXACT_LIMITS = "tests/unit/delivery/scheduling/test_exact_limits.py::"
+OF_BALANCING = "tests/unit/http/client/test_balancing.py::"
+POOL = "crowd/http/client/pool.py"
 OF_PLAN = "tests/unit/delivery/scheduling/test_scheduler.py::"
 
 DELIVERY = (
@@ -34,6 +36,37 @@ DELIVERY = (
         "crowd/delivery/scheduling/circuit_breaker.py",
         "counts_every_failure or settings.failures", "settings.failures",
         test=OF_EXACT_LIMITS + "test_breaker_options_apply_at_the_old_defaults",
+    ),
+    # --- Several instances and connection reuse ---------------------------------------------------
+    Mutation(
+        "one instance opens the breaker", "the breaker opens only if every instance fails",
+        "crowd/delivery/scheduling/feedback.py", "if result.is_isolated and", "if False and",
+        profile="retries",
+    ),
+    Mutation(
+        "repeat after a 502", "a 502 may follow a processed request",
+        "crowd/delivery/scheduling/outcome.py", "result.status != 503", "result.status not in {502, 503}",
+        test="tests/unit/delivery/test_not_idempotent.py::test_request_that_may_have_been_processed_becomes_a_dead_letter",
+    ),
+    Mutation(
+        "resend a write to another instance", "a request that is not repeatable is written once",
+        POOL, "(not exchange.is_repeatable or exchange.was_resent", "(exchange.was_resent",
+        test=OF_BALANCING + "test_unrepeatable_request_is_never_resent",
+    ),
+    Mutation(
+        "a write reuses a connection", "only a repeatable request can race with an idle close",
+        POOL, "may_reuse = exchange.is_repeatable and ", "may_reuse = ",
+        test=OF_BALANCING + "test_closing_connections_fail_no_request",
+    ),
+    Mutation(
+        "an attempt outlasts its timeout", "failover between instances stays within the timeout",
+        POOL, "(exchange.was_resent or not exchange.outlasts_timeout)", "exchange.was_resent",
+        test=OF_BALANCING + "test_delivery_attempt_ends_at_its_timeout",
+    ),
+    Mutation(
+        "every failure is isolated", "the breaker opens once no instance is healthy",
+        "crowd/http/client/balancer.py", "each.is_healthy and each is not besides", "each is not besides",
+        test=OF_BALANCING + "test_failure_is_not_isolated_once_every_instance_has_failed",
     ),
     # --- Response classification ------------------------------------------------------------------
     Mutation(

@@ -578,6 +578,7 @@ _ACTIONS = {
     "consumer-barring": _consumer_mode_action("barring"),
     "consumer-alike": _consumer_mode_action("alike"),
     "consumer-halved": _consumer_mode_action("halved"),
+    "consumer-degraded": _consumer_mode_action("degraded"),
     "consumer-far": _consumer_mode_action("far"),
     "consumer-stretches": _consumer_mode_action("stretches"),
     "consumer-poison": Injector._poison,

@@ -122,7 +122,13 @@ ADDED = (
 faults stay the same.
 """
 ADDED_TO = frozenset(("single", "few", "mixed", "disk", "storm"))
-TARGETED_KINDS = ("split-change", "old-copy", "consumer-replay", "consumer-filter")
+TARGETED_KINDS = (
+    "split-change",
+    "old-copy",
+    "consumer-replay",
+    "consumer-filter",
+    "consumer-degraded",
+)
 """Drawn only by the targeted profiles in `TARGETED_PROFILES`, since their preconditions are rare."""
 FAMILIES = {
     "network": NETWORK,
@@ -178,7 +184,7 @@ FAMILIES = {
     ),
     "retries": (
         "consumer-failing", "consumer-gone", "consumer-barring", "consumer-poison", "consumer-alike",
-        "consumer-halved", "consumer-slow", "kill", "cut-off", "restart",
+        "consumer-halved", "consumer-slow", "consumer-degraded", "kill", "cut-off", "restart",
     ),
     "destinations": (
         "consumer-alike", "consumer-alike", "consumer-barring", "consumer-poison", "consumer-refusing",
@@ -205,6 +211,7 @@ FAMILIES = {
         "consumer-refusing", "consumer-refusing", "consumer-barring", "consumer-poison",
         "consumer-failing", "consumer-gone", "consumer-gone", "consumer-mute", "consumer-alike",
         "consumer-replay", "consumer-add", "letters-replay", "cut-off", "kill", "restart", "slow-disk",
+        "consumer-degraded",
     ),
     "rejections": (
         "consumer-halved", "consumer-refusing", "slow-link", "slow-disk", "pause", "cut-off", "kill",

@@ -169,7 +169,9 @@ class RateLimitsKept(Check):
             history.all_have_retry_after, history.retry_after_until_s = True, 0.0
         elif is_local_failure(responses[0]):
             return
-        elif request.probe or not (request.breaker_open or request.letter):
+        elif request.probe or not (
+            request.breaker_open or request.letter or responses[0].is_isolated
+        ):
             history.all_have_retry_after = (
                 history.all_have_retry_after and retry_after_s is not None
             )
@@ -275,6 +277,10 @@ class BreakerIsCorrect(Check):
                 self._pause(history)
                 history.is_unreachable = getattr(responses[0], "kind", None) is FailureKind.CONNECT
                 history.may_follow = history.may_follow and not history.is_unreachable
+            return
+        if responses[0].is_isolated:
+            if breaker_open:
+                self.fail(f"{name}'s breaker opened although it has a healthy instance")
             return
         if not request.letter:
             is_new_evidence = request.position not in history.failed

@@ -126,7 +126,7 @@ class UnrepeatableSentOnce(Check):
             return
         for position, response in zip(request.positions, responses, strict=True):
             is_timeout = getattr(response, "kind", None) is FailureKind.TIMEOUT
-            if is_timeout or getattr(response, "status", 0) in {500, 504, 599}:
+            if is_timeout or getattr(response, "status", 0) in {500, 502, 504, 599}:
                 self._maybe_processed.add((request.pipeline, position))
 
     def attempted(self, request):

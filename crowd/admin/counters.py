@@ -10,6 +10,7 @@ from crowd import __version__
 from crowd.admin.ops.consumers import count_undelivered_messages
 from crowd.delivery.health import CONDITIONS
 from crowd.ledger.backlog import cluster_backlog
+from crowd.node.traffic_monitor import route_label
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -91,6 +92,8 @@ def node_metrics(
         "crowd_producers_waiting": engine.proposer.waiting_producer_count,
         **producer_port_metrics,
     }
+    for route, count in engine.duplicates.different.items():
+        values[f"crowd_idempotency_different_bodies_total{{{route_label(route)}}}"] = count
     # Workers also reject requests locally, based on the state that the engine sent them.
     refused = producer_port_metrics.get("crowd_refused_requests_total", 0) + engine.proposer.refused
     values["crowd_refused_requests_total"] = refused

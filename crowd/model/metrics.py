@@ -114,6 +114,9 @@ METRICS: Final = (
         "Responses to producers. The route is its configured path, or empty if none matched. The outcome is accepted (stored), proxied, "
         "rejected or other (preflights, handshakes and status queries). The problem is the type of crowd's own error, or empty. "
         "Status 499 means that the client left first.", ("route", "status", "outcome", "problem")),
+    Metric("crowd_idempotency_different_bodies_total", _COUNTER,
+        "Messages dropped as duplicates of an event ID although their body differs from the stored one. Every node counts the "
+        "whole cluster's, so do not sum across nodes.", ("route",)),
     Metric("crowd_idempotency_evicted_total", _COUNTER,
         "Idempotency keys evicted before the end of limits.idempotency_window, since the cluster was created. Alert if it "
         "grows: retried requests may be stored twice."),

@@ -199,12 +199,12 @@ class TrafficMonitor:
     def metric_samples(self) -> dict[str, float]:
         samples: dict[str, float] = {}
         for (route, status, outcome, problem), count in self._responses.items():
-            labels = f'{_route_label(route)},status="{status}",outcome="{outcome}"'
+            labels = f'{route_label(route)},status="{status}",outcome="{outcome}"'
             samples[f'crowd_http_responses_total{{{labels},problem="{problem}"}}'] = count
         for route, state in self._routes.items():
             if (found := self._problem_of(route, state)) is not None:
                 kind = "regression" if found.has_accepted else "new"
-                labels = f'{_route_label(route)},problem="{found.problem}",kind="{kind}"'
+                labels = f'{route_label(route)},problem="{found.problem}",kind="{kind}"'
                 samples[f"crowd_route_rejecting{{{labels}}}"] = 1
         if self._access_log is not None:
             samples["crowd_access_log_dropped_total"] = self._access_log.dropped_lines
@@ -223,7 +223,7 @@ class TrafficMonitor:
         )  # fmt: skip
 
 
-def _route_label(route: str) -> str:
+def route_label(route: str) -> str:
     # A sample's key cannot hold a quote. In a route's pattern, %22 means the same.
     escaped = route.replace('"', "%22")
     return f'route="{escaped}"'

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from twisted.logger import capturedLogs, formatEvent
 
+from crowd.admin.counters import node_metrics
 from crowd.cli.commands.status import format_idempotency_stats
 from crowd.model.idempotency import EVENT_REQUEST_DIGEST
 from crowd.model.message import encode_message_fields
@@ -39,6 +40,8 @@ def test_different_body_is_counted_by_route_and_logged_once(cluster):
     for engine in cluster.engines.values():
         lines = format_idempotency_stats(build_status_document(engine))
         assert "route /leads: 2 duplicates had a different body" in lines[1]
+        metric = 'crowd_idempotency_different_bodies_total{route="/leads"}'
+        assert node_metrics(engine, {})[metric] == 2
     original = cluster.engines["a"].ledger.ids.id_for_position(1)
     assert sum(f"ID of message {original}" in line for line in map(formatEvent, events)) == len(
         cluster.engines

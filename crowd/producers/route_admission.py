@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote_to_bytes
 
+from msgspec.structs import replace
 from twisted.logger import Logger
 from werkzeug.routing import Map
 
@@ -189,8 +190,11 @@ class AdmissionChecksByRoute:
     def rejection_reply(self, rejection: RequestRejection) -> Reply:
         """Return the error response for a failed admission check, and count it in the metrics."""
         self.counters.by_reason[rejection.reason] += 1
+        problem = _PROBLEMS[rejection.reason.value]
+        if any(name == b"WWW-Authenticate" for name, _ in rejection.headers):
+            problem = replace(problem, status=401)  # for a provider that requires it
         return problems.problem_reply(
-            _PROBLEMS[rejection.reason.value],
+            problem,
             rejection.detail,
             retry_after_s=rejection.retry_after_s,
             extension_members=rejection.facts,

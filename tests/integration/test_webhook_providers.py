@@ -103,7 +103,7 @@ def test_row_passes_check_without_warnings(row, tmp_path):
 def test_row_stores_each_event_once_and_refuses_forgeries(row, nodes):
     if row.name != "ebay":
         status, _, _ = send(nodes, delivery(row.name, secret="guessed"))
-        assert status == (403 if row in SIGNED else 401)
+        assert status == (403 if row in SIGNED and row.name != "shopify" else 401)
     first, retry, second = (
         send(nodes, delivery(row.name, *attempt)) for attempt in ((1, 0), (1, 1), (2, 0))
     )

@@ -54,7 +54,11 @@ SIGNATURES_MAX: Final = 16
 PUBLIC_SIGNATURES_MAX: Final = 4
 """Maximum signatures tried against a public key, because each attempt hashes the whole body."""
 
-_rejection: Final = partial(RequestRejection, RejectionReason.SIGNATURE)
+_CHALLENGES: Final = {"shopify": ((b"WWW-Authenticate", b'HMAC realm="crowd"'),)}
+"""The schemes that reject with 401 instead of 403, with the challenge that a 401 requires.
+
+Shopify's app review sends a wrong signature and expects 401 (shopify.dev, "Privacy law compliance").
+"""
 
 _SECONDS = re.compile(rb"[0-9]{1,12}\Z")
 _MILLISECONDS = re.compile(rb"[1-9][0-9]{0,14}\Z")  # a leading zero could be taken from the body
@@ -119,6 +123,9 @@ def secret_parser_for_scheme(scheme_name: str) -> Callable[[Secret], SignatureVe
 class SignatureAuthenticator:
     def __init__(self, policy: SignaturePolicy, secrets: SecretKeyring[SignatureVerifier]) -> None:
         self._name = policy.name
+        self._reject = partial(
+            RequestRejection, RejectionReason.SIGNATURE, headers=_CHALLENGES.get(policy.form, ())
+        )
         scheme = policy.custom or SIGNATURE_SCHEMES[policy.form]
         self._scheme = scheme
         self._secrets = secrets
@@ -142,17 +149,17 @@ class SignatureAuthenticator:
             if "{url" in scheme.content
             else "the body"
         )
-        self._missing = _rejection(f"The {scheme.header} header is missing", absent=True)
-        self._several = _rejection(
+        self._missing = self._reject(f"The {scheme.header} header is missing", absent=True)
+        self._several = self._reject(
             f"Expected one {scheme.header} header with at most {SIGNATURES_MAX} signatures"
         )
-        self._no_timestamp = _rejection(
+        self._no_timestamp = self._reject(
             "Missing or invalid timestamp; expected a Unix timestamp in "
             f"{'milliseconds' if in_ms else 'seconds'}, sent once, in {timestamp_source}"
         )
-        self._no_id = _rejection(f"Expected one {scheme.id} header without a dot")
-        self._mismatch = _rejection(f"The signature in {scheme.header} does not match {signed}")
-        self._expired = _rejection(
+        self._no_id = self._reject(f"Expected one {scheme.id} header without a dot")
+        self._mismatch = self._reject(f"The signature in {scheme.header} does not match {signed}")
+        self._expired = self._reject(
             f"The signature's timestamp is more than {policy.tolerance_s:g} s from the current time"
         )
 
@@ -175,7 +182,7 @@ class SignatureAuthenticator:
                 for each in secrets
             )
         except ValueError as error:
-            return _rejection(str(error))
+            return self._reject(str(error))
         if not is_valid:
             return self._mismatch
         age_s = request.wall_s - int(timestamp) / self._ticks_per_s if timestamp else None

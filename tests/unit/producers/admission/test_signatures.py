@@ -34,6 +34,7 @@ from crowd.producers.admission.verdict import (
     RequestRejection,
     RequestToCheck,
 )
+from crowd.producers.route_admission import AdmissionChecksByRoute
 
 GITHUB_SECRET = b"It's a Secret to Everybody"
 SLACK_SECRET, SLACK_TIME = b"8f742231b10e8888abcd99yyyzzz85a5", 1531420618
@@ -110,6 +111,15 @@ def request_for(body, headers, wall_s=0.0):
 def admission(form, *secrets, custom=None, tolerance_s=300.0):
     policy = SignaturePolicy("shop", form, ("env:A",), tolerance_s, custom, "https://a.example")
     return RouteAdmissionChecker(AdmissionPolicy("/", signature=policy), Secrets(form, *secrets))
+
+
+@pytest.mark.parametrize(("form", "status"), [("shopify", 401), ("github", 403)])
+def test_wrong_signature_gets_the_status_that_the_provider_expects(form, status):
+    secret, body, _, headers = GOOD[form]
+    checks = AdmissionChecksByRoute({}, int, float)
+    for sent in headers, ():
+        rejection = admission(form, secret).check_request(request_for(body + b" ", sent))
+        assert checks.rejection_reply(rejection).status == status
 
 
 def refused(found, words):

@@ -11,11 +11,18 @@ from collections import OrderedDict
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from twisted.logger import Logger
+
 from crowd.config.options import BODY_CONVERSION
 from crowd.delivery.scheduling.retry_state import dead_letter_number, is_pseudo_position
 from crowd.model.errors import CorruptEntryError, MalformedMessageError, MessageProcessingError
 from crowd.model.message import decode_message, producer_name
-from crowd.model.selector import MessageView, MessageWithParseCache, route_regex
+from crowd.model.selector import (
+    MessageView,
+    MessageWithParseCache,
+    UnreadableBodyError,
+    route_regex,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -47,6 +54,8 @@ _MESSAGE_OVERHEAD: Final = 64
 """Approximate interpreter overhead in bytes per message, so that small messages count too."""
 
 _SELECTOR: Final = re.compile(r'(?:^|")(?:json|form|form-json|query|path):')
+
+_log = Logger()
 
 
 def inspects_message_content(definition: ConsumerDefinition) -> bool:
@@ -173,6 +182,7 @@ class MessageReader:
         self._order = order
         self._run: MessageSpanInLogEntry | None = None  # log location of the last message read
         self._last_key_error = 0  # the highest position whose ordering key raised an exception
+        self._has_logged_key_error = False
         self.views: ParsedMessageCache | None = None
         """The shared cache of parsed bodies, if the consumer `inspects_message_content`."""
 
@@ -230,12 +240,27 @@ class MessageReader:
 
     def ordering_key(self, position: Position, encoded: bytes) -> bytes | None:
         try:
-            return self._order.ordering_key_of(self.decode(position, encoded))
+            message = self.decode(position, encoded)
+            key = self._order.ordering_key_of(message)
+            if key is None and not self._has_logged_key_error:
+                self._log_if_key_is_unreadable(position, message)
         except MalformedMessageError:
             return None  # its attempt will fail as undeliverable
         except Exception:  # noqa: BLE001  likewise, because `decode` raises it again
             self._last_key_error = max(self._last_key_error, position)
             return None
+        return key
+
+    def _log_if_key_is_unreadable(self, position: Position, message: Message) -> None:
+        try:
+            self._order.read_key(message)
+        except UnreadableBodyError as error:
+            self._has_logged_key_error = True  # only once, or producers could flood the log
+            _log.warn(
+                'cannot evaluate order = "{order}" for the message at position {position}: {reason}; '
+                "such messages are delivered without an ordering key (logged once)",
+                order=f"{self._order.by}:{self._order.argument}", position=position, reason=str(error),
+            )  # fmt: skip
 
     def read_ordering_keys(self, positions: Iterable[Position]) -> OrderingKeys:
         """Read the messages' ordering keys, stopping at `READ_BYTES_MAX` or a corrupt entry."""

@@ -6,6 +6,7 @@ import gzip
 import json
 
 import pytest
+from twisted.logger import capturedLogs, formatEvent
 
 from crowd.config.replays import build_replay_consumer
 from crowd.delivery.message_reader import ParsedMessageCache
@@ -380,3 +381,11 @@ def test_filter_that_excludes_everything_for_a_while_is_pointed_out(ending):
         stage.response = OK if ending == "delivery" else DOWN
         stage.accept(INVOICE, CHARGE)
     assert all_filtered() is None
+
+
+def test_message_whose_ordering_key_cannot_be_evaluated_is_delivered_and_logged_once():
+    stage = Stage(crm(None, order="json:/*/key"))
+    with capturedLogs() as events:
+        stage.accept(*[b"[%b, %b]" % (event(b"invoice", 1), event(b"invoice", 2))] * 2)
+    assert stage.positions() == [1, 2]
+    assert sum("the items have different values" in formatEvent(each) for each in events) == 1

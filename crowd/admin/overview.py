@@ -228,6 +228,7 @@ class ClusterOverview:
                 "in_per_s": in_per_s,
                 "out_per_s": out_per_s,
                 "filtered": consumer.filtered.count,
+                "all_filtered": consumer.all_filtered(ledger.log_time_us),
                 "letters": letters,
                 "dead": reasons.get(consumer.id, []),
                 "delivery": msgspec.to_builtins(progress),

@@ -87,6 +87,11 @@ FILTERS = (
         test=OF_FILTERS + "test_grouped_events_are_kept_until_the_filter_has_a_star_step",
     ),
     Mutation(
+        "filter: its replay sends every message", "a replay of filtered messages skips the others",
+        "crowd/ledger/definitions.py", "filtered.gaps(from_position + 1, self._index.last)", "()",
+        test=OF_FILTERS + "test_replay_of_filtered_messages_sends_no_other_message_and_follows_the_filter",
+    ),
+    Mutation(
         "filter: an older leader gets a star step", "a selector needs a format that can evaluate it",
         "crowd/replica/format_version.py", "if selector.has_wildcard or selector", "if selector",
         test="tests/unit/replica/test_selector_formats.py::test_star_step_and_json_in_a_form_field_need_format_4",

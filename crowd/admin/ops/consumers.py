@@ -146,6 +146,7 @@ def describe_consumer(
         "paused": consumer.paused,
         "replay_of": consumer.replay_of,
         "filtered": consumer.filtered.count,
+        "all_filtered": consumer.all_filtered(ledger.log_time_us),
         "letters": count_undelivered_messages(ledger, consumer),
         "delivery": None if progress is None else msgspec.to_builtins(progress),
     }

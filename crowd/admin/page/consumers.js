@@ -3,7 +3,7 @@
 import {getJson} from "./api.js";
 import {chart} from "./charts.js";
 import {actionButton, el, errorText, withCode} from "./dom.js";
-import {asSentence, formatCount, formatDuration, formatNumber, formatRate} from "./format.js";
+import {asSentence, formatCount, formatDuration, formatNumber, formatRate, formatTimestamp} from "./format.js";
 import {badge, DEAD_LETTER_REASONS} from "./states.js";
 
 /** The leader's report is at most a second old, so one older than this is marked as stale. */
@@ -11,7 +11,7 @@ const STALE_S = 3;
 const RECENT_RESPONSES_MAX = 4;
 
 /** Return a consumer's [severity, state, detail]. */
-function consumerState({name, paused, letters, replay_of: replayOf, delivery}, {leader, alerts}) {
+function consumerState({name, paused, letters, replay_of: replayOf, all_filtered: allFiltered, delivery}, {leader, alerts}) {
   const {troubles, held: suspension, breaker, age_s: ageS} = delivery;
   if (paused) return ["neutral", "Paused", "Messages stay pending until you resume it."];
   if (!leader) return ["critical", "Delivery stopped", "The cluster has no leader."];
@@ -24,6 +24,10 @@ function consumerState({name, paused, letters, replay_of: replayOf, delivery}, {
   const staleness = ageS > STALE_S ? `Last updated ${formatDuration(ageS)} ago.` : "";
   if (letters.dead) return ["warning", "Has dead letters", staleness];
   if (delivery.waiting) return ["warning", "Retrying", staleness];
+  if (allFiltered) {
+    const excluded = `The filter has excluded all ${formatCount(allFiltered.messages, "message")} since ${formatTimestamp(allFiltered.since_us)}`;
+    return ["neutral", "All filtered", `${excluded}. Open one under Messages to see the condition.`];
+  }
   return ["ok", replayOf ? "Replaying" : "Healthy", staleness];
 }
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from crowd.cli.admin_client import JsonObject, endpoints_from_options
 from crowd.cli.cluster_status import fetch_cluster_status, most_up_to_date_node
+from crowd.cli.formatting import format_time
 from crowd.cli.output import CommandOutput, print_output
 from crowd.cli.terminal import ExitStatus, SeverityColor, colorize
 from crowd.delivery.scheduling.outcome import DETAILS_WITHHELD
@@ -72,7 +73,7 @@ def format_status(status: JsonObject) -> list[str]:
                     for key in ("backlog", "in_flight", "watermark")
                     if key in consumer
                 ]
-                parts += _format_backlog_cause(consumer)
+                parts += _format_backlog_cause(consumer) + _format_all_filtered(consumer)
                 lines.append(f"  consumer {consumer.get('name')}: {', '.join(parts)}")
     others = status.get("others", [])
     reported = [node["said"] for node in others if node["said"]]
@@ -98,6 +99,14 @@ def _format_backlog_cause(consumer: JsonObject) -> list[str]:
     problem = (consumer.get("backlog") or delivery.get("troubles")) and delivery.get("last_problem")
     problem = problem and (delivery.get("last_error") or problem)  # it requires the admin token
     return [colorize(f"the last attempt failed: {problem}", SeverityColor.BAD)] if problem else []
+
+
+def _format_all_filtered(consumer: JsonObject) -> list[str]:
+    streak = consumer.get("all_filtered")
+    if not streak:
+        return []
+    text = f"its filter has excluded all {streak['messages']:,} messages since {format_time(streak['since_us'])}"
+    return [colorize(f"{text} (`crowd why ID` names the condition)", SeverityColor.WARNING)]
 
 
 def _format_node_known_only_via_peers(node: JsonObject) -> str:

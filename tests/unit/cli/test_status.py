@@ -313,3 +313,9 @@ def test_idempotency_keys_are_shown_for_the_leader_only_if_nonzero():
     assert "  idempotency keys: 7 of 9 stored, 3 duplicates, 2 mismatches, 4 evicted early" in early
     none = format_status(status_of(node("a", "leader", idempotency=keys | {"held": 0})))
     assert not any("idempotency" in line for line in none)
+
+
+def test_filter_that_excludes_everything_is_pointed_out():
+    consumer = {"name": "crm", "all_filtered": {"since_us": 0, "messages": 1_200}}
+    lines = format_status(status_of(node("a", "leader", consumers=[consumer])))
+    assert any("crm: its filter has excluded all 1,200 messages since" in each for each in lines)

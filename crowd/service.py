@@ -229,7 +229,7 @@ class Node(Service):
             reactor, wall_us, self.engine.ledger, lambda: self.engine.proposer.has_open_session
         )
         self._tls = tls
-        self._access_log: AccessLogFile | None = None
+        self._access_log = self._make_access_log()
         self._traffic = TrafficMonitor(
             reactor, self.engine.ledger.accepted_on_route, self._access_log
         )
@@ -509,6 +509,12 @@ class Node(Service):
             return None
         sender = HTTPSender(reactor, with_resolved_url(notify), lambda: True, lambda _: None)
         return WebhookNotifier(reactor, wall_us, self.engine, self.dispatcher, sender)
+
+    def _make_access_log(self) -> AccessLogFile | None:
+        path = self._configuration.node.access_log
+        if path is None:
+            return None
+        return AccessLogFile(self._reactor, IoThread(self._reactor, "crowd-access-log"), path)
 
     def _make_ingress(self) -> Ingress:
         """Return an in-process ingress, or a worker supervisor if workers are configured."""

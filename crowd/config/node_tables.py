@@ -48,6 +48,8 @@ class NodeSettings(msgspec.Struct, frozen=True):
     workers: int = 0
     admin_token: str | None = None
     options: tuple[tuple[str, str], ...] = ()
+    access_log: str | None = None
+    access_log_format: str = "json"
 
 
 class ClusterSettings(msgspec.Struct, frozen=True):
@@ -98,6 +100,8 @@ def read_node(table: TableReader, *, in_cluster: bool) -> NodeSettings:
         table.add_problem("listen", "only tcp: and unix: listeners, because node.workers is set")
     if not node.trusted_proxies:
         table.warn_no_effect("client_ip_header", "node.trusted_proxies is empty")
+    if node.access_log is None:
+        table.warn_no_effect("access_log_format", "node.access_log is not set")
     if node.peer is not None and not in_cluster:
         table.add_problem("peer", "no value, because there is no [cluster] table")
     table.check_unknown_keys()

@@ -165,6 +165,10 @@ NODE.add_field("workers", value_types.WORKERS, 0, """
     [increase throughput](../internals/speed.md#more-cores) only with three or more cores.""")
 LOG_LEVEL: Final = NODE.add_option("log_level", value_types.LOG_LEVEL, "info", """
     Minimum level of log messages. Changing it requires a restart.""")
+NODE.add_field("access_log", value_types.LOG_OUTPUT, None, """
+    File to which the node appends its [access log](../operate.md#access-log), or `"stdout"`. By default there is no access log.""")
+NODE.add_field("access_log_format", enum_type("json", "combined"), "json", """
+    Format of the access log: JSON lines, or the combined format of Apache and nginx.""")
 RETAIN: Final = NODE.add_option("retain", SIZE, None, """
     Maximum size of delivered messages that this node retains, regardless of their age. Retained messages can use up to
     twice this much disk space, in addition to `limits.backlog`. This option changes the default of

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.task import LoopingCall
 
-from crowd.config import options
 from crowd.http.server.trusted_proxies import TrustedProxies
 from crowd.producers.traffic.access_log import AccessLogger
 from crowd.producers.traffic.recorder import ResponseCounter
@@ -35,6 +34,15 @@ class TrafficReporter:
         self._sink = sink
         self._counter = ResponseCounter(lambda: int(wall_s() * 1e6), proxies)
         self._logger: AccessLogger | None = None
+        if node.access_log is not None:
+            self._logger = AccessLogger(
+                clock,
+                wall_s,
+                self._counter,
+                proxies,
+                node.access_log_format,
+                sink.add_access_log_lines,
+            )
         self._timer = LoopingCall(self.report)
         self._timer.clock = clock
 

@@ -151,7 +151,7 @@ class Cluster:
             )
             if is_exact and not (plan.mixed or plan.relays):
                 definition = consumer_settings.with_exact_limits(definition)
-        if plan.profile == "filters":
+        if plan.profile in {"filters", "resends"}:
             definition = with_new_filter(definition, rng)
         return adapt_consumer(definition, plan) if plan.relays else definition
 

@@ -365,6 +365,21 @@ KEYED = (
     ),
     # --- Resends of abandoned events --------------------------------------------------------------
     Mutation(
+        "acknowledge an abandoned event", "an id is free if no consumer received its message", RESENDS,
+        "bool(subscribers)  #", "False  #",
+        profile="resends",
+    ),
+    Mutation(
+        "resend a received event", "an id stays taken if any consumer received its message", RESENDS,
+        "all(tracker.was_missed(each, route, position) for each in subscribers)", "True",
+        profile="resends",
+    ),
+    Mutation(
+        "resends get different keys", "all resends of an event derive the same successor key", RESENDS,
+        'position.to_bytes(8, "big")', 'ledger.applied_index.to_bytes(8, "big")',
+        profile="resends",
+    ),
+    Mutation(
         "resend a dead letter", "an id stays taken while its message is a dead letter", RESENDS,
         "and not ledger.dead_letters.has_message_of_any_consumer(at)", "",
         test="tests/unit/ledger/test_resends.py"

@@ -231,6 +231,11 @@ FAMILIES = {
     ),
 }  # fmt: skip
 FAMILIES["ids"] = FAMILIES["keys"]
+FAMILIES["resends"] = (
+    "consumer-filter", "consumer-filter", "consumer-poison", "consumer-pause", "consumer-skip",
+    "consumer-add", "consumer-remove", "consumer-replay", "messages-erase", "letters-replay",
+    "letters-purge", "letters-purge", "kill", "restart", "cut-off", "slow-link", "replace-disk",
+)  # fmt: skip
 ALONE = frozenset((*DISK, *NODES, *CONSUMERS, *OPERATORS)) - {
     "bit-rot", "tail-rot", "letters-rot", "pause-cut-off",
 }  # fmt: skip
@@ -255,7 +260,7 @@ TARGETED_PROFILES = (
     "responses",
     "rejections",
     "torn", "corruption", "deposed", "sync-failures", "backlog", "bootstrap", "low-disk", "paused", "snapshots",
-    "reconfiguration", "stretches", "keys", "ids", "erased", "replays", "waiting", "versions", "hung-disk", "low-bandwidth", "no-space", *BIASED_PROFILES,
+    "reconfiguration", "stretches", "keys", "ids", "resends", "erased", "replays", "waiting", "versions", "hung-disk", "low-bandwidth", "no-space", *BIASED_PROFILES,
 )  # fmt: skip
 """Targeted profiles, run only on request. Each exercises particular safeguards."""
 THIN = {
@@ -331,7 +336,7 @@ def make_plan(seed, *, profile=None, size=None):
         within_s=rng.choice((0.5, 2.0, 2.0, 4.0)),
         timeout_s=rng.choice((0.7, 2.5, 5.0)),
         retention_us=5_000_000
-        if profile in {"replays", "responses", "filters"} and seed % 4
+        if profile in {"replays", "responses", "filters", "resends"} and seed % 4
         else rng.choice((0, 0, 1_000_000)),
         checkpoint_entries=20
         if profile in {"snapshots", "letters"}
@@ -424,6 +429,11 @@ def _keys(seed, profile):
     """Return key settings for half of the seeds, and for profiles that target keys."""
     if profile == "rejections":  # nearly every request has a key, and no key expires
         return {"keys": KeyPlan(share=0.9, bulk_share=0.1, limits=(DAY_US, 100_000), later=None)}
+    if profile == "resends":  # ids recur often, and none expires
+        keys = KeyPlan(
+            share=0.9, bulk_share=0.2, limits=(DAY_US, 100_000), later=None, provider_ids=True
+        )
+        return {"keys": keys}
     rng = random.Random(f"{seed} keys")
     is_targeted = profile in {"keys", "ids", "responses"}
     is_other = profile in TARGETED_PROFILES and profile != "erased"

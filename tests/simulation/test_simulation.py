@@ -109,6 +109,13 @@ def test_ids_profile_deduplicates_by_provider_id():
 
 
 @pytest.mark.long
+def test_resends_profile_stores_abandoned_events_again():
+    run = run_plan(make_plan(3, profile="resends"))[0]
+    assert run.violation is None
+    assert run.resends > 0
+
+
+@pytest.mark.long
 def test_waiting_profile_covers_delivered_dead_and_settled_results():
     counts = {}
     for seed in range(8):

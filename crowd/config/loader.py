@@ -89,6 +89,8 @@ class Configuration(msgspec.Struct, frozen=True):
     computes for the same file, or empty if that is the same (see `crowd.config.key_format`).
 
     ``consumer_variables`` has the environment variables of each consumer whose table uses any.
+    ``consumers_without_concurrency`` names those whose table leaves that option unset, which their
+    definitions cannot show (`crowd.waiting.burst_limit`).
     """
 
     node: node_tables.NodeSettings
@@ -103,6 +105,7 @@ class Configuration(msgspec.Struct, frozen=True):
     pass_through: tuple[RouteDefinition, ...] = ()
     legacy_file_hash: bytes = b""
     consumer_variables: tuple[tuple[str, tuple[VariableUse, ...]], ...] = ()
+    consumers_without_concurrency: frozenset[str] = frozenset()
 
     @property
     def cluster_name(self) -> str:
@@ -318,7 +321,7 @@ def _parse_configuration(root: TableReader) -> Configuration:
     if not limits.retention_us:
         root.subtable("node").warn_no_effect("retain", 'limits.retention is "0 s"')
     routes, pass_through, policies = _read_routes(root, limits.body_bytes, idempotency)
-    consumers, variables = _read_consumers(root, routes, pass_through, limits)
+    consumers, variables, without_concurrency = _read_consumers(root, routes, pass_through, limits)
     _check_routes_that_relay_responses(report, routes, policies, consumers)
     for name, count, maximum in (
         ("route", len(routes) + len(pass_through), ROUTES_MAX),
@@ -335,7 +338,7 @@ def _parse_configuration(root: TableReader) -> Configuration:
         node = msgspec.structs.replace(node, peer=f"{tcp}:{port}")
     parsed = Configuration(
         node, cluster, limits, routes, consumers, idempotency, b"", policies, notify, pass_through,
-        consumer_variables=variables,
+        consumer_variables=variables, consumers_without_concurrency=without_concurrency,
     )  # fmt: skip
     legacy_consumers = tuple(map(key_format.with_legacy_key_quoting, consumers))
     if legacy_consumers != consumers:
@@ -408,6 +411,7 @@ def _warn_if_logins_are_stored(
 class _ParsedConsumerTables(NamedTuple):
     consumers: tuple[ConsumerDefinition, ...]
     variables: tuple[tuple[str, tuple[VariableUse, ...]], ...]
+    without_concurrency: frozenset[str]
 
 
 def _read_consumer_and_variables(
@@ -440,7 +444,12 @@ def _read_consumers(
             table.warn_no_effect("backlog_messages", "limits.backlog_messages is smaller")
     _report_duplicate_definitions(root.report, "consumer", "name", [one.name for one in consumers])
     variables = tuple((consumer.name, uses) for consumer, uses in read if uses)
-    return _ParsedConsumerTables(consumers, variables)
+    without_concurrency = frozenset(
+        consumer.name
+        for table, consumer in zip(tables, consumers, strict=True)
+        if not table.has("concurrency")
+    )
+    return _ParsedConsumerTables(consumers, variables, without_concurrency)
 
 
 def _report_duplicate_definitions(

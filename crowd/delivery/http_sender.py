@@ -13,8 +13,9 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+import msgspec
 from msgspec.structs import replace
-from twisted.internet.defer import fail
+from twisted.internet.defer import fail, maybeDeferred
 from twisted.logger import Logger
 
 from crowd.config import options
@@ -104,6 +105,8 @@ class HTTPSender:
         self._is_closed = False
 
     def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[AttemptResult]:
+        if metadata.is_burst:
+            return self._attempt_on_extra_connection(message, metadata)
         is_relayed = metadata.awaited and self._encoder.sends_original_request
         send = self._send_and_buffer_full_response if is_relayed else self._send
 
@@ -119,6 +122,17 @@ class HTTPSender:
         return self._send_authenticated(encode_and_send).addCallbacks(
             to_result, self._result_from_failure, callbackArgs=(message,)
         )
+
+    def _attempt_on_extra_connection(
+        self, message: Message, metadata: DeliveryMetadata
+    ) -> Deferred[AttemptResult]:
+        def restore_limit(result: Any) -> Any:
+            self._pool.concurrency_max -= 1
+            return result
+
+        self._pool.concurrency_max += 1
+        regular = msgspec.structs.replace(metadata, is_burst=False)
+        return maybeDeferred(self.attempt, message, regular).addBoth(restore_limit)
 
     def attempt_batch(
         self, items: Sequence[tuple[Message, DeliveryMetadata]]

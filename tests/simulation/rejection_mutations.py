@@ -128,7 +128,7 @@ FRONT = (
         "bypass without a limit", "concurrency applies to waiting clients", PLAN,
         "        if bypassing >= self.limiter.limit:\n",
         "        if False:\n", profile="responses",
-        also=((PLAN, "is_full = len(self._in_flight) >= self.settings.concurrency", "is_full = False"),),
+        also=((PLAN, "is_full = len(self._in_flight) - self._burst_count >= self.settings.concurrency", "is_full = False"),),
     ),
     Mutation(
         "new messages overtake a replay", "a key's new messages wait for its replayed ones", PIPELINE,

@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from crowd.delivery.scheduling.backoff import RetryDurationStopwatch
+from crowd.delivery.scheduling.burst import BurstSlots
 from crowd.delivery.scheduling.dead_letter_policy import (
     classify_failure,
     count_every_response,
@@ -119,9 +120,11 @@ class DeliveryScheduler:
         self.paused = False
         self.bypass_queue: deque[Position] = deque()
         """Messages of waiting clients that bypass the circuit breaker and the backlog."""
+        self.burst = BurstSlots()
         self.revision = 0
         """Incremented on every change to the state that is saved for the next leader."""
         self._in_flight: dict[Position, InFlightAttempt] = {}
+        self._burst_count = 0  # the size of `burst.in_flight`, without a call on the hot path
         self._deferred: list[PendingMessage] = []  # their ordering key is in flight
         self._suspended_until_s = -math.inf
         self._suspend_reason = ""
@@ -140,7 +143,8 @@ class DeliveryScheduler:
 
     @property
     def can_accept_more_work(self) -> bool:
-        return len(self._in_flight) < self.limiter.limit or bool(self.bypass_queue)
+        has_slot = len(self._in_flight) - self._burst_count < self.limiter.limit
+        return has_slot or bool(self.bypass_queue or self.burst.candidates)
 
     @property
     def is_pending_queue_full(self) -> bool:
@@ -171,12 +175,15 @@ class DeliveryScheduler:
 
     def reconfigure(self, settings: SchedulerSettings) -> None:
         assert settings.order == self.settings.order
+        if settings.concurrency != self.settings.concurrency:
+            self.burst.drop_candidates()
         self.settings = settings
         self._feedback.reconfigure(settings)
 
     def set_paused(self, now_s: float, *, paused: bool) -> None:
         if paused != self.paused:
             self.paused = paused
+            self.burst.drop_candidates()
             self._pause_or_resume_retry_stopwatch(now_s)
 
     def suspend_until(self, until_s: float, reason: str, now_s: float) -> None:
@@ -184,6 +191,7 @@ class DeliveryScheduler:
         self._pause_or_resume_retry_stopwatch(now_s)
 
     def _on_breaker_change(self, now_s: float) -> None:
+        self.burst.drop_candidates()  # after an outage, the oldest messages go first
         if not self.breaker.is_open:
             self.revision += 1
         self._pause_or_resume_retry_stopwatch(now_s)
@@ -197,7 +205,9 @@ class DeliveryScheduler:
 
     def message_count_to_load(self) -> int:
         stride = self.breaker.stride if self.breaker.is_open else 0
-        required_through_position = max(self.bypass_queue) if self.bypass_queue else 0
+        required_through_position = self.burst.last_candidate
+        if self.bypass_queue:
+            required_through_position = max(required_through_position, *self.bypass_queue)
         return self.queue.message_count_to_load(stride, required_through_position)
 
     def enqueue_messages(
@@ -300,7 +310,7 @@ class DeliveryScheduler:
         ):
             return self._mark_in_flight(message, now_s, bypasses_breaker=True)
         if not self._may_start_attempt(now_s):
-            return None
+            return self._next_burst_attempt(now_s) if self.burst.candidates else None
         while (message := self._pop_next_message_to_attempt(now_s)) is not None:
             if not self._defer_if_ordering_key_busy(message):
                 return self._mark_in_flight(message, now_s)
@@ -337,7 +347,7 @@ class DeliveryScheduler:
         Such requests have the adaptive concurrency limit to themselves, so that other clients'
         retries cannot use it up. The configured `concurrency` limits all requests together.
         """
-        is_full = len(self._in_flight) >= self.settings.concurrency
+        is_full = len(self._in_flight) - self._burst_count >= self.settings.concurrency
         if not self.bypass_queue or self._is_stopped or is_full:
             return math.inf
         if self.bypass_queue[0] > self.queue.cursor and not self.queue.queue_full_reason:
@@ -347,6 +357,35 @@ class DeliveryScheduler:
             return math.inf
         allowed_s = -math.inf if self.rate is None else self.rate.next_allowed_s()
         return max(self._suspended_until_s, allowed_s)
+
+    def allow_burst(self, position: Position, limit: int) -> bool:
+        """Let a waiting client's message use one of `limit` burst slots; return if it needs one."""
+        if not self.queue.has_unattempted_messages:
+            self.burst.drop_candidates_through(self.queue.cursor)
+        if position in self._in_flight or self.breaker.is_open or self.paused:
+            return False
+        self.burst.add_candidate(position, limit)
+        return len(self._in_flight) - self._burst_count >= self.limiter.limit
+
+    def _next_burst_attempt(self, now_s: float) -> ScheduledAttempt | None:
+        while now_s >= self._burst_attempt_due_s():
+            position = self.burst.pop_candidate()
+            if self.queue.remove_unattempted_message(position):
+                message = self.queue.new_pending_message(position, now_s)
+                if not self._defer_if_ordering_key_busy(message):
+                    self.burst.in_flight.add(position)
+                    self._burst_count += 1
+                    return self._mark_in_flight(message, now_s)
+        return None
+
+    def _burst_attempt_due_s(self) -> float:
+        """Return when a burst attempt may start; infinity if it awaits an event or is not needed."""
+        position = self.burst.next_candidate
+        has_regular_slot = len(self._in_flight) - self._burst_count < self.limiter.limit
+        if position is None or position > self.queue.cursor or has_regular_slot or self._is_stopped:
+            return math.inf
+        rate_s = -math.inf if self.rate is None else self.rate.next_allowed_s()
+        return max(self._suspended_until_s, rate_s)
 
     def _defer_if_ordering_key_busy(self, message: PendingMessage) -> bool:
         """Set a message aside, and return True, if another with its ordering key must go first.
@@ -389,7 +428,7 @@ class DeliveryScheduler:
         return ScheduledAttempt(message.position, message.attempts + 1)
 
     def _may_start_attempt(self, now_s: float) -> bool:
-        is_full = len(self._in_flight) >= self._in_flight_limit
+        is_full = len(self._in_flight) - self._burst_count >= self._in_flight_limit
         if is_full or now_s < self._suspended_until_s or self._is_stopped:
             return False
         return self.rate is None or self.rate.is_available(now_s)
@@ -409,12 +448,14 @@ class DeliveryScheduler:
     def next_due_s(self) -> float | None:
         """Return when the next attempt may start (possibly past), or None if it awaits an event."""
         due_s = self._queued_attempt_due_s()
+        if self.burst.candidates and (burst_s := self._burst_attempt_due_s()) < math.inf:
+            due_s = burst_s if due_s is None else min(due_s, burst_s)
         if self.bypass_queue and (bypass_s := self._waiting_client_attempt_due_s()) < math.inf:
             return bypass_s if due_s is None else min(due_s, bypass_s)
         return due_s
 
     def _queued_attempt_due_s(self) -> float | None:
-        if self._is_stopped or len(self._in_flight) >= self._in_flight_limit:
+        if self._is_stopped or len(self._in_flight) - self._burst_count >= self._in_flight_limit:
             return None
         if self.breaker.is_open:
             due_s = self.queue.probe_due_s(self.breaker)
@@ -430,6 +471,9 @@ class DeliveryScheduler:
     def _end_attempt(self, position: Position) -> InFlightAttempt:
         """Remove an in-flight attempt, and requeue messages that waited for an ordering key."""
         flight = self._in_flight.pop(position)
+        if position in self.burst.in_flight:
+            self.burst.in_flight.remove(position)
+            self._burst_count -= 1
         if flight.is_probe:
             self.breaker.probing = False
         if self._deferred:

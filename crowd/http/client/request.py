@@ -78,6 +78,7 @@ class DeliveryMetadata(msgspec.Struct, frozen=True, gc=False):
     `replay` marks a redelivery requested by an operator. `awaited` means that a producer is
     waiting, so the response is kept. `on_slow_body` is called while a successful response's body is
     still arriving. A request that is not `repeatable` is never sent twice within one attempt.
+    `is_burst` means that it does not count against the consumer's concurrency.
     """
 
     id: str
@@ -87,6 +88,7 @@ class DeliveryMetadata(msgspec.Struct, frozen=True, gc=False):
     awaited: bool = False
     repeatable: bool = True
     on_slow_body: Callable[[], None] | None = None
+    is_burst: bool = False
 
 
 def parse_destination(

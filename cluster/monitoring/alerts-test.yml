@@ -65,6 +65,35 @@ tests:
               runbook_url: docs/operate.md#crowdrouteneveraccepted
       - {alertname: CrowdRouteNeverAccepted, eval_time: 9m, exp_alerts: []}
 
+  - name: a member that service discovery no longer lists
+    interval: 15s
+    input_series:
+      - {series: 'up{job="crowd", instance="a"}', values: "1x60"}
+      - {series: 'up{job="crowd", instance="b"}', values: "1x60"}
+      - {series: 'up{job="crowd", instance="c"}', values: "1x20 stale"}
+      - {series: 'crowd_member_connected{job="crowd", instance="a", member="c"}', values: "1x20 0x20 stale"}
+      - {series: 'crowd_member_connected{job="crowd", instance="b", member="c"}', values: "1x20 0x20 stale"}
+      # One broken link is not enough.
+      - {series: 'crowd_member_connected{job="crowd", instance="a", member="d"}', values: "0x60"}
+      - {series: 'crowd_member_connected{job="crowd", instance="b", member="d"}', values: "1x60"}
+      # Prometheus reports this node itself, so it alerts only once.
+      - {series: 'up{job="crowd-static", instance="z:2106"}', values: "1x20 0x20 1x20"}
+      - {series: 'crowd_member_connected{job="crowd-static", instance="y:2106", member="z"}', values: "1x20 0x20 1x20"}
+    alert_rule_test:
+      - {alertname: CrowdNodeDown, eval_time: 6m, exp_alerts: []}
+      - alertname: CrowdNodeDown
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: {job: crowd, member: c, severity: ticket}
+            exp_annotations:
+              summary: c is unreachable
+              runbook_url: docs/operate.md#crowdnodedown
+          - exp_labels: {job: crowd-static, instance: "z:2106", severity: ticket}
+            exp_annotations:
+              summary: z:2106 is unreachable
+              runbook_url: docs/operate.md#crowdnodedown
+      - {alertname: CrowdNodeDown, eval_time: 12m, exp_alerts: []}
+
   - name: consumers
     interval: 1m
     input_series:

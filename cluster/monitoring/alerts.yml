@@ -3,12 +3,15 @@
 groups:
   - name: crowd
     rules:
+      # With service discovery, a node that is gone has no `up` series, but its peers report it.
       - alert: CrowdNodeDown
-        expr: up{job=~"crowd.*"} == 0
+        expr: >-
+          up{job=~"crowd.*"} == 0
+          or (max by (job, member) (crowd_member_connected) == 0 unless on (job) up{job=~"crowd.*"} == 0)
         for: 2m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} is unreachable"
+          summary: "{{ or $labels.instance $labels.member }} is unreachable"
           runbook_url: docs/operate.md#crowdnodedown
 
       - alert: CrowdNodeNotReady

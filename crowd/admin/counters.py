@@ -97,6 +97,10 @@ def node_metrics(
     # Workers also reject requests locally, based on the state that the engine sent them.
     refused = producer_port_metrics.get("crowd_refused_requests_total", 0) + engine.proposer.refused
     values["crowd_refused_requests_total"] = refused
+    for name in engine.membership.member_names:
+        if name != engine.member.node:
+            key = f'crowd_member_connected{{member="{name}"}}'
+            values[key] = engine.membership.is_connected(name)
     if store.newest is not None:
         values["crowd_checkpoint_index"] = store.newest.index
         values["crowd_checkpoint_bytes"] = store.newest.size_bytes

@@ -203,6 +203,9 @@ def test_node_down_and_quorum_alerts_fire_and_clear(deployment):
     one, other = sorted(nodes.nodes.keys() - {leader})
     nodes.kill(one)
     deployment.fires("CrowdNodeDown")
+    text = requests.get(f"{nodes.nodes[other].admin}/metrics", timeout=30).text
+    reported = re.findall(r'crowd_member_connected{member="(\w+)"} (\d)', text)
+    assert dict(reported) == {one: "0", leader: "1"}
     nodes.kill(other)
     deployment.fires("CrowdNoLeader", "CrowdNodeNotReady")
     nodes.kill(leader)

@@ -18,5 +18,5 @@ EXPOSE 2104 2105 2106
 HEALTHCHECK --interval=10s --timeout=5s --start-period=15m \
     CMD ["python", "-c", "from urllib.request import urlopen; urlopen('http://127.0.0.1:2106/livez', timeout=4)"]
 # SIGTERM drains requests in flight, then exits.
-ENTRYPOINT ["twistd", "-n", "--pidfile=", "crowd"]
+ENTRYPOINT ["crowd", "run"]
 CMD ["--config", "/etc/crowd/node.toml"]

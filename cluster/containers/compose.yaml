@@ -3,14 +3,12 @@
 #   curl --data hello http://127.0.0.1:2104/leads
 name: crowd
 
-x-image: &image
+x-image: &image # the service `certificates` builds it
   image: crowd
-  build: { context: ../.., dockerfile: cluster/containers/Dockerfile }
+  pull_policy: never
 
 x-node: &node
   <<: *image
-  entrypoint: [member]
-  command: []
   depends_on:
     certificates: { condition: service_completed_successfully }
   configs: [{ source: node, target: /etc/crowd/node.toml }]
@@ -28,18 +26,21 @@ x-node: &node
 services:
   crowd-0:
     <<: *node
+    command: [--config, /etc/crowd/node.toml, --node, a]
     hostname: crowd-0
     networks: { default: { aliases: [crowd-0.crowd] } }
     ports: ["127.0.0.1:2104:2104", "127.0.0.1:2106:2106"]
     volumes: ["crowd-0:/var/lib/crowd", "certificates:/etc/crowd-peers:ro"]
   crowd-1:
     <<: *node
+    command: [--config, /etc/crowd/node.toml, --node, b]
     hostname: crowd-1
     networks: { default: { aliases: [crowd-1.crowd] } }
     ports: ["127.0.0.1:2114:2104", "127.0.0.1:2116:2106"]
     volumes: ["crowd-1:/var/lib/crowd", "certificates:/etc/crowd-peers:ro"]
   crowd-2:
     <<: *node
+    command: [--config, /etc/crowd/node.toml, --node, c]
     hostname: crowd-2
     networks: { default: { aliases: [crowd-2.crowd] } }
     ports: ["127.0.0.1:2124:2104", "127.0.0.1:2126:2106"]
@@ -47,6 +48,7 @@ services:
 
   certificates: # generates the nodes' certificates once
     <<: *image
+    build: { context: ../.., dockerfile: cluster/containers/Dockerfile }
     entrypoint: [sh, -c, "test -e authority.pem || crowd init . --upstream http://api:8080 --store /leads"]
     command: []
     healthcheck: { disable: true }

@@ -1,4 +1,10 @@
 apiVersion: v1
+kind: ServiceAccount # the nodes' identity, to which you can attach a cloud role
+metadata:
+  name: crowd
+  labels: { app: crowd }
+---
+apiVersion: v1
 kind: Service
 metadata:
   name: crowd
@@ -37,12 +43,14 @@ metadata:
 spec:
   serviceName: crowd
   replicas: 3
+  minReadySeconds: 15 # a rolling update continues only if the restarted node stays ready
   podManagementPolicy: Parallel # one node alone is never ready, so pods must start together
   selector: { matchLabels: { app: crowd } }
   template:
     metadata:
       labels: { app: crowd }
     spec:
+      serviceAccountName: crowd
       automountServiceAccountToken: false
       enableServiceLinks: false
       terminationGracePeriodSeconds: 60
@@ -61,7 +69,9 @@ spec:
       containers:
         - name: crowd
           image: crowd
-          command: [member]
+          command: [member] # crowd run, with the node's name taken from the pod's
+          envFrom: # for "env:NAME" and ${NAME}
+            - secretRef: { name: crowd-environment, optional: true }
           ports:
             - { name: http, containerPort: 2104 }
             - { name: peers, containerPort: 2105 }
@@ -91,12 +101,15 @@ spec:
             - { name: data, mountPath: /var/lib/crowd }
             - { name: node, mountPath: /etc/crowd }
             - { name: peers, mountPath: /etc/crowd-peers }
+            - { name: secrets, mountPath: /etc/crowd-secrets }
             - { name: tmp, mountPath: /tmp }
       volumes:
         - name: node
           configMap: { name: crowd }
         - name: peers
           secret: { secretName: crowd-peers, defaultMode: 0440 }
+        - name: secrets # for "file:/etc/crowd-secrets/NAME"
+          secret: { secretName: crowd-secrets, defaultMode: 0440, optional: true }
         - name: tmp
           emptyDir: {}
   volumeClaimTemplates:

@@ -3,7 +3,7 @@
 resources: [kubernetes.yaml]
 configMapGenerator: # the name changes with the file, which triggers a rolling restart
   - name: crowd
-    files: [node.toml]
+    files: [node.toml] # add the schemas and response files that it refers to
 images:
   - name: crowd
     newTag: 0.2.0

@@ -8,6 +8,9 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
+import tempfile
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -16,6 +19,7 @@ from tests.integration.cluster import eventually, free_ports
 
 ROOT = Path(__file__).parents[2]
 STEPS = (ROOT / "cluster/containers/Dockerfile").read_text()
+AS_IMAGE_USER = ["setpriv", "--reuid=2104", "--regid=2104", "--clear-groups", "--no-new-privs"]
 
 
 def copy_build_context(into):
@@ -35,35 +39,74 @@ def arguments_of(step):
     ]
 
 
-@pytest.mark.long
-def test_dockerfile_steps_build_healthy_node_that_stops_gracefully(tmp_path):
-    copy_build_context(tmp_path / "src")
-    install = re.search(r"^RUN (/src/\S+) (/opt/\S+)$", STEPS, re.MULTILINE)
-    subprocess.run([f"{tmp_path}{part}" for part in install.groups()], check=True)
+def python_for_image_user():
+    """Return a Python that the image's user can run, or None."""
+    usable = "import ensurepip, sys; sys.exit(sys.version_info < (3, 11))"
+    for python in (os.path.realpath(sys.executable), "/usr/bin/python3"):
+        command = [*AS_IMAGE_USER, "env", python, "-c", usable]
+        if subprocess.call(command, cwd="/", stderr=subprocess.DEVNULL) == 0:
+            return python
+    return None
 
-    port = free_ports(1)
-    (tmp_path / "node.toml").write_text(
+
+@pytest.fixture(scope="module")
+def image():
+    """Return a directory with the image's ``opt/crowd``, and the prefix of a container's commands.
+
+    As root, the commands run as the image's user, who cannot write to the installation.
+    """
+    environment, prefix = dict(os.environ), []
+    with tempfile.TemporaryDirectory() as name:
+        root = Path(name)
+        if os.geteuid() == 0 and (python := python_for_image_user()):
+            root.chmod(0o755)
+            environment["CROWD_PYTHON"], prefix = python, AS_IMAGE_USER
+        copy_build_context(root / "src")
+        install = re.search(r"^RUN (/src/\S+) (/opt/\S+)$", STEPS, re.MULTILINE)
+        subprocess.run([f"{root}{part}" for part in install.groups()], check=True, env=environment)
+        source, target = re.search(r"^COPY (cluster\S+) (\S+)$", STEPS, re.MULTILINE).groups()
+        shutil.copy(root / "src" / source, f"{root}{target}")
+        shutil.rmtree(root / "src")
+        variables = [f"PATH={root}{install[2]}/bin:/usr/bin:/bin", "HOSTNAME=crowd-1"]
+        yield root, [*prefix, "env", "-i", *variables]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("uses_member", [False, True])
+def test_dockerfile_steps_build_healthy_node_that_stops_gracefully(image, tmp_path, uses_member):
+    root, inside = image
+    port, file = free_ports(1), root / "node.toml"
+    volume = Path(tempfile.mkdtemp(dir=root))
+    volume.chmod(0o777)
+    (root / "schema.json").write_text('{"type": "object"}')
+    file.write_text(
         f"""
         [node]
-        http = ["tcp:{port}:interface=127.0.0.1"]
-        admin = "tcp:{port + 2}:interface=127.0.0.1"
+        name = "{"NODE" if uses_member else "b"}"
+        data_dir = "{volume}/crowd-data"
+        listen = "127.0.0.1:{port}"
+        admin = "127.0.0.1:{port + 2}"
+        [[route]]
+        path = "/leads"
+        content.schema = "schema.json"
         """
     )
-    environment = os.environ | {"PATH": f"{tmp_path}{install[2]}/bin:{os.environ['PATH']}"}
-    (command,), (health, (config, _)) = arguments_of("ENTRYPOINT"), arguments_of("CMD")
+    run = partial(subprocess.run, cwd=volume, capture_output=True, text=True)
+    run([*inside, "python", "-c", "import asyncpg, botocore, confluent_kafka, pika"], check=True)
+    (entry_point,), (health, (config, _)) = arguments_of("ENTRYPOINT"), arguments_of("CMD")
+    command = ["member"] if uses_member else [*entry_point, config]
     healthy = [word.replace("2106", str(port + 2)) for word in health]
-    with (tmp_path / "log").open("wb") as log:
-        node = subprocess.Popen(
-            [*command, config, "node.toml"], cwd=tmp_path, env=environment, stdout=log, stderr=log
-        )
+    log = tmp_path / "log"
+    with log.open("wb") as output:
+        node = subprocess.Popen([*inside, *command, file], cwd=volume, stdout=output, stderr=output)
     try:
-        eventually(
-            "a healthy node",
-            lambda: subprocess.call(healthy, env=environment, stderr=subprocess.DEVNULL) == 0,
-        )
+        eventually("a leader", lambda: node.poll() or "leader b" in log.read_text())
+        eventually("a healthy node", lambda: node.poll() or not run([*inside, *healthy]).returncode)
+        file.write_text(file.read_text() + '[[route]]\npath = "/NODE"\n')
+        node.send_signal(signal.SIGHUP)
+        eventually("a reload", lambda: node.poll() or "route /NODE added" in log.read_text())
     finally:
         node.terminate()
-        assert node.wait(60) in {0, -signal.SIGTERM}
-    output = (tmp_path / "log").read_text()
-    assert "stopped" in output
-    assert "Traceback" not in output
+        assert node.wait(60) in {0, -signal.SIGTERM}, log.read_text()
+    assert "stopped" in log.read_text()
+    assert "Traceback" not in log.read_text()

@@ -14,6 +14,7 @@ import sys
 from pathlib import Path
 from threading import Timer
 
+from tests import released
 from tests.faults import networks
 from tests.faults.nodes import ROOT, end, spawn
 from tests.integration.cluster import eventually
@@ -26,6 +27,7 @@ COMMAND_TIMEOUT_S = 300.0
 COMMANDS = {
     "apt-get": "",
     "ssh": """
+        [ "$1" != -l ] || shift 2  # as rsync passes the user
         read -r at <{here}/${{1#root@}} || exit 255
         shift
         exec nsenter --mount=/proc/$at/ns/mnt --net=/proc/$at/ns/net --pid=/proc/$at/ns/pid_for_children \\
@@ -40,27 +42,39 @@ COMMANDS = {
     "systemctl": """
         for unit; do :; done
         number=/etc/$unit.number
-        stop() {{ [ ! -e $number ] || {{ kill "$(cat $number)"; tail --pid="$(cat $number)" -f /dev/null; rm $number; }}; }}
+        setting() {{ cat /etc/systemd/system/crowd.service /etc/systemd/system/crowd.service.d/* 2>/dev/null | sed -n "s/^$1=//p"; }}
+        is_active() {{ [ -e $number ] && kill -0 "$(cat $number)" 2>/dev/null; }}
+        as_crowd="setpriv --reuid crowd --regid crowd --clear-groups"
+        set -a
+        eval "export $(setting Environment | tail -n 1)" >/dev/null
+        [ ! -e /etc/crowd/environment ] || . /etc/crowd/environment
+        cd /
         case "$*" in
-        "stop crowd") stop ;;
+        "is-active --quiet crowd") is_active ;;
+        "stop crowd") ! is_active || {{ kill "$(cat $number)"; tail --pid="$(cat $number)" -s 0.1 -f /dev/null; }} ;;
         "enable --now crowd" | "start crowd")
-            command=$(sed -n s/^ExecStart=//p /etc/systemd/system/crowd.service)
             install -d -m 700 -o crowd /var/lib/crowd
-            cd /
-            setpriv --reuid crowd --regid crowd --clear-groups $command </dev/null >>{here}/nodes.log 2>&1 &
+            eval "exec $as_crowd $(setting ExecStart)" </dev/null >>{here}/nodes.log 2>&1 &
             echo $! >$number
-            until curl -s -o /dev/null http://127.0.0.1:2106/livez; do kill -0 $! || exit 1; sleep 0.2; done ;;
+            until curl -s -o /dev/null http://127.0.0.1:2106/livez; do is_active || exit 1; sleep 0.2; done ;;
+        "reload crowd")
+            MAINPID=$(cat $number)
+            setting ExecReload | while read -r command; do eval "$as_crowd $command" || exit 1; done ;;
         "reload haproxy")
             mkdir -p /etc/haproxy
             haproxy -D -f /etc/haproxy/haproxy.cfg -p $number -sf $(cat $number 2>/dev/null) ;;
-        daemon-reload) ;;
+        daemon-reload | "enable --quiet crowd" | show*) ;;
         *) exit 1 ;;
         esac
         """,
+    # The tree of the current version has only `cluster/`, and runs this checkout's code.
     "python-with-venv": """
-        mkdir -p "$3/bin"
+        [ "$1 $2" = "-m venv" ] || exec {python} "$@"
+        mkdir -p "$3/bin" "$3/source"
+        [ ! -d crowd ] || {{ cp -r crowd twisted "$3/source" && {python} -m compileall -q "$3/source"; }}
+        [ -d crowd ] || rm -r "$3/source"
         for name in crowd twistd; do
-            printf '#!/bin/sh\\nexec {python} {programs}/%s "$@"\\n' $name >"$3/bin/$name"
+            printf '#!/bin/sh\\nPYTHONPATH=%s exec {python} {programs}/%s "$@"\\n' "$3/source" $name >"$3/bin/$name"
         done
         ln -sf /bin/true "$3/bin/pip"
         chmod +x "$3"/bin/*
@@ -70,7 +84,7 @@ COMMANDS = {
 
 def lack() -> str | None:
     """Return the reason why machines cannot be simulated on this host, or None."""
-    for program in ("unshare", "setpriv", "curl", "haproxy"):
+    for program in ("unshare", "setpriv", "curl", "haproxy", "rsync"):
         if shutil.which(program) is None:
             return f"{program} is not installed"
     if reason := networks.lack():
@@ -99,6 +113,7 @@ class Machines(networks.Network):
             script = text.format(here=self._here, python=sys.executable, programs=programs)
             file.write_text(f"#!/bin/sh\n{script}")
             file.chmod(0o755)
+        commands.joinpath("rsync").symlink_to(shutil.which("rsync"))
         self._environment = {
             "PATH": f"{commands}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
             "HOME": str(directory), "CROWD_PYTHON": "python-with-venv",
@@ -161,6 +176,12 @@ class Machines(networks.Network):
             "".join(printed[-40:]) + (self._here / "nodes.log").read_text()[-2000:]
         )
 
+    def unpack_release(self, commit: str) -> Path:
+        """Return a directory with a released version's source tree."""
+        tree = self._tree.with_name(commit)
+        released.unpack(tree, commit)
+        return tree
+
     def _substitute_addresses(self, text: str) -> str:
         """Replace the guide's example addresses with those of the test network."""
         network = self.sink_host.removesuffix("1")
@@ -174,7 +195,7 @@ class Machines(networks.Network):
 
 
 def blocks(page: Path) -> dict[str, list[str]]:
-    """Return a page's shell commands, grouped by heading."""
+    """Return a page's shell commands, grouped by heading. Subsections belong to their section."""
     found = {}
     for part in page.read_text("utf-8").split("\n## ")[1:]:
         found[part.partition("\n")[0]] = re.findall(

@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
+import os
+from collections import Counter
+from pathlib import Path
+
 import pytest
 
+from crowd import __version__
+from tests import released
+from tests.checker import lines
 from tests.faults.nodes import ROOT
 from tests.faults.traffic import Traffic
 from tests.integration.cluster import eventually
+from tests.integration.destinations.postgresql import PostgreSQLServer
 from tests.integration.machines import Machines, blocks, lack
 
 PAGE = blocks(ROOT / "docs/how-to/run-it-for-real.md")
+_, INSTALL, WAIT = PAGE["2. Install the nodes"]
+READY = "curl --retry 99 --retry-delay 1 --retry-all-errors -fsS http://10.0.0.11:2106/readyz"
+PID = "ssh root@$host cat /etc/crowd.number"
 RECOVERY = ROOT / "docs/how-to/backup.md"
 API_PORT = 8080
 SINGLE = """
@@ -19,12 +30,37 @@ cat >leads.toml <<END
 name = "leads"
 admin = ":2106"
 [[consumer]]
-name = "api"
+name = "upstream"
 url = "http://10.0.0.20:8080"
 END
 tar -c . | ssh root@10.0.0.11 'tar -x && cluster/systemd/install leads.toml'
 curl --retry 99 --retry-delay 1 --retry-all-errors -fsS http://10.0.0.11:2106/readyz
 """
+FILES = """
+mkdir -p ~/files/secrets
+echo '{"required": ["message"]}' >~/files/lead.schema.json
+echo '<p>Thanks' >~/files/thanks.html
+echo hush >~/files/secrets/postgresql
+"""
+DEFINITIONS = """
+sed -i -E '/^\\[\\[(route|consumer)/,/^$/d' ~/leads/FILE
+cat >>~/leads/FILE <<END
+[[route]]
+path = "/leads"
+content.schema = "lead.schema.json"
+reply.file = "thanks.html"
+[[consumer]]
+name = "upstream"
+url = "http://10.0.0.20:8080"
+[[consumer]]
+name = "table"
+url = "postgresql://10.0.0.20:{port}/postgres"
+postgresql.table = "leads"
+auth = {{ user = "crowd", password = "file:/etc/crowd/secrets/postgresql" }}
+only = {{ "json:/shop" = "a23*" }}
+END
+"""
+"""Replaces the routes and consumers of FILE, using names that 0.3.0 also accepts."""
 WITHIN_S = 60.0
 
 
@@ -45,29 +81,81 @@ def traffic(machines, tmp_path):
     made.close()
 
 
+@pytest.fixture
+def database(machines, tmp_path):
+    """A PostgreSQL server that the machines can reach, and that requires their password."""
+    if reason := PostgreSQLServer.lack():
+        pytest.skip(reason)
+    server = PostgreSQLServer(tmp_path)
+    server.settings = (f"listen_addresses=127.0.0.1,{machines.sink_host}",)
+    try:
+        server.start()
+        server.make("leads")
+        with Path(server.data, "pg_hba.conf").open("a") as rules:
+            rules.write("host all all samenet scram-sha-256\n")
+        server.query("ALTER ROLE crowd PASSWORD 'hush'")
+        server.query("SELECT pg_reload_conf()")
+        yield server
+    finally:
+        server.close()
+
+
 def follow(machines, heading):
     return "".join(map(machines.type, PAGE[heading]))
 
 
+def on_nodes(machines, commands, names="abc"):
+    """Repeat the guide's `commands` with its variables set to each node."""
+    hosts = {name: machines.address("a" if name == "leads" else name) for name in names}
+    return "".join(machines.type(f"node={name} host={hosts[name]}\n{commands}") for name in names)
+
+
+def install_cluster(machines):
+    on_nodes(machines, INSTALL)
+    assert machines.type(WAIT).count("ready, commit") == 3
+
+
+def post_until_accepted(traffic, url, body):
+    """Return the ID that the message gets."""
+
+    def attempt():
+        status, headers = traffic.post(url, body)
+        return status == 200 and {k.lower(): v for k, v in headers.items()}["crowd-message-id"]
+
+    return eventually("a 200", attempt)
+
+
+def replace_node_c_with_d(machines):
+    generate, change_members = PAGE["Replace a failed machine"]
+    machines.type(r"sed -i '/^\[nodes.c\]/,/^private_key/d' ~/leads/cluster.toml")
+    machines.type(generate + INSTALL + change_members)
+    machines.type(
+        "ssh root@10.0.0.15 'sed -i s/10.0.0.13/10.0.0.14/ /etc/haproxy/haproxy.cfg"
+        " && systemctl reload haproxy'"
+    )
+    output = machines.type("crowd status --directory ~/leads")
+    assert "members: a (voter), b (voter), d (voter)" in output
+
+
 def test_replacing_machines_one_by_one_loses_no_message(machines, traffic):
     follow(machines, "1. Generate the configuration")
-    output = follow(machines, "2. Install the nodes")
-    assert output.count("ready, commit") == 3
-    assert "200 OK" in follow(machines, "3. Set up the load balancer")
+    install_cluster(machines)
+    follow(machines, "3. Set up the load balancer")
+    assert "200 OK" in follow(machines, "5. Test failover")
+    keys = machines.type("ssh root@10.0.0.12 'cd /etc/crowd && ls *.key'")
+    assert keys.split() == ["b.key"]
+    machines.type(WAIT)
     load = traffic.load([f"http://{machines.address('e')}"], rate=50)
     traffic.wait_acknowledged(50, WITHIN_S)
-    same_address, another_address = PAGE["Replace a failed machine"]
 
     machines.kill("b")
     traffic.wait_acknowledged(50, WITHIN_S)
     machines.boot("b")
-    machines.type(same_address)
+    on_nodes(machines, INSTALL, "b")
+    machines.type(WAIT)
     machines.kill("c")
     traffic.wait_acknowledged(50, WITHIN_S)
-    machines.type(r"sed -i '/^\[nodes.c\]/,/^private_key/d' ~/leads/cluster.toml")
-    machines.type(another_address)
-    output = machines.type("crowd status --directory ~/leads")
-    assert "members: a (voter), b (voter), d (voter)" in output
+    replace_node_c_with_d(machines)
     traffic.wait_acknowledged(50, WITHIN_S)
     traffic.end_loads(load)
     figures = traffic.wait_delivered()
@@ -75,17 +163,125 @@ def test_replacing_machines_one_by_one_loses_no_message(machines, traffic):
     assert figures["missing"] == 0
 
 
-def test_a_single_node_becomes_three_and_keeps_its_messages(machines, traffic):
+@pytest.mark.skipif(
+    "CROWD_TEST_UPGRADE" not in os.environ, reason="set CROWD_TEST_UPGRADE=1; takes minutes"
+)
+def test_cluster_of_0_3_is_upgraded_changed_and_repaired_under_load(machines, traffic, database):
+    if reason := released.lack(released.RELEASED_0_3):
+        pytest.skip(reason)
+    old_tree = machines.unpack_release(released.RELEASED_0_3)
+    old_page = blocks(old_tree / "docs/how-to/run-it-for-real.md")
+    definitions = DEFINITIONS.format(port=database.port)
+    machines.type(f"cd {old_tree}\n{old_page['1. Generate the configuration'][0]}{FILES}")
+    for name in "abc":
+        machines.type(definitions.replace("FILE", f"{name}.toml"))
+        # That installer does not copy the files that a configuration refers to.
+        machines.type(
+            f"rsync -r --chmod=D755,F644 ~/files/ root@{machines.address(name)}:/etc/crowd"
+        )
+    machines.type(old_page["2. Install the nodes"][0] + "cd -")
+    follow(machines, "3. Set up the load balancer")
+    url = f"http://{machines.address('e')}"
+    assert machines.type("curl -s http://10.0.0.11:2106/metrics").count('version="0.3.0"') == 1
+    load = traffic.load([url], rate=50)
+    traffic.wait_acknowledged(100, WITHIN_S)
+    excluded = post_until_accepted(traffic, url, b'{"message": "before", "shop": "b"}')
+
+    upgrade, generate = PAGE["Upgrade"]
+    before = machines.type("ssh root@10.0.0.11 cat /etc/crowd/node.toml")
+    on_nodes(machines, upgrade, "a")
+    machines.type("cluster/install ~/crowd && crowd status --directory ~/leads")
+    on_nodes(machines, upgrade, "bc")
+    assert machines.type("ssh root@10.0.0.11 cat /etc/crowd/node.toml") == before
+    assert f'version="{__version__}"' in machines.type("curl -s http://10.0.0.13:2106/metrics")
+    machines.type(
+        generate + definitions.replace("FILE", "cluster.toml") + "cp -r ~/files/* ~/leads"
+    )
+    on_nodes(machines, INSTALL + upgrade.splitlines()[-1])
+
+    check, reload = PAGE["Change the configuration"]
+    pids = on_nodes(machines, PID)
+    machines.type(f"""sed -i 's/"a23\\*"/["a23*", "b"]/' ~/leads/cluster.toml\n{check}""")
+    on_nodes(machines, reload)
+    shown = "crowd consumer show table --directory ~/leads"
+    eventually("the new filter", lambda: '"b"' in machines.type(shown))
+    assert on_nodes(machines, PID) == pids
+    included = post_until_accepted(traffic, url, b'{"message": "after", "shop": "b"}')
+
+    machines.kill("c")
+    traffic.wait_acknowledged(100, WITHIN_S)
+    replace_node_c_with_d(machines)
+    traffic.wait_acknowledged(100, WITHIN_S)
+    traffic.end_loads(load)
+    assert traffic.post(url, b'{"shop": "no message"}')[0] == 422
+    post = "curl -s -H 'Content-Type: application/json' -d '{\"message\": 1}' http://10.0.0.14:2104/leads"
+    assert "<p>Thanks" in machines.type(post)
+    figures = traffic.wait_delivered()
+    assert figures["missing"] == 0
+    expected = {each["id"] for each in lines(traffic.load_logs) if each["status"] == 200} - {
+        excluded
+    }
+    assert included in expected
+    eventually("every row", lambda: expected <= {row.id for row in database.had("leads")})
+    assert excluded not in {row.id for row in database.had("leads")}
+    print(figures, Counter(each["status"] for each in lines(traffic.load_logs)))
+
+
+def test_failed_installation_leaves_the_node_as_it_was(machines):
     machines.type(SINGLE)
-    url = f"http://{machines.address('a')}:2104"
+    state = "ssh root@10.0.0.11 'readlink /opt/crowd; ls /opt/crowd-releases /etc/crowd; cat /etc/crowd/*.toml'"
+    before, pid = machines.type(state), on_nodes(machines, PID, "a")
+
+    def fails(arguments, prefix=""):
+        output = machines.type(
+            f"! ssh root@10.0.0.11 '{prefix} cluster/systemd/install {arguments}'"
+        )
+        machines.type(READY)
+        return output
+
+    assert "never overwritten" in fails("leads.toml", "echo [limits] >>leads.toml;")
+    assert "exit status 1" in fails("", "cp cluster/install saved; cp /bin/false cluster/install;")
+    other = r"mv saved cluster/install; echo node.admin_token=\"file:none\" >/etc/crowd/x;"
+    assert "cannot load the token" in fails("/etc/crowd/x", other)
+    other = r"echo node.data_dir=\"/srv/empty\" >/etc/crowd/x;"
+    assert "expected /var/lib/crowd" in fails("/etc/crowd/x", other)
+    assert on_nodes(machines, PID, "a") == pid
+    # Only a start reveals that the data belongs to a node of another name.
+    other = r"echo node.data_dir=\"/var/lib/crowd\" >/etc/crowd/x;"
+    assert "did not start" in fails("/etc/crowd/x", other)
+    machines.type("ssh root@10.0.0.11 rm /etc/crowd/x")
+    assert machines.type(state) == before
+
+    for _ in range(2):
+        on_nodes(machines, PAGE["Upgrade"][0], "a")
+    assert len(machines.type("ssh root@10.0.0.11 ls /opt/crowd-releases").split()) == 2
+    assert machines.type("ssh root@10.0.0.11 cat /etc/crowd/node.toml").strip() in machines.type(
+        "cat leads.toml"
+    )
+
+
+@pytest.mark.parametrize("has_cluster_table", [True, False])
+def test_a_single_node_becomes_three_and_keeps_its_messages(machines, traffic, has_cluster_table):
+    (generate,) = PAGE["1. Generate the configuration"]
+    add_files, add_members, renew, add_all = PAGE["Grow a single node to three"]
+    if has_cluster_table:
+        machines.type(generate.partition(" --host 10.0.0.12")[0] + " --nodes 1")
+        on_nodes(machines, INSTALL + READY, "a")
+    else:
+        machines.type(SINGLE)
     with traffic.held():
-        assert traffic.post(url, b'{"n": 1}')[0] == 200
-        machines.type(PAGE["2. Install the nodes"][0].partition("\n}\n")[0] + "\n}")
-        machines.type("""sed -i '/^name = "leads"/d' leads.toml""")
-        assert "c is now a voting member" in follow(machines, "Grow a single node to three")
+        assert traffic.post(f"http://{machines.address('a')}:2104", b'{"n": 1}')[0] == 200
+        if has_cluster_table:
+            machines.type(add_files)
+            on_nodes(machines, INSTALL, "bc")
+        else:
+            rename = r"""sed -i -E 's/^\[nodes.a\]/[nodes.leads]/; s/"a\./"leads./' ~/leads/cluster.toml"""
+            machines.type(f"{generate}{rename}\n{renew}")
+            on_nodes(machines, INSTALL, ["leads", "b", "c"])
+        output = machines.type(add_members if has_cluster_table else add_all)
+        assert "c is now a voting member" in output
         machines.kill("a")
-        url = f"http://{machines.address('c')}:2104"
-        eventually("the other nodes accept", lambda: traffic.post(url, b'{"n": 2}')[0] == 200)
+        post_until_accepted(traffic, f"http://{machines.address('c')}:2104", b'{"n": 2}')
     figures = traffic.wait_delivered()
     assert figures["acknowledged"] == 2
     assert figures["missing"] == 0
@@ -103,25 +299,23 @@ def test_cluster_is_restored_and_then_recovered_with_all_its_messages(machines, 
             machines.kill(name)
             machines.boot(name)
 
-    for heading in (
-        "1. Generate the configuration",
-        "2. Install the nodes",
-        "3. Set up the load balancer",
-    ):
-        follow(machines, heading)
+    follow(machines, "1. Generate the configuration")
+    install_cluster(machines)
+    follow(machines, "3. Set up the load balancer")
     machines.type("""sed -i 's|^retain = .*|retain = "1 GiB"|' ~/leads/cluster.toml""")
-    follow(machines, "Change the configuration")
-    assert "1 GiB" in machines.type("ssh root@10.0.0.13 cat /etc/crowd/node.toml")
+    on_nodes(machines, PAGE["Change the configuration"][1])
+    assert "1 GiB" in machines.type("ssh root@10.0.0.13 cat /etc/crowd/cluster.toml")
     new_shell = RECOVERY.read_text("utf-8").partition("```sh\n")[2].partition("```")[0]
-    machines.type(f"unset -f put\n{new_shell}")
+    machines.type(new_shell)
     with traffic.held():
         post(1)
         (back_up,) = guide["Back up"]
         assert "verified and current" in machines.type(back_up)
 
         lose("a", "b", "c")
-        take_out, install, *others = guide["Restore after losing all nodes"]
-        machines.type(take_out + install)
+        take_out, *others = guide["Restore after losing all nodes"]
+        machines.type(take_out)
+        on_nodes(machines, INSTALL)
         machines.type(
             "curl --retry 99 --retry-delay 1 --retry-all-errors -fsS http://10.0.0.12:2106/readyz"
         )
@@ -132,8 +326,10 @@ def test_cluster_is_restored_and_then_recovered_with_all_its_messages(machines, 
 
         machines.type(back_up)
         lose("a", "b")
-        output = "".join(map(machines.type, guide["Recover after losing quorum"]))
-        assert "2 messages for upstream" in output
+        *recover, wait, put_back = guide["Recover after losing quorum"]
+        assert "2 messages for upstream" in "".join(map(machines.type, recover))
+        on_nodes(machines, INSTALL, "ab")
+        machines.type(wait + put_back)
         post(3)
     assert "members: a (voter), b (voter), c (voter)" in machines.type(
         "crowd status --directory ~/leads"

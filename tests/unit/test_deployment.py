@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -38,10 +39,10 @@ def compose():
 def test_systemd_unit_is_valid(tmp_path):
     """Only the path of the executable differs from the unit as it is installed."""
     unit = (ROOT / "cluster/systemd/crowd.service").read_text()
-    program = Path(sys.executable).with_name("twistd")
-    assert "/opt/crowd/bin/twistd" in unit
+    program = Path(sys.executable).with_name("crowd")
+    assert "/opt/crowd/bin/crowd" in unit
     file = tmp_path / "crowd.service"
-    file.write_text(unit.replace("/opt/crowd/bin/twistd", str(program)))
+    file.write_text(unit.replace("/opt/crowd/bin/crowd", str(program)))
     assert run("systemd-analyze", "verify", str(file)) == ""
 
 
@@ -56,7 +57,7 @@ def test_kubernetes_manifests_are_valid():
     pytest.importorskip("kubernetes_validate", reason="found no kubernetes-validate")
     file = str(CONTAINERS / "kubernetes.yaml")
     output = run(sys.executable, "-m", "kubernetes_validate", "--strict", file)
-    assert output.count(" passed for resource") == 4
+    assert output.count(" passed for resource") == 5
 
 
 def run_member(tmp_path, file, host):
@@ -77,28 +78,33 @@ def test_container_selects_its_node_in_the_shared_file(tmp_path, host, node):
     assert configuration.cluster.peers[node] == f"{host}.crowd:2105"
 
 
-def test_container_still_fills_in_a_template_of_an_earlier_release(tmp_path):
-    (tmp_path / "template.toml").write_text('[node]\nname = "NODE"\n')
-    command = run_member(tmp_path, tmp_path / "template.toml", "crowd-1")
-    assert command == f"crowd run --config {tmp_path}/node.toml"
-    assert load_file(tmp_path / "node.toml").node.name == "b"
+@pytest.mark.parametrize(
+    ("text", "flags"),
+    [
+        ('[node]\nname = "NODE"\n', " --node b"),
+        ("node.name = 'eu-NODE'\n", " --node b"),
+        ('[node]\nname = "leads"  # not "NODE"\n', ""),
+        ('[[consumer]]\nname = "api"\nfilter = { "json:/name" = "NODE_DOWN" }\n', ""),
+    ],
+)
+def test_container_runs_the_file_itself_and_names_the_node_only_in_a_template(
+    tmp_path, text, flags
+):
+    file = tmp_path / "node.toml"
+    file.write_text(text)
+    assert run_member(tmp_path, file, "crowd-1") == f"crowd run --config {file}{flags}"
 
 
-@pytest.mark.parametrize(("flags", "name"), [([], "b.toml"), (["--single-file"], "cluster.toml")])
-def test_installer_stages_one_node_with_the_files_that_it_needs(tmp_path, flags, name):
-    source, first, second = tmp_path / "source", tmp_path / "first", tmp_path / "second"
-    assert main(["init", str(source), *flags]) == 0
-    (source / "thanks.html").write_text("<p>")
-    with (source / name).open("a") as file:
+def test_installer_finds_the_files_that_one_node_needs(tmp_path):
+    installer = runpy.run_path(str(ROOT / "cluster/systemd/installer.py"))
+    assert main(["init", str(tmp_path), "--single-file"]) == 0
+    with (tmp_path / "cluster.toml").open("a") as file:
         file.write('[[route]]\npath = "/a"\nresponse.file = "thanks.html"\n')
-    stage = [sys.executable, str(ROOT / "cluster/systemd/stage.py")]
-    run(*stage, str(source / name), str(first), "b")
-    run(*stage, str(first / "node.toml"), str(second), "")  # an upgrade from the installed file
-    assert (first / "node.toml").read_text() == (second / "node.toml").read_text()
-    files = {path.name for path in second.iterdir()}
-    assert files == {"node.toml", "authority.pem", "b.pem", "b.key", "thanks.html"}
-    node = load_file(second / "node.toml").node
-    assert (node.name, node.directory) == ("b", "/var/lib/crowd")
+        file.write('content.schema = "schemas/a.json"\nresponse.headers.file = "no"\n')
+    content = installer["read_toml"](tmp_path / "cluster.toml")
+    content["nodes"] = content["nodes"]["b"]
+    expected = {"authority.pem", "admin.token", "b.pem", "b.key", "thanks.html", "schemas/a.json"}
+    assert set(installer["relative_paths"](content)) == expected
 
 
 def test_files_copied_into_the_image_exist_and_are_not_ignored():

@@ -6,7 +6,7 @@ import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import urlsplit
 
-from crowd.config import destinations, key_format, options, successors, value_types
+from crowd.config import destinations, key_format, options, successors, url_lists, value_types
 from crowd.config.policy import ANY_METHOD
 from crowd.config.selector_uses import consumer_selectors
 from crowd.config.table_reader import format_for_error, repeated_strings
@@ -47,6 +47,7 @@ def read_route(table: TableReader) -> ParsedRoute:
     """
     fields = options.ROUTE.parse_to_struct_kwargs(table)
     stores = fields.pop("store")
+    url_lists.store_url_list(table, "upstream", fields)
     route = RouteDefinition(**fields)
     is_proxy = route.reads == "proxy"
     if route.path.startswith(RESERVED_PATH_PREFIX):
@@ -68,6 +69,7 @@ def read_route(table: TableReader) -> ParsedRoute:
     if not is_proxy and not route.methods and table.has("methods"):
         table.add_problem("methods", 'at least one method, or reads = "proxy"')
     _check_tls_and_egress_settings(table, "upstream", route.upstream or "", route)
+    _check_tls_server_name(table, route.upstream or "")
     _check_credentials(table, options.UPSTREAM_LOGIN, route)
     return ParsedRoute(route, stores)
 
@@ -79,6 +81,7 @@ def read_consumer(table: TableReader, route_paths: frozenset[str] | None) -> Con
     fields = options.CONSUMER.parse_to_struct_kwargs(
         table, url_type=destinations.url_parser_with_suggestion(url), is_http=is_http
     )
+    url_lists.store_url_list(table, "url", fields)
     consumer = key_format.with_replicated_key_quoting(table, ConsumerDefinition(**fields))
     consumer = successors.with_successors_stored(table, consumer)
     if consumer.batch is not None and consumer.form == "cloudevents-binary":
@@ -102,6 +105,7 @@ def read_consumer(table: TableReader, route_paths: frozenset[str] | None) -> Con
     token_url = options.OAUTH2.token_url.value_or_default(consumer) or ""
     tls_url = token_url if token_url.startswith("https://") else consumer.url
     _check_tls_and_egress_settings(table, "url", tls_url, consumer)
+    _check_tls_server_name(table, consumer.url)
     _check_credentials(table, options.LOGIN, consumer)
     _check_oauth2(table, consumer)
     destinations.check_destination_settings(table, consumer)
@@ -164,6 +168,12 @@ def _check_tls_and_egress_settings(
         table.add_problem(url_key, "an https:// URL, because tls is set")
     if definition.reach.allow:
         table.subtable("egress").warn_no_effect("deny", "egress.allow is set")
+
+
+def _check_tls_server_name(table: TableReader, url: str) -> None:
+    tls = table.subtable("tls")
+    if tls.has("server_name") and url and not url.startswith("https://"):
+        tls.add_problem("server_name", "no value, because it applies only to https:// URLs")
 
 
 def _check_credentials(

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 from crowd.config import policy, policy_types, value_types
-from crowd.config.schema import KeysReadSoFar, TableSchema
+from crowd.config.schema import KeysReadSoFar, Option, TableSchema
 from crowd.config.table_reader import REQUIRED, TableReader
 from crowd.config.value_type import (
     duration_s_type,
@@ -96,6 +96,12 @@ def _add_tls_and_egress_keys(table: TableSchema) -> None:
         `[]` allows every network that is not in `deny`.""")
     egress.add_field("deny", value_types.NETWORKS, list(definition.EgressRules().deny), """
         Egress denylist: crowd never connects to these networks. Ignored if `allow` is set.""")
+
+
+def _add_tls_server_name(table: TableSchema) -> Option[str | None]:
+    return table.add_option("tls.server_name", value_types.SERVER_NAME, None, """
+        Name that is sent in SNI and that the server's certificate must have, instead of the URL's host. It does not change
+        the `Host` header. Only for `https://` URLs. Needs log format 4.""", since_format=4)
 
 
 # --- [node] ---
@@ -284,9 +290,10 @@ ROUTE.add_field("reads", enum_type("proxy", "refuse", if_invalid="refuse"),
                 lambda context: "refuse" if context["store"] else "proxy", """
     How GET, HEAD and OPTIONS are handled: `"proxy"` [forwards them](../post.md#proxy-reads) to
     `upstream`, and `"refuse"` responds with 405. The default is `"refuse"`, or `"proxy"` with `store = false`.""")
-ROUTE.add_field("upstream", value_types.URL, None, """
+ROUTE.add_field("upstream", value_types.URL_OR_URLS, None, """
     URL to which reads and pass-through requests are forwarded. This URL's path is prepended to each request's path. If crowd
-    authenticates to the upstream, every client gets crowd's permissions.""")
+    authenticates to the upstream, every client gets crowd's permissions. An array lists
+    [several instances](../how-to/reverse-proxy.md#several-instances).""")
 ROUTE.add_field("timeout", value_types.TIMEOUT, "60 s", """
     How long to wait for the upstream's response headers, and for each chunk of the body. Idle WebSockets also close
     after this time.""", "timeout_us")
@@ -303,6 +310,7 @@ UPSTREAM_KEEP_HOST: Final = ROUTE.add_option("keep_host", FLAG, False, _KEEP_HOS
 UPSTREAM_LOGIN: Final = OutboundAuthConfigKeys(ROUTE, "upstream_")
 """Credentials sent to a route's upstream; prefixed, unlike those that authenticate producers."""
 _add_tls_and_egress_keys(ROUTE)
+UPSTREAM_TLS_SERVER_NAME: Final = _add_tls_server_name(ROUTE)
 
 # --- [[route]]: the node-local admission policy (`crowd.config.policy.AdmissionPolicy`) ---
 
@@ -476,9 +484,10 @@ _RATE_LIMIT.add_field("by", enum_type("credential", "address", if_invalid="addre
 CONSUMER: Final = TableSchema()
 CONSUMER.add_field("name", value_types.CONSUMER_NAME, REQUIRED, """
     Unique name of the consumer. A name with `_` needs log format 4.""")
-CONSUMER.add_field("url", value_types.URL, REQUIRED, """
+CONSUMER.add_field("url", value_types.URL_OR_URLS, REQUIRED, """
     Destination: an HTTP service, or [a queue or database table](../deliver.md#queues-and-tables). crowd appends each
-    message's path and query. Do not put secrets in the URL; use [`headers`](#consumerheaders).""",
+    message's path and query. Do not put secrets in the URL; use [`headers`](#consumerheaders). An array lists
+    [several instances](../how-to/reverse-proxy.md#several-instances) of an HTTP service.""",
     type_for=lambda context: context["url_type"])
 CONSUMER.add_field("path", value_types.REQUEST_PATH, None, """
     Fixed path for all deliveries, [replacing each message's path](../deliver.md#what-your-service-receives). The
@@ -517,9 +526,9 @@ KEY_FORMAT: Final = CONSUMER.add_option("key_format", enum_type("text", "json"),
     How a string that `order = "json:..."` selects becomes the [key in a queue or table](../deliver.md#queues-and-tables).
     `"json"` keeps its quotes and escapes, as crowd 0.2.0 did.""", since_format=3)
 IDEMPOTENT: Final = CONSUMER.add_option("idempotent", FLAG, True, """
-    Whether the consumer may receive a POST or PATCH twice. With `false`, a possibly processed request (a 500
-    or 504, a timeout, a connection lost after sending) becomes a dead letter and is not retried. HTTP consumers
-    only.""", since_format=3)
+    Whether the consumer may receive a POST or PATCH twice. With `false`, a possibly processed request (a 500,
+    502 or 504, a timeout, a connection lost after sending) becomes a dead letter and is not retried, and each such request
+    gets a [new connection](../how-to/reverse-proxy.md#deploys). HTTP consumers only.""", since_format=3)
 
 _RETRY: Final = CONSUMER.add_table("retry", definition.RetryPolicy)
 _RETRY.add_field("initial_interval", DELAY, "1 s", """
@@ -604,6 +613,7 @@ CONSUMER.add_field("gzip", FLAG, False, """
     Whether to [compress request bodies](forms.md#gzip) with gzip.""")
 _add_signing_secrets(CONSUMER)
 _add_tls_and_egress_keys(CONSUMER)
+TLS_SERVER_NAME: Final = _add_tls_server_name(CONSUMER)
 
 _DEAD_LETTERS: Final = CONSUMER.add_table("dead_letter", definition.DeadLetterRetention, struct_field="dead")
 _DEAD_LETTERS.add_field("max_age", DELAY, "30 d", """
@@ -612,6 +622,12 @@ _DEAD_LETTERS.add_field("max_bytes", SIZE, "1 GiB", """
     Maximum size of the dead-letter queue. When the queue is full, failed messages stay in the backlog.""", "bytes_max")
 
 # fmt: on
+
+ORIGINS: Final = CONSUMER.add_key_not_settable_in_file(
+    "origins", value_types.ORIGINS, since_format=4
+)
+"""The stored form of several URLs (`crowd.config.url_lists`). Routes have the same key."""
+ROUTE.add_key_not_settable_in_file(ORIGINS.name, ORIGINS.type, since_format=ORIGINS.since_format)
 
 REPLAY_OF: Final = CONSUMER.add_key_not_settable_in_file(
     "replay.of", value_types.CONSUMER_NAME, since_format=2

@@ -21,6 +21,7 @@ from crowd.config.value_type import (
     STRINGS_SCHEMA,
     Interpolation,
     ValueType,
+    array_parser,
     array_type,
     as_array,
     duration_us_type,
@@ -37,6 +38,8 @@ from crowd.model.definition import (
     SCHEDULE_MAX,
     SECRETS_MAX,
     parse_consumer_start_point,
+    unix_socket_path,
+    url_origin,
 )
 from crowd.model.idempotency import KEYS_MAX
 from crowd.model.message_filter import AnyOfConditionSets, parse_filter_conditions
@@ -52,6 +55,12 @@ _TEXT_MAX: Final = 4_096
 
 WORKERS_MAX: Final = 64
 """Maximum worker processes per node: enough for one per core on any likely machine."""
+
+URLS_MAX: Final = 64
+"""Maximum URLs of one service. Choosing among them takes a step per URL for each request."""
+
+_SOCKET_PATH_MAX: Final = 107
+"""Linux's ``sun_path`` has 108 bytes, including a terminating zero."""
 
 TEMPLATE_DEPTH_MAX: Final = 8
 """Maximum nesting of tables in a ``transform`` template. APIs rarely need more than three levels."""
@@ -217,8 +226,44 @@ def _parse_http_url(value: Any) -> str:
         raise ValueError
     if parts.query or parts.fragment or "@" in parts.netloc or text[-1] in "?#":
         raise ValueError
+    if parts.netloc == "unix:":  # not a host
+        raise ValueError
     parts.hostname.encode("idna")  # raises UnicodeError, a ValueError, for an invalid name
     return text.rstrip("/")
+
+
+def _parse_service_url(value: Any) -> str:
+    """Parse an HTTP URL, or one that names a UNIX socket."""
+    text = _parse_visible_ascii(value)
+    socket_path = unix_socket_path(text)
+    if socket_path is None:
+        return _parse_http_url(text)
+    origin = url_origin(text)
+    path = text.removeprefix(origin).removeprefix(":").rstrip("/")
+    _parse_http_url(f"http://localhost{path}")
+    if len(_parse_absolute_path(socket_path)) > _SOCKET_PATH_MAX or path[:1] not in {"", "/"}:
+        raise ValueError
+    return f"{origin}:{path}" if path else origin
+
+
+_parse_service_urls: Final = array_parser(_parse_service_url, 1, URLS_MAX)
+
+
+def _parse_url_or_urls(value: Any) -> str | tuple[str, ...]:
+    if not isinstance(value, list):
+        return _parse_service_url(value)
+    urls = _parse_service_urls(value)
+    schemes = {url.partition(":")[0].lower() for url in urls}
+    paths = {url.removeprefix(url_origin(url)).removeprefix(":") for url in urls}
+    if len(schemes) > 1 or len(paths) > 1:
+        raise ValueError
+    return urls
+
+
+def _unwrap_lone_url(value: Any) -> Any:
+    """Return an array of one HTTP URL as that URL, which every release accepts."""
+    is_lone = isinstance(value, list) and len(value) == 1 and str(value[0]).startswith("http")
+    return value[0] if is_lone else value
 
 
 def _parse_webhook_url(value: Any) -> str:
@@ -420,8 +465,21 @@ PEERS: Final[ValueType[dict[str, str]]] = ValueType(
 URL: Final = ValueType(
     'a URL such as "http://127.0.0.1:8080", without query or credentials',
     "",
-    _parse_http_url,
+    _parse_service_url,
     format_url_redacted,
+)
+URL_OR_URLS: Final[ValueType[str | tuple[str, ...]]] = ValueType(
+    f'{URL.expected}, a socket such as "http://unix:/run/app.sock", or an array of at most '
+    f"{URLS_MAX} distinct ones with the same scheme and path",
+    "",
+    _parse_url_or_urls,
+    format_url_redacted,
+    canonical=_unwrap_lone_url,
+    json_schema=STRINGS_SCHEMA,
+)
+ORIGINS: Final = array_type("URLs without a path", _parse_service_url, 1, URLS_MAX)
+SERVER_NAME: Final = regex_type(
+    'a host name such as "api.example"', r"(?!.{254})[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*"
 )
 WEBHOOK_URL: Final = ValueType(
     'a URL such as "https://hooks.example/T0/B0"', "", _parse_webhook_url, format_url_redacted

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from crowd.model.command import Command
     from crowd.model.selector import MessageFieldSelector
 
+_URL_LIST: Final = "the list of URLs or the UNIX socket"
 _KEY_FORMAT_NOTE: Final = ' = "text" (the default; set "json" to keep the keys of 0.2.0)'
 
 FormatRequirement = tuple[int, str]
@@ -77,7 +78,8 @@ def _features_needing_log_format_above_1(command: ApplyConfig) -> Iterator[Forma
         if "GET" in route.methods:
             yield STORED_GET_SINCE, f"method GET of route {route.path}"
         for name, since in options.ROUTE.min_log_format_per_config_key(route).items():
-            yield since, f"option {name} of route {route.path}"
+            feature = _URL_LIST if name == options.ORIGINS.key else f"option {name}"
+            yield since, f"{feature} of route {route.path}"
         yield from _nested_selectors(route_selectors(route), f"route {route.path}")
     for consumer in command.consumers:
         if not consumer.url.startswith(("http://", "https://")):
@@ -97,7 +99,8 @@ def _features_needing_log_format_above_1(command: ApplyConfig) -> Iterator[Forma
             # The operator may never have written this option.
             note = _KEY_FORMAT_NOTE if name == options.KEY_FORMAT.key else ""
             key = options.FORWARD_HEADERS.key if name == options.PASS_HEADERS.key else name
-            yield since, f"option {key}{note} of consumer {consumer.name}"
+            feature = _URL_LIST if name == options.ORIGINS.key else f"option {key}{note}"
+            yield since, f"{feature} of consumer {consumer.name}"
 
 
 def _nested_selectors(

@@ -14,8 +14,8 @@ from crowd.config import options as config_options
 from crowd.config.loader import load_with_defaults_and_warnings, node_selections
 from crowd.config.shared_file import NodeSelection
 from crowd.config.table_reader import REQUIRED
+from crowd.config.url_lists import origins_of
 from crowd.config.value_types import split_address
-from crowd.model.definition import url_origin
 from crowd.model.errors import ConfigurationError, UsageError
 from crowd.model.units import format_count
 from crowd.node.file_warnings import all_warnings, secret_warning, unreadable_secret_warning
@@ -171,13 +171,13 @@ def _summary(nodes: list[CheckedConfiguration]) -> Iterator[str]:
         routes = ", ".join(consumer.routes) or "all routes"
         filtered = ", filtered," if config_options.message_filter_of(consumer) else ""
         # Only the origin, because a path may contain a token and this output goes to CI logs.
-        yield f"consumer {consumer.name}: delivers {routes}{filtered} to {url_origin(consumer.url)}"
+        yield f"consumer {consumer.name}: delivers {routes}{filtered} to {', '.join(origins_of(consumer))}"
 
 
 def _route_summaries(configuration: Configuration) -> Iterator[str]:
     protected = {each.path for each in configuration.policies if each.requires_auth}
     for route in (*configuration.routes, *configuration.pass_through):
-        upstream = url_origin(route.upstream or "")
+        upstream = ", ".join(origins_of(route))
         if route in configuration.pass_through:
             actions = [f"passes through to {upstream}"]
         else:

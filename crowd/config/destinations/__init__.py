@@ -37,10 +37,10 @@ def destination_of(url: str) -> DestinationType | None:
     return _BY_SCHEME.get(url.partition(":")[0])
 
 
-def _parse_consumer_url(value: Any) -> str:
+def _parse_consumer_url(value: Any) -> str | tuple[str, ...]:
     destination = destination_of(value) if isinstance(value, str) else None
     if destination is None:
-        return value_types.URL.parse(value)
+        return value_types.URL_OR_URLS.parse(value)
     if not value.isascii() or not value.isprintable() or " " in value or "@" in value:
         raise ValueError
     return destination.parse_url(value)
@@ -54,17 +54,17 @@ def _is_consumer_url(text: str) -> bool:
     return True
 
 
-def url_parser_with_suggestion(configured_url: str) -> ValueType[str]:
+def url_parser_with_suggestion(configured_url: str) -> ValueType[Any]:
     """Return the parser for a consumer's URL; its error suggests how to fix `configured_url`."""
     destination = destination_of(configured_url)
     if destination is None:
-        expected = value_types.URL.expected
+        expected = value_types.URL_OR_URLS.expected
     else:
         expected = f'a URL such as "{destination.example_url}", without query or credentials'
     suggestion = None if _is_consumer_url(configured_url) else suggest_consumer_url(configured_url)
     if suggestion is not None and _is_consumer_url(suggestion.url):
         expected = f'a URL such as "{suggestion.url}", {suggestion.advice}'
-    return ValueType(expected, "", _parse_consumer_url, value_types.URL.format_invalid)
+    return value_types.URL_OR_URLS.replace(expected=expected, parse=_parse_consumer_url)
 
 
 def error_text_if_library_missing(consumer: ConsumerDefinition) -> str:

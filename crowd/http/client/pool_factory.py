@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from msgspec.structs import replace
+
 from crowd.config import options
+from crowd.config.url_lists import urls_of
 from crowd.http.client.endpoint import make_endpoint
 from crowd.http.client.pool import Pool
 from crowd.http.client.request import parse_destination
@@ -26,12 +29,18 @@ def parse_destinations(definition: ConsumerDefinition | RouteDefinition) -> list
     They differ only in host and port, so requests are serialized for the first.
     """
     if isinstance(definition, ConsumerDefinition):
-        url, path = definition.url, definition.path
-        keeps_host = options.KEEP_HOST.value_or_default(definition)
+        path, keeps_host = definition.path, options.KEEP_HOST.value_or_default(definition)
+        server_name = options.TLS_SERVER_NAME.value_or_default(definition)
     else:
-        url, path = definition.upstream or "", None
-        keeps_host = options.UPSTREAM_KEEP_HOST.value_or_default(definition)
-    return [parse_destination(url, path, preserves_host_header=keeps_host)]
+        path, keeps_host = None, options.UPSTREAM_KEEP_HOST.value_or_default(definition)
+        server_name = options.UPSTREAM_TLS_SERVER_NAME.value_or_default(definition)
+    return [
+        replace(
+            parse_destination(url, path, preserves_host_header=keeps_host),
+            tls_server_name=server_name,
+        )
+        for url in urls_of(definition)
+    ]
 
 
 def make_pool(

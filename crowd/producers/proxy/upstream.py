@@ -9,6 +9,7 @@ from twisted.internet.defer import fail
 from twisted.logger import Logger
 
 from crowd.config import options
+from crowd.config.url_lists import origins_of
 from crowd.credentials.http_auth import HTTPAuthCredentials, replace_headers
 from crowd.http.client.client import TreqClient
 from crowd.http.client.endpoint import make_endpoint
@@ -16,7 +17,6 @@ from crowd.http.client.failure import FailureKind
 from crowd.http.client.pool_factory import make_pool, parse_destinations
 from crowd.http.client.proxy_headers import build_upstream_request_head
 from crowd.http.client.streaming_exchange import StreamedResponseExchange
-from crowd.model.definition import url_origin
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 
 if TYPE_CHECKING:
@@ -90,7 +90,7 @@ class Upstream:
     def __init__(self, registry: UpstreamRegistry, route: RouteDefinition) -> None:
         """Create the client without connecting. Raises ValueError for an invalid upstream URL."""
         assert route.upstream is not None, "a proxied route must have an upstream URL"
-        self.name = url_origin(route.upstream)
+        self.name = ", ".join(origins_of(route))
         self.counters = registry.counters
         clock = registry.reactor
         self._clock: Clock = clock

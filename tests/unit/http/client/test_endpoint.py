@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import tempfile
 import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -19,6 +21,7 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.protocols.tls import TLSMemoryBIOFactory
 from zope.interface import implementer
 
+from crowd.config.loader import from_text
 from crowd.delivery.http_sender import HTTPSender
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
 from crowd.http.client.balancer import DNS_REFRESH_S
@@ -115,10 +118,10 @@ def create_sender(reactor, url, *, proof=None, reach=None):
     return HTTPSender(reactor, definition, lambda: True, lambda _: None)
 
 
-def attempts(reactor, sender, count=1, metadata=NAMING):
+def attempts(reactor, sender, count=1, metadata=NAMING, message=MESSAGE):
     answers = []
     for _ in range(count):
-        sender.attempt(MESSAGE, metadata).addBoth(answers.append)
+        sender.attempt(message, metadata).addBoth(answers.append)
     until = time.monotonic() + 120
     while len(answers) < count:
         assert time.monotonic() < until, "no answer"
@@ -378,7 +381,9 @@ def test_tls_failure_moves_even_an_unrepeatable_request_to_the_next_address(
     reactor, names, files, consumer
 ):
     port = listen(reactor, consumer, files.server_options())
-    untrusted = TLSMemoryBIOFactory(files.server_options(authority=files.theirs), False, consumer)
+    untrusted = TLSMemoryBIOFactory(
+        files.server_options(authority=files.theirs), False, consumer, reactor
+    )
     reactor.listenTCP(port, untrusted, interface=ELSEWHERE)
     names.known["api.internal"] = [[ELSEWHERE, HERE]]
     sender = create_sender(reactor, f"https://api.internal:{port}", proof=TlsFiles(files.authority))
@@ -389,6 +394,56 @@ def test_tls_failure_moves_even_an_unrepeatable_request_to_the_next_address(
         (f"{ELSEWHERE}:{port} (api.internal)", "down"),
         (f"{HERE}:{port} (api.internal)", "up"),
     ]
+
+
+def configured_sender(reactor, lines):
+    (definition,) = from_text(f'[[consumer]]\nname = "c"\n{lines}', "f").consumers
+    return HTTPSender(reactor, definition, lambda: True, lambda _: None)
+
+
+@pytest.mark.parametrize(("name", "status"), [("api.internal", 200), ("other.internal", None)])
+def test_server_name_replaces_the_host_in_sni_and_verification(
+    reactor, files, consumer, name, status
+):
+    port = listen(reactor, consumer, files.server_options())
+    lines = f'url = "https://{HERE}:{port}"\ntls.ca_file = "{files.authority}"\ntls.server_name = "{name}"'
+    (result,) = attempts(reactor, configured_sender(reactor, lines))
+    assert getattr(result, "status", None) == status
+    assert consumer.called == ([name.encode()] if status else [])
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_unix_socket_is_used_and_a_missing_one_is_skipped(reactor, files, consumer, scheme):
+    options = files.server_options(hosts=("localhost",))
+    factory = (
+        consumer if scheme == "http" else TLSMemoryBIOFactory(options, False, consumer, reactor)
+    )
+    with tempfile.TemporaryDirectory() as directory:  # pytest's is too long for a socket
+        port = reactor.listenUNIX(f"{directory}/b", factory)
+        urls = [f"{scheme}://unix:{directory}/{name}:/api" for name in "ab"]
+        tls = f'tls.ca_file = "{files.authority}"' if scheme == "https" else ""
+        sender = configured_sender(reactor, f"url = {urls}\n{tls}")
+        assert attempts(reactor, sender) == [ConsumerResponse(200)]
+        port.stopListening()
+        reactor.iterate(0)
+    assert consumer.read.startswith(b"POST /api/leads HTTP/1.1\r\nHost: localhost\r\n")
+    assert [each.last_error for each in sender.instance_statuses()] == [
+        "No such file or directory",
+        "",
+    ]
+
+
+@pytest.mark.parametrize("keeps_host", [False, True])
+def test_listed_instances_get_their_own_host_unless_it_is_kept(
+    reactor, names, consumer, keeps_host
+):
+    names.known["a"] = names.known["b"] = [[HERE]]
+    hosts = [f"{name}:{consumer.port}" for name in "ab"]
+    lines = f"url = {[f'http://{host}' for host in hosts]}\nkeep_host = {str(keeps_host).lower()}"
+    message = Message(b"POST", b"/", ((b"Host", b"shop"),), b"", 1, b"192.0.2.1", b"http")
+    attempts(reactor, configured_sender(reactor, lines), 2, message=message)
+    received = sorted(re.findall("\nHost: (.*)\r", consumer.read.decode()))
+    assert received == (["shop", "shop"] if keeps_host else hosts)
 
 
 def test_tls_verifies_ip_address_without_sni(reactor, files, consumer):

@@ -1,5 +1,6 @@
 // Consumer cards (state, throughput, backlog, recent responses, dead letters) and the details view.
 
+import {consumerAddresses} from "./addresses.js";
 import {getJson} from "./api.js";
 import {chart} from "./charts.js";
 import {actionButton, el, errorText, withCode} from "./dom.js";
@@ -112,6 +113,7 @@ export function consumerCard(consumer, history, cluster) {
         letters.replay > 0 && statistic("Replaying", formatNumber(letters.replay)),
         cluster.leader && statistic("Recent responses", recentResponses(delivery))),
       consumerCharts(history, name)),
+    consumerAddresses(delivery),
     deadLetterSummary(consumer));
 }
 

@@ -1,5 +1,6 @@
 // Entry point: polls this node for the cluster overview, renders the page and dispatches button actions.
 
+import {upstreamAddresses} from "./addresses.js";
 import {post} from "./api.js";
 import {banner, unreachableBanner} from "./banner.js";
 import {chart, toSeries} from "./charts.js";
@@ -46,6 +47,7 @@ function renderPage() {
       id: "accepted-chart", title: "Throughput", atUs: history.atUs, format: formatRate, lines: [{name: "accepted", values: history.accepted}],
     }))));
   render(byId("nodes"), nodeTable(cluster));
+  render(byId("upstreams"), upstreamAddresses(cluster));
   byId("updated").textContent =
     `Updated at ${formatTime(updatedMs * 1000)} from node ${cluster.node}. Charts go back to that node's last start, up to six hours.`;
 }

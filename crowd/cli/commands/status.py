@@ -64,7 +64,9 @@ def format_status(status: JsonObject) -> list[str]:
             f"{node['name']}: {node['role']}, {format_readiness(node)}, commit {node['commit']}, "
             f"applied {node['applied']}, digest {digest_text}"
         )
-        lines += _format_corruption(node)
+        lines += _format_corruption(node) + _format_addresses(
+            node.get("upstream_addresses"), "  upstream "
+        )
         if node["name"] == reporter:
             lines += _format_members(node) + format_idempotency_stats(node)
             for consumer in node.get("consumers", []):
@@ -75,11 +77,14 @@ def format_status(status: JsonObject) -> list[str]:
                 ]
                 parts += _format_backlog_cause(consumer) + _format_all_filtered(consumer)
                 lines.append(f"  consumer {consumer.get('name')}: {', '.join(parts)}")
+                lines += _format_addresses(
+                    (consumer.get("delivery") or {}).get("addresses"), "    "
+                )
     others = status.get("others", [])
     reported = [node["said"] for node in others if node["said"]]
     return [
         *lines,
-        *map(_format_node_known_only_via_peers, others),
+        *(line for node in others for line in _format_peer_and_upstreams(node)),
         *_format_versions([*status["nodes"], *reported]),
         *(line for alert in status.get("alerts", []) for line in _format_alert(alert)),
     ]
@@ -107,6 +112,24 @@ def _format_all_filtered(consumer: JsonObject) -> list[str]:
         return []
     text = f"its filter has excluded all {streak['messages']:,} messages since {format_time(streak['since_us'])}"
     return [colorize(f"{text} (`crowd why ID` names the condition)", SeverityColor.WARNING)]
+
+
+def _format_addresses(addresses: Sequence[JsonObject] | None, prefix: str) -> list[str]:
+    """Format the health of a service's addresses; empty for a single address that is not down."""
+    used = [each for each in addresses or () if each["state"] != "unused"]
+    if len(used) == 1 and used[0]["state"] != "down":
+        return []
+    colors = {"up": SeverityColor.GOOD, "down": SeverityColor.BAD}
+    return [
+        f"{prefix}{each['address']}: {colorize(each['state'], colors.get(each['state'], SeverityColor.WARNING))}"
+        f"{each['last_error'] and ' (' + each['last_error'] + ')'}, in flight {each['in_flight']}, failures {each['failures']}"
+        for each in used
+    ]
+
+
+def _format_peer_and_upstreams(node: JsonObject) -> list[str]:
+    addresses = (node["said"] or {}).get("upstream_addresses") if node["connected"] else None
+    return [_format_node_known_only_via_peers(node), *_format_addresses(addresses, "  upstream ")]
 
 
 def _format_node_known_only_via_peers(node: JsonObject) -> str:

@@ -11,11 +11,11 @@ idempotent.
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
-from twisted.internet.defer import fail, maybeDeferred
+from twisted.internet.defer import fail, maybeDeferred, succeed
 from twisted.logger import Logger
 
 from crowd.config import options
@@ -61,6 +61,9 @@ if TYPE_CHECKING:
     from crowd.http.client.request import DeliveryMetadata, HTTPAddress
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import Message
+
+_UNAUTHORIZED: Final = frozenset({401, 403})
+"""Statuses after which new credentials may help. Some gateways send 403 for an expired token."""
 
 _SendWithAuthHeaders: TypeAlias = "Callable[[Fields], Deferred[Any]]"
 """Sends a request with the given authentication headers, and fires with treq's response."""
@@ -198,7 +201,7 @@ class HTTPSender:
     def _send_authenticated(
         self, send: _SendWithAuthHeaders, *, may_resend: bool = True
     ) -> Deferred[Any]:
-        """Call `send` with credentials, and again after a 401. Fails if they are unavailable."""
+        """Call `send` with credentials, and again after a 401 or 403. Fails if they are unavailable."""
         try:
             if not self._has_credentials:
                 return send(())
@@ -216,19 +219,26 @@ class HTTPSender:
         headers, tokens = self._credentials.auth_headers(), self._tokens
 
         def resend_if_unauthorized(response: Any) -> Any:
-            original = response.original
-            if original.code != 401:
-                if tokens is not None and token is not None:
-                    tokens.record_server_accepted_token(token)
-            elif may_resend and not self._is_closed:
-                self._credentials.reload_on_next_use()
-                is_new = (
-                    tokens is not None
-                    and token is not None
-                    and tokens.try_replace_rejected_token(token)
-                )
-                if is_new or self._credentials.auth_headers() != headers:
-                    return self._send_authenticated(send, may_resend=False)
+            if response.original.code not in _UNAUTHORIZED or not may_resend or self._is_closed:
+                return response
+            self._credentials.reload_on_next_use()
+            replaced = (
+                succeed(False)
+                if tokens is None or token is None
+                else tokens.replace_rejected_token(token)
+            )
+            return replaced.addCallback(resend_if_credentials_changed, response)
+
+        def resend_if_credentials_changed(has_new_token: bool, response: Any) -> Any:  # noqa: FBT001  a Deferred's result
+            if self._is_closed or not (
+                has_new_token or self._credentials.auth_headers() != headers
+            ):
+                return response
+            return self._send_authenticated(send, may_resend=False).addCallback(report_success)
+
+        def report_success(response: Any) -> Any:
+            if tokens is not None and response.original.code < 400:
+                tokens.record_replacement_helped()
             return response
 
         bearer = () if token is None else ((b"Authorization", b"Bearer " + token.value.reveal()),)

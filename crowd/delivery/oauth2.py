@@ -4,6 +4,10 @@ A token is requested on first use, and refreshed in the background once `REFRESH
 lifetime has passed. It stays in use until it expires, so a short outage of the token endpoint
 delays nothing. Tokens live in memory only: a new leader requests its own.
 
+A rejection (401 or 403) may be caused by the token or by one request, such as a path outside the
+token's scope. So the token is kept until a new one arrives, and replacements back off until one of
+them makes a rejected request succeed. Providers have quotas: Zoho issues ten tokens in ten minutes.
+
 Invariant: at most one token request is in flight.
 
 Invariant: an error quotes nothing from the endpoint's response except its status and a standard
@@ -16,13 +20,14 @@ import re
 from base64 import b64encode
 from collections import deque
 from contextlib import suppress
-from math import inf
+from math import inf, isnan
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlencode
 
 import msgspec
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 from crowd.config.options import OAUTH2
 from crowd.credentials.http_auth import clean_single_line_secret
@@ -39,7 +44,7 @@ from crowd.model.definition import url_origin
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 
 if TYPE_CHECKING:
-    from twisted.python.failure import Failure
+    from twisted.internet.interfaces import IDelayedCall
 
     from crowd.model.definition import ConsumerDefinition
 
@@ -51,6 +56,9 @@ REFRESH_SHARE: Final = 0.75
 EXPIRY_SHARE: Final = 0.95
 """Shares of a token's lifetime after which it is refreshed, and no longer sent."""
 
+EXPIRY_MARGIN_MIN_S: Final = 2.0
+"""Time for a request to reach the API before its token expires; at most half of the lifetime."""
+
 LIFETIME_DEFAULT_S: Final = 3_600.0
 LIFETIME_MAX_S: Final = 86_400.0
 
@@ -60,7 +68,8 @@ BACKGROUND_RETRY_S: Final = 10.0
 RETRY_AFTER_MAX_S: Final = 600.0
 
 REJECTED_RETRY_S: Final = 30.0
-"""Minimum interval between token requests while every token gets 401. Providers have quotas."""
+REJECTED_RETRY_MAX_S: Final = 300.0
+"""First and longest interval between replacements that do not help: at most five in ten minutes."""
 
 RECENT_TOKENS_MAX: Final = 64
 """Tokens kept for redaction. At one per `RETRY_S`, they cover attempts of about a minute."""
@@ -70,6 +79,10 @@ _ERROR_CODES: Final = frozenset({
     "unauthorized_client", "unsupported_grant_type", "access_denied", "server_error",
     "temporarily_unavailable",
 })  # fmt: skip
+_NON_BEARER_TYPES: Final = frozenset({"mac", "pop", "dpop", "n_a"})
+"""Token types that need a proof of possession, or are not access tokens (RFC 8693). Providers have
+many names for a bearer token, such as Apigee's ``BearerToken``, so every other type is one.
+"""
 _TOKEN: Final = re.compile(r"[\x21-\x7e]+")
 _CLOSED: Final = "the consumer's definition changed, or delivery from this node is stopping"
 
@@ -102,7 +115,8 @@ class TokenSource:
         endpoint = make_endpoint(reactor, self._address, definition)
         self._pool = Pool(reactor, endpoint, TIMEOUT_S, secure=self._address.scheme == "https")
         self._client = TreqClient(self._pool)
-        self._seconds = reactor.seconds
+        self._seconds, self._call_later = reactor.seconds, reactor.callLater
+        self._delayed_request: IDelayedCall | None = None
         self._definition = definition
         reference = OAUTH2.client_secret.value_or_default(definition) or ""
         self._keyring: SecretKeyring[Secret] = SecretKeyring(
@@ -114,7 +128,10 @@ class TokenSource:
         self._is_requesting = self._is_closed = False
         self._error = ""
         self._next_request_s = self._next_refresh_s = -inf
-        self._discarded_s = self._accepted_s = -inf
+        self._replacement_waiters: list[Deferred[None]] = []
+        self._next_replacement_s = -inf
+        self._replacement_interval_s = REJECTED_RETRY_S
+        self._did_last_token_arrive_expired = False
 
     def get_token(self) -> Deferred[AccessToken]:
         """Fire with an unexpired token, at once if one is cached.
@@ -135,22 +152,33 @@ class TokenSource:
         self._request_token()
         return waiter
 
-    def try_replace_rejected_token(self, token: AccessToken) -> bool:
-        """Discard an access token that the server rejected, so that a new one is requested.
+    def replace_rejected_token(self, token: AccessToken) -> Deferred[bool]:
+        """Request a new token unless backing off. Fire with whether a different one is available."""
+        now_s, waiter = self._seconds(), Deferred[None]()
+        waiter_result = waiter.addCallback(lambda _: self._has_token_other_than(token))
+        if self._is_closed or self._has_token_other_than(token):
+            waiter.callback(None)
+        elif self._is_requesting:
+            self._replacement_waiters.append(waiter)
+        elif now_s >= max(self._next_replacement_s, self._next_request_s):
+            # Assume that it will not help, until `record_replacement_helped`.
+            self._next_replacement_s = now_s + self._replacement_interval_s
+            self._replacement_interval_s = min(
+                2 * self._replacement_interval_s, REJECTED_RETRY_MAX_S
+            )
+            self._replacement_waiters.append(waiter)
+            self._request_token()
+        else:
+            waiter.callback(None)
+        return waiter_result
 
-        Returns False and keeps the token if the previous one was discarded too recently.
-        """
-        if token is self._token:
-            has_worked = self._accepted_s > self._discarded_s
-            if self._seconds() < self._discarded_s + (RETRY_S if has_worked else REJECTED_RETRY_S):
-                return False
-            self._token, self._discarded_s = None, self._seconds()
-        return True
+    def record_replacement_helped(self) -> None:
+        """Report that a new token made a rejected request succeed, which ends the backoff."""
+        self._next_replacement_s = min(self._next_replacement_s, self._seconds() + RETRY_S)
+        self._replacement_interval_s = REJECTED_RETRY_S
 
-    def record_server_accepted_token(self, token: AccessToken) -> None:
-        """Report that `token` was accepted, so that a later rejection replaces it promptly."""
-        if token is self._token:
-            self._accepted_s = self._seconds()
+    def _has_token_other_than(self, token: AccessToken) -> bool:
+        return self._token is not None and self._token.value.reveal() != token.value.reveal()
 
     def recent_secrets(self) -> list[Secret]:
         """Return the client secret and the tokens that attempts in flight may use, for redaction."""
@@ -165,11 +193,17 @@ class TokenSource:
     def close(self) -> None:
         self._is_closed = True
         self._pool.abort()
+        if self._delayed_request is not None and self._delayed_request.active():
+            self._delayed_request.cancel()
+            self._on_failure(Failure(AttemptFailedError(FailureKind.FENCED, _CLOSED)))
 
     def _request_token(self) -> None:
         if self._is_requesting:
             return
         self._is_requesting = True
+        self._send_request()
+
+    def _send_request(self) -> None:
         try:
             response = self._client.send_request(self._build_request())
         except SecretUnreadableError as error:
@@ -210,10 +244,20 @@ class TokenSource:
         return parse_token_response(original.code, original.body, requested_at_s)
 
     def _on_token(self, token: AccessToken) -> None:
+        now_s, was_expired = self._seconds(), self._did_last_token_arrive_expired
+        self._did_last_token_arrive_expired = now_s >= token.expires_s
+        if self._did_last_token_arrive_expired:
+            if not was_expired:
+                # Marketo returns the current token until it expires, so the next one is new.
+                self._delayed_request = self._call_later(RETRY_S, self._send_request)
+                return
+            # This endpoint never states a usable lifetime. Its tokens are fresh, but only now.
+            token = AccessToken(token.value, now_s + RETRY_S, now_s + RETRY_S)
         self._token, self._error, self._next_request_s = token, "", -inf
         self._recent_tokens.append((self._seconds(), token.value))
         for waiter in self._end_request_and_pop_waiters():
             waiter.callback(token)
+        self._notify_replacement_waiters()
 
     def _on_failure(self, failure: Failure) -> None:
         error, now_s = failure.value, self._seconds()
@@ -228,9 +272,17 @@ class TokenSource:
         self._keyring.reload_on_next_use()  # the client secret may have been rotated
         self._next_request_s = max(self._next_request_s, now_s + RETRY_S)
         self._next_refresh_s = max(self._next_request_s, now_s + BACKGROUND_RETRY_S)
+        if self._replacement_waiters:  # whether a new token helps is still unknown
+            self._next_replacement_s = self._next_refresh_s
         kind, text = (FailureKind.FENCED, _CLOSED) if self._is_closed else (FailureKind.TOKEN, text)
         for waiter in self._end_request_and_pop_waiters():
             waiter.errback(AttemptFailedError(kind, text))
+        self._notify_replacement_waiters()
+
+    def _notify_replacement_waiters(self) -> None:
+        waiters, self._replacement_waiters = self._replacement_waiters, []
+        for waiter in waiters:
+            waiter.callback(None)
 
     def _end_request_and_pop_waiters(self) -> list[Deferred[AccessToken]]:
         waiters, self._waiters, self._is_requesting = self._waiters, [], False
@@ -250,13 +302,15 @@ def parse_token_response(status: int, body: bytes, requested_at_s: float) -> Acc
     if not _TOKEN.fullmatch(fields.access_token):
         expected = f"a JSON object of at most {RESPONSE_BYTES_MAX >> 10} KiB with an access_token"
         raise ValueError(f"its response is not {expected}{code}")
-    if (fields.token_type or "bearer").lower() != "bearer":
+    if (fields.token_type or "").lower() in _NON_BEARER_TYPES:
         raise ValueError("its token_type is not Bearer")
     with suppress(ValueError):
-        if (stated_s := float(fields.expires_in or 0)) > 0:
-            lifetime_s = min(max(stated_s, RETRY_S), LIFETIME_MAX_S)
+        if fields.expires_in is not None and not isnan(stated_s := float(fields.expires_in)):
+            lifetime_s = min(max(stated_s, 0.0), LIFETIME_MAX_S)
+    margin_s = min(EXPIRY_MARGIN_MIN_S, lifetime_s / 2)
+    usable_s = min(lifetime_s * EXPIRY_SHARE, lifetime_s - margin_s)
     return AccessToken(
         Secret(fields.access_token.encode()),
-        requested_at_s + lifetime_s * REFRESH_SHARE,
-        requested_at_s + lifetime_s * EXPIRY_SHARE,
+        requested_at_s + min(lifetime_s * REFRESH_SHARE, usable_s),
+        requested_at_s + usable_s,
     )

@@ -122,6 +122,7 @@ class KafkaSender(QueueOrTableSender):
         self._login = DestinationCredentials(definition, self.reactor.seconds)
         has_oauth2 = OAUTH2.token_url.value_or_default(definition) is not None
         self._tokens = TokenSource(self.reactor, definition) if has_oauth2 else None
+        self._has_replaced_token = False  # after a rejection, and with no success since
         self._current_login: _Login = None  # the login that the clients use
         self._clients: dict[bool, KafkaClient] = {}  # keyed by `one_record_per_batch`
         self._running: list[KafkaClient] = []  # also replaced clients that still have records
@@ -195,11 +196,12 @@ class KafkaSender(QueueOrTableSender):
             return [error_to_failure(error)] * len(records)
         results = await self._produce(token, records, one_record_per_batch=one_record_per_batch)
         first = results[0]
-        if first is CONFIRMED:
-            tokens.record_server_accepted_token(token)
+        if first is CONFIRMED and self._has_replaced_token:
+            self._has_replaced_token = False
+            tokens.record_replacement_helped()
         elif isinstance(first, AttemptFailure) and first.kind is FailureKind.MISPLACED:
             # The token may have been revoked, or lack a new permission.
-            tokens.try_replace_rejected_token(token)
+            self._has_replaced_token = await tokens.replace_rejected_token(token)
         return results
 
     def _produce(

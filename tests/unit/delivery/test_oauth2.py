@@ -9,6 +9,7 @@ from base64 import b64decode
 from pathlib import Path
 from urllib.parse import parse_qsl
 
+import msgspec
 import pytest
 from twisted.protocols.tls import TLSMemoryBIOFactory
 from twisted.web.resource import Resource
@@ -17,6 +18,7 @@ from twisted.web.server import NOT_DONE_YET, Site
 from crowd.config.loader import from_text
 from crowd.delivery.http_sender import HTTPSender
 from crowd.delivery.oauth2 import (
+    BACKGROUND_RETRY_S,
     REJECTED_RETRY_S,
     RESPONSE_BYTES_MAX,
     RETRY_S,
@@ -50,6 +52,7 @@ class Provider(Resource):
         self.token_requests, self.seen, self.valid = [], [], set()
         self.token_response = None
         self.accepts_new_tokens = True
+        self.rejection_status = 401
         port = reactor.listenTCP(0, Site(self, reactor=reactor), interface="127.0.0.1")
         self.url = f"http://127.0.0.1:{port.getHost().port}"
         self.token_url = f"{self.url}/token"
@@ -59,7 +62,9 @@ class Provider(Resource):
         request.setHeader("Connection", "close")
         if request.path != b"/token":
             self.seen.append(token := authorization.removeprefix("Bearer "))
-            request.setResponseCode(200 if token in self.valid else 401)
+            request.setResponseCode(
+                200 if token in self.valid and request.path != b"/deals" else self.rejection_status
+            )
             return f'{{"error": "unknown token {token}"}}'.encode()
         self.token_requests.append(
             (authorization, dict(parse_qsl(request.content.read().decode())))
@@ -91,10 +96,10 @@ class Provider(Resource):
             assert time.monotonic() < deadline, "the condition was never met"
             self.reactor.iterate(0.002)
 
-    def deliver(self, sender, count=1):
+    def deliver(self, sender, count=1, message=MESSAGE):
         results = []
         for _ in range(count):
-            sender.attempt(MESSAGE, METADATA).addBoth(results.append)
+            sender.attempt(message, METADATA).addBoth(results.append)
         self.run_until(lambda: len(results) == count)
         return results
 
@@ -150,8 +155,9 @@ def test_failed_refresh_keeps_the_token_until_it_expires(provider, logged):
     assert provider.deliver(sender)[0].kind is FailureKind.TOKEN
 
 
-def test_revoked_token_is_replaced_once_within_the_attempt(provider):
-    sender = provider.sender()
+@pytest.mark.parametrize("status", [401, 403])
+def test_revoked_token_is_replaced_once_within_the_attempt(provider, status):
+    sender, provider.rejection_status = provider.sender(), status
     for revoked in (0, 1, 2):
         provider.valid.clear()
         assert provider.statuses(sender, 4) == [200] * 4
@@ -179,6 +185,70 @@ def test_api_that_rejects_every_token_does_not_flood_the_token_endpoint(provider
     assert provider.seen == ["t1", "t2", "t2", "t2", "t2"]
     provider.now_s, provider.accepts_new_tokens = REJECTED_RETRY_S, True
     assert provider.statuses(sender) == [200]
+
+
+def test_path_outside_the_scope_stays_within_a_quota_of_ten_tokens_in_ten_minutes(provider):
+    sender, outside = provider.sender(), msgspec.structs.replace(MESSAGE, target=b"/deals")
+    for step in range(60):
+        provider.now_s = step * 10.0
+        token = f"u{len(provider.token_requests)}"
+        provider.token_response = 200, json.dumps({"access_token": token}).encode()
+        provider.valid.add(token)
+        assert provider.statuses(sender) == [200]
+        assert provider.deliver(sender, message=outside)[0].status == 401
+    assert len(provider.token_requests) == 6
+
+
+def test_rejected_token_stays_in_use_while_no_new_one_arrives(provider):
+    sender, outside = provider.sender(), msgspec.structs.replace(MESSAGE, target=b"/deals")
+    provider.deliver(sender)
+    provider.token_response = 400, b'{"error": "Access Denied"}'
+    assert provider.deliver(sender, message=outside)[0].status == 401
+    assert provider.statuses(sender) == [200]
+    provider.valid.clear()
+    provider.now_s, provider.token_response = BACKGROUND_RETRY_S, None
+    assert provider.statuses(sender) == [200]
+    assert provider.seen == ["t1", "t1", "t1", "t1", "t3"]
+
+
+def start_attempt_with_a_token_that_has_no_time_left(provider):
+    provider.token_response = 200, b'{"access_token": "old", "expires_in": 0}'
+    sender, results = provider.sender(), []
+    sender.attempt(MESSAGE, METADATA).addBoth(results.append)
+    provider.run_until(lambda: provider.token_requests)
+    timers = provider.reactor.getDelayedCalls
+    earlier = timers()
+    provider.run_until(lambda: any(t.getTime() == RETRY_S and t not in earlier for t in timers()))
+    assert (results, provider.seen) == ([], [])
+    return sender, results
+
+
+def test_token_with_no_time_left_is_not_sent(provider):
+    _, results = start_attempt_with_a_token_that_has_no_time_left(provider)
+    provider.now_s, provider.token_response = RETRY_S, None
+    provider.run_until(lambda: results)
+    assert (results[0].status, provider.seen) == (200, ["t2"])
+
+
+def test_endpoint_that_never_states_a_lifetime_above_zero_still_works(provider):
+    sender, results = start_attempt_with_a_token_that_has_no_time_left(provider)
+    provider.now_s, provider.valid = RETRY_S, {"old"}
+    provider.run_until(lambda: results)
+    provider.now_s += RETRY_S
+    assert [results[0].status, *provider.statuses(sender)] == [200, 200]
+    assert len(provider.token_requests) == 3
+
+
+def test_wait_for_the_next_token_ends_when_the_sender_stops(provider):
+    sender, results = start_attempt_with_a_token_that_has_no_time_left(provider)
+    sender.close()
+    assert results[0].kind is FailureKind.FENCED
+
+
+@pytest.mark.parametrize("token_type", ["BearerToken", "JWT", "access_token"])
+def test_any_name_for_a_bearer_token_is_accepted(token_type):
+    body = json.dumps({"access_token": "a", "token_type": token_type}).encode()
+    assert parse_token_response(200, body, 0.0).value.reveal() == b"a"
 
 
 @pytest.mark.parametrize(
@@ -299,7 +369,7 @@ def test_token_response_parser_fuzz():
             continue
         accepted += 1
         assert token.value.reveal().decode() == fields["access_token"]
-        assert 10 < token.refresh_s < token.expires_s <= 10 + 86_400
+        assert 10 <= token.refresh_s <= token.expires_s <= 10 + 86_400
     assert accepted > 50
 
 

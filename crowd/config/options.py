@@ -68,6 +68,8 @@ class OAuth2Options:
             Scopes to request.""", since_format=3)
         self.audience = table.add_option("auth.oauth2.audience", value_types.TEXT, None, """
             The `audience` parameter, which some providers require to identify the API.""", since_format=3)
+        self.endpoint_params = table.add_option("auth.oauth2.endpoint_params", value_types.TOKEN_PARAMETERS, {}, """
+            Additional parameters of the token request. They are stored in the log, so they must not be secret.""", since_format=4)
 
     def is_used_by_consumer(self, consumer_toml: TableReader, consumer: definition.ConsumerDefinition) -> bool:
         """Return whether a consumer sets any OAuth 2.0 key to something other than its default."""
@@ -337,7 +339,7 @@ _API_KEY.add_field("sha256", policy_types.API_KEY_HASHES, REQUIRED, """
     hashes.""")
 ADMISSION.add_field("key_from", policy_types.API_KEY_SOURCES, ["bearer"], """
     Where producers may send their API key. `"bearer"` is `Authorization: Bearer KEY`. With `"basic"`, the user is the
-    producer's name and the password is the key. crowd removes a key from a header or the query, but
+    producer's name and the password is the key, or the user is the key and the password is empty. crowd removes a key from a header or the query, but
     [a key in the body is stored and delivered](../post.md#keys-in-the-query-or-the-body).""")
 
 _SIGNATURE: Final = ADMISSION.add_table("signature", dict, """

@@ -94,6 +94,11 @@ _RESERVED_HEADER = re.compile(
 )
 """Headers that cannot be configured: crowd sets them, or they describe the body or connection."""
 
+_RESERVED_TOKEN_PARAMETERS: Final = frozenset({
+    "client_id", "client_secret", "scope", "audience", "client_assertion", "password", "refresh_token",
+})  # fmt: skip
+"""OAuth 2.0 parameters that have their own option, or are secrets."""
+
 _UNSTORED_METHODS: Final = frozenset({"HEAD", "OPTIONS", "CONNECT", "TRACE"})
 
 
@@ -397,6 +402,12 @@ def _parse_body_template(value: Any, depth: int = 1) -> BodyTemplate:
     }
 
 
+def _parse_token_parameters(value: Any) -> dict[str, str]:
+    if type(value) is not dict or not _RESERVED_TOKEN_PARAMETERS.isdisjoint(value):
+        raise ValueError
+    return {_parse_text(name): _parse_text(text) for name, text in value.items()}
+
+
 TEXT: Final = ValueType("a non-empty string", "", _parse_text)
 FLAG: Final = ValueType(
     "true or false",
@@ -619,6 +630,13 @@ USER: Final = ValueType(
 SCOPES: Final = array_type(
     'scopes without spaces, such as ["leads.write"]',
     regex_parser(r"[!#-\[\]-~]+"),  # RFC 6749, 3.3
+)
+TOKEN_PARAMETERS: Final[ValueType[dict[str, str]]] = ValueType(
+    'a table of strings such as { resource = "https://crm.example" }, without credentials, scope or audience',
+    {},
+    _parse_token_parameters,
+    format_redacted,
+    json_schema=STRING_TABLE_SCHEMA,
 )
 HEADER_NAMES: Final = array_type(
     'header names such as ["Content-Type"]', parse_http_token, length_max=CUSTOM_HEADERS_MAX

@@ -27,7 +27,6 @@ from urllib.parse import quote, urlencode
 import msgspec
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.logger import Logger
-from twisted.python.failure import Failure
 
 from crowd.config.options import OAUTH2
 from crowd.credentials.http_auth import clean_single_line_secret
@@ -44,8 +43,9 @@ from crowd.model.definition import url_origin
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 
 if TYPE_CHECKING:
-    from twisted.internet.interfaces import IDelayedCall
+    from twisted.python.failure import Failure
 
+    from crowd.model.clock import Timer
     from crowd.model.definition import ConsumerDefinition
 
 TIMEOUT_S: Final = 10.0
@@ -116,7 +116,7 @@ class TokenSource:
         self._pool = Pool(reactor, endpoint, TIMEOUT_S, secure=self._address.scheme == "https")
         self._client = TreqClient(self._pool)
         self._seconds, self._call_later = reactor.seconds, reactor.callLater
-        self._delayed_request: IDelayedCall | None = None
+        self._delayed_request: Timer | None = None
         self._definition = definition
         reference = OAUTH2.client_secret.value_or_default(definition) or ""
         self._keyring: SecretKeyring[Secret] = SecretKeyring(
@@ -195,7 +195,7 @@ class TokenSource:
         self._pool.abort()
         if self._delayed_request is not None and self._delayed_request.active():
             self._delayed_request.cancel()
-            self._on_failure(Failure(AttemptFailedError(FailureKind.FENCED, _CLOSED)))
+            fail(AttemptFailedError(FailureKind.FENCED, _CLOSED)).addErrback(self._on_failure)
 
     def _request_token(self) -> None:
         if self._is_requesting:
@@ -219,6 +219,7 @@ class TokenSource:
             "grant_type": "client_credentials",
             "scope": " ".join(OAUTH2.scopes.value_or_default(definition)),
             "audience": OAUTH2.audience.value_or_default(definition),
+            **OAUTH2.endpoint_params.value_or_default(definition),
         }
         lines = [
             b"POST %b HTTP/1.1" % (self._address.path or b"/"),

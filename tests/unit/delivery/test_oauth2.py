@@ -121,6 +121,12 @@ def test_concurrent_attempts_share_one_token_request(provider):
     assert form == {"grant_type": "client_credentials", "scope": "a b:c", "audience": "urn:api"}
 
 
+def test_extra_parameters_are_sent_to_the_token_endpoint(provider):
+    settings = 'auth.oauth2.endpoint_params = { resource = "https://a/?b&c", grant_type = "own" }'
+    assert provider.statuses(provider.sender(settings)) == [200]
+    assert provider.token_requests[0][1] == {"grant_type": "own", "resource": "https://a/?b&c"}
+
+
 def test_client_can_authenticate_in_the_body(provider):
     assert provider.statuses(provider.sender('auth.oauth2.client_auth = "body"')) == [200]
     form = {
@@ -377,9 +383,10 @@ OAUTH2 = 'auth.oauth2 = { token_url = "https://a/t", client_id = "i", client_sec
 CONSUMER = '[[consumer]]\nname = "a"\nurl = "http://a"\n'
 
 
-def test_oauth2_requires_log_format_3():
-    consumers = from_text(CONSUMER + OAUTH2, "file").consumers
-    assert required_log_format(ApplyConfig("a", bytes(32), (), consumers))[0] == 3
+@pytest.mark.parametrize(("more", "version"), [("", 3), (', endpoint_params.resource = "r"', 4)])
+def test_oauth2_requires_a_newer_log_format(more, version):
+    consumers = from_text(CONSUMER + OAUTH2.replace(" }", more + " }"), "file").consumers
+    assert required_log_format(ApplyConfig("a", bytes(32), (), consumers))[0] == version
 
 
 @pytest.mark.parametrize(
@@ -387,6 +394,10 @@ def test_oauth2_requires_log_format_3():
     [
         (OAUTH2.replace('client_id = "i", ', ""), "oauth2.client_id: found nothing"),
         (OAUTH2.replace("env:S", "s3cr"), "oauth2.client_secret: found a redacted value"),
+        (
+            OAUTH2.replace(" }", ', endpoint_params.client_secret = "s3cr" }'),
+            "params: found a redacted value",
+        ),
         (OAUTH2 + 'auth.bearer = "env:T"', "auth.bearer: found a value"),
         (OAUTH2 + 'headers.authorization = "env:T"', "no Authorization header"),
     ],

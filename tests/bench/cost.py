@@ -2,6 +2,7 @@
 
     .venv/bin/python -m tests.bench.cost             # measure, and compare with cost.json
     .venv/bin/python -m tests.bench.cost --record    # measure, and rewrite cost.json
+    .venv/bin/python -m tests.bench.cost --access-log json    # show what an access log adds
 
 Three real engines, with the real HTTP server, routes, dispatcher and HTTP client, run in virtual time
 (see ``batching``). Sockets, disks and the API are fakes. TLS and the framing of peer messages are
@@ -17,6 +18,7 @@ import multiprocessing
 import platform
 import random
 import sys
+import time
 from collections import Counter
 from functools import partial
 from pathlib import Path
@@ -31,9 +33,11 @@ from crowd.delivery.dispatcher import Dispatcher
 from crowd.delivery.http_sender import HTTPSender
 from crowd.http.server.listener import HTTPChannelFactory
 from crowd.node.engine_adapters import LocalMessageLog
+from crowd.node.traffic_monitor import TrafficMonitor
 from crowd.producers.ingress import RequestHandlerDependencies, RouterBuilder, per_process_limits
 from crowd.producers.proxy.pass_through_slots import PassThroughConnectionLimiter
 from crowd.producers.proxy.upstream import UpstreamRegistry
+from crowd.producers.traffic.reporter import TrafficReporter
 from crowd.waiting.client import ConsumerResponseRelay
 from crowd.waiting.policy import waiting_hooks
 from crowd.waiting.registry import WaitingClientRegistry
@@ -58,6 +62,7 @@ DEADLINE_S = 30.0
 CONFIGURATION = """
 [node]
 directory = "/data"
+{node_options}
 
 [[route]]
 path = "/<path:rest>"
@@ -78,6 +83,7 @@ class Scenario(NamedTuple):
     connections: int = 64
     route_options: str = 'reads = "proxy"'
     reaches_api: bool = True
+    node_options: str = ""
 
 
 WAITS = 'reads = "proxy"\nanswer = "upstream"'
@@ -138,7 +144,7 @@ class Workload:
         self._rng = random.Random(1)
         self._traffic = Traffic()
         self._sent = self._completed = self._target = 0
-        configuration = from_text(CONFIGURATION.format(route_options=scenario.route_options), "/")
+        configuration = from_text(CONFIGURATION.format(**scenario._asdict()), "/")
         cluster = Cluster(segment_bytes=1 << 20)
         cluster.cache_bytes = 4 << 20  # as on a real node, recent entries are not read from disk
         cluster.definitions = configuration.routes, configuration.consumers
@@ -176,7 +182,11 @@ class Workload:
         router = RouterBuilder(behind, UpstreamRegistry(clock, 1024, b"node"), slots).build_router(
             configuration
         )
-        return HTTPChannelFactory(clock, router, per_process_limits(configuration), lambda: 0)
+        server = HTTPChannelFactory(clock, router, per_process_limits(configuration), lambda: 0)
+        monitor = TrafficMonitor(clock, engine.ledger.accepted_on_route)
+        reporter = TrafficReporter(clock, time.time, configuration.node, monitor)
+        reporter.attach(server, router, configuration)
+        return server
 
     def _connect(self, server, number):
         channel = server.buildProtocol(None)
@@ -237,9 +247,12 @@ class Tracer:
         return self._on_event
 
 
-def measure(name, functions=0):
+def measure(name, functions=0, access_log=None):
     """Return a scenario's cost per request, and report lines for its most expensive `functions`."""
     scenario = SCENARIOS[name]
+    if access_log:
+        node_options = f'access_log = "stdout"\naccess_log_format = "{access_log}"'
+        scenario = scenario._replace(node_options=node_options)
     workload, tracer = Workload(scenario), Tracer()
     workload.run(2 * scenario.connections)  # opens the connections to the API
     requests = min(REQUESTS, 20 * scenario.connections)
@@ -292,9 +305,10 @@ def main():
     parser.add_argument(
         "--functions", type=int, default=0, metavar="N", help="list the N most expensive functions"
     )
+    parser.add_argument("--access-log", choices=("json", "combined"), help="format an access log")
     options = parser.parse_args()
-    if options.record and options.only:
-        parser.error("--record needs all scenarios; leave out --only")
+    if options.record and (options.only or options.access_log):
+        parser.error("--record needs the plain scenarios; leave out --only and --access-log")
     python = ".".join(platform.python_version_tuple()[:2])
     record = json.loads(RECORD.read_text()) if RECORD.exists() else {}
     recorded = record["scenarios"] if record.get("python") == python else {}
@@ -303,7 +317,7 @@ def main():
     for name in [options.only] if options.only else SCENARIOS:
         # A process for each scenario, so that none finds caches that another has filled.
         with multiprocessing.get_context("fork").Pool(1) as pool:
-            costs[name], lines = pool.apply(measure, (name, options.functions))
+            costs[name], lines = pool.apply(measure, (name, options.functions, options.access_log))
         print(row(name, costs[name], recorded.get(name, {})), *lines, sep="\n", flush=True)
     if options.record:
         RECORD.write_text(json.dumps({"python": python, "scenarios": costs}, indent=2) + "\n")

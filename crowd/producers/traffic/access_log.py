@@ -42,10 +42,15 @@ REDACTED: Final = "REDACTED"
 _SECRET_WORDS: Final = ("auth", "code", "cred", "jwt", "key", "pass", "secret", "session", "sig", "token")  # fmt: skip
 """A query parameter with one of these in its name may be a credential for the API behind crowd."""
 
+_QUESTION_MARK, _AT_SIGN = b"?@"  # searching bytes for an integer is several times as fast
 _NAME: Final = re.compile(r"(?:^|;)([^;=]*)=")  # some servers also split a query at ";"
 _UNSAFE: Final = re.compile(r'[^ -~]|["\\]')
+_SAFE: Final = bytes(each for each in range(128) if not _UNSAFE.match(chr(each)))
 _UNSAFE_UNQUOTED: Final = re.compile(r'[^!-~]|["\\\[\]]')
 _MONTHS: Final = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")  # fmt: skip
+
+_NO_ADDRESS: Final = "0.0.0.0"  # noqa: S104  not an address to listen on
+"""Analyzers require an address, which a client on a UNIX socket does not have."""
 
 _encode_json_lines: Final = msgspec.json.Encoder().encode_lines
 
@@ -136,13 +141,13 @@ class AccessLogger:
         if self._proxies is not None:
             client = self._proxies.client_address(client, request.raw_headers)
         target = request.uri
-        if b"?" in target or b"@" in target:
+        if _QUESTION_MARK in target or _AT_SIGN in target:
             target = self._without_credentials(target)
         # Much faster than a loop over the headers, and clients use no other spellings.
         headers = dict(request.raw_headers)
         referer = headers.get(b"Referer") or headers.get(b"referer")
         agent = headers.get(b"User-Agent") or headers.get(b"user-agent", b"")
-        fields, entries = request.fields, self._entries
+        fields, started_s, entries = request.fields, request.started_s, self._entries
         if not entries:
             self._clock.callLater(FLUSH_DELAY_S, self.flush)
         entries.append(
@@ -158,7 +163,7 @@ class AccessLogger:
                 problem,
                 None if fields.transfer else fields.length or 0,
                 body_bytes,
-                round(self._now_s() - request.started_s, 6) if request.started_s else 0.0,
+                (self._now_s() - started_s) * 1e6 // 1 / 1e6 if started_s else 0.0,
                 request.producer,
                 request.message_id.decode(),
                 request.upstream,
@@ -192,14 +197,18 @@ def format_combined_lines(entries: Sequence[AccessLogEntry]) -> bytes:
     lines = []
     for each in entries:
         request = f"{each.method} {each.target} {each.protocol}" if each.target else "-"
-        # Analyzers require an address, which a client on a UNIX socket does not have.
-        client = each.client or "0.0.0.0"  # noqa: S104  not an address to listen on
+        referer = each.referer or "-"
+        agent = each.user_agent or "-"
+        # Checking is ten times as fast as substituting, and nearly all requests need no escapes.
+        if f"{request}{referer}{agent}".encode().translate(None, _SAFE):
+            request, referer, agent = (
+                _UNSAFE.sub(_escape, text) for text in (request, referer, agent)
+            )
+        user = _UNSAFE_UNQUOTED.sub(_escape, each.producer) if each.producer else "-"
+        time = _format_time(each.time.timestamp() // 1)
         lines.append(
-            f"{client} - {_UNSAFE_UNQUOTED.sub(_escape, each.producer) or '-'} "
-            f"[{_format_time(each.time.replace(microsecond=0))}] "
-            f'"{_UNSAFE.sub(_escape, request)}" {each.status} {each.response_bytes} '
-            f'"{_UNSAFE.sub(_escape, each.referer) or "-"}" '
-            f'"{_UNSAFE.sub(_escape, each.user_agent) or "-"}"\n'
+            f'{each.client or _NO_ADDRESS} - {user} [{time}] "{request}" {each.status} '
+            f'{each.response_bytes} "{referer}" "{agent}"\n'
         )
     return "".join(lines).encode("ascii")
 
@@ -212,7 +221,8 @@ def _escape(character: re.Match[str]) -> str:
 
 
 @lru_cache(maxsize=2)
-def _format_time(time: datetime) -> str:
+def _format_time(time_s: float) -> str:
+    time = datetime.fromtimestamp(time_s, UTC)
     return (
         f"{time:%d}/{_MONTHS[time.month - 1]}/{time:%Y:%H:%M:%S} +0000"  # %b depends on the locale
     )

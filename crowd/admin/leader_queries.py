@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from twisted.python.failure import Failure
 
     from crowd.model.clock import Clock, Timer
+    from crowd.peers.wire import AdminMessage
     from crowd.replica.engine import RaftEngine
 
 _log = Logger()
@@ -176,11 +177,15 @@ class StatusQueryClient:
 
     def _query_peer(self, peer: str, message_position: Position) -> Deferred[bytes]:
         """Ask a peer about a message; fire with its JSON reply, or ``b""`` if none."""
+        return self.send_request(peer, lambda number: AdminStatusQuery(number, message_position))
+
+    def send_request(self, peer: str, build: Callable[[int], AdminMessage]) -> Deferred[bytes]:
+        """Send the message that `build` returns for a request number; fire as `_query_peer`."""
         number = self._number = self._number + 1
         if (
             len(self._pending) >= IN_FLIGHT_MAX
             or not self._engine.formats.peer_supports_format(peer, FORMAT_MIN)
-            or not self._engine.peers.send(peer, AdminStatusQuery(number, message_position))
+            or not self._engine.peers.send(peer, build(number))
         ):
             return succeed(b"")
         reply: Deferred[bytes] = Deferred()
@@ -208,7 +213,7 @@ class StatusQueryClient:
         for each in waiters:
             each.callback(None)
 
-    def _on_peer_message(self, _peer: str, message: AdminStatusQuery | AdminStatusReply) -> None:
+    def _on_peer_message(self, _peer: str, message: AdminMessage) -> None:
         if isinstance(message, AdminStatusReply):
             self._resolve_pending_query(message.number, message.document)
 
@@ -227,7 +232,7 @@ class StatusQueryResponder:
     def __post_init__(self) -> None:
         self.engine.peers.status_hooks.append(self._on_peer_message)
 
-    def _on_peer_message(self, peer: str, message: AdminStatusQuery | AdminStatusReply) -> None:
+    def _on_peer_message(self, peer: str, message: AdminMessage) -> None:
         if isinstance(message, AdminStatusQuery):
             # In a later reactor iteration, so that an error is logged and does not stop the node.
             self.clock.callLater(0, self._reply_to_status_query, peer, message)

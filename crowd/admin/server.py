@@ -13,6 +13,7 @@ from crowd.admin.api.erase import EraseApi
 from crowd.admin.api.find import MessageSearchApi
 from crowd.admin.api.members import MemberApi
 from crowd.admin.api.replays import ReplayApi
+from crowd.admin.api.retry import RetryApi
 from crowd.admin.api.why import MessageExplanationApi
 from crowd.admin.audit_log import AuditLog
 from crowd.admin.auth import AdminAuth
@@ -26,6 +27,7 @@ from crowd.admin.ops.dead_letters import DeadLetterAdmin
 from crowd.admin.ops.members import MemberAdmin
 from crowd.admin.ops.proposals import OperatorCommandProposer
 from crowd.admin.ops.replays import ReplayAdmin
+from crowd.admin.ops.retry import RetryAdmin
 from crowd.admin.ops.search_manager import SearchManager
 from crowd.admin.ops.why import MessageDeliveryExplainer
 from crowd.admin.overview import ClusterOverview
@@ -130,6 +132,7 @@ class AdminServer:
             ConsumerApi(
                 ConsumerAdmin(commands, name, progress, config.route_paths_in_file), auth, refresh
             ),
+            RetryApi(engine.ledger, RetryAdmin(reactor, engine, node.dispatcher, queries), auth),
             DeadLetterApi(dead_letters, self._jobs, auth),
             ReplayApi(ReplayAdmin(engine, commands, progress, rng, self._searches), auth, refresh),
             MessageSearchApi(self._searches, auth),

@@ -226,6 +226,14 @@ class Dispatcher(Service):
             if pipeline.dead_letters.missing_payloads:
                 self._request_dispatch_run()
 
+    def retry_now(self, consumer: ConsumerId, position: Position | None) -> int:
+        """Call `DeliveryScheduler.retry_now` for a consumer that has a `pipeline`."""
+        pipeline = self._pipelines[consumer]
+        count = pipeline.scheduler.retry_now(self._clock.seconds(), position)
+        pipeline.needs_poll = True
+        self._request_dispatch_run()
+        return count
+
     def propose_pending_progress(self) -> None:
         """Propose all delivery outcomes and retry state to Raft, before a leadership transfer."""
         for pipeline in self.pipelines():

@@ -275,7 +275,8 @@ class AdminStatusQuery(CborStruct, frozen=True, tag=34):
     """Request to the leader for the delivery status of the message at `position`.
 
     A `position` of 0 requests the status of all consumers. `INTEGER_MAX` requests the receiver's
-    own status and may be sent to any member. Both query and reply need log format 2.
+    own status, and one less its rejected requests; these may be sent to any member.
+    Both query and reply need log format 2.
     """
 
     number: Amount
@@ -288,6 +289,19 @@ class AdminStatusReply(CborStruct, frozen=True, tag=35):
     number: Amount
     document: Annotated[bytes, Meta(max_length=STATUS_REPLY_BYTES_MAX)]
 
+
+class AdminRetryRequest(CborStruct, frozen=True, tag=42):
+    """Request to the leader to retry a consumer's message at `position` now, or all if it is 0.
+
+    The response is an `AdminStatusReply`. The receiver must support log format 4.
+    """
+
+    number: Amount
+    consumer: Amount
+    position: Amount
+
+
+AdminMessage = AdminStatusQuery | AdminStatusReply | AdminRetryRequest
 
 PeerMessage = (
     AppendEntries
@@ -312,6 +326,7 @@ PeerMessage = (
     | ResponseBodyChunkAck
     | AdminStatusQuery
     | AdminStatusReply
+    | AdminRetryRequest
 )
 
 _KINDS: Final = struct_classes_by_type_tag(PeerMessage)

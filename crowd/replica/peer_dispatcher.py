@@ -58,10 +58,8 @@ class PeerDispatcher:
         self.disconnected_at_s: dict[str, float] = {}
         self.await_hooks: list[Callable[[str, DeliveryWaitMessage], None]] = []
         """Called with a peer's message about a consumer response that a producer is waiting for."""
-        self.status_hooks: list[
-            Callable[[str, wire.AdminStatusQuery | wire.AdminStatusReply], None]
-        ] = []
-        """Called with a peer's query about delivery status, or its reply to one."""
+        self.status_hooks: list[Callable[[str, wire.AdminMessage], None]] = []
+        """Called with a peer's admin query or request, or its reply to one."""
 
     def send(self, peer: str, message: wire.PeerMessage) -> bool:
         """Queue a message. Return False if the peer is disconnected or its buffer is full."""
@@ -226,7 +224,7 @@ class PeerDispatcher:
                 | wire.ResponseBodyChunkAck()
             ):
                 call_hooks(self.await_hooks, peer, message)
-            case wire.AdminStatusQuery() | wire.AdminStatusReply():
+            case wire.AdminStatusQuery() | wire.AdminStatusReply() | wire.AdminRetryRequest():
                 call_hooks(self.status_hooks, peer, message)
             case _:
                 return raft.receive_message(peer, message)

@@ -22,6 +22,7 @@ from tests.simulation.key_mutations import KEYED
 from tests.simulation.mutation import Mutation
 from tests.simulation.relocation_mutations import RELOCATIONS
 from tests.simulation.replay_mutations import REPLAYS
+from tests.simulation.retry_now_mutations import RETRY_NOW
 from tests.simulation.version_mutations import VERSIONED
 
 MUTATIONS = (
@@ -686,6 +687,7 @@ MUTATIONS = (
     *REPLAYS,
     *FILTERS,
     *RELOCATIONS,
+    *RETRY_NOW,
     *DESTINATIONS,
     *DEFINITIONS,
     *BUGS,

@@ -14,6 +14,7 @@ import random
 
 from crowd.admin.ops.dead_letters import DeadLetterFilter
 from crowd.admin.ops.replays import ReplayRequest
+from crowd.admin.ops.retry import retry_on_leader
 from crowd.model.command import NO_FILE_HASH, ApplyConfig, EraseMessages
 from crowd.model.errors import ChangeRefusedError
 from tests.simulation import consumer_settings, filters
@@ -79,6 +80,22 @@ class Operators:
 
     def _resume(self, process, name, fault, rng):
         process.consumers.pause_or_resume(name, "resume")
+
+    def _retry_now(self, process, name, fault, rng):
+        """Retry one pending message or all. The leader gets the request, as after forwarding."""
+        leader = next((each for each in self._cluster.processes() if each.leads), None)
+        if leader is not None and leader is not process:
+            self._cluster.world.after(SOON_S, self.run_command, fault.kind, fault, leader.node)
+            return None
+        ledger = process.engine.ledger
+        consumer = ledger.consumer_id(name)
+        pending = ledger.pending_positions(consumer, 0, 4)
+        position = rng.choice(pending) if pending and not fault.power else 0
+        result = retry_on_leader(process.engine, process.dispatcher, consumer, position)
+        if result.refusal:
+            return False
+        self._cluster.checks.retried_now(process.dispatcher.pipeline(consumer), position)
+        return None
 
     def _skip(self, process, name, fault, rng):
         last_position = process.engine.ledger.last_position
@@ -291,6 +308,7 @@ class Operators:
 COMMANDS = {
     "consumer-pause": Operators._pause,
     "consumer-resume": Operators._resume,
+    "consumer-retry": Operators._retry_now,
     "consumer-skip": Operators._skip,
     "consumer-remove": Operators._remove,
     "consumer-add": Operators._add,

@@ -126,6 +126,7 @@ TARGETED_KINDS = (
     "split-change",
     "old-copy",
     "consumer-replay",
+    "consumer-retry",
     "consumer-filter",
     "consumer-degraded",
 )
@@ -185,6 +186,10 @@ FAMILIES = {
     "retries": (
         "consumer-failing", "consumer-gone", "consumer-barring", "consumer-poison", "consumer-alike",
         "consumer-halved", "consumer-slow", "consumer-degraded", "kill", "cut-off", "restart",
+    ),
+    "retry-now": (
+        "consumer-failing", "consumer-gone", "consumer-poison", "consumer-alike", "consumer-pause",
+        "consumer-skip", "letters-replay", "kill", "cut-off",
     ),
     "destinations": (
         "consumer-alike", "consumer-alike", "consumer-barring", "consumer-poison", "consumer-refusing",
@@ -249,7 +254,7 @@ COMBINED = "combined"
 """The profile in which erasure, relocation, snapshots, replaced disks and changed consumers interact."""
 COMBINED_SHARE = 0.15
 """Share of the ordinary seeds that run `COMBINED` instead of the profile that they drew."""
-BIASED_PROFILES = ("letters", "ordering", "retries", "poison")
+BIASED_PROFILES = ("letters", "ordering", "retries", "retry-now", "poison")
 """Targeted profiles that also bias the consumers' settings."""
 TARGETED_PROFILES = (
     "bugs",
@@ -315,6 +320,10 @@ def make_plan(seed, *, profile=None, size=None):
     if profile == "replays":
         moments = _moments(rng, rng.randrange(3, 9))
         faults += [_draw(rng, "consumer-replay", names, at_s) for at_s in moments]
+    if profile == "retry-now":
+        faults += [
+            _draw(rng, "consumer-retry", names, rng.uniform(1.0, FAULTS_S)) for _ in range(40)
+        ]
     if profile == "rejections":
         faults = [*faults[:3], *_rejections_during_faults(rng, names)]
     if profile == "filters":

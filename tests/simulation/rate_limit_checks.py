@@ -93,6 +93,8 @@ class _History:
         """Whether the last probe was the first of its round, so that a second may follow at once."""
         self.was_open = False
         """Whether the previous pipeline's breaker was open, with no delivery since."""
+        self.is_probe_requested = False
+        """Whether an operator has ended the current pause."""
 
 
 class RateLimitsKept(Check):
@@ -129,6 +131,13 @@ class RateLimitsKept(Check):
                 f"{name} is attempted {until_s - request.started_s:.3f} s before its "
                 "Retry-After deadline"
             )
+
+    def retried_now(self, pipeline, position):
+        """Waive Retry-After for the breaker, and for the message at `position` or all if it is 0."""
+        if (history := self._histories.get(pipeline)) is not None:
+            history.retry_after_until_s = 0.0
+            for key in [position] if position else list(history.retry_after):
+                history.retry_after.pop(key, None)
 
     def _rate(self, history, request):
         rate = request.definition.rate
@@ -228,6 +237,10 @@ class BreakerIsCorrect(Check):
         history.in_flight[request] = request.started_s
         grown_us = (history.paused_s - history.opened_s) * 1e6 / 4 if history.is_unreachable else 0
         due_s = history.paused_s + max(breaker.first_us, min(breaker.most_us, grown_us)) / 1e6
+        if history.is_probe_requested:
+            # It may begin a round or be its second probe, so one more may follow.
+            history.is_probe_requested, history.may_follow = False, True
+            return
         is_second = history.may_follow and request.started_s < due_s - TOLERANCE_S
         history.may_follow = not is_second
         if (
@@ -237,6 +250,10 @@ class BreakerIsCorrect(Check):
             and not self._has_changed(request)
         ):
             self.fail(f"{name} is probed {due_s - request.started_s:.3f} s too early")
+
+    def retried_now(self, pipeline, position):
+        if pipeline in self._histories and pipeline.scheduler.breaker.is_open:
+            self._histories[pipeline].is_probe_requested = True
 
     def _has_changed(self, request):
         defined = self.truth.model.consumers[request.consumer].defined

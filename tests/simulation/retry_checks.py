@@ -209,6 +209,12 @@ class RetriesBounded(Check):
             request.consumer, request.position
         )
 
+    def retried_now(self, pipeline, position):
+        """Waive the backoff of the message at `position`, or of all if it is 0, and no other's."""
+        for key, state in self._retry_states.items():
+            if state.pipeline is pipeline and position in {0, key[2]}:
+                state.is_due_now = True
+
     def _key(self, request, metadata):
         return request.consumer, request.letter, metadata.position
 

@@ -62,6 +62,16 @@ def add_arguments(command: CommandParser) -> None:
     pause.set_defaults(action="pause")
     resume = add("resume", "resume delivery to a paused consumer", _run_pause_or_resume, "audit")
     resume.set_defaults(action="resume")
+    retry = add(
+        "retry",
+        "retry a consumer's failed messages now, and probe it if its circuit breaker is open",
+        _run_retry,
+        "audit --id 5f3a9c01-000000000000002a",
+    )
+    retry.add_argument(
+        "--id", metavar="ID", help="retry only the message with this Crowd-Message-Id"
+    )
+    retry.add_json_option()
     skip = add(
         "skip",
         "skip a consumer's pending messages; other consumers still receive them",
@@ -85,7 +95,7 @@ def add_arguments(command: CommandParser) -> None:
         "apply", "create or update consumers from a file", _run_apply_consumer_file, "audit.toml"
     )
     apply.add_argument("file", metavar="FILE", help="TOML file with [[consumer]] tables")
-    for subcommand in (show, pending, pause, resume, skip, remove):
+    for subcommand in (show, pending, pause, resume, retry, skip, remove):
         subcommand.add_name_argument("name", "consumers")
     for subcommand in (pause, resume, skip, remove, apply):
         subcommand.add_wait_options()
@@ -115,6 +125,28 @@ def _run_pause_or_resume(options: argparse.Namespace) -> ExitStatus:
     _change_consumer_and_wait(endpoints_from_options(options), poller, name, action)
     poller.print_result(f"consumer {name} {action}d", action, name=name)
     return 0
+
+
+def _run_retry(options: argparse.Namespace) -> ExitStatus:
+    endpoint = select_leader_or_freshest_node(endpoints_from_options(options))
+    body = {"consumer": options.name, "id": options.id}
+    token = endpoint.read_token()
+    return fetch_and_print(
+        options,
+        lambda: endpoint.request("POST", "/api/retry", body, token=token),
+        _format_retry_result,
+    )
+
+
+def _format_retry_result(result: JsonObject) -> list[str]:
+    name = result["consumer"]
+    if result["probing"]:
+        return [
+            f"probing {name} now; if it accepts the probe, its circuit breaker closes and delivery resumes"
+        ]
+    if result["due"]:
+        return [f"retrying {format_count(result['due'], 'message')} to {name} now"]
+    return [f"no message is waiting for a retry to {name}"]
 
 
 def _run_skip_messages(options: argparse.Namespace) -> ExitStatus:

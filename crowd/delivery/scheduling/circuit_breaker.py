@@ -210,6 +210,11 @@ class CircuitBreaker:
 
     # --- Probes ---
 
+    def probe_now(self, now_s: float) -> None:
+        """End the pause before the next probe. Only a delivery closes the breaker."""
+        self.next_probe_s = min(self.next_probe_s, now_s)
+        self.next_new_message_probe_s = min(self.next_new_message_probe_s, now_s)
+
     def record_probe_failure(
         self, now_s: float, reason: str, retry_after_s: float | None = None,
         *, cause: ProbeFailureCause = ProbeFailureCause.UNREACHABLE,

@@ -190,6 +190,16 @@ class DeliveryScheduler:
         self._suspended_until_s, self._suspend_reason = until_s, reason
         self._pause_or_resume_retry_stopwatch(now_s)
 
+    def retry_now(self, now_s: float, position: Position | None) -> int:
+        """End the delay of one message's retry, or of all if None; return how many it concerns.
+
+        This overrides backoff, Retry-After and an open breaker's pause, but nothing that protects
+        order or limits load. The attempts count like any other.
+        """
+        self.revision += 1
+        self.breaker.probe_now(now_s)
+        return self.queue.make_retries_due(now_s, position)
+
     def _on_breaker_change(self, now_s: float) -> None:
         self.burst.drop_candidates()  # after an outage, the oldest messages go first
         if not self.breaker.is_open:

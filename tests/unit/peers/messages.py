@@ -8,6 +8,7 @@ from crowd.model.struct import INTEGER_MAX
 from crowd.peers.wire import (
     AWAIT_TIMEOUT_MS_MAX,
     PROTOCOL_VERSION,
+    AdminRetryRequest,
     AdminStatusQuery,
     AdminStatusReply,
     AppendEntries,
@@ -85,6 +86,7 @@ PEER_MESSAGES = st.one_of(
     st.builds(EntryFetched, st.binary(max_size=100), numbers, numbers),
     st.builds(FetchDeadLetter, numbers, digests),
     st.builds(DeadLetterFetched, numbers, st.binary(max_size=100)),
+    st.builds(AdminRetryRequest, numbers, numbers, numbers),
     st.builds(AdminStatusQuery, numbers, numbers),
     st.builds(AdminStatusReply, numbers, st.binary(max_size=40)),
     st.builds(SubscribeToDelivery, numbers, numbers, st.integers(0, AWAIT_TIMEOUT_MS_MAX)),
@@ -152,6 +154,7 @@ EXAMPLES = (
     SubscribeToDelivery(9, 1, 30_000),
     AdminStatusQuery(7, 0),
     AdminStatusReply(7, b"[]"),
+    AdminRetryRequest(7, 1, 0),
     DeliveryResultNotice(9, 1, "delivered", 201, ((b"X-A", b"b"), (b"X-A", b"")), b"made"),
     DeliveryResultNotice(9, 1, "unknown", 0, (), b""),
     ResponseBodyChunk(9, 1, "rejected", 422, (), b"part", 2_000_000, 262_144),

@@ -17,11 +17,14 @@ const severityIcon = (severity) =>
 
 const viewConsumer = (name) => actionButton("consumer", name, `View ${name}`);
 const viewDeadLetters = (name) => actionButton("dead-letters", name, "View dead letters");
+const viewRejections = (route) => actionButton("rejected", route, "View rejected requests");
 
 /** Buttons by alert name. Other alerts show their command instead. */
 const ALERT_BUTTONS = {
   CrowdProducersRefused: (name, isNode) => !isNode && viewConsumer(name),
   CrowdConsumerHeld: viewConsumer,
+  CrowdRouteRejecting: viewRejections,
+  CrowdRouteNeverAccepted: viewRejections,
   CrowdMessagesWait: viewConsumer,
   CrowdConsumerFull: viewDeadLetters,
   CrowdDeadLetters: viewDeadLetters,

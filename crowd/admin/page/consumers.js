@@ -98,6 +98,7 @@ export function consumerCard(consumer, history, cluster) {
       el("span", {class: "buttons"},
         cardButton("messages", name, "Messages"),
         cardButton("consumer", name, "Details"),
+        !paused && (delivery.waiting > 0 || letters.parked > 0 || delivery.breaker === "open") && cardButton("retry", name, "Retry now"),
         paused ? cardButton("resume", name, "Resume") : cardButton("pause", name, "Pause"),
         consumer.replay_of ? cardButton("cancel-replay", name, "Cancel replay", {class: "danger"})
           : cardButton("replay-range", name, "Replay time range"))),

@@ -1,6 +1,7 @@
 // The modal dialog with its stack of views, confirmations, and notices about the result of an action.
 
 import {byId, el, errorText, replaceContent} from "./dom.js";
+import {showLink} from "./links.js";
 
 const NOTICE_MS = 15_000;
 
@@ -11,10 +12,11 @@ let noticeTimer = 0;
 /**
  * Show the elements that `load(signal)` resolves to, or its error. The signal aborts when the view is
  * closed. A view can listen for the "resume" event on the signal, which fires on return by "Back".
+ * While the view is on top, the address bar shows `link`, or else the link of the view below it.
  */
-export async function openView(title, load) {
+export async function openView(title, load, link) {
   if (!byId("dialog").open) closeViews();  // the "close" event may still be queued
-  const view = {title, controller: new AbortController(), content: el("div", {}, el("p", {class: "note"}, "Loading…"))};
+  const view = {title, link: link ?? views.at(-1)?.link ?? "", controller: new AbortController(), content: el("div", {}, el("p", {class: "note"}, "Loading…"))};
   if (views.length) Object.assign(views.at(-1), {scrollTop: byId("dialog").scrollTop, focused: document.activeElement});
   views.push(view);
   showTopView();
@@ -27,8 +29,15 @@ export async function openView(title, load) {
 
 export const closeDialog = () => byId("dialog").close();
 
+/** Change the link of the top view, because its filters have changed. */
+export function setViewLink(link) {
+  views.at(-1).link = link;
+  showLink(link);
+}
+
 function showTopView() {
-  const {title, content, scrollTop = 0, focused} = views.at(-1);
+  const {title, link, content, scrollTop = 0, focused} = views.at(-1);
+  showLink(link);
   byId("dialog-title").textContent = title;
   byId("dialog-notice").textContent = "";
   byId("back").hidden = views.length < 2;
@@ -65,7 +74,11 @@ export function notify(text) {
 }
 
 byId("close").addEventListener("click", closeDialog);
-byId("dialog").addEventListener("close", () => byId("dialog").open || closeViews());
+byId("dialog").addEventListener("close", () => {
+  if (byId("dialog").open) return;
+  closeViews();
+  showLink("");
+});
 byId("back").addEventListener("click", () => {
   views.pop().controller.abort();
   showTopView();

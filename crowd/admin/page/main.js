@@ -6,13 +6,15 @@ import {banner, unreachableBanner} from "./banner.js";
 import {chart, toSeries} from "./charts.js";
 import {consumerCard, consumerDetails, problemsFirst, statistic} from "./consumers.js";
 import {deadLetterList, runDeadLetterJob} from "./dead_letters.js";
-import {closeDialog, notify, openView} from "./dialog.js";
+import {closeDialog, notify, openView, setViewLink} from "./dialog.js";
 import {byId, el, render, withCode} from "./dom.js";
 import {formatCount, formatRate, formatTime} from "./format.js";
+import {currentLink, linkTo} from "./links.js";
 import {messageList} from "./message_list.js";
 import {isMessageId, messageTimeline, storedRequest} from "./messages.js";
 import {nodeDetails, nodeTable} from "./nodes.js";
 import {replayForm} from "./replays.js";
+import {rejectionList, routeTable} from "./routes.js";
 
 const POLL_MS = 1000;
 const HIDDEN_POLL_MS = 30_000;
@@ -46,6 +48,7 @@ function renderPage() {
     history && el("div", {class: "charts"}, chart({
       id: "accepted-chart", title: "Throughput", atUs: history.atUs, format: formatRate, lines: [{name: "accepted", values: history.accepted}],
     }))));
+  render(byId("routes"), routeTable(cluster));
   render(byId("nodes"), nodeTable(cluster));
   render(byId("upstreams"), upstreamAddresses(cluster));
   byId("updated").textContent =
@@ -135,24 +138,62 @@ function startReplay(replay) {
   submitChange(`Replay to ${replay.consumer} started.`, "/api/replays", replay);
 }
 
-const openMessageList = (filters) => openView("Messages", (signal) => messageList(getCluster, filters, signal));
+async function retryNow(consumer, button) {
+  try {
+    const {due, probing} = await post("/api/retry", {consumer, id: button.dataset.id});
+    if (probing) notify(`Probing ${consumer} now. If it accepts the probe, delivery resumes.`);
+    else notify(due ? `Retrying ${formatCount(due, "message")} now.` : `No message is waiting for a retry to ${consumer}.`);
+  } catch (error) {
+    notify(`Retry failed: ${error.message}.`);
+  }
+}
+
+function getConsumer(name) {
+  const consumer = getCluster().consumers.find((each) => each.name === name);
+  if (!consumer) throw new Error("the consumer does not exist");
+  return consumer;
+}
+
+const showRejectionsLink = (route) => setViewLink(linkTo("rejected", {route}));
+
+/** The views that a link can open, as functions of its parameters that return [title, load]. None changes anything. */
+const LINKED_VIEWS = new Map(Object.entries({
+  "message": ({id}) => ["Message timeline", () => messageTimeline(id)],
+  "messages": (filters) => ["Messages", (signal) => messageList(getCluster, filters, signal)],
+  "consumer": ({name}) => [`Consumer ${name}`, () => consumerDetails(getConsumer(name))],
+  "dead-letters": ({consumer}) => [`Dead letters of ${consumer}`, (signal) => deadLetterList(getCluster, getConsumer(consumer).name, signal)],
+  "rejected": ({route}) => ["Rejected requests", (signal) => rejectionList(getCluster(), route, showRejectionsLink, signal)],
+}));
+
+const openLinkedView = (view, parameters) => openView(...LINKED_VIEWS.get(view)(parameters), linkTo(view, parameters));
+
+const openMessageList = (filters) => openLinkedView("messages", filters);
+
+function followLink() {
+  const [view, parameters] = currentLink();
+  if (LINKED_VIEWS.has(view)) openLinkedView(view, parameters);
+  else closeDialog();
+}
 
 const runOnDeadLetter = (kind, number) => runDeadLetterJob(kind, {letters: [Number(number)]}, `dead letter ${number}`);
 
 /** Handlers by a button's `data-action`. Each is called with its `data-target` and the button. */
 const ACTIONS = {
   "copy": copyCommand,
-  "consumer": (name) => openView(`Consumer ${name}`, () => consumerDetails(cluster.consumers.find((each) => each.name === name))),
+  "consumer": (name) => openLinkedView("consumer", {name}),
+  "retry": retryNow,
   "pause": (name) => submitChange(`Paused ${name}. Its messages stay pending.`, `/api/consumers/${name}/pause`),
   "resume": (name) => submitChange(`Resumed ${name}.`, `/api/consumers/${name}/resume`),
-  "dead-letters": (name) => openView(`Dead letters of ${name}`, (signal) => deadLetterList(getCluster, name, signal)),
+  "dead-letters": (consumer) => openLinkedView("dead-letters", {consumer}),
   "replay-letter": (number) => runOnDeadLetter("replay", number),
   "purge-letter": (number) => runOnDeadLetter("purge", number),
   "replay-range": (name) => openView(`Replay a time range to ${name}`, () => replayForm(name, startReplay)),
   "cancel-replay": (name) => submitChange(`Cancelled ${name}.`, `/api/replays/${name}/cancel`),
   "messages": (consumer) => openMessageList({consumer}),
   "pending": (consumer) => openMessageList({consumer, state: "waiting"}),
-  "message": (id) => openView("Message timeline", () => messageTimeline(id)),
+  "message": (id) => openLinkedView("message", {id}),
+  "route-messages": (route) => openMessageList({route}),
+  "rejected": (route) => openLinkedView("rejected", {route}),
   "request": (id) => openView("Headers and body", () => storedRequest(id)),
   "reveal": (id) => openView("Headers and body", () => storedRequest(id, true)),
 };
@@ -175,4 +216,6 @@ document.addEventListener("keydown", (event) => {
   byId("search-text").focus();
 });
 
-poll();
+window.addEventListener("hashchange", followLink);
+
+poll().then(() => location.hash && followLink());

@@ -1,8 +1,10 @@
 // The message list, newest first, with filters for time, route, consumer, state and body text.
 
 import {readJsonLines, requestWithToken} from "./api.js";
+import {setViewLink} from "./dialog.js";
 import {el, errorText, labelled, select, tableHead} from "./dom.js";
 import {formatCount, formatTimestamp} from "./format.js";
+import {linkTo} from "./links.js";
 import {messageLink} from "./messages.js";
 import {createPager, PAGE_SIZE} from "./pager.js";
 import {badge, messageState} from "./states.js";
@@ -34,16 +36,17 @@ function searchStatus(count, progress, isFinished) {
     progress.log_from_us && ` The log starts at ${formatTimestamp(progress.log_from_us)}.`);
 }
 
-/** Create the filter form. Returns it with a function that reads it as a query for /api/find. */
+/** Create the filter form. Returns it with functions that read it as a query for /api/find and as a link. */
 function filterForm({routes, consumers}, initial) {
-  const options = (all, names) => [["", all], ...names.map((name) => [name, name])];
-  const period = select("filter-period", PERIODS);
-  const since = el("input", {id: "filter-since", type: "datetime-local", value: toInputValue(Date.now() - CUSTOM_DEFAULT_MS)});
-  const until = el("input", {id: "filter-until", type: "datetime-local", value: toInputValue(Date.now())});
-  const range = el("div", {class: "range", hidden: true}, labelled("From", since), labelled("To", until));
+  // A link may name a removed route or consumer, which must not widen the search to all.
+  const options = (all, names, linked) => [["", all], ...[...new Set([...names, linked])].filter(Boolean).map((name) => [name, name])];
+  const period = select("filter-period", PERIODS, initial.period);
+  const since = el("input", {id: "filter-since", type: "datetime-local", value: toInputValue(Date.parse(initial.since) || Date.now() - CUSTOM_DEFAULT_MS)});
+  const until = el("input", {id: "filter-until", type: "datetime-local", value: toInputValue(Date.parse(initial.until) || Date.now())});
+  const range = el("div", {class: "range", hidden: period.value !== "custom"}, labelled("From", since), labelled("To", until));
   const controls = {
-    route: select("filter-route", options("All routes", routes)),
-    consumer: select("filter-consumer", options("All consumers", consumers.map(({name}) => name)), initial.consumer),
+    route: select("filter-route", options("All routes", routes, initial.route), initial.route),
+    consumer: select("filter-consumer", options("All consumers", consumers.map(({name}) => name), initial.consumer), initial.consumer),
     state: select("filter-state", [["", "All states"], ...STATES.map((state) => [state, messageState(state)[1]])], initial.state),
     text: el("input", {id: "filter-text", type: "search", value: initial.text, autocomplete: "off", spellcheck: "false"}),
   };
@@ -61,15 +64,21 @@ function filterForm({routes, consumers}, initial) {
     return query;
   }
 
+  function readLink() {
+    const values = Object.fromEntries(Object.entries(controls).map(([name, control]) => [name, control.value.trim()]));
+    const inUtc = ({value}) => period.value === "custom" && value && new Date(value).toISOString();
+    return linkTo("messages", {...values, period: period.value, since: inUtc(since), until: inUtc(until)});
+  }
+
   const form = el("form", {class: "filters", "aria-label": "Filters"},
     labelled("Time", period), labelled("Route", controls.route), labelled("Consumer", controls.consumer),
     labelled("State", controls.state), labelled("Body contains", controls.text), el("button", {id: "filter-search"}, "Search"), range);
-  return {form, readQuery};
+  return {form, readQuery, readLink};
 }
 
-/** `getCluster` returns the latest /api/cluster. `initial` can preset the consumer, state and text. */
+/** `getCluster` returns the latest /api/cluster. `initial` presets the filters, as the parameters of a link. */
 export function messageList(getCluster, initial, viewSignal) {
-  const {form, readQuery} = filterForm(getCluster(), initial);
+  const {form, readQuery, readLink} = filterForm(getCluster(), initial);
   let query = readQuery();
 
   async function loadPage(beforeId, signal, show) {
@@ -95,6 +104,7 @@ export function messageList(getCluster, initial, viewSignal) {
 
   const pager = createPager(loadPage, viewSignal, ["Newer", "Older"]);
   const search = () => {
+    setViewLink(readLink());
     query = readQuery();
     pager.restart();
   };

@@ -24,8 +24,11 @@ const deadLetterButtons = (number) => el("p", {class: "buttons"},
   actionButton("replay-letter", number, "Replay dead letter"),
   actionButton("purge-letter", number, "Purge dead letter", {class: "danger"}));
 
+/** Reasons of /api/why for which a message has a next attempt, but is not delayed by a failure. */
+const NOT_DELAYED = ["next", "backlog"];
+
 /** Return one consumer's recorded attempts, followed by the message's current state. */
-function deliverySteps({state, reason, why, do: advice, attempts, next_us: nextUs, letter, last: recorded}) {
+function deliverySteps({name, state, reason, why, do: advice, attempts, next_us: nextUs, letter, last: recorded}, id) {
   const unrecorded = attempts - recorded.length;
   const isFinal = ["delivered", "rejected", "filtered", "settled"].includes(state);
   const isInFlight = reason === "under_way";
@@ -44,11 +47,13 @@ function deliverySteps({state, reason, why, do: advice, attempts, next_us: nextU
     !endsWithAttempt && timelineStep(severity, isScheduled ? formatTime(nextUs) : "now", isScheduled ? "next attempt" : stateName,
       el("p", {}, withCode(`${why}.`)),
       !isFinal && advice !== NO_ACTION && adviceText(advice),
+      isScheduled && !NOT_DELAYED.includes(reason) && el("p", {class: "buttons"}, actionButton("retry", name, "Retry now", {"data-id": id})),
       letter !== null && state === "dead" && deadLetterButtons(letter)),
   ];
 }
 
 export async function messageTimeline(id) {
+  if (!isMessageId(id)) throw new Error("the link has no valid message ID");
   const message = await getJson(`/api/why/${id}`);
   const {accepted, consumers} = message;
   return [
@@ -57,7 +62,7 @@ export async function messageTimeline(id) {
     el("ol", {class: "timeline"}, timelineStep("ok", accepted ? formatTimestamp(accepted.at_us) : "", "accepted",
       accepted?.by && ` by node ${accepted.by}`, accepted?.client && ` from ${accepted.client}`,
       accepted?.target && [": ", el("code", {}, `${accepted.method} ${accepted.target}`), `, ${formatSize(accepted.body_bytes)}`])),
-    consumers.map((each) => el("section", {}, el("h3", {}, each.name), el("ol", {class: "timeline"}, deliverySteps(each)))),
+    consumers.map((each) => el("section", {}, el("h3", {}, each.name), el("ol", {class: "timeline"}, deliverySteps(each, id)))),
     !consumers.length && message.why && el("p", {}, withCode(`${message.why}. ${message.do}.`)),
     message.consumers_left_out > 0 && el("p", {class: "note"}, `${formatCount(message.consumers_left_out, "more consumer")} not shown.`),
     el("p", {class: "buttons"}, actionButton("request", id, "View headers and body")),

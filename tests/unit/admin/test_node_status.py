@@ -88,6 +88,7 @@ class Engine:
             acknowledged=LatencyHistogram(),
         )
         self.applier = SimpleNamespace(commit_latency=LatencyHistogram())
+        self.duplicates = SimpleNamespace(different={"/leads": 1}, uncompared={})
         self.backpressure = SimpleNamespace(
             is_disk_full=False,
             disk_space=DiskSpace(500, 1000),

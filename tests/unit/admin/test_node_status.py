@@ -63,9 +63,12 @@ class Engine:
         self.formats = LogFormatNegotiator("a", self.ledger)
         for name in self.connected - {"a"}:
             self.formats.record_peer_format(name, FORMAT)
-        self.member = SimpleNamespace(cluster="leads", peers=dict.fromkeys(names, ""))
+        self.member = SimpleNamespace(node="a", cluster="leads", peers=dict.fromkeys(names, ""))
         self.membership = SimpleNamespace(
-            is_voter=self.connected.__contains__, state=MembershipState.VOTER
+            is_voter=self.connected.__contains__,
+            state=MembershipState.VOTER,
+            member_names=names,
+            is_connected=self.connected.__contains__,
         )
         self.housekeeper = SimpleNamespace(
             relocator=SimpleNamespace(obstacle=None), missing_hash=SimpleNamespace(is_missing=False)

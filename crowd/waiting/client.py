@@ -199,7 +199,8 @@ class ConsumerResponseWait(msgspec.Struct, eq=False):
         self._is_disconnected = True
         if self._started is None:
             return None
-        position, consumer, pending = self._started
+        # Only once: a half-close timer must not respond to a client whose connection was lost.
+        (position, consumer, pending), self._started = self._started, None
         if pending.called:
             return None
         self.relay.results.cancel_delivery_wait(position, consumer, pending)

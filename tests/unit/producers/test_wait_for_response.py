@@ -17,6 +17,7 @@ from crowd.config.policy import (
 from crowd.model.errors import NoQuorumError
 from crowd.model.idempotency import DuplicateOfStoredMessage
 from crowd.model.message import Position
+from crowd.producers.traffic.recorder import ResponseCounter
 from crowd.waiting.client import CONDITIONAL_S, HALF_CLOSED_S
 from crowd.waiting.table import WaitingClientResult
 
@@ -285,6 +286,16 @@ def test_half_closed_producer_waits_only_for_grace_period(waiting, post):
     (answer,) = producer.answers
     assert (answer.status, answer.fields[b"crowd-state"]) == (200, b"accepted")
     assert producer.is_ending
+
+
+def test_producer_that_leaves_while_waiting_is_counted_once_as_accepted(waiting, post):
+    counter = waiting.producers.recorder = ResponseCounter(waiting.wall_us, None)
+    producer = accepted(waiting, post, b"Prefer: wait=10")
+    producer.channel.readConnectionLost()
+    producer.channel.connectionLost()
+    waiting.clock.advance(HALF_CLOSED_S + 1)
+    (found,) = counter.take_report().counts
+    assert (found.status, found.outcome, found.count) == (499, "accepted", 1)
 
 
 def test_half_closed_producer_gets_response_within_grace_period(waiting, post):

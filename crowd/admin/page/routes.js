@@ -15,7 +15,7 @@ const ROUTE_STATES = {CrowdRouteRejecting: ["critical", "Rejecting"], CrowdRoute
 const routeName = (route) => (route ? el("code", {}, route) : el("span", {class: "note"}, "No matching route"));
 
 function countCell(label, count, perS) {
-  return el("td", {"data-label": label}, formatNumber(count), perS > 0 && el("span", {class: "note"}, ` ${formatRate(Math.max(perS, 0.1))}`));
+  return el("td", {"data-label": label}, formatNumber(count), perS > 0 && el("span", {class: "note"}, ` (${formatRate(Math.max(perS, 0.1))})`));
 }
 
 function routeRow({route, problems, ...counts}, alert, isStored) {

@@ -17,7 +17,9 @@ from urllib.parse import unquote_plus
 
 import msgspec
 
+from crowd.http.server.headers import classify_headers
 from crowd.model.selector import MessageFieldSelector
+from crowd.model.struct import INTEGER_MAX
 from crowd.producers.traffic.recorder import without_userinfo
 from crowd.producers.url_rules import route_of_endpoint
 
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from crowd.config.loader import Configuration
+    from crowd.http.server.headers import ParsedRequestHeaders
     from crowd.http.server.request import Request
     from crowd.http.server.trusted_proxies import TrustedProxies
     from crowd.model.clock import Clock
@@ -147,7 +150,8 @@ class AccessLogger:
         headers = dict(request.raw_headers)
         referer = headers.get(b"Referer") or headers.get(b"referer")
         agent = headers.get(b"User-Agent") or headers.get(b"user-agent", b"")
-        fields, started_s, entries = request.fields, request.started_s, self._entries
+        started_s, entries = request.started_s, self._entries
+        fields = request.fields if started_s else _fields_of_undispatched(request)
         if not entries:
             self._clock.callLater(FLUSH_DELAY_S, self.flush)
         entries.append(
@@ -186,6 +190,15 @@ class AccessLogger:
             if self._secret_name.search(unquote_plus(name[1])):
                 return parameter[: name.end()] + REDACTED
         return parameter
+
+
+def _fields_of_undispatched(request: Request) -> ParsedRequestHeaders:
+    """Return what is usable of the headers of a request that was rejected while it was read."""
+    try:
+        fields = classify_headers(request.raw_headers)
+    except ValueError:
+        return request.fields
+    return fields if 0 <= (fields.length or 0) <= INTEGER_MAX else request.fields
 
 
 def _compile_any_of(words: Sequence[str]) -> re.Pattern[str]:

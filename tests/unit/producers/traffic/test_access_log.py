@@ -46,6 +46,15 @@ def test_stored_request_is_logged_with_its_producer_message_and_duration():
     }]  # fmt: skip
 
 
+@pytest.mark.parametrize(("length", "logged"), [(b"5000", 5000), (b"9" * 40, 0), (b"many", 0)])
+def test_request_rejected_before_its_body_is_logged_with_its_declared_size(length, logged):
+    node = Node(JSON)
+    node.send(head(b"POST", b"/leads", b"Content-Length: " + length))
+    assert [(each["route"], each["request_bytes"]) for each in node.entries()] == [
+        ("/leads", logged)
+    ]
+
+
 def test_proxied_request_is_logged_with_the_size_of_its_response():
     node = Node(JSON)
     node.open(head(b"GET", b"/app/x"))[1].protocol.dataReceived(OK)

@@ -150,7 +150,8 @@ def test_documented_commands_print_documented_output(operator):
             for file in Path(".crowd").glob("?.toml"):
                 file.write_text(f"{file.read_text()}\n{operator.here(text)}")
         elif language == "toml":
-            assert from_text(text, "the page").notify
+            configuration = from_text(text, "the page")
+            assert configuration.notify or configuration.node.access_log
         elif language == "sh" and "systemctl" not in text:
             operator.run(dedent(text))
             operator.reload()

@@ -33,6 +33,8 @@ ONLY_WITH_PROMTOOL = {
     "CrowdConsumerOrphaned",
     "CrowdStateDiverged",
     "CrowdLogPinned",
+    "CrowdRouteRejecting",
+    "CrowdRouteNeverAccepted",
 }
 LOW_BYTES = 450 << 20
 WITHIN_S = 150.0

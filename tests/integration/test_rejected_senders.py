@@ -14,6 +14,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+import requests
 
 from tests.integration.applications import serving
 from tests.integration.browser import ENTER, ESCAPE, LACK, Browser
@@ -67,6 +68,11 @@ def nodes(tmp_path_factory):
         with closing(Nodes(directory, size=2, extra=extra)) as made:
             made.receiver = receiver
             made.message = send(made, "a", b"the old secret")[1]["Crowd-Message-Id"]
+            # Responses that are reported in the same second have no order.
+            metrics = made.nodes["a"].admin + "/metrics"
+            eventually(
+                "its count", lambda: 'outcome="accepted"' in requests.get(metrics, timeout=60).text
+            )
             assert {send(made, name, b"the new secret")[0] for name in "ab" * 6} == {403}
             made.post("a", path="/wp-login.php")
             yield made

@@ -32,7 +32,7 @@ def complete(tmp_path):
 
 def test_commands_subcommands_options_and_values_are_completed(complete):
     assert complete("crowd ") == list(COMMANDS)
-    assert complete("crowd consumer re") == ["resume", "remove"]
+    assert complete("crowd consumer re") == ["resume", "retry", "remove"]
     assert complete("crowd dlq list --st") == ["--state"]
     assert complete("crowd dlq list --state d") == ["delivered", "dead"]
 

@@ -38,6 +38,7 @@ from crowd.delivery.scheduling.outcome import describe_result, describe_result_i
 from crowd.delivery.stats import DeliveryCounters
 from crowd.model.command import PurgeDeadLetters
 from crowd.model.errors import FatalError
+from crowd.model.instance_status import InstanceStatus  # noqa: TC001  as below
 from crowd.model.message import ConsumerId, Position  # noqa: TC001  msgspec reads the types of `DeliveryProgress`
 
 if TYPE_CHECKING:
@@ -92,6 +93,7 @@ class DeliveryProgress(msgspec.Struct, frozen=True):
     - ``last_error``: the full text of the latest failure among them. Only this field is private.
     - ``next_s``: the time until the next attempt, or None if none is scheduled.
     - ``per_s``: deliveries per second.
+    - ``addresses``: the health of each address of an HTTP consumer.
     - ``leader``: the node that reported this status, ``age_s`` ago.
     """
 
@@ -127,6 +129,7 @@ class DeliveryProgress(msgspec.Struct, frozen=True):
     cause: str = ""
     do: str = ""
     last_error: str = ""
+    addresses: tuple[InstanceStatus, ...] = ()
 
 
 class Dispatcher(Service):
@@ -690,6 +693,7 @@ def _add_pipeline_stats_to_progress(
         next_s=None if next_s is None else max(0.0, next_s - now_s),
         per_s=activity.throughput_per_s(now_s, stats.counts.delivered),
         answers=recent,
+        addresses=pipeline.instance_statuses(),
         cause=cause,
         do=advice,
         last_error=describe_result_in_full(failures[-1]) if failures else "",

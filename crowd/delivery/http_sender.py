@@ -1,7 +1,7 @@
 """HTTP sender: performs delivery attempts through treq.
 
 Converts every response or failure to an `AttemptResult`, and logs once how a consumer's redirects
-are interpreted. docs/internals/delivery.md has measurements from tests/bench/delivery.py.
+are interpreted.
 
 A 401 means that the request was not processed (RFC 9110, 15.5.2). If newer credentials are
 available, it is therefore sent once more within the same attempt, even to a consumer that is not
@@ -57,9 +57,9 @@ if TYPE_CHECKING:
     from crowd.delivery.formats.encoder import EncodedRequest
     from crowd.delivery.oauth2 import AccessToken
     from crowd.delivery.scheduling.outcome import AttemptResult
-    from crowd.http.client.instance import InstanceStatus
     from crowd.http.client.request import DeliveryMetadata, HTTPAddress
     from crowd.model.definition import ConsumerDefinition
+    from crowd.model.instance_status import InstanceStatus
     from crowd.model.message import Message
 
 _UNAUTHORIZED: Final = frozenset({401, 403})

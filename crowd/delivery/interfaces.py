@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Protocol, TypeAlias, runtime_checkable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from crowd.model.command import Command, Index
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.errors import CorruptEntryError
+    from crowd.model.instance_status import InstanceStatus
     from crowd.model.message import Message
     from crowd.replica.delivery_lease import DeliveryLease
     from crowd.replica.format_version import LogFormatNegotiator
@@ -82,6 +83,13 @@ class MessageSender(Protocol):
 
     def abort(self) -> None:
         """Abort the attempts in flight."""
+
+
+@runtime_checkable
+class BalancingSender(Protocol):
+    """A `MessageSender` that spreads attempts over the addresses of its destination."""
+
+    def instance_statuses(self) -> list[InstanceStatus]: ...
 
 
 SenderFactory: TypeAlias = "Callable[[ConsumerDefinition], MessageSender]"

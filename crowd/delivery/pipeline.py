@@ -24,6 +24,7 @@ from crowd.delivery.dead_letter_loader import DeadLetterLoader
 from crowd.delivery.filter_scanner import FilterScanner, UndeliverableByFilterError
 from crowd.delivery.formats.conversion import convert_body
 from crowd.delivery.health import ConsumerHealth
+from crowd.delivery.interfaces import BalancingSender
 from crowd.delivery.message_reader import REPAIR_WAIT_S, MessageReader, inspects_message_content
 from crowd.delivery.progress_reporter import ProgressReporter, restore_retry_state
 from crowd.delivery.replay_barrier import BARRIER_POLL_S, SameKeyReplayBarrier
@@ -61,6 +62,7 @@ if TYPE_CHECKING:
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.clock import Clock
     from crowd.model.definition import ConsumerDefinition
+    from crowd.model.instance_status import InstanceStatus
     from crowd.model.message import ConsumerId, Message, Position
 
 TAKEOVER_DELAY_S: Final = 1.5
@@ -249,6 +251,10 @@ class DeliveryPipeline:
     @property
     def has_invalid_definition(self) -> bool:
         return self._sender is None
+
+    def instance_statuses(self) -> tuple[InstanceStatus, ...]:
+        sender = self._sender
+        return tuple(sender.instance_statuses()) if isinstance(sender, BalancingSender) else ()
 
     @property
     def breaker_open_duration_s(self) -> float:

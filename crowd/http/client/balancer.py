@@ -13,7 +13,8 @@ import math
 from typing import TYPE_CHECKING, Final
 
 from crowd.http.client.endpoint import NamedServer
-from crowd.http.client.instance import Instance, InstanceState, InstanceStatus
+from crowd.http.client.instance import FAILING_AVOID_S, Instance
+from crowd.model.instance_status import InstanceState, InstanceStatus
 from crowd.sockets.error_text import describe_failure
 
 if TYPE_CHECKING:
@@ -59,7 +60,7 @@ class Balancer:
     def __init__(self, clock: Clock, servers: Sequence[Server], probe_timeout_s: float) -> None:
         """`probe_timeout_s` is how long the result of a probe is awaited before the next one."""
         self._clock = clock
-        self._probe_timeout_s = probe_timeout_s
+        self._probe_timeout_s = min(probe_timeout_s, FAILING_AVOID_S[1])
         self._fixed: list[Instance] = []
         self._names: list[_ResolvedName] = []
         for index, server in enumerate(servers):
@@ -80,11 +81,11 @@ class Balancer:
     # --- Choosing ---------------------------------------------------------------------------------
 
     def choose(self, now_s: float, excluded: Container[Instance] = ()) -> Instance | None:
-        """Return the best instance that is not `excluded`, or None if none is known."""
+        """Return the best instance that is not `excluded`; None if only a lookup can supply one."""
         if now_s >= self._refresh_s:
             self.refresh()
         instances = self._instances
-        if len(instances) == 1 and not excluded:
+        if len(instances) == 1 and not (excluded or instances[0].is_down):
             return instances[0]
 
         def rank(instance: Instance) -> tuple[int, float, int]:
@@ -95,10 +96,14 @@ class Balancer:
             return (1 if instance.is_unreachable else 2), load, instance.last_turn
 
         chosen = min((each for each in instances if each not in excluded), key=rank, default=None)
-        if chosen is not None:
-            self._turn = chosen.last_turn = self._turn + 1
-            if chosen.is_down and now_s >= chosen.avoided_until_s:  # one probe at a time
-                chosen.avoided_until_s = now_s + self._probe_timeout_s
+        if chosen is None:
+            return None
+        if now_s < chosen.avoided_until_s:
+            if any(name.is_resolving and now_s >= name.expires_s for name in self._names):
+                return None  # another name may be about to yield a healthy instance
+        elif chosen.is_down:  # one probe at a time
+            chosen.avoided_until_s = now_s + self._probe_timeout_s
+        self._turn = chosen.last_turn = self._turn + 1
         return chosen
 
     def has_healthy_instance(self, besides: Instance) -> bool:
@@ -163,7 +168,7 @@ class Balancer:
         self._instances = [*self._fixed, *(each for name in current for each in name.instances)]
         self._instances.sort(key=lambda instance: instance.server_index)
         for instance in self._instances:
-            instance.has_peers = len(self._instances) > 1
+            instance.has_peers = max(len(self._instances), len(self._fixed) + len(self._names)) > 1
             instance.needs_successes = True
 
     # --- Status -----------------------------------------------------------------------------------

@@ -16,11 +16,11 @@ up. If a stopping instance refuses request 2 and then completes request 1, it st
 from __future__ import annotations
 
 import math
-from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
-import msgspec
 from twisted.logger import Logger
+
+from crowd.model.instance_status import InstanceState
 
 if TYPE_CHECKING:
     from crowd.http.client.connection import ClientConnection
@@ -44,24 +44,6 @@ _WEIGHT_MIN: Final = 0.1
 
 LOG_EVERY_S: Final = 60.0
 """Minimum interval between log lines about one instance going down, in case it flaps."""
-
-
-class InstanceState(StrEnum):
-    UP = "up"
-    RECOVERING = "recovering"
-    DOWN = "down"
-    UNUSED = "unused"
-    """Never reachable, but the same name works over the other IP version, as ``localhost`` may."""
-
-
-class InstanceStatus(msgspec.Struct, frozen=True):
-    """One address as reported to operators. `failures` counts since the pool was created."""
-
-    address: str
-    state: InstanceState
-    in_flight: int = 0
-    failures: int = 0
-    last_error: str = ""
 
 
 class Instance:

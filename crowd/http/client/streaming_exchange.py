@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.http.client.connection import ClientConnection
+    from crowd.http.client.instance import Instance
     from crowd.http.client.proxy_headers import ProxiedResponseHead
 
 SENT_BYTES_MAX: Final = 64 << 10
@@ -36,7 +37,8 @@ Linux start at 16 and 64 KiB.
 class CompleteResponse(TwistedResponseAdapter):
     """An upstream response that was received in full, so its body needs no streaming."""
 
-    def __init__(self, head: ProxiedResponseHead, body: bytes) -> None:
+    def __init__(self, head: ProxiedResponseHead, body: bytes, instance: Instance) -> None:
+        self.instance = instance
         self.head = head
         self.code = head.status
         self.phrase = head.phrase
@@ -60,6 +62,7 @@ class StreamedResponse(TwistedResponseAdapter):
         self.head = head
         self.code = head.status
         self.phrase = head.phrase
+        self.instance = connection.instance
         self.paused = True  # until `deliverBody`
         self._connection: ClientConnection | None = connection
         self._buffered: list[bytes] = []
@@ -171,7 +174,7 @@ class StreamedResponseExchange(HTTPExchange):
         if connection.is_complete and not self._streams_request:
             chunks, connection.body_chunks = connection.body_chunks, []
             connection.release_to_pool()
-            self.succeed(CompleteResponse(head, b"".join(chunks)))
+            self.succeed(CompleteResponse(head, b"".join(chunks), connection.instance))
             return
         response = self._response = StreamedResponse(head, connection, self._abandon_response)
         self.body = b""  # the request is not sent again

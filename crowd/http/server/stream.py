@@ -73,7 +73,7 @@ class ResponseStream:
 
     def __init__(self, request: Request, source: ResponseBodySource) -> None:
         """Attach the stream to `request`. The handler must then respond only through the stream."""
-        self._request = request
+        self.request = request
         self._channel = request.connection
         self._source = source
         request.stream = self
@@ -91,7 +91,7 @@ class ResponseStream:
         must limit how many requests it has started.
         """
         self._start = start
-        if self._channel.is_first_in_pipeline(self._request):
+        if self._channel.is_first_in_pipeline(self.request):
             self.on_earlier_responses_sent()
 
     def send_head(self, head: ProxiedResponseHead, body: bytes | None = None) -> None:
@@ -101,7 +101,7 @@ class ResponseStream:
         """
         if self.phase is not _AWAITING_HEAD:
             return
-        request = self._request
+        request = self.request
         end = KEEP_ALIVE_HEADER if request.keep_alive else CLOSE_HEADER
         if head.length is None:
             if head.switches_protocol:
@@ -136,8 +136,8 @@ class ResponseStream:
 
     def close_as_incomplete(self) -> None:
         """Close the connection after what was written, without marking the body as complete."""
-        if self.phase is _STREAMING and not self._request.is_http_10:
-            self._request.keep_alive = self._chunked = False
+        if self.phase is _STREAMING and not self.request.is_http_10:
+            self.request.keep_alive = self._chunked = False
             self._channel.stop_accepting_requests()
             self.end()
         else:
@@ -147,9 +147,9 @@ class ResponseStream:
         """Send the error `reply` if no response has begun; otherwise abort the connection."""
         if self.phase is _AWAITING_HEAD:
             self.phase = _CLOSED
-            self._request.stream = self._start = None
+            self.request.stream = self._start = None
             self._source.on_stream_closed(complete=False)
-            self._request.reply(reply)
+            self.request.reply(reply)
         else:
             self.abort()
 
@@ -163,7 +163,7 @@ class ResponseStream:
         """Send a complete response instead of streaming, unless the stream has already begun."""
         if self.phase is _AWAITING_HEAD:
             self.phase = _CLOSED
-            request = self._request
+            request = self.request
             request.stream = None
             request.reply(reply, extra)
             self._source.on_stream_closed(complete=True)
@@ -184,8 +184,8 @@ class ResponseStream:
         if self._start is not None and self.phase is _AWAITING_HEAD:
             start, self._start = self._start, None
             start()
-            if not self._request.finished:  # a complete reply has already released its budget
-                self._channel.release_request_body(self._request)
+            if not self.request.finished:  # a complete reply has already released its budget
+                self._channel.release_request_body(self.request)
         if self.phase is not _READY:
             return
         if self._channel.is_write_blocked:
@@ -193,7 +193,7 @@ class ResponseStream:
             self.deadline_s = min(self.deadline_s, unread_until_s)
             return
         self.deadline_s = _INF
-        self._channel.release_request_body(self._request)
+        self._channel.release_request_body(self.request)
         data, self._head = self._head, b""
         if self._is_complete:
             self.phase = _FLUSHING
@@ -229,7 +229,7 @@ class ResponseStream:
     def on_connection_lost(self) -> None:
         if self.phase is not _CLOSED:
             if self.phase is _AWAITING_HEAD or self.phase is _READY:
-                self._channel.release_request_body(self._request)
+                self._channel.release_request_body(self.request)
             self._close(complete=False)
 
     def _write_or_buffer(self, data: bytes) -> None:
@@ -244,12 +244,12 @@ class ResponseStream:
         """End the stream once the write buffer has drained. Until then it counts as in flight."""
         if self.phase is _FLUSHING and not self._channel.is_write_blocked:
             self._close(complete=True)
-            self._channel.on_stream_complete(self._request)
+            self._channel.on_stream_complete(self.request)
 
     def _close(self, *, complete: bool) -> None:
         self.phase = _CLOSED
         self._start = None
-        self._request.finished = True
-        self._request.stream = None  # break the reference cycle, which keeps the source alive
-        self._channel.record_stream(self._request, self._status, self._body_bytes)
+        self.request.finished = True
+        self.request.stream = None  # break the reference cycle, which keeps the source alive
+        self._channel.record_stream(self.request, self._status, self._body_bytes)
         self._source.on_stream_closed(complete=complete)

@@ -212,6 +212,7 @@ class ProxiedRequest:
             "the upstream's response must arrive before the client's stream closes"
         )
         counters.count_response(head.status)
+        stream.request.upstream = response.instance.endpoint.authority
         if self._cors and _ALLOW_ORIGIN not in b"\n" + head.lines.lower():
             head = msgspec.structs.replace(head, lines=head.lines + serialize_headers(self._cors))
         if type(response) is CompleteResponse:

@@ -9,7 +9,7 @@ from itertools import count, pairwise
 import pytest
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.error import ConnectError
-from twisted.internet.task import Clock
+from twisted.internet.task import Clock, deferLater
 from twisted.python.failure import Failure
 
 from crowd.http.client.balancer import DNS_EXPIRY_S, DNS_REFRESH_S
@@ -414,6 +414,21 @@ def test_addresses_outlive_a_dns_failure_only_briefly(hangs):
         (status,) = service.pool.balancer.statuses()
         assert (status.address, status.state) == ("api:80", "down")
         assert status.last_error == service.results[-1].value.detail == "api: DNS lookup failed"
+
+
+def test_hung_instance_is_not_chosen_because_its_name_resolves_first():
+    service = Service(2)
+    hung, healthy = service.servers
+    names = [
+        NamedServer("a:80", lambda: succeed([hung])),
+        NamedServer("b:80", lambda: deferLater(service.clock, LATENCY_S, lambda: [healthy])),
+    ]
+    service.pool = Pool(service.clock, names, TIMEOUT_S, secure=False)
+    hung.mode = "hang"
+    for _ in range(2):  # until it is avoided for longer than the addresses are cached
+        assert service.call() == 200
+        service.wait(DNS_EXPIRY_S)
+    assert service.call(b"POST") == 200
 
 
 # --- Random faults ---

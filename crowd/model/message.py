@@ -66,6 +66,12 @@ No version of crowd stores a producer's own ``Crowd-*`` headers, so it cannot be
 internal headers it is delivered, also by older versions, which treat it as an ordinary header.
 """
 
+ISSUER_HEADER: Final = b"Crowd-Issuer"
+SUBJECT_HEADER: Final = b"Crowd-Subject"
+"""Headers that admission adds to record a verified token's user. Like `PRODUCER_HEADER`, they are
+delivered and cannot be forged.
+"""
+
 _PREFIX: Final = b"\x88" + pack(FORMAT)  # CBOR: array of eight items, starting with the format
 _UINT64: Final = Struct(">BQ")  # CBOR: 8-byte unsigned integer
 _HEAD_BYTES_MAX: Final = 5
@@ -116,6 +122,17 @@ def producer_name(message: Message) -> str:
         if name == PRODUCER_HEADER:
             return value.decode("utf-8", "replace")
     return ""
+
+
+def verified_user(message: Message) -> tuple[bytes, bytes] | None:
+    """Return the issuer and subject of the token that authenticated the request, in ASCII."""
+    subject = b""
+    for name, value in reversed(message.headers):
+        if name == SUBJECT_HEADER:
+            subject = value
+        elif subject:  # admission puts the issuer directly before the subject
+            return value, subject
+    return None
 
 
 def encode_message(message: Message) -> bytes:

@@ -40,6 +40,8 @@ OPTIONAL_COLUMNS: Final = {
     "crowd_method": _TEXT,
     "crowd_target": _TEXT,
     "crowd_producer": _TEXT,
+    "crowd_issuer": _TEXT,
+    "crowd_subject": _TEXT,
     "crowd_accepted_at": frozenset({"timestamptz"}),
     "crowd_content_encoding": _TEXT,
 }

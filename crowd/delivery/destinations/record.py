@@ -5,7 +5,7 @@ The encoding is pure, so every attempt sends the same bytes.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -14,7 +14,7 @@ from crowd.config.key_format import unquotes_json_ordering_keys
 from crowd.delivery.formats.cloudevents import EVENT_CONVERTER_BY_FORM
 from crowd.delivery.scheduling.order import ALL, OrderingKeyExtractor
 from crowd.http.client.request import to_origin_form
-from crowd.model.message import producer_name
+from crowd.model.message import producer_name, verified_user
 from crowd.model.units import format_timestamp
 
 if TYPE_CHECKING:
@@ -23,6 +23,10 @@ if TYPE_CHECKING:
     from crowd.http.client.request import DeliveryMetadata
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import Message, Position
+
+_HEADERS_SENT_AS_ATTRIBUTES: Final = frozenset(
+    {b"content-encoding", b"crowd-producer", b"crowd-issuer", b"crowd-subject"}
+)
 
 
 class QueueRecord(msgspec.Struct, frozen=True, gc=False):
@@ -67,7 +71,7 @@ class QueueRecordEncoder:
         self._has_text_keys = unquotes_json_ordering_keys(definition)
         self._passed_headers = {
             name.lower().encode() for name in options.PASS_HEADERS.value_or_default(definition)
-        } - {b"content-encoding", b"crowd-producer"}  # these are attributes
+        } - _HEADERS_SENT_AS_ATTRIBUTES
         self._to_event = EVENT_CONVERTER_BY_FORM.get(definition.form)
 
     def encode(self, message: Message, metadata: DeliveryMetadata) -> QueueRecord:
@@ -108,4 +112,6 @@ def _request_metadata_headers(message: Message) -> list[tuple[str, str]]:
     ]
     if producer := producer_name(message):
         attributes.append(("crowd-producer", producer))
+        if user := verified_user(message):
+            attributes += ("crowd-issuer", user[0].decode()), ("crowd-subject", user[1].decode())
     return attributes

@@ -26,7 +26,7 @@ from crowd.delivery.formats.json_body import (
 )
 from crowd.http.client.request import to_origin_form
 from crowd.model.cloudevent import EVENT_MEDIA_TYPE, encode_header_value
-from crowd.model.message import producer_name
+from crowd.model.message import producer_name, verified_user
 from crowd.model.units import format_timestamp
 
 if TYPE_CHECKING:
@@ -79,6 +79,8 @@ def _extension_attributes(
     ]
     if producer := producer_name(message):
         attributes.append((b"crowdproducer", producer.encode()))
+        if user := verified_user(message):
+            attributes += (b"crowdissuer", user[0]), (b"crowdsubject", user[1])
     return attributes
 
 

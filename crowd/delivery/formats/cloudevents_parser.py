@@ -31,7 +31,9 @@ DECODED_BYTES_MAX: Final = 4 << 20
 """Maximum decompressed size of an event, limited because decoding blocks the reactor."""
 
 _NAME: Final = re.compile(r"[a-z0-9]+\Z")
-_CROWD_ATTRIBUTES: Final = ("crowdposition", "crowdmethod", "crowdacceptedat", "crowdproducer")
+_CROWD_ATTRIBUTES: Final = (
+    "crowdposition", "crowdmethod", "crowdacceptedat", "crowdproducer", "crowdissuer", "crowdsubject",
+)  # fmt: skip
 """Removed from a posted event in any letter case, since some SDKs lowercase attribute names."""
 
 _REQUIRED: Final = ("id", "source", "type")

@@ -7,6 +7,7 @@ import json
 import pytest
 
 from crowd.config.loader import from_text
+from crowd.delivery.destinations.record import QueueRecordEncoder
 from crowd.delivery.formats.encoder import RequestEncoder
 from crowd.http.client.request import DeliveryMetadata, parse_destination
 from crowd.model.command import ApplyConfig
@@ -21,7 +22,13 @@ VISITOR = (
     (b"Authorization", b"Bearer visitor"), (b"X-Shop", b"7"), (b"Via", b"1.1 crowd"), PRODUCER,
 )  # fmt: skip
 EVENT = {"specversion": "1.0", "id": "1", "source": "/", "type": "t"}
-CLAIMS = {"crowdproducer": "admin", "CrowdProducer": "admin", "crowdacceptedat": "admin"}
+CLAIMS = {
+    "crowdproducer": "admin",
+    "CrowdProducer": "admin",
+    "crowdacceptedat": "admin",
+    "crowdsubject": "admin",
+    "crowdissuer": "admin",
+}
 
 
 def consumer(settings):
@@ -99,6 +106,17 @@ def test_event_attributes_come_only_from_crowd(mode, producer):
     assert event["crowdacceptedat"] == binary["ce-crowdacceptedat"] == ACCEPTED_AT
     expected = "shop" if producer else None
     assert event.get("crowdproducer") == binary.get("ce-crowdproducer") == expected
+
+
+def test_verified_user_reaches_every_kind_of_consumer():
+    user = (b"Crowd-Issuer", b"https://login.example"), (b"Crowd-Subject", b"alice")
+    stored = message([*user, PRODUCER, EVENT_MARK])
+    assert sent_headers("forward_headers = []", stored)["Crowd-Subject"] == "alice"
+    batch = encoder('batch.format = "cloudevents"').encode_batch([(stored, METADATA)])
+    (event,) = json.loads(batch.body)
+    assert (event["crowdissuer"], event["crowdsubject"]) == ("https://login.example", "alice")
+    record = QueueRecordEncoder(consumer("")).encode(stored, METADATA)
+    assert ("crowd-subject", "alice") in record.attributes
 
 
 def test_stored_get_with_a_body_template_is_sent_as_post():

@@ -133,6 +133,7 @@ def test_attributes_go_into_their_columns_or_else_into_headers():
     assert row(compressed, JSON, "gzip", "bytea", OPTIONAL_COLUMNS) == {
         "id": "id", "position": 7, "key": None, "headers": {}, "body": compressed,
         "crowd_method": "DELETE", "crowd_target": "/leads/7?a=1", "crowd_producer": None,
+        "crowd_issuer": None, "crowd_subject": None,
         "crowd_accepted_at": datetime(2023, 11, 14, 22, 13, 20, 7, UTC), "crowd_content_encoding": "gzip",
     }  # fmt: skip
 

@@ -29,6 +29,7 @@ REQUIRES = [
     "cbor2>=6.2.1",  # can restrict nesting depth, indefinite lengths and map key types
     "google-crc32c>=1.6.0",  # CRC-32C in C; wheels for 3.13
     "msgspec>=0.21.0",  # frozen structs; its errors derive from ValueError
+    "joserfc>=1.8.0",  # verifies JWTs; older versions are untested
     "prometheus-client>=0.21.0",
     "zope.interface>=8.0",  # the version that Twisted requires
     "argcomplete>=3.6",  # imported only for shell completion

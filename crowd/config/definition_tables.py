@@ -23,6 +23,7 @@ from crowd.model.selector import route_regex
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
+    from crowd.config.policy import JwtPolicy
     from crowd.config.table_reader import TableReader
 
 RESERVED_PATH_PREFIX: Final = "/.crowd"
@@ -32,7 +33,7 @@ _UPSTREAM_KEYS: Final = (
     "response_buffering",
 )  # fmt: skip
 
-_LOOPBACK_HOST: Final = re.compile(r"localhost|127(\.[0-9]+){3}|::1")
+LOOPBACK_HOST: Final = re.compile(r"localhost|127(\.[0-9]+){3}|::1")
 
 
 class ParsedRoute(NamedTuple):
@@ -68,7 +69,7 @@ def read_route(table: TableReader) -> ParsedRoute:
         )
     if not is_proxy and not route.methods and table.has("methods"):
         table.add_problem("methods", 'at least one method, or reads = "proxy"')
-    _check_tls_and_egress_settings(table, "upstream", route.upstream or "", route)
+    check_tls_and_egress_settings(table, "upstream", route.upstream or "", route)
     _check_tls_server_name(table, route.upstream or "")
     _check_credentials(table, options.UPSTREAM_LOGIN, route)
     return ParsedRoute(route, stores)
@@ -104,7 +105,7 @@ def read_consumer(table: TableReader, route_paths: frozenset[str] | None) -> Con
     _check_status_rules(table.subtable("on_status"), consumer)
     token_url = options.OAUTH2.token_url.value_or_default(consumer) or ""
     tls_url = token_url if token_url.startswith("https://") else consumer.url
-    _check_tls_and_egress_settings(table, "url", tls_url, consumer)
+    check_tls_and_egress_settings(table, "url", tls_url, consumer)
     _check_tls_server_name(table, consumer.url)
     _check_credentials(table, options.LOGIN, consumer)
     _check_oauth2(table, consumer)
@@ -150,14 +151,17 @@ def read_notify_table(root: TableReader) -> ConsumerDefinition | None:
         "notify", origin, url[len(origin) :], (), 1, None, 15_000_000, "none", "now",
         RetryPolicy(0, 1.0, 0, 0), 0, "refuse", **fields,
     )  # fmt: skip
-    _check_tls_and_egress_settings(table, "url", url, notify)
+    check_tls_and_egress_settings(table, "url", url, notify)
     _check_credentials(table, options.NOTIFY_LOGIN, notify)
     table.check_unknown_keys()
     return notify
 
 
-def _check_tls_and_egress_settings(
-    table: TableReader, url_key: str, url: str, definition: ConsumerDefinition | RouteDefinition
+def check_tls_and_egress_settings(
+    table: TableReader,
+    url_key: str,
+    url: str,
+    definition: ConsumerDefinition | RouteDefinition | JwtPolicy,
 ) -> None:
     """Report TLS and egress settings that are incomplete, ignored or in conflict with `url`."""
     tls = definition.proof
@@ -217,7 +221,7 @@ def _check_oauth2(table: TableReader, consumer: ConsumerDefinition) -> None:
         if name.lower() == "authorization":
             table.add_problem("headers", "no Authorization header, because auth.oauth2 is set")
     token_url = urlsplit(options.OAUTH2.token_url.value_or_default(consumer) or "")
-    if token_url.scheme == "http" and not _LOOPBACK_HOST.fullmatch(token_url.hostname or ""):
+    if token_url.scheme == "http" and not LOOPBACK_HOST.fullmatch(token_url.hostname or ""):
         auth.subtable("oauth2").warn(
             "token_url", "uses plain HTTP, which exposes the client secret and tokens; use https://"
         )

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from crowd.config import (
+    access_tables,
     aliases,
     definition_tables,
     key_format,
@@ -70,6 +71,8 @@ _DEFAULTS_OF_LATER_POLICY_FIELDS: Final = {
     "options": (),
     "reply": None,
     "handshake": None,
+    "allow_from": None,
+    "jwt": None,
 }
 """Omitted from the file hash, which then equals the hash that version 0.1.0 computes."""
 
@@ -323,6 +326,7 @@ def _parse_configuration(root: TableReader) -> Configuration:
     routes, pass_through, policies = _read_routes(root, limits.body_bytes, idempotency)
     consumers, variables, without_concurrency = _read_consumers(root, routes, pass_through, limits)
     _check_routes_that_relay_responses(report, routes, policies, consumers)
+    access_tables.warn_if_batches_drop_users(report, routes, consumers)
     for name, count, maximum in (
         ("route", len(routes) + len(pass_through), ROUTES_MAX),
         ("consumer", len(consumers), CONSUMERS_MAX),
@@ -369,6 +373,8 @@ def _read_routes(
         policy = policy_tables.read_admission_policy(table, route, body_bytes_max)
         if stores:
             policy_tables.check_route_response_conflicts(table, route, policy)
+            access_tables.warn_if_reads_bypass_jwt(table, route, policy)
+            route = access_tables.with_access_control_marks(route, policy)
             stored.append(
                 policy_tables.add_deduplication_keys_to_route(table, route, policy, key_limits)
             )

@@ -326,8 +326,13 @@ ADMISSION.add_field("wait", policy_types.WAIT, lambda context: "10 s" if context
     whole seconds. The default is `"0 s"`, or `"10 s"` with `response_from = "upstream"`.""", "wait_s",
     type_for=lambda context: policy_types.UPSTREAM_WAIT if context["response_from"] == "upstream" else policy_types.WAIT)
 ADMISSION.add_field("require", enum_type("all", "any"), "all", """
-    Whether a producer must pass all of the route's authentication methods (API key, signature, client certificate)
-    or any one of them.""")
+    Whether a producer must pass all of the route's authentication methods (API key, signature, client certificate, JWT)
+    or any one of them. A JWT that is present must always be valid.""")
+ADMISSION.add_field("allow_from", policy_types.CLIENT_NETWORKS, None, """
+    [Client networks](../post.md#restrict-client-addresses) that may use the route, for reads too. Other clients get 403.
+    If not set, every client may. On a route that stores requests, it needs log format 4.""")
+USES_ALLOW_FROM: Final = ROUTE.add_key_not_settable_in_file("allow_from", FLAG, since_format=4)
+"""A replicated mark: an older member would accept requests from every address."""
 
 _API_KEY: Final = ADMISSION.add_table("key", policy.ApiKeyPolicy, """
     One `[[route.key]]` table for each [producer with an API key](../post.md#api-keys), at most 1,000.""",
@@ -390,6 +395,25 @@ _CLIENT_CERTIFICATE.add_field("names", policy_types.CERTIFICATE_NAMES, REQUIRED,
     Accepted names; the certificate must match at least one. `cn` matches the subject's common name, and the other prefixes
     match subject alternative names.""")
 
+_JWT: Final = ADMISSION.add_table("jwt", policy.JwtPolicy, """
+    Requires a [JSON Web Token](../post.md#json-web-tokens-jwt) in `Authorization: Bearer`, and tells consumers its issuer and
+    subject. `jwt.tls` and `jwt.egress` apply to fetching the signing keys. On a route that stores requests, it needs log format 4.""",
+    is_optional=True)
+_JWT.add_field("issuer", policy_types.ISSUER, REQUIRED, """
+    The `iss` claim that tokens must have. It must match exactly, including any final slash.""")
+_JWT.add_field("audience", policy_types.AUDIENCES, REQUIRED, """
+    Accepted values of the `aud` claim. Use your API's identifier: with a client ID, ID tokens would be accepted too.""")
+_JWT.add_field("jwks_url", value_types.WEBHOOK_URL, None, """
+    URL of the issuer's JSON Web Key Set. If not set, it is read from `/.well-known/openid-configuration` under `issuer`.""")
+_JWT.add_field("leeway", duration_s_type("0 s", "5 min"), "5 s", """
+    Clock skew that is tolerated for the `exp` and `nbf` claims, in whole seconds.""", "leeway_s")
+_JWT.add_field("forward_token", FLAG, False, """
+    Whether to keep the `Authorization` header. The token is then stored in the log and in backups, and may have expired when
+    it is delivered.""")
+_add_tls_and_egress_keys(_JWT)
+USES_JWT: Final = ROUTE.add_key_not_settable_in_file("jwt", FLAG, since_format=4)
+"""A replicated mark: an older member would accept requests without a valid token."""
+
 _CORS: Final = ADMISSION.add_table("cors", policy.CorsPolicy, """
     Enables CORS, so that [web pages on other origins can send requests](../post.md#browsers-and-cors).""",
     is_optional=True)
@@ -397,7 +421,8 @@ _CORS.add_field("origins", policy_types.CORS_ORIGINS, REQUIRED, """
     Allowed values of the `Origin` header. `*.` before a domain matches its subdomains at any depth, `["*"]` matches
     every origin, and `"null"` matches pages without an origin, such as local files. Same-host requests are always allowed.""")
 _CORS.add_field("headers", policy_types.CORS_HEADERS, ["Content-Type", "Idempotency-Key"], """
-    Request headers that a page may set; `["*"]` allows all. If the route requires an API key, list the header that carries the key.""")
+    Request headers that a page may set; `["*"]` allows all. If the route requires an API key, list the header that carries the key.
+    With `jwt`, `Authorization` is always allowed.""")
 _CORS.add_field("expose", policy_types.CORS_HEADERS, ["Crowd-Message-Id", "Retry-After"], """
     Response headers that scripts on other origins may read (`Access-Control-Expose-Headers`).""")
 _CORS.add_field("credentials", FLAG, False, """

@@ -11,6 +11,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from crowd.model.definition import EgressRules, TlsFiles  # noqa: TC001  msgspec reads annotations
+
 UNIX: Final = "unix"
 """The trusted-proxy entry for clients on a UNIX socket, which have no IP address."""
 
@@ -124,6 +126,22 @@ class CertificatePolicy(msgspec.Struct, frozen=True):
     names: tuple[str, ...]
 
 
+class JwtPolicy(msgspec.Struct, frozen=True):
+    """Which bearer tokens a route accepts, and where their signing keys are.
+
+    Without ``jwks_url``, OpenID discovery finds the keys. ``proof`` and ``reach`` are the TLS
+    settings and egress rules for fetching them, named as in a consumer's definition.
+    """
+
+    issuer: str
+    audience: tuple[str, ...]
+    jwks_url: str | None
+    leeway_s: float
+    forward_token: bool
+    proof: TlsFiles
+    reach: EgressRules
+
+
 class CorsPolicy(msgspec.Struct, frozen=True):
     """A route's CORS settings. The origin ``*`` matches any origin."""
 
@@ -188,6 +206,7 @@ class AdmissionPolicy(msgspec.Struct, frozen=True):
     - ``many``: whether one request may contain several messages.
     - ``idempotency``: where the deduplication key is: ``header``, ``event`` or in selectors.
     - ``decoded_bytes_max``: the limit on a body decompressed for ``many`` or ``idempotency``.
+    - ``allow_from``: the client networks that may use the route.
     - ``options``: further keys, as pairs of name and JSON text (`crowd.config.schema`).
     """
 
@@ -209,6 +228,8 @@ class AdmissionPolicy(msgspec.Struct, frozen=True):
     options: tuple[tuple[str, str], ...] = ()
     reply: CustomReply | None = None
     handshake: WebhookHandshakePolicy | None = None
+    allow_from: tuple[str, ...] | None = None
+    jwt: JwtPolicy | None = None
 
     @property
     def idempotency_selectors(self) -> tuple[str, ...]:
@@ -217,7 +238,7 @@ class AdmissionPolicy(msgspec.Struct, frozen=True):
 
     @property
     def requires_auth(self) -> bool:
-        return bool(self.keys or self.signature or self.certificates)
+        return bool(self.keys or self.signature or self.certificates or self.jwt)
 
     @property
     def admits_every_request(self) -> bool:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.config import options
+from crowd.config import access_tables, options
 from crowd.config.encoding import decode_text_file
 from crowd.config.json_schema import compile_schema
 from crowd.config.policy import (
@@ -62,6 +62,7 @@ def read_admission_policy(
         path, definition.methods, decoded_bytes_max=decoded_bytes_max, **fields
     )
     _check_producer_credentials(route, policy)
+    policy = access_tables.check_jwt_policy(route, policy)
     if policy.cors is not None:
         _check_cors(route.subtable("cors"), policy.cors)
     if policy.rate is not None and policy.rate.by == "credential" and not policy.requires_auth:

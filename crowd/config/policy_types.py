@@ -39,6 +39,9 @@ HASHES_MAX: Final = 8
 DEPTH_MAX: Final = 512
 """Maximum JSON nesting: far below decoders' recursion limits, far above real documents' ten."""
 
+CLIENT_NETWORKS_MAX: Final = 1_024
+"""Maximum entries of ``allow_from``. Webhook providers publish up to a few hundred networks."""
+
 _EMPTY_SHA256 = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
 _ORIGIN = r"[a-z][a-z0-9+.-]*://(\*\.)?([a-z0-9_.-]+|\[[0-9a-f:.]+\])(:[0-9]{1,5})?"
 
@@ -97,6 +100,14 @@ def _parse_trusted_proxy(value: Any) -> str:
     if type(value) is not str:
         raise ValueError
     return UNIX if value == UNIX else str(ipaddress.ip_network(value))
+
+
+def _parse_client_network(value: Any) -> str:
+    network = _parse_trusted_proxy(value)
+    # Clients are matched by their IPv4 address, so an IPv4-mapped network would match nobody.
+    if ":" in network and getattr(ipaddress.ip_network(network)[0], "ipv4_mapped", None):
+        raise ValueError
+    return network
 
 
 def _parse_signature_template(value: Any) -> str:
@@ -163,6 +174,18 @@ TRUSTED_PROXIES: Final = array_type(
     'networks such as ["10.0.0.0/8", "fe80::/10"], optionally including "unix"',
     _parse_trusted_proxy,
     length_max=NETWORKS_MAX,
+)
+CLIENT_NETWORKS: Final = array_type(
+    'addresses or networks such as ["192.0.2.7", "10.0.0.0/8"], optionally including "unix"',
+    _parse_client_network,
+    1,
+    CLIENT_NETWORKS_MAX,
+)
+ISSUER: Final = regex_type(
+    'the exact iss claim of the tokens, such as "https://login.example/"', r"[!-~]{1,1000}"
+)
+AUDIENCES: Final = array_type(
+    'audiences such as ["https://api.example"]', regex_parser(r"[^\x00-\x1f]{1,1000}"), 1, 16
 )
 
 CORS_ORIGINS: Final[ValueType[tuple[str, ...]]] = ValueType(

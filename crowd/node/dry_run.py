@@ -92,9 +92,10 @@ def dry_run_request(configuration: Configuration, request: DryRunRequest) -> Dry
 
 
 def without_authentication(configuration: Configuration) -> Configuration:
-    """Return `configuration` with routes that require no API key, signature or certificate."""
+    """Return `configuration` with routes that require no API key, signature, certificate or token."""
     policies = tuple(
-        replace(each, keys=(), signature=None, certificates=()) for each in configuration.policies
+        replace(each, keys=(), signature=None, certificates=(), jwt=None)
+        for each in configuration.policies
     )
     return replace(configuration, policies=policies)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gzip
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
@@ -15,7 +16,7 @@ from klein import Klein
 from msgspec.structs import replace
 from twisted.logger import Logger
 
-from crowd.config.options import PROVIDER_ID
+from crowd.config.options import PROVIDER_ID, USES_JWT
 from crowd.http.server.headers import accepts_gzip, preflight_method
 from crowd.http.server.problems import (
     BODY_TOO_LARGE,
@@ -104,6 +105,11 @@ _ROUTE_NOT_COMMITTED: Final = (
 )
 _GET_NOT_ENABLED: Final = (
     f"storing GET requests needs log format {STORED_GET_SINCE}, which the cluster adopts once every "
+    "member is reachable and supports it"
+)
+
+_JWT_NOT_ENABLED: Final = (
+    f"a route with jwt needs log format {USES_JWT.since_format}, which the cluster adopts once every "
     "member is reachable and supports it"
 )
 
@@ -219,6 +225,7 @@ class ProducerAPI:
 
         If other routes match the same path, `handler` still gets the CORS preflights for `methods`.
         """
+        handler = self._admissions.restrict_to_allowed_clients(path, handler)
         self._register_handler(path, methods, path, handler)
         self._options_handlers[path] = handler
 
@@ -229,21 +236,24 @@ class ProducerAPI:
         path = route.path
         stored_methods = [m for m in route.methods if m not in METHODS_NEVER_STORED]
         stores_get = "GET" in stored_methods
+        restrict = partial(self._admissions.restrict_to_allowed_clients, path)
         if stored_methods:
             write = ingest.store_request_including_get if stores_get else ingest.store_request
             handler = ingest.intercept_webhook_challenges(handshake, write)
-            self._register_handler(path, stored_methods, path, handler)
+            self._register_handler(path, stored_methods, path, restrict(handler, ingest.replies))
         if proxy_handler is not None:
             methods = [m for m in READ_METHODS if m != "OPTIONS"]
             handler = ingest.intercept_webhook_challenges(handshake, proxy_handler)
-            self._register_handler(path, methods, path + READS_SUFFIX, handler)
+            self._register_handler(path, methods, path + READS_SUFFIX, restrict(handler))
         elif handshake is not None and handshake.uses_get and not stores_get:
             handler = ingest.intercept_webhook_challenges(handshake, None)
-            self._register_handler(path, ["GET"], path + READS_SUFFIX, handler)
+            self._register_handler(path, ["GET"], path + READS_SUFFIX, restrict(handler))
         has_cors = ingest.admission is not None and ingest.admission.has_cors
         own_handler = self._handle_preflight if has_cors else proxy_handler
         if own_handler is None:
             return
+        if not has_cors:  # crowd's own response to a preflight lets a page read the 403
+            own_handler = restrict(own_handler)
 
         def handle_options(request: Request) -> None:
             # A CORS preflight belongs to the route of the method that it asks about.
@@ -336,7 +346,7 @@ class _IngestRequestHandler:
         """Check a request, submit it to the replicated log, and respond once it is durable.
 
         `finished_checks` and `received_s` are set when the request resumes after a helper process
-        validated its body.
+        validated its body, or after its token's signing key was fetched.
         """
         route = self.message_log.route_id(self.path)
         if route is None:
@@ -365,6 +375,9 @@ class _IngestRequestHandler:
     ) -> None:  # fmt: skip
         fields, admission, headers = request.fields, self.admission, verdict.headers
         request.producer = verdict.producer_name
+        if verdict.user and self.message_log.log_format_version < USES_JWT.since_format:
+            # An older leader would omit the user from events and records, or deliver a forged one.
+            raise RouteNotReplicatedError(_JWT_NOT_ENABLED)
         if fields.has_proxy_only or request.is_http_10:
             headers = self.header_filter.filter_headers(request, headers)
         if fields.event:
@@ -513,7 +526,9 @@ class _IngestRequestHandler:
         """
         if self.message_log.log_format_version < PRODUCER_TAGS_SINCE:
             return b""
-        return idempotency_sender_hash(self.path, admitted.producer_name, client_ip)
+        return idempotency_sender_hash(
+            self.path, admitted.user or admitted.producer_name, client_ip
+        )
 
 
 class _ProducerReplySender(msgspec.Struct, eq=False):
@@ -585,7 +600,11 @@ def _idempotency_key_namespace(
     It is the producer that crowd authenticated, or else a hash of the credentials that the request
     has for the consumer. If the consumer's response may be relayed to the client, it is both,
     including cookies, because the response may be private.
+
+    A verified user replaces all of these, because tokens and cookies change between retries.
     """
+    if admitted.user:
+        return admitted.user
     producer = admitted.producer_name
     if producer and not may_get_consumer_response:
         return producer

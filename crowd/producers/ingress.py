@@ -28,6 +28,7 @@ from crowd.producers.admission.checks import RouteAdmissionChecker
 from crowd.producers.admission.signatures import secret_parser_for_scheme
 from crowd.producers.api import ProducerAPI
 from crowd.producers.handshakes import challenge_responders_by_route
+from crowd.producers.jwks.cache import SigningKeyRegistry
 from crowd.producers.proxy.pass_through import PassThroughRoute, pass_through_methods
 from crowd.producers.proxy.pass_through_slots import (
     ConnectionLimitKind,
@@ -183,6 +184,7 @@ class RouterBuilder:
     ) -> None:  # fmt: skip
         self.counters = RejectionCounters()
         self._reactor = reactor = upstreams.reactor
+        self.signing_keys = SigningKeyRegistry(reactor, time.time)
         self._backend = backend
         self._upstreams = upstreams
         self._limiter = pass_through_limiter or PassThroughConnectionLimiter(1, 1)
@@ -202,17 +204,23 @@ class RouterBuilder:
             # load the secrets in each process now, just after their validation
             with suppress(SecretUnreadableError):
                 keyring.get_or_reload_keys()
+        key_caches = self.signing_keys.caches_by_route(configuration)
         try:
             by_route = {
-                policy.path: RouteAdmissionChecker(policy, keyrings.get(policy.path))
+                policy.path: RouteAdmissionChecker(
+                    policy,
+                    keyrings.get(policy.path),
+                    key_caches[policy.path].current_keys if policy.jwt else tuple,
+                )
                 for policy in policies
                 if not policy.admits_every_request
             }
             networks = node.trusted_proxies
             proxies = TrustedProxies(networks, node.proxy_field) if networks else None
             admissions = AdmissionChecksByRoute(
-                by_route, wall_us, monotonic_s, self.counters, proxies, self._validation_queue
-            )
+                by_route, wall_us, monotonic_s, self.counters, proxies, self._validation_queue,
+                key_caches,
+            )  # fmt: skip
             waits_s = {each.path: each.wait_s for each in policies if each.wait_s}
             upstream_routes = {each.path for each in policies if each.answer == "upstream"}
             message_log, statuses, create_waits = self._backend
@@ -265,6 +273,8 @@ class InProcessIngress(Service):
     ) -> None:
         self._reactor = reactor
         self._tls = tls
+        self._configuration = configuration
+        self._key_file_thread = IoThread(reactor, "crowd-jwks")
         self._balancers = configuration.node.balancers
         limits = configuration.limits
         self._limiter = PassThroughConnectionLimiter(
@@ -316,6 +326,7 @@ class InProcessIngress(Service):
             "crowd_http_connections_refused_total": producers.connections_refused,
             "crowd_idempotency_missing_total": self._routes.counters.missing_ids,
             "crowd_http_in_flight_bytes": producers.budget.used,
+            "crowd_jwks_fetch_failures_total": self._routes.signing_keys.fetch_failures,
             'crowd_pass_through_in_flight{kind="request"}': in_use(ConnectionLimitKind.REQUEST),
             'crowd_pass_through_in_flight{kind="stream"}': in_use(ConnectionLimitKind.STREAM),
             **self._upstreams.counters.metric_samples(),
@@ -334,6 +345,9 @@ class InProcessIngress(Service):
 
         def activate() -> None:
             self._producers.set_router(router)
+            self._configuration = configuration
+            if self.running:
+                self._routes.signing_keys.activate(configuration, self._key_file_thread)
             self._traffic.attach(self._producers, router, configuration)
             self._upstreams.close_unused_upstreams(
                 (*configuration.routes, *configuration.pass_through)
@@ -351,6 +365,7 @@ class InProcessIngress(Service):
     def startService(self) -> None:  # noqa: N802  Twisted's name
         super().startService()  # type: ignore[no-untyped-call]  # Twisted's
         self._traffic.start()
+        self._routes.signing_keys.activate(self._configuration, self._key_file_thread)
         self._listener.startService()
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
@@ -366,6 +381,7 @@ class InProcessIngress(Service):
 
     def _on_drained(self, _result: None) -> None:
         self._upstreams.abort()
+        self._routes.signing_keys.stop()
         self._traffic.stop()
 
     def _add_proxy_protocol_and_tls(self, listener_setting: str, endpoint: Any) -> Any:

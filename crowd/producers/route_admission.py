@@ -16,10 +16,11 @@ from crowd.http.server.client_certificate import certificate_names
 from crowd.http.server.headers import preflight_method
 from crowd.http.server.response import NO_CONTENT, make_reply
 from crowd.producers.admission.checks import merge_body_validation
+from crowd.producers.admission.jwt import KEYS_UNAVAILABLE
 from crowd.producers.admission.provider_ids import NO_PROVIDER_ID
 from crowd.producers.admission.rate_limit import ipv4_or_ipv6_64_prefix
 from crowd.producers.admission.verdict import RejectionReason, RequestRejection, RequestToCheck
-from crowd.producers.replies import allowed_methods_reply
+from crowd.producers.replies import DEFAULT_REPLIES, allowed_methods_reply
 from crowd.producers.url_rules import PREFIX_ROOT_SUFFIX, USUAL_METHODS, matching_route_pattern
 
 if TYPE_CHECKING:
@@ -33,6 +34,8 @@ if TYPE_CHECKING:
     from crowd.http.server.trusted_proxies import TrustedProxies
     from crowd.producers.admission.checks import RouteAdmissionChecker
     from crowd.producers.admission.verdict import AdmissionResult, EventId
+    from crowd.producers.jwks.cache import SigningKeyCache
+    from crowd.producers.replies import ConfiguredProducerReplies
     from crowd.producers.validation_queue import ValidationQueue
 
 _PROBLEMS: Final = {problem.name: problem for problem in problems.PROBLEMS}
@@ -53,7 +56,7 @@ class RejectionCounters:
 class AdmissionChecksByRoute:
     """Finds and runs the admission checks (authentication, CORS, validation) of a request's route.
 
-    `by_route` is keyed by route path. `trusted_proxies` may report the client's address. Without
+    `by_route` and `signing_keys` are keyed by route path. `trusted_proxies` may report the client's address. Without
     `validation_queue`, all bodies are checked synchronously. `url_map` is set by the producer API.
     Reactor thread only.
     """
@@ -66,6 +69,7 @@ class AdmissionChecksByRoute:
     counters: RejectionCounters = field(default_factory=RejectionCounters)
     trusted_proxies: TrustedProxies | None = None
     validation_queue: ValidationQueue | None = None
+    signing_keys: Mapping[str, SigningKeyCache] = field(default_factory=dict)
     url_map: Map = field(default_factory=Map)
 
     def __post_init__(self) -> None:
@@ -110,16 +114,67 @@ class AdmissionChecksByRoute:
     def check_request(
         self, admission: RouteAdmissionChecker, request: RequestToCheck
     ) -> AdmissionResult | Deferred[AdmissionResult]:
-        """Run a route's checks. The result is a Deferred if a helper process validates the body."""
+        """Run a route's checks. The result is a Deferred if it needs a helper process or a key."""
         verdict = admission.check_without_validating_body(request)
         if isinstance(verdict, RequestRejection):
-            return verdict
+            check = partial(self.check_request, admission)
+            return self.recheck_with_fresh_keys(admission, verdict, check, request) or verdict
         body_check = admission.body_check
         if self.validation_queue is None or body_check.is_cheap_enough_for_reactor(request):
             return merge_body_validation(verdict, body_check.validate(request))
-        producer = verdict.producer_name or str(ipv4_or_ipv6_64_prefix(request.client))
+        producer = (
+            verdict.user or verdict.producer_name or str(ipv4_or_ipv6_64_prefix(request.client))
+        )
         checked = self.validation_queue.submit(body_check, request, producer)
         return checked.addCallback(partial(merge_body_validation, verdict))
+
+    def recheck_with_fresh_keys(
+        self, admission: RouteAdmissionChecker, verdict: AdmissionResult,
+        check: Callable[[RequestToCheck], AdmissionResult | Deferred[AdmissionResult]],
+        request: RequestToCheck,
+    ) -> Deferred[AdmissionResult] | None:  # fmt: skip
+        """If `verdict` is that a token's key is unknown, fetch the keys and run `check` again.
+
+        Returns None if `verdict` is final.
+        """
+        cache = self.signing_keys.get(admission.path)
+        fetched = cache.refresh() if cache and verdict is KEYS_UNAVAILABLE else None
+        if fetched is None:
+            return None
+        again = replace(request, has_fresh_keys=True)
+        return fetched.addCallback(lambda is_fresh: check(again) if is_fresh else verdict)
+
+    def check_address(
+        self, admission: RouteAdmissionChecker | None, connection: RequestConnection,
+        method: bytes, headers: Sequence[Header],
+    ) -> RequestRejection | None:  # fmt: skip
+        """Apply a route's ``allow_from``, if it has one."""
+        if admission is None or admission.allowlist is None:
+            return None
+        peer, proxies = connection.client, self.trusted_proxies
+        client_ip = peer if proxies is None else proxies.client_address_if_known(peer, headers)
+        return admission.allowlist.check_address(client_ip, method)
+
+    def restrict_to_allowed_clients(
+        self, route_path: str, handler: Callable[[Request], None],
+        replies: ConfiguredProducerReplies = DEFAULT_REPLIES,
+    ) -> Callable[[Request], None]:  # fmt: skip
+        """Return `handler`, behind the route's ``allow_from`` if it has one."""
+        admission = self.by_route.get(route_path)
+        if admission is None or admission.allowlist is None:
+            return handler
+
+        def handle_request(request: Request) -> None:
+            headers = request.fields.forwarded
+            rejection = self.check_address(admission, request.connection, request.method, headers)
+            if rejection is None:
+                handler(request)
+                return
+            applicable = replies.applicable_to_request(request.method, headers)
+            reply = applicable.error_reply(self.rejection_reply(rejection))
+            request.reply(reply, admission.cors_headers(headers))
+
+        return handle_request
 
     def count_missing_event_ids(self, route_path: str, event_ids: Sequence[EventId]) -> None:
         missing = sum(source == NO_PROVIDER_ID for source, _ in event_ids)
@@ -143,6 +198,8 @@ class AdmissionChecksByRoute:
         admission = self.by_route.get(endpoint_name.removesuffix(PREFIX_ROOT_SUFFIX))
         if admission is None:
             return None
+        if rejection := self.check_address(admission, connection, method, fields.forwarded):
+            return self.rejection_reply(rejection)
         length = fields.length or 0 if fields.transfer is None else None
         request = self.request_to_check_from_head(connection, method, fields.forwarded)
         rejection = admission.check_before_body(request, length, expects_continue=expects_continue)

@@ -16,6 +16,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import unquote_to_bytes
 
+from twisted.internet.defer import Deferred
+
 from crowd.http.server.problems import (
     MESSAGE_GONE,
     NOT_ALLOWED,
@@ -31,7 +33,6 @@ if TYPE_CHECKING:
     from collections.abc import Container
 
     from klein import Klein
-    from twisted.internet.defer import Deferred
 
     from crowd.http.server.headers import Header
     from crowd.http.server.request import Request
@@ -99,19 +100,29 @@ class MessageStatusAPI:
         if position is None:
             request.reply(_OTHER_CLUSTER)
             return None
-        return self.statuses.find_status(position).addCallback(
-            lambda status: request.reply(*self._status_reply_and_cors_headers(request, status))
-        )
+        found = self.statuses.find_status(position)
+        return Deferred.fromCoroutine(self._respond_when_found(request, found))
 
-    def _status_reply_and_cors_headers(
-        self, request: Request, status: MessageStatus | NotFoundReason
-    ) -> tuple[Reply, tuple[Header, ...]]:
+    async def _respond_when_found(
+        self, request: Request, found: Deferred[MessageStatus | NotFoundReason]
+    ) -> None:
+        status = await found
         if isinstance(status, NotFoundReason):
-            return _ABSENT[status], ()
-        if status.route not in self.route_paths:
-            return _UNKNOWN_ROUTE, ()
+            request.reply(_ABSENT[status])
+        elif status.route not in self.route_paths:
+            request.reply(_UNKNOWN_ROUTE)
+        else:
+            request.reply(*await self._check_query_and_build_reply(request, status))
+
+    async def _check_query_and_build_reply(
+        self, request: Request, status: MessageStatus
+    ) -> tuple[Reply, tuple[Header, ...]]:
         headers = request.fields.forwarded
         admission = self.admissions.by_route.get(status.route)
+        if denied := self.admissions.check_address(
+            admission, request.connection, request.method, headers
+        ):
+            return self.admissions.rejection_reply(denied), ()
         if request.method == b"OPTIONS":
             if admission is not None and admission.has_cors:
                 return self.admissions.build_cors_preflight_reply(admission, headers), ()
@@ -121,7 +132,12 @@ class MessageStatusAPI:
             candidate = self.admissions.request_to_check_from_head(
                 request.connection, request.method, headers, request.uri
             )
-            verdict = admission.check_message_status_query(candidate)
+            check = admission.check_message_status_query
+            verdict = check(candidate)
+            if recheck := self.admissions.recheck_with_fresh_keys(
+                admission, verdict, check, candidate
+            ):
+                verdict = await recheck
             if isinstance(verdict, RequestRejection):
                 return self.admissions.rejection_reply(verdict), admission.cors_headers(headers)
             cors_headers = verdict.cors_headers

@@ -68,6 +68,7 @@ LIBRARY_USERS = {
     "httptools": {
         "crowd.http.server.request_parser", "crowd.http.client.connection", "crowd.cli.dev.sink", "crowd.cli.dev.load_connection"
     },
+    "joserfc": {"crowd.producers.admission.jwt"},
     "argcomplete": {"crowd.cli.commands.completion"},
     "jsonschema_rs": {"crowd.config.json_schema"},
     "klein": {"crowd.admin.site", "crowd.producers.api", "crowd.producers.status_api", "crowd.producers.router"},

@@ -34,6 +34,7 @@ from crowd.sockets.descriptors import is_near_open_file_limit
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from crowd.config.policy import JwtPolicy
     from crowd.http.client.request import HTTPAddress
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
@@ -230,7 +231,9 @@ class TLSEndpoint:
 
 
 def make_endpoint(
-    reactor: Any, destination: HTTPAddress, definition: ConsumerDefinition | RouteDefinition
+    reactor: Any,
+    destination: HTTPAddress,
+    definition: ConsumerDefinition | RouteDefinition | JwtPolicy,
 ) -> Server:
     """Return the server of a consumer's or upstream's URL. Raises ValueError for a bad host or network."""
     host, port = destination.host, destination.port

@@ -50,6 +50,9 @@ BAD_QUERY: Final = Problem(400, "bad-query", "Invalid query parameter")
 NO_TOKEN: Final = Problem(401, "no-token", "Admin token required")
 NO_CREDENTIAL: Final = Problem(401, "no-credential", "Authentication required")
 UNKNOWN_CREDENTIAL: Final = Problem(401, "unknown-credential", "Invalid credentials")
+INVALID_TOKEN: Final = Problem(401, "invalid-token", "Invalid token")
+EXPIRED_TOKEN: Final = Problem(401, "expired-token", "The token has expired")
+ADDRESS_NOT_ALLOWED: Final = Problem(403, "address-not-allowed", "Client address not allowed")
 WRONG_SIGNATURE: Final = Problem(403, "wrong-signature", "Missing or invalid signature")
 WRONG_CERTIFICATE: Final = Problem(403, "wrong-certificate", "Client certificate rejected")
 WRONG_HANDSHAKE: Final = Problem(403, "wrong-handshake", "Invalid verification handshake")
@@ -105,6 +108,9 @@ NO_RESPONSE: Final = Problem(
 )
 LOOP: Final = Problem(508, "loop", "Request loop detected")
 UNCHECKED: Final = Problem(503, "unchecked", "Not stored: signature verification is unavailable")
+SIGNING_KEYS_UNAVAILABLE: Final = Problem(
+    503, "signing-keys-unavailable", "The token issuer's signing keys are unavailable"
+)
 NOT_HERE: Final = Problem(503, "not-here", "This node does not have the message")
 OUTCOME_UNKNOWN: Final = Problem(
     503, "outcome-unknown", "Outcome unknown: the message may have been stored"

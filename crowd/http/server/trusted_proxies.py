@@ -75,6 +75,23 @@ class TrustedProxies:
                 break
         return found
 
+    def client_address_if_known(self, peer: bytes, headers: Sequence[Header]) -> bytes | None:
+        """Like `client_address`, but None if a malformed list hides the client.
+
+        Access control needs this. A client can invalidate a Forwarded header with an open quote,
+        and `client_address` then returns the proxy's address, which an allowlist may contain.
+        """
+        found, is_trusted = self._look_up_peer(peer)
+        values = [value for name, value in headers if name.lower() == self._header]
+        if not (is_trusted and values):
+            return found
+        hop = None
+        for element in self._elements(b",".join(values).decode("latin-1")):
+            hop = self._parse_address_and_check_trust(element)
+            if hop is None or not hop[1]:
+                break
+        return None if hop is None else hop[0]
+
     def client_scheme(self, peer: bytes, headers: Sequence[Header], scheme: bytes) -> bytes:
         """Return the scheme reported by a trusted proxy, or else the connection's own `scheme`."""
         reported = {

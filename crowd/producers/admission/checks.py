@@ -1,6 +1,7 @@
 """Admission of requests to one route. No I/O.
 
-The order is: rate limit by address, CORS, authentication, rate limit by producer, content.
+The order is: rate limit by address, CORS, authentication, rate limit by producer, content. The
+allowlist precedes them all, and is applied by the caller because it also covers reads.
 """
 
 from __future__ import annotations
@@ -9,11 +10,13 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from crowd.producers.admission.allowlist import ClientAllowlist
 from crowd.producers.admission.api_keys import ApiKeyAuthenticator
 from crowd.producers.admission.body_check import RouteBodyValidator, body_validator_settings
 from crowd.producers.admission.certificates import CertificateAuthenticator
 from crowd.producers.admission.content import BODILESS_METHODS
 from crowd.producers.admission.cors import CorsChecker
+from crowd.producers.admission.jwt import KEYS_UNAVAILABLE, JwtAuthenticator
 from crowd.producers.admission.rate_limit import ProducerRateLimiter, ipv4_or_ipv6_64_prefix
 from crowd.producers.admission.signatures import SignatureAuthenticator
 from crowd.producers.admission.verdict import (
@@ -24,11 +27,12 @@ from crowd.producers.admission.verdict import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from crowd.config.policy import AdmissionPolicy
     from crowd.credentials.secrets import SecretKeyring
     from crowd.producers.admission.body_check import ValidatedBody
+    from crowd.producers.admission.jwt import PublicKey
     from crowd.producers.admission.signatures import SignatureVerifier
     from crowd.producers.admission.verdict import AdmissionResult, Header, RequestToCheck
 
@@ -56,8 +60,16 @@ class RouteAdmissionChecker:
     """
 
     def __init__(
-        self, policy: AdmissionPolicy, secrets: SecretKeyring[SignatureVerifier] | None = None
+        self,
+        policy: AdmissionPolicy,
+        secrets: SecretKeyring[SignatureVerifier] | None = None,
+        signing_keys: Callable[[], Sequence[PublicKey]] = tuple,
     ) -> None:
+        self.path = policy.path
+        self.allowlist = (
+            ClientAllowlist(policy.allow_from, policy.path) if policy.allow_from else None
+        )
+        self._jwt = JwtAuthenticator(policy.jwt, signing_keys) if policy.jwt else None
         self._requires_any = policy.require == "any"
         self._keys = (
             ApiKeyAuthenticator(policy.keys, policy.key_from, policy.decoded_bytes_max)
@@ -86,10 +98,10 @@ class RouteAdmissionChecker:
         self._query_authenticators = [
             each for each in self._authenticators if each is not signatures
         ]
-        others = (self._cors, self._content, self._rate, certificates, signatures)
+        others = (self._cors, self._content, self._rate, certificates, signatures, self._jwt)
         checks_body = policy.many or policy.idempotency != "header"
         has_other_checks = checks_body or any(each is not None for each in others)
-        self.requires_auth = bool(self._authenticators)
+        self.requires_auth = policy.requires_auth
         self.has_cors = self._cors is not None
         self._only_keys = None if has_other_checks else self._keys
 
@@ -127,15 +139,18 @@ class RouteAdmissionChecker:
         cors_headers = self._check_origin(request)
         if isinstance(cors_headers, RequestRejection):
             return cors_headers
-        if self._authenticators and not authenticators:
+        if self._jwt is not None:
+            producer = self._authenticate_with_jwt(self._jwt, request, authenticators)
+        elif self._authenticators and not authenticators:
             return _NO_STATUS_AUTH
-        producer = self._authenticate(request, authenticators)
+        else:
+            producer = self._authenticate(request, authenticators)
         if isinstance(producer, RequestRejection):
             return producer
         if self._rate is not None and not self._rate.by_address:
-            rejection = self._rate.check_rate(producer.name, request.now_s)
+            rejection = self._rate.check_rate(producer.user or producer.name, request.now_s)
         return rejection or AdmittedRequest(
-            producer.name, producer.headers_to_forward(), cors_headers
+            producer.name, producer.headers_to_forward(), cors_headers, user=producer.user
         )
 
     def preflight_headers(self, headers: Sequence[Header]) -> tuple[Header, ...] | RequestRejection:
@@ -162,7 +177,10 @@ class RouteAdmissionChecker:
         origin_verdict = self._check_origin(request)
         if isinstance(origin_verdict, RequestRejection):
             return origin_verdict
-        if self._keys is not None and (not self._requires_any or len(self._authenticators) == 1):
+        if self._jwt is not None and (rejection := self._check_token_early(self._jwt, request)):
+            return rejection
+        has_alternatives = len(self._authenticators) > 1 or self._jwt is not None
+        if self._keys is not None and not (self._requires_any and has_alternatives):
             identity = self._keys.authenticate(request)
             # A key in the query or the body is checked only once the request is complete.
             if isinstance(identity, RequestRejection) and not (
@@ -174,9 +192,19 @@ class RouteAdmissionChecker:
             return None
         return self._content.check_content_type(request)
 
+    def _check_token_early(
+        self, jwt: JwtAuthenticator, request: RequestToCheck
+    ) -> RequestRejection | None:
+        """Reject a token before the body is read, unless the full check might still admit it."""
+        user = jwt.authenticate(request)
+        if not isinstance(user, RequestRejection) or user is KEYS_UNAVAILABLE:
+            return None
+        return None if user.absent and self._requires_any and self._authenticators else user
+
     def _rate_limit_by_address(self, request: RequestToCheck) -> RequestRejection | None:
         """Apply the per-address rate limit. It precedes authentication, so guesses count too."""
-        if self._rate is None or not self._rate.by_address:
+        # The first check of a request that waited for signing keys has already counted it.
+        if self._rate is None or not self._rate.by_address or request.has_fresh_keys:
             return None
         return self._rate.check_rate(ipv4_or_ipv6_64_prefix(request.client), request.now_s)
 
@@ -184,6 +212,30 @@ class RouteAdmissionChecker:
         if self._cors is None:
             return ()
         return self._cors.check_origin(request.headers, over_tls=request.over_tls)
+
+    def _authenticate_with_jwt(
+        self,
+        jwt: JwtAuthenticator,
+        request: RequestToCheck,
+        others: Sequence[ProducerAuthenticator],
+    ) -> AuthenticatedProducer | RequestRejection:
+        """Verify the token, and `others` as ``require`` says.
+
+        Another credential replaces only a missing token. If it could replace one that fails, a
+        user's request would be stored without the user, and with the token.
+        """
+        user = jwt.authenticate(request)
+        if isinstance(user, RequestRejection):
+            is_replaceable = user.absent and self._requires_any and others
+            return self._authenticate_any(request, others) if is_replaceable else user
+        if self._requires_any and self._keys is not None:
+            return replace(user, headers=self._keys.strip_api_keys(user.headers))
+        if self._requires_any or not others:
+            return user
+        producer = self._authenticate(replace(request, headers=user.headers), others)
+        if isinstance(producer, RequestRejection):
+            return producer
+        return replace(producer, user=user.user)
 
     def _authenticate(
         self, request: RequestToCheck, authenticators: Sequence[ProducerAuthenticator]

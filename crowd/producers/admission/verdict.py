@@ -25,6 +25,7 @@ class RequestToCheck(msgspec.Struct, frozen=True, gc=False):
     - `certificate`: returns the names in the client certificate, or None if there is none.
     - `over_tls`: the client used TLS, to this node or to a load balancer that reports it.
     - `target`: the path and query as received. Empty in checks that precede the body.
+    - `has_fresh_keys`: this is a second check, after a token's signing keys were fetched for it.
     """
 
     method: bytes
@@ -36,6 +37,7 @@ class RequestToCheck(msgspec.Struct, frozen=True, gc=False):
     certificate: Callable[[], Sequence[str] | None] = lambda: None
     over_tls: bool = False
     target: bytes = b""
+    has_fresh_keys: bool = False
 
     def header_values(self, lowercase_name: bytes) -> list[bytes]:
         return [value for name, value in self.headers if name.lower() == lowercase_name]
@@ -63,6 +65,10 @@ class RejectionReason(enum.Enum):
     CERTIFICATE = "wrong-certificate"
     HANDSHAKE = "wrong-handshake"
     UNCHECKED = "unchecked"
+    ADDRESS = "address-not-allowed"
+    INVALID_TOKEN = "invalid-token"  # noqa: S105  not a secret
+    EXPIRED_TOKEN = "expired-token"  # noqa: S105  not a secret
+    SIGNING_KEYS = "signing-keys-unavailable"
 
 
 class RequestRejection(msgspec.Struct, frozen=True, gc=False):
@@ -82,10 +88,14 @@ class RequestRejection(msgspec.Struct, frozen=True, gc=False):
 
 
 class AuthenticatedProducer(msgspec.Struct, frozen=True, gc=False):
-    """An authenticated producer's `name`, and the request's `headers` without crowd's API key."""
+    """An authenticated producer's `name`, and the request's `headers` without its credential.
+
+    `user` identifies the subject of a verified token among all issuers, and is otherwise empty.
+    """
 
     name: str
     headers: list[Header]
+    user: str = ""
 
     def headers_to_forward(self) -> list[Header]:
         """Return `headers` plus ``Crowd-Producer``, which names the producer, unless anonymous."""
@@ -107,6 +117,7 @@ class AdmittedRequest(msgspec.Struct, frozen=True, gc=False):
     - `cors_headers`: the CORS headers for any response to the request.
     - `elements`: the messages of a bulk request.
     - `event_ids`: one per message, if the route deduplicates by CloudEvent or webhook event id.
+    - `user`: as in `AuthenticatedProducer`.
     """
 
     producer_name: str
@@ -114,6 +125,7 @@ class AdmittedRequest(msgspec.Struct, frozen=True, gc=False):
     cors_headers: tuple[Header, ...] = ()
     elements: BulkMessageBodies | None = None
     event_ids: Sequence[EventId] = ()
+    user: str = ""
 
 
 AdmissionResult = AdmittedRequest | RequestRejection

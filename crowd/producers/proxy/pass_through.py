@@ -56,6 +56,7 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock, Timer
     from crowd.model.definition import RouteDefinition
     from crowd.model.message import Message
+    from crowd.producers.admission.verdict import AdmissionResult
     from crowd.producers.proxy.pass_through_slots import (
         PassThroughConnectionLimiter,
         RouteAndPolicy,
@@ -145,6 +146,12 @@ class PassThroughRoute(ReverseProxyRoute):
             head = self._admissions.build_request_to_check(request, client_ip, scheme)
             verdict = admission.check_without_validating_body(head)
             if isinstance(verdict, RequestRejection):
+                check = admission.check_without_validating_body
+                if recheck := self._admissions.recheck_with_fresh_keys(
+                    admission, verdict, check, head
+                ):
+                    self._forward_if_admitted(request, recheck, admission.cors_headers(forwarded))
+                    return
                 reply = self._admissions.rejection_reply(verdict)
                 request.reply(reply, admission.cors_headers(forwarded))
                 return
@@ -156,6 +163,26 @@ class PassThroughRoute(ReverseProxyRoute):
         stream.call_when_first_in_pipeline(
             partial(self._forward, request, headers, proxied, stream)
         )
+
+    def _forward_if_admitted(
+        self, request: Request, checked: Deferred[AdmissionResult], cors_headers: tuple[Header, ...]
+    ) -> None:
+        # The streamed body must be taken over now. It is not read until the request is forwarded.
+        proxied = PassThroughRequest(self, request, cors_headers)
+        stream = ResponseStream(request, proxied)
+
+        def resume(verdict: AdmissionResult) -> None:
+            if isinstance(verdict, RequestRejection):
+                reply = self._admissions.rejection_reply(verdict)
+                stream.send_complete_response(reply, cors_headers)
+                return
+            request.producer = verdict.producer_name
+            headers = self._header_filter.filter_headers(request, verdict.headers)
+            stream.call_when_first_in_pipeline(
+                partial(self._forward, request, headers, proxied, stream)
+            )
+
+        checked.addCallback(resume)
 
 
 class PassThroughRequest(ProxiedRequest):

@@ -1,0 +1,46 @@
+"""The file in the data directory that keeps an issuer's key set across restarts.
+
+It holds the time of the fetch on its first line, and then the document as received. A node's
+workers share the file, so each writes a temporary file of its own and renames it.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from hashlib import sha256
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from crowd.producers.jwks.fetch import DOCUMENT_BYTES_MAX
+
+if TYPE_CHECKING:
+    from crowd.config.policy import JwtPolicy
+
+DIRECTORY: Final = "jwks"
+
+
+class KeySetFile:
+    """Blocking access to one issuer's file. Its name depends on where the keys come from."""
+
+    def __init__(self, data_directory: str, policy: JwtPolicy) -> None:
+        source = f"{policy.issuer}\0{policy.jwks_url or ''}"
+        self.path = Path(data_directory, DIRECTORY, sha256(source.encode()).hexdigest()[:32])
+
+    def read(self) -> tuple[int, bytes]:
+        """Return the Unix time of the fetch and the document. Raises OSError or ValueError."""
+        with self.path.open("rb") as file:
+            return int(file.readline(32)), file.read(DOCUMENT_BYTES_MAX)
+
+    def write(self, fetched_s: int, document: bytes) -> None:
+        """Replace the file atomically. Raises OSError."""
+        self.path.parent.mkdir(mode=0o700, exist_ok=True)
+        descriptor, name = tempfile.mkstemp(".part", dir=self.path.parent)
+        try:
+            with os.fdopen(descriptor, "wb") as file:
+                file.write(b"%d\n%b" % (fetched_s, document))
+                file.flush()
+                os.fsync(descriptor)  # otherwise a power loss could leave an empty file
+            Path(name).replace(self.path)
+        finally:
+            Path(name).unlink(missing_ok=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import os
 import sys
+from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import quote, urlsplit
@@ -19,9 +20,17 @@ from crowd.cli.terminal import ExitStatus, print_error
 from crowd.config.loader import load_with_defaults_and_warnings, node_selections
 from crowd.config.shared_file import NodeSelection
 from crowd.model.errors import CrowdError, UsageError
-from crowd.model.message import PRODUCER_HEADER, Message, producer_name
+from crowd.model.message import (
+    ISSUER_HEADER,
+    PRODUCER_HEADER,
+    SUBJECT_HEADER,
+    Message,
+    producer_name,
+    verified_user,
+)
 from crowd.node.dry_run import DryRunRequest, dry_run_request, without_authentication
 from crowd.node.file_warnings import all_warnings
+from crowd.producers.admission.jwt import PRODUCER_NAME
 
 if TYPE_CHECKING:
     import argparse
@@ -51,6 +60,11 @@ def add_arguments(command: CommandParser) -> None:
         help="the body, or @FILE, or @- for standard input; as in curl, its default type is a form",
     )  # fmt: skip
     add("--producer", metavar="NAME", help="skip authentication, and assume this producer")
+    add("--subject", metavar="USER", help="skip authentication, and assume a JWT with this subject")
+    add(
+        "--client", metavar="IP", type=ip_address,
+        help="the address that the request comes from (default: 127.0.0.1)",
+    )  # fmt: skip
     add("--id", help="use this stored message instead of a request; needs the admin token")
     add("--node", metavar="NAME", help="the node of a shared file (default: the first)")
     command.add_json_option()
@@ -63,8 +77,11 @@ def run_test(options: argparse.Namespace) -> ExitStatus:
         raise UsageError(
             "expected either a request's path or --id; to validate a file, use `crowd check FILE`"
         )
-    if options.id and (options.request or options.header or options.data is not None):
-        raise UsageError("-X, -H and -d describe a request, and cannot be combined with --id")
+    has_sender = options.subject or options.client
+    if options.id and (options.request or options.header or options.data is not None or has_sender):
+        raise UsageError(
+            "-X, -H, -d, --subject and --client describe a request, and cannot be combined with --id"
+        )
     selection = NodeSelection(options.node) if options.node else node_selections(options.file)[0]
     checked = load_with_defaults_and_warnings(options.file, selection)
     for warning in all_warnings(checked):
@@ -72,8 +89,12 @@ def run_test(options: argparse.Namespace) -> ExitStatus:
     configuration, producer = checked.configuration, options.producer
     if options.id is not None:
         result = _run_stored_message(configuration, _fetch_message(options), producer)
-    elif producer is not None:
-        result = _run_as_producer(configuration, _sample_request(options, configuration), producer)
+    elif producer is not None or options.subject:
+        request, subject = (
+            _sample_request(options, configuration),
+            os.fsencode(options.subject or ""),
+        )
+        result = _run_as_producer(configuration, request, producer or "", subject)
     else:
         result = dry_run_request(configuration, _sample_request(options, configuration))
     report = build_report(configuration, result)
@@ -97,7 +118,8 @@ def _sample_request(options: argparse.Namespace, configuration: Configuration) -
     headers[:0] = [each for each in defaults if each[0].lower() not in given]
     method = options.request or ("GET" if options.data is None else "POST")
     body = _read_body(options.data or "")
-    return DryRunRequest(os.fsencode(method), os.fsencode(url), headers, body, over_tls=over_tls)
+    client = str(options.client or "127.0.0.1")
+    return DryRunRequest(os.fsencode(method), os.fsencode(url), headers, body, client, over_tls)
 
 
 def _parse_header(text: str) -> Header:
@@ -131,10 +153,16 @@ def _fetch_message(options: argparse.Namespace) -> Message:
 
 
 def _run_as_producer(
-    configuration: Configuration, request: DryRunRequest, producer: str
+    configuration: Configuration, request: DryRunRequest, producer: str, subject: bytes
 ) -> DryRunResult:
     result = dry_run_request(without_authentication(configuration), request)
-    added = ((PRODUCER_HEADER, producer.encode()),) if producer else ()
+    jwt = next((each.jwt for each in configuration.policies if each.path == result.route), None)
+    added: list[Header] = []
+    if subject and jwt is not None:
+        added += (ISSUER_HEADER, jwt.issuer.encode()), (SUBJECT_HEADER, subject)
+        producer = producer or PRODUCER_NAME
+    if producer:
+        added.append((PRODUCER_HEADER, producer.encode()))
     messages = [
         each._replace(message=replace(each.message, headers=(*each.message.headers, *added)))
         for each in result.messages
@@ -150,7 +178,8 @@ def _run_stored_message(
         stored.method, stored.target, stored.headers, stored.body, stored.client.decode("latin-1"),
         over_tls=stored.scheme == b"https",
     )  # fmt: skip
-    result = _run_as_producer(configuration, request, producer or producer_name(stored))
+    _, subject = verified_user(stored) or (b"", b"")
+    result = _run_as_producer(configuration, request, producer or producer_name(stored), subject)
     if producer is None and [each.message.body for each in result.messages] == [stored.body]:
         # The original has its time of arrival, and the headers that a trusted proxy added.
         return result._replace(messages=[result.messages[0]._replace(message=stored)])

@@ -157,3 +157,19 @@ def test_text_output_escapes_control_characters(run):
 )
 def test_invalid_arguments_are_a_usage_error(run, arguments):
     assert run(*arguments) == (2, "")
+
+
+def test_subject_and_client_stand_in_for_a_token_and_an_address(tmp_path, capsys):
+    file = tmp_path / "access.toml"
+    file.write_text(
+        '[[route]]\npath = "/orders"\nallow_from = "10.0.0.0/8"\n'
+        'jwt = { issuer = "https://login.example", audience = "orders" }\n'
+        '[[consumer]]\nname = "api"\nurl = "http://api.test"\n'
+    )
+    command = ["test", str(file), "/orders", "-d", "a=1"]
+    assert main([*command, "--subject", "alice"]) == 1
+    assert "allow_from" in capsys.readouterr().out
+    assert main([*command, "--client", "10.0.0.1"]) == 1
+    assert "The token is missing" in capsys.readouterr().out
+    assert main([*command, "--client", "10.0.0.1", "--subject", "alice"]) == 0
+    assert "Crowd-Subject: alice" in capsys.readouterr().out

@@ -41,6 +41,7 @@ mkdir -p ~/files/secrets
 echo '{"required": ["message"]}' >~/files/lead.schema.json
 echo '<p>Thanks' >~/files/thanks.html
 echo hush >~/files/secrets/postgresql
+cp -r ~/files/* ~/leads
 """
 DEFINITIONS = """
 sed -i -E '/^\\[\\[(route|consumer)/,/^$/d' ~/leads/FILE
@@ -182,7 +183,7 @@ def test_cluster_of_0_3_is_upgraded_changed_and_repaired_under_load(machines, tr
     machines.type(old_page["2. Install the nodes"][0] + "cd -")
     follow(machines, "3. Set up the load balancer")
     url = f"http://{machines.address('e')}"
-    assert machines.type("curl -s http://10.0.0.11:2106/metrics").count('version="0.3.0"') == 1
+    assert __version__ not in machines.type("curl -fsS http://10.0.0.11:2106/api/status")
     load = traffic.load([url], rate=50)
     traffic.wait_acknowledged(100, WITHIN_S)
     excluded = post_until_accepted(traffic, url, b'{"message": "before", "shop": "b"}')

@@ -28,7 +28,7 @@ from crowd.http.server.target import NO_PATH_DETAIL, is_origin_form
 from crowd.model.errors import AttemptFailedError
 from crowd.model.message import Message
 from crowd.producers.forwarded_headers import UntrustedProxyHeaderFilter
-from crowd.producers.proxy.buffered_response import BufferedResponse, is_live_stream
+from crowd.producers.proxy.buffered_download import BufferedDownload, is_live_stream
 from crowd.producers.replies import allowed_methods_reply
 
 if TYPE_CHECKING:
@@ -147,7 +147,7 @@ class ProxiedRequest:
     _started_s: float | None = None
     _stream: ResponseStream | None = None
     _pending: Deferred[Any] | None = None
-    _response: Any = None  # a StreamedResponse or BufferedResponse, once its head has arrived
+    _response: Any = None  # a StreamedResponse or BufferedDownload, once its head has arrived
     _failure_reported = False
 
     def __init__(self, route: ReverseProxyRoute, cors_headers: tuple[Header, ...] = ()) -> None:
@@ -221,7 +221,7 @@ class ProxiedRequest:
         else:
             self._response = response
             if self._response_storage is not None and not is_live_stream(head):
-                self._response = BufferedResponse(self._response, self._response_storage)
+                self._response = BufferedDownload(self._response, self._response_storage)
             self._start_streaming(stream, head)
 
     def _start_streaming(self, stream: ResponseStream, head: ProxiedResponseHead) -> None:

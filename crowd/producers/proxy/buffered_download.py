@@ -33,7 +33,7 @@ def is_live_stream(head: ProxiedResponseHead) -> bool:
     return head.switches_protocol or _LIVE_STREAM.search(head.lines) is not None
 
 
-class BufferedResponse:
+class BufferedDownload:
     """Wraps a `StreamedResponse`, with the same interface for the receiver of the body."""
 
     def __init__(self, response: StreamedResponse, storage: SpoolStorage) -> None:

@@ -59,6 +59,7 @@ TEST = [
     "fastapi>=0.121",  # a typical asynchronous API
     "uvicorn>=0.34",
     "wsproto>=1.2",  # WebSockets for uvicorn, and an independent implementation of their framing
+    "gunicorn>=23",  # serves Django in tests/bench/deployment.py
     "Django>=5.2",  # used by a how-to guide; the last series that supports Python 3.11
     "cloudevents>=2.2",  # parses the events that crowd delivers
     "Authlib>=1.10",  # an independent OAuth 2.0 server

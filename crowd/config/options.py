@@ -502,8 +502,8 @@ _RATE_LIMIT.add_field("burst", integer_type(1, 100_000), lambda context: min(100
     Number of requests that a producer may send at once after an idle period. Defaults to one second's worth of
     `rate.limit`.""")
 _RATE_LIMIT.add_field("by", enum_type("credential", "address", if_invalid="address"),
-    lambda context: "credential" if context["key"] or context["signature"] or context["certificate"] else "address", """
-    How producers are identified: by the name of their API key, signature or certificate, or by IP address. The
+    lambda context: "credential" if any(context[each] for each in ("key", "signature", "certificate", "jwt")) else "address", """
+    How producers are identified: by the name of their API key, signature or certificate, or a JWT's subject; or by IP address. The
     default is `"credential"` if the route requires authentication, and `"address"` otherwise.""")
 
 # --- [[consumer]] ---

@@ -225,7 +225,7 @@ def test_every_message_of_a_bulk_request_has_the_user(tmp_path):
 
 
 def test_rate_limit_belongs_to_the_user(tmp_path):
-    node = Node(tmp_path, f'{JWT}rate = {{ limit = "1/min", burst = 1, by = "credential" }}')
+    node = Node(tmp_path, f'{JWT}rate = "1/min"')
     tokens = bearer(jti="1"), bearer(jti="2"), bearer(sub="bob")
     assert [node.request(each).status for each in tokens] == [200, 429, 200]
 

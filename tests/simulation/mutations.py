@@ -11,6 +11,7 @@ affects performance and not correctness.
 
 from __future__ import annotations
 
+from tests.simulation.access_mutations import ACCESS
 from tests.simulation.bug_mutations import BUGS
 from tests.simulation.definition_mutations import DEFINITIONS
 from tests.simulation.delivery_mutations import DELIVERY
@@ -691,5 +692,6 @@ MUTATIONS = (
     *DESTINATIONS,
     *DEFINITIONS,
     *BUGS,
+    *ACCESS,
     *DISASTERS,
 )  # fmt: skip

@@ -1,0 +1,45 @@
+"""Mutations of JWT verification and ``allow_from``. See `tests.simulation.mutation` for the format."""
+
+from __future__ import annotations
+
+from tests.simulation.mutation import Mutation
+
+JWT = "crowd/producers/admission/jwt.py"
+API = "crowd/producers/api.py"
+CACHE = "crowd/producers/jwks/cache.py"
+JWT_TESTS = "tests/unit/producers/test_jwt.py::"
+KEY_TESTS = "tests/unit/producers/test_signing_keys.py::"
+ADDRESS_TESTS = "tests/unit/producers/test_allow_from.py::"
+
+ACCESS = (
+    Mutation(
+        "access ignores the signature", "a token is signed by its issuer", JWT,
+        "if jws.validate_compact(signed, key, registry=_REGISTRY):", "if True:",
+        test=JWT_TESTS + "test_forged_or_malformed_token_gets_401",
+    ),
+    Mutation(
+        "access shares idempotency keys", "a duplicate never crosses users", API,
+        "    if admitted.user:\n        return admitted.user\n", "",
+        test=JWT_TESTS + "test_idempotency_key_belongs_to_the_user_not_the_token",
+    ),
+    Mutation(
+        "access rejects a new key", "an unknown key gets 401 only after a fetch", JWT,
+        "_UNKNOWN_KEY if is_final else KEYS_UNAVAILABLE", "_UNKNOWN_KEY",
+        test=KEY_TESTS + "test_new_key_is_accepted_even_right_after_a_fetch",
+    ),
+    Mutation(
+        "access fetches for every token", "fetches of signing keys are rate limited", CACHE,
+        "self._clock.seconds() + INTERVAL_MIN_S", "self._clock.seconds()",
+        test=KEY_TESTS + "test_unknown_keys_cause_one_rate_limited_fetch",
+    ),
+    Mutation(
+        "access trusts a malformed header", "a proxy's address never stands in for a client's",
+        "crowd/producers/route_admission.py", "proxies.client_address_if_known(", "proxies.client_address(",
+        test=ADDRESS_TESTS + "test_client_behind_a_trusted_proxy_is_checked",
+    ),
+    Mutation(
+        "access allows an older member", "every member enforces a route's access control",
+        "crowd/config/access_tables.py", "for option, setting in used if setting]", "for option, setting in ()]",
+        test="tests/unit/config/test_access_tables.py::test_route_is_refused_while_a_member_would_not_enforce_it",
+    ),
+)  # fmt: skip

@@ -10,13 +10,15 @@ from crowd import __version__
 from crowd.admin.ops.consumers import count_undelivered_messages
 from crowd.delivery.health import CONDITIONS
 from crowd.ledger.backlog import cluster_backlog
+from crowd.model.instance_status import InstanceState
 from crowd.node.traffic_monitor import route_label
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from crowd.delivery.dispatcher import Dispatcher
     from crowd.model.histogram import LatencyHistogram
+    from crowd.model.instance_status import InstanceStatus
     from crowd.replica.engine import RaftEngine
     from crowd.waiting.registry import WaitingClientRegistry
 
@@ -114,6 +116,21 @@ def waiting_producer_metrics(waits: WaitingClientRegistry) -> dict[str, float]:
     return {"crowd_waits_in_flight": waits.in_flight, **values}
 
 
+def address_metrics(
+    prefix: str, statuses: Iterable[InstanceStatus], other_labels: str = ""
+) -> dict[str, float]:
+    """Return the metrics of a service's addresses. Unused ones are omitted, so as not to alert."""
+    values: dict[str, float] = {}
+    for status in statuses:
+        if status.state != InstanceState.UNUSED:
+            address = status.address.replace('"', "'")  # a socket's path may contain anything
+            labels = f'{{{other_labels}address="{address}"}}'
+            values[f"{prefix}_up{labels}"] = status.state != InstanceState.DOWN
+            values[f"{prefix}_in_flight{labels}"] = status.in_flight
+            values[f"{prefix}_failures_total{labels}"] = status.failures
+    return values
+
+
 def consumer_metrics(
     engine: RaftEngine, dispatcher: Dispatcher, ages_s: Mapping[str, float]
 ) -> dict[str, float | LatencyHistogram]:
@@ -141,6 +158,8 @@ def consumer_metrics(
         values["crowd_consumer_in_flight" + label] = progress.in_flight
         values["crowd_consumer_attempts_total" + label] = progress.attempts
         values["crowd_consumer_delivered_total" + label] = progress.delivered
+        by_consumer = f'consumer="{progress.name}",'
+        values |= address_metrics("crowd_consumer_address", progress.addresses, by_consumer)
         for kind in CONDITIONS:
             trouble = f'crowd_consumer_trouble{{consumer="{progress.name}",kind="{kind}"}}'
             values[trouble] = kind in progress.troubles

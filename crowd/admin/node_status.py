@@ -7,8 +7,15 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+import msgspec
+
 from crowd.admin.backlog_age import BacklogAgeCalculator
-from crowd.admin.counters import consumer_metrics, node_metrics, waiting_producer_metrics
+from crowd.admin.counters import (
+    address_metrics,
+    consumer_metrics,
+    node_metrics,
+    waiting_producer_metrics,
+)
 from crowd.admin.ops.consumers import describe_consumer
 from crowd.model.units import format_count
 from crowd.node.alerts import has_recent_idempotency_evictions
@@ -74,6 +81,7 @@ class NodeStatusReporter:
             "ready": all(ok for _, ok, _ in self.readiness_checks()),
             "connections": self.ingress.connection_count,
             "workers": self.ingress.worker_statuses(),
+            "upstream_addresses": msgspec.to_builtins(self.ingress.upstream_addresses()),
             "unclaimed": "; ".join(each.one_line_text for each in self.sources.config_warnings()),
             "consumers": [
                 describe_consumer(engine.ledger, consumer, delivering.get(consumer.id))
@@ -232,6 +240,7 @@ class NodeStatusReporter:
             **node_metrics(self.engine, ingress_samples),
             "crowd_last_backup_timestamp_seconds": self.sources.last_backup_s(),
             **waiting_producer_metrics(self.waits),
+            **address_metrics("crowd_upstream_address", self.ingress.upstream_addresses()),
             **consumer_metrics(self.engine, self.dispatcher, ages_s),
         }
         # Workers count the access log lines that they drop themselves.

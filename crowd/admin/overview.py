@@ -14,6 +14,7 @@ from crowd.admin.backlog_age import BacklogAgeCalculator
 from crowd.admin.leader_queries import REFRESH_INTERVAL_S
 from crowd.admin.ops.dead_letter_reasons import DeadLetterReasonCache
 from crowd.admin.traffic import alerts_for_routes, describe_routes
+from crowd.model.instance_status import InstanceStatus  # noqa: TC001  msgspec reads the type
 from crowd.node.alerts import (
     Alert,
     backlog_full_alerts,
@@ -69,6 +70,7 @@ class NodeStatusReport(msgspec.Struct, frozen=True):
     """Whether the node's files have entries from before a snapshot, which an erasure may miss."""
     traffic: tuple[RouteTraffic, ...] | None = None
     """None from release 0.3 and earlier."""
+    upstream_addresses: tuple[InstanceStatus, ...] = ()
 
 
 def _without_traffic(report: NodeStatusReport) -> dict[str, Any]:
@@ -95,6 +97,7 @@ class ClusterOverview:
     config_warnings: Callable[[], list[ConfigWarning]]
     connections: Callable[[], int]
     route_traffic: Callable[[], tuple[RouteTraffic, ...]] = tuple
+    upstream_addresses: Callable[[], tuple[InstanceStatus, ...]] = tuple
 
     def __post_init__(self) -> None:
         self._peer_reports: dict[str, tuple[float, NodeStatusReport]] = {}  # with arrival times
@@ -295,4 +298,5 @@ class ClusterOverview:
             superseded_entries=engine.installer.has_superseded_entries,
             storage=local_storage_report(engine),
             traffic=self.route_traffic(),
+            upstream_addresses=self.upstream_addresses(),
         )

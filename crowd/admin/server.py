@@ -107,6 +107,7 @@ class AdminServer:
             config.warnings_including_config_drift,
             lambda: node.ingress.connection_count,
             node.traffic.route_traffic,
+            node.ingress.upstream_addresses,
         )
         explainer = MessageDeliveryExplainer(reactor, engine, node.dispatcher, queries)
         explain = explainer.explain_delivery_locally

@@ -52,6 +52,7 @@ if TYPE_CHECKING:
 
     from crowd.config.loader import Configuration
     from crowd.http.server.tls import ProducerTLS
+    from crowd.model.instance_status import InstanceStatus
     from crowd.producers.admission.signatures import SignatureVerifier
     from crowd.producers.api import MessageLog
     from crowd.producers.proxy.pass_through_slots import RouteAndPolicy
@@ -91,6 +92,9 @@ class Ingress(Protocol):
     def readiness_checks(self) -> list[ReadinessCheckResult]: ...
 
     def worker_statuses(self) -> list[dict[str, Any]]: ...
+
+    def upstream_addresses(self) -> tuple[InstanceStatus, ...]:
+        """Return the health of each address that requests are proxied to."""
 
     def prepare_reload(self, configuration: Configuration) -> ActivateRoutesCallback:
         """Build the routes of a reloaded configuration, without using them yet.
@@ -339,6 +343,9 @@ class InProcessIngress(Service):
 
     def worker_statuses(self) -> list[dict[str, Any]]:
         return []
+
+    def upstream_addresses(self) -> tuple[InstanceStatus, ...]:
+        return self._upstreams.instance_statuses()
 
     def prepare_reload(self, configuration: Configuration) -> ActivateRoutesCallback:
         router = self._routes.build_router(configuration)

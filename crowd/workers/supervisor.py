@@ -22,6 +22,7 @@ from twisted.logger import Logger
 
 from crowd.http.server.listener import stop_queueing_new_connections
 from crowd.model.backoff import exponential_delay_s
+from crowd.model.instance_status import merge_statuses
 from crowd.producers.ingress import (
     DRAIN_S,
     ReadinessCheckResult,
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
     from crowd.http.server.tls import ProducerTLS
     from crowd.model.clock import Clock, Timer
+    from crowd.model.instance_status import InstanceStatus
     from crowd.producers.ingress import ActivateRoutesCallback
     from crowd.replica.engine import RaftEngine
     from crowd.waiting.registry import WaitingClientRegistry
@@ -177,6 +179,10 @@ class WorkerSupervisor(Service):
         ready = sum(worker.accepts_messages if stores else worker.ready for worker in workers)
         description = f"{ready} of {len(self._slots)}"
         return [ReadinessCheckResult("workers", ready > 0 or self.draining, description)]
+
+    def upstream_addresses(self) -> tuple[InstanceStatus, ...]:
+        workers = (slot.worker for slot in self._slots if slot.worker.ready)
+        return merge_statuses(status for each in workers for status in each.upstream_addresses)
 
     def worker_statuses(self) -> list[dict[str, Any]]:
         """Return each worker's status for ``/api/status``."""

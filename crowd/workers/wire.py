@@ -133,6 +133,8 @@ class MetricSamples(CborStruct, frozen=True, tag=2):
         tuple[tuple[Annotated[str, Meta(max_length=256)], Annotated[float, Meta(ge=0)]], ...],
         Meta(max_length=SAMPLES_MAX),
     ]
+    upstream_addresses: bytes = b"[]"
+    """A JSON array of `crowd.model.instance_status.InstanceStatus`."""
 
 
 class ReportTraffic(CborStruct, frozen=True, tag=6):

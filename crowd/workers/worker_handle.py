@@ -15,6 +15,7 @@ import msgspec
 
 from crowd.model.errors import MalformedFrameError
 from crowd.model.idempotency import NO_KEY, BulkRequestResult, DuplicateOfStoredMessage
+from crowd.model.instance_status import decode_statuses
 from crowd.model.metrics import MetricType, parse_sample_key
 from crowd.producers.status_api import NotFoundReason
 from crowd.replica.proposal import max_encoded_size_of_messages
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
 
     from crowd.ledger.message_status import MessageStatus
     from crowd.model.clock import Clock
+    from crowd.model.instance_status import InstanceStatus
     from crowd.model.message import ConsumerId, Position
     from crowd.producers.status_api import MessageStatusSource
     from crowd.producers.traffic.recorder import TrafficSink
@@ -140,6 +142,7 @@ class WorkerHandle:
         self.in_flight = 0
         self.in_flight_bytes = 0
         self.samples: dict[str, float] = {}
+        self.upstream_addresses: tuple[InstanceStatus, ...] = ()
         self.ready = False
         self.silent_ticks = 0
         self.close_reason = ""
@@ -293,6 +296,7 @@ class WorkerHandle:
                 parse_sample_key(sample)
             except LookupError:
                 raise MalformedFrameError("a worker reported an unknown metric") from None
+        self.upstream_addresses = decode_statuses(metrics.upstream_addresses)
         self.samples = samples
         self.ready = True
 

@@ -16,6 +16,7 @@ from twisted.logger import Logger
 
 from crowd.http.server.tls import ProducerTLS
 from crowd.model.errors import ConfigurationError, MalformedFrameError
+from crowd.model.instance_status import encode_statuses
 from crowd.producers.ingress import InProcessIngress, RequestHandlerDependencies, utc_now
 from crowd.waiting.client import ConsumerResponseRelay
 from crowd.workers import wire
@@ -180,7 +181,8 @@ class WorkerService:
             if self._traffic.dropped_lines:
                 counters["crowd_access_log_dropped_total"] = self._traffic.dropped_lines
             samples = tuple((sample, float(value)) for sample, value in counters.items())
-            self.link.write([wire.MetricSamples(samples)])
+            addresses = encode_statuses(self._ingress.upstream_addresses())
+            self.link.write([wire.MetricSamples(samples, addresses)])
 
     async def _drain(self) -> None:
         if self._ingress is not None and self._is_open:

@@ -18,6 +18,7 @@ from crowd.http.client.pool_factory import make_pool, parse_destinations
 from crowd.http.client.proxy_headers import build_upstream_request_head
 from crowd.http.client.streaming_exchange import StreamedResponseExchange
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
+from crowd.model.instance_status import merge_statuses
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from crowd.http.client.pool_factory import EndpointFactory
     from crowd.model.clock import Clock
     from crowd.model.definition import RouteDefinition
+    from crowd.model.instance_status import InstanceStatus
     from crowd.model.message import Message
     from crowd.producers.proxy.spool_storage import SpoolStorage
 
@@ -206,6 +208,10 @@ class UpstreamRegistry:
         kept = {_upstream_cache_key(route) for route in routes if route.upstream is not None}
         for key in [key for key in self._by_key if key not in kept]:
             self._by_key.pop(key).close()
+
+    def instance_statuses(self) -> tuple[InstanceStatus, ...]:
+        balancers = (upstream.pool.balancer for upstream in list(self._by_key.values()))
+        return merge_statuses(status for each in balancers for status in each.statuses())
 
     def abort(self) -> None:
         for upstream in self._by_key.values():

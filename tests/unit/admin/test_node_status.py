@@ -33,6 +33,7 @@ from crowd.model.definition import IdempotencyKeyLimits, RouteDefinition
 from crowd.model.errors import ChangeRefusedError, UnknownMemberError
 from crowd.model.histogram import LatencyHistogram
 from crowd.model.idempotency import pack_idempotency_key
+from crowd.model.instance_status import InstanceStatus
 from crowd.model.metrics import METRICS, parse_sample_key
 from crowd.raft.membership import MembershipState
 from crowd.replica.dependencies import DiskSpace
@@ -144,6 +145,9 @@ class Ingress:
 
     def readiness_checks(self):
         return [("workers", True, "2 of 2")]
+
+    def upstream_addresses(self):
+        return (InstanceStatus("api:80", "down"), InstanceStatus("[::1]:80", "unused"))
 
     def worker_statuses(self):
         return []
@@ -333,6 +337,8 @@ def test_every_metric_of_a_node_has_a_value():
     assert values["crowd_disk_free_bytes"] == 500
     assert values["crowd_disk_floor_bytes"] == 250
     assert values["crowd_node_ready"] == 0
+    assert values['crowd_upstream_address_up{address="api:80"}'] == 0
+    assert not any("::1" in key for key in values)
     named = {parse_sample_key(key)[0].name for key in values}
     assert named == {metric.name for metric in METRICS if "consumer" not in metric.labels}
     engine.store.newest = None

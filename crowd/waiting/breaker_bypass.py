@@ -60,7 +60,8 @@ class CircuitBreakerBypassPolicy:
     """Decides which clients' requests still reach a consumer whose circuit breaker is open."""
 
     def __init__(self) -> None:
-        self._streak: _ConsumerFailureStreak | None = None
+        self.streak: _ConsumerFailureStreak | None = None
+        """The failures since the last delivery, if any. Callers must not modify it."""
         self._draining: _ConsumerFailureStreak | None = None  # as of the breaker's closing
 
     @property
@@ -73,7 +74,7 @@ class CircuitBreakerBypassPolicy:
     ) -> None:
         if is_sender_side_failure(result):
             return
-        streak = self._streak = self._streak or _ConsumerFailureStreak(now_s)
+        streak = self.streak = self.streak or _ConsumerFailureStreak(now_s)
         streak.is_unreachable = is_consumer_wide_failure(result) or outcome is Outcome.HOLD
         if streak.is_unreachable:
             return
@@ -92,8 +93,8 @@ class CircuitBreakerBypassPolicy:
     def record_success(self, *, was_breaker_open: bool) -> None:
         """Record a delivery, which resets the failure counts of all clients."""
         if was_breaker_open:
-            self._draining = self._streak
-        self._streak = None
+            self._draining = self.streak
+        self.streak = None
 
     def on_backlog_drained(self) -> None:
         """Stop giving waiting clients priority: the backlog from the outage has been sent."""
@@ -101,7 +102,7 @@ class CircuitBreakerBypassPolicy:
 
     def may_bypass_breaker(self, client_id: bytes, now_s: float, *, is_breaker_open: bool) -> bool:
         """Return whether to send a client's request despite an open breaker or a backlog."""
-        streak = self._streak if is_breaker_open else self._draining
+        streak = self.streak if is_breaker_open else self._draining
         if streak is None or streak.is_consumer_down_for_client(client_id):
             return False
         bucket = streak.buckets.get(client_id)

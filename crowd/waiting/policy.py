@@ -224,7 +224,8 @@ class WaitPolicy:
             early_ack.record_key_result(key, is_failing=not (is_delivered or is_dead))
         if breaker.delivered != self._seen_successes:
             self._seen_successes = breaker.delivered
-            early_ack.bypass.record_success(was_breaker_open=was_open)
+            if was_open or early_ack.bypass.streak is not None:  # saves a call per delivery
+                early_ack.bypass.record_success(was_breaker_open=was_open)
         elif not is_delivered:
             early_ack.record_failure(position, result, outcome)
         if mode is not WaitMode.UNMARKED:

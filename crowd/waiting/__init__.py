@@ -32,11 +32,16 @@ follows a write through these modules.
 | prefer      | 201                                | API's 201        | delivered   | delivered          |
 | prefer      | 201, to a batch                    | crowd's 200      | delivered   | delivered          |
 | prefer      | 422                                | API's 422        | dead        | dead, key freed    |
+| prefer      | 422, to a batch                    | crowd's 200      | accepted    | pending            |
+| prefer      | 422, before this duplicate came    | crowd's 502      | dead        | dead               |
+| prefer      | cannot be sent                     | crowd's 502      | dead        | dead               |
+| prefer      | cannot be sent, in a batch         | crowd's 200      | dead        | dead               |
 | prefer      | 500, and 201 to a retry            | API's 201        | delivered   | delivered          |
 | prefer      | 500                                | crowd's 200      | accepted    | pending            |
 | prefer      | none in time, leader unreachable   | crowd's 200      | accepted    | pending            |
 | conditional | 201                                | API's 201        | delivered   | delivered          |
 | conditional | 412                                | API's 412        | dead        | dead, key freed    |
+| conditional | 422, before this duplicate came    | crowd's 502      | dead        | dead               |
 | conditional | 500                                | crowd's 202      | accepted    | pending            |
 
 *Pending* messages are retried. *Dead* ones are dead letters, and other consumers still get them. A

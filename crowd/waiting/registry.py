@@ -34,6 +34,7 @@ from crowd.peers.wire import (
     SubscribeToDelivery,
 )
 from crowd.waiting.results import (
+    DEAD_WITHOUT_RESPONSE,
     LOST,
     NO_MEMORY,
     REJECTION_UNKNOWN,
@@ -292,6 +293,8 @@ class WaitingClientRegistry:
             self._end_wait(key)  # the sender may not know what an earlier leader logged
         elif not result.status and result.state == "delivered" and phase.has_leader_changed:
             self._respond_to_clients(key, self._error_if_consumer_response_lost(key) or result)
+        elif not result.status and result.state == "dead":
+            self._respond_to_clients(key, self._dead_letter_result(key))
         else:
             self._respond_to_clients(key, result)
 
@@ -359,15 +362,29 @@ class WaitingClientRegistry:
         end = ledger.final_outcome(consumer, position) if consumer in ledger.consumers else None
         if end == "delivered":
             return self._error_if_consumer_response_lost(key)
-        return WaitingClientResult(end) if end in {"rejected", "dead", "filtered"} else None
+        if end == "dead":
+            return self._dead_letter_result(key)
+        return WaitingClientResult(end) if end in {"rejected", "filtered"} else None
+
+    def _dead_letter_result(self, key: _WaitKey) -> WaitingClientResult:
+        """Return the result of a dead letter for which the leader has no response.
+
+        A client that expects the API's response would mistake crowd's 200 for a success.
+        """
+        return (
+            DEAD_WITHOUT_RESPONSE if self._is_response_relayed(key) else WaitingClientResult("dead")
+        )
+
+    def _is_response_relayed(self, key: _WaitKey) -> bool:
+        known = self._engine.ledger.consumers.get(key[1])
+        return known is not None and consumer_gets_unmodified_request(known.definition)
 
     def _error_if_consumer_response_lost(self, key: _WaitKey) -> WaitingClientResult | None:
         """Return the 502 for a delivered message whose consumer's response was lost between nodes.
 
         Returns None if clients never get that consumer's response anyway.
         """
-        known = self._engine.ledger.consumers.get(key[1])
-        is_returned = known is not None and consumer_gets_unmodified_request(known.definition)
+        is_returned = self._is_response_relayed(key)
         return build_502_response_unavailable("delivered", LOST) if is_returned else None
 
     def _on_leader_changed(self) -> None:

@@ -14,6 +14,7 @@ import msgspec
 from crowd.delivery.scheduling.outcome import ConsumerResponse, Outcome, describe_result, outcome_of
 from crowd.http.client.header_templates import HeaderTemplateCache
 from crowd.http.server.problems import (
+    DEAD_LETTER,
     NO_RESPONSE,
     OUTCOME_UNKNOWN,
     RESPONSE_UNAVAILABLE,
@@ -154,3 +155,7 @@ REJECTION_UNKNOWN: Final = WaitingClientResult(
     "unknown", _UNKNOWN.status, _UNKNOWN.headers, _UNKNOWN.body
 )
 """The 503 for a stored write that the API may have rejected, which would drop it."""
+
+_DEAD: Final = problem_reply(DEAD_LETTER)
+DEAD_WITHOUT_RESPONSE: Final = WaitingClientResult("dead", _DEAD.status, _DEAD.headers, _DEAD.body)
+"""The 502 for a dead letter whose client expects the API's response, when there is none."""

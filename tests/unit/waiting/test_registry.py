@@ -114,6 +114,18 @@ def test_member_of_the_previous_release_gets_502_for_a_large_response(cluster):
     assert [(each.state, each.status) for each in results] == [("delivered", 502)]
 
 
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_dead_letter_whose_response_is_lost_gets_502(cluster, fails_over):
+    """The state comes from the next leader, or from the local ledger when the wait ends."""
+    cluster.fill(1)
+    results = wait(cluster, cluster.followers[0], 1, within_s=8.0)
+    cluster.run(0.3).make_letters(1).run(0.3)
+    if fails_over:
+        cluster.crash(cluster.leader)
+    cluster.run(5 if fails_over else 8)
+    assert [(each.state, each.status) for each in results] == [("dead", 502)]
+
+
 def test_part_that_is_out_of_sequence_completes_no_response():
     receiver = ConsumerResponseReassembler()
     first, last = (ResponseBodyChunk(1, 1, "delivered", 200, (), b"ab", 4, at) for at in (0, 2))

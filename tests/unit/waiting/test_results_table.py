@@ -48,6 +48,7 @@ url = "http://127.0.0.1:8080"
 {consumer}
 """
 HEADERS = {"upstream": b"", "prefer": b"Prefer: wait=9\r\n", "conditional": b'If-Match: "1"\r\n'}
+UNDELIVERABLE = AttemptFailure(FailureKind.UNDELIVERABLE, "invalid")
 NOT_IDEMPOTENT = "idempotent = false"
 BATCH = 'batch = { format = "ndjson", count = 2, linger = "10 ms" }'
 AUDIT = '[[consumer]]\nname = "audit"\nurl = "http://127.0.0.1:8081"'
@@ -119,12 +120,12 @@ class Site:
         router = routes.build_router(configuration)
         return HTTPChannelFactory(clock, router, per_process_limits(configuration), lambda: 0)
 
-    def post(self, run_s=0.3, node=None):
+    def post(self, run_s=0.3, node=None, *, waits=True):
         """Send the write from a new client. A second call is a retry with the same key."""
         self.client = Producer(self._servers[node or self.follower].buildProtocol(None))
         self.client.send(
             b"POST /orders HTTP/1.1\r\nHost: shop.test\r\nIdempotency-Key: 1\r\n%b"
-            b"Content-Length: 3\r\n\r\npen" % self._headers
+            b"Content-Length: 3\r\n\r\npen" % (self._headers if waits else b"")
         )
         self.cluster.run(run_s)
         return self
@@ -200,6 +201,12 @@ def rejected_after_the_client_left(wait):
     return site
 
 
+def dead_before_the_duplicate(wait):
+    site = Site(wait, ConsumerResponse(422), consumer="on_status.dead_letter = [422]")
+    assert site.post(waits=False).client.statuses == [200]
+    return site.post()
+
+
 def leader_unreachable(wait):
     site = Site(wait, Deferred()).post()
     site.cluster.wires.partition(site.follower)
@@ -212,6 +219,8 @@ SCENARIOS = {
     "201, too large to keep": plain(ConsumerResponse(201, unavailable_reason=TOO_LARGE)),
     "422, too large to keep": plain(ConsumerResponse(422, unavailable_reason=TOO_LARGE)),
     "201, to a batch": plain(ConsumerResponse(201), consumer=BATCH),
+    "422, to a batch": plain(ConsumerResponse(422), consumer=BATCH),
+    "422, before this duplicate came": dead_before_the_duplicate,
     "422, the write had got a 200": rejected_after_a_200,
     "422, another consumer has it": rejected_after_another_delivery,
     "422, a member is too old": rejected_with_an_old_member,
@@ -222,7 +231,8 @@ SCENARIOS = {
         AttemptFailure(FailureKind.TIMEOUT, "slow"), consumer=NOT_IDEMPOTENT
     ),
     "no connection": plain(AttemptFailure(FailureKind.CONNECT, "refused")),
-    "cannot be sent": plain(AttemptFailure(FailureKind.UNDELIVERABLE, "invalid")),
+    "cannot be sent": plain(UNDELIVERABLE),
+    "cannot be sent, in a batch": plain(UNDELIVERABLE, consumer=BATCH),
     "none in time": never_responds(),
     "none in time, not idempotent": never_responds(NOT_IDEMPOTENT),
     "none in time, leader unreachable": leader_unreachable,

@@ -167,4 +167,9 @@ FRONT = (
         "crowd/waiting/table.py", " and position not in table.rejected:", ":",
         test="tests/unit/waiting/test_registry.py::test_wait_that_expires_during_a_slow_commit_gets_the_rejection",
     ),
+    Mutation(
+        "acknowledge a dead letter", "a client that expects the API's response gets no 200 for a dead letter",
+        "crowd/waiting/registry.py", 'elif not result.status and result.state == "dead":', "elif False:",
+        test="tests/unit/waiting/test_results_table.py::test_client_and_log_get_what_the_table_says[prefer: 422, before this duplicate came]",
+    ),
 )  # fmt: skip

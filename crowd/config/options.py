@@ -237,7 +237,7 @@ LIMITS.add_field("ack_timeout", duration_s_type("100 ms", "10 min"), "5 s", """
     [503](../guarantees.md#backpressure).""", "acknowledge_within_s")
 LIMITS.add_field("max_reads", value_types.CONCURRENCY, 256, """
     Maximum number of proxied reads in flight from this node to one upstream. Further reads get 503. Each read uses
-    one upstream connection and up to 200 KiB of memory.""", "reads")
+    one upstream connection and under 1 MiB of memory.""", "reads")
 LIMITS.add_field("idle_timeout", duration_s_type("10 s", "24 h"), "75 s", """
     Idle timeout of producer connections. Set it above your load balancer's idle timeout, so the balancer closes
     connections first.""", "idle_s")
@@ -527,8 +527,10 @@ ONLY: Final = CONSUMER.add_option("filter", value_types.FILTER, None, """
 UNLESS: Final = CONSUMER.add_option("exclude", value_types.FILTER, None, """
     [Filter](../deliver.md#filter-messages): the consumer does not receive messages that meet all of these conditions, even
     if they match `filter`.""", since_format=3, stored_as="unless")
-CONSUMER.add_field("concurrency", value_types.CONCURRENCY, 32, """
-    Maximum number of concurrent delivery requests to this consumer.""")
+DEFAULT_CONCURRENCY: Final = 32
+CONSUMER.add_field("concurrency", value_types.CONCURRENCY, DEFAULT_CONCURRENCY, """
+    Maximum number of concurrent delivery requests to this consumer. If the configuration file does not set it, requests whose
+    clients are waiting [can exceed the default](../deliver.md#rate-limits-and-concurrency).""")
 CONSUMER.add_field("rate", value_types.RATE, None, """
     Rate limit for delivery attempts, including retries. With `batch`, the limit counts messages, not requests.""")
 CONSUMER.add_field("timeout", value_types.TIMEOUT, "15 s", """

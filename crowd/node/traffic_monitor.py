@@ -170,7 +170,7 @@ class TrafficMonitor:
             where="that matches no route" if rejected.route == NO_ROUTE else f"to route {rejected.route}",
             route=rejected.route, status=rejected.status, problem=rejected.problem,
             title=rejected.title, remedy=remedy_for(rejected.problem),
-            others=f" (and {count - 1:,} more since the previous such line)" if count > 1 else "",
+            others=f" (and {count - 1:,} more like it)" if count > 1 else "",
         )  # fmt: skip
 
     def _end_window(self) -> None:

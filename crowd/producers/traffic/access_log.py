@@ -37,6 +37,9 @@ FLUSH_DELAY_S: Final = 0.1
 BATCH_ENTRIES_MAX: Final = 128
 """A batch is formatted in under a millisecond, and stays below 4 MB with the longest fields."""
 
+TIME_RESOLUTION_S: Final = 0.001
+"""Responses within this time share a timestamp. Under load, that is a whole committed batch."""
+
 FIELD_LENGTH_MAX: Final = 1024
 """Maximum logged length of a request target, Referer or User-Agent."""
 
@@ -101,6 +104,7 @@ class AccessLogger:
         self._format = format_combined_lines if log_format == "combined" else _encode_json_lines
         self._write = write
         self._entries: list[AccessLogEntry] = []
+        self._time, self._time_expires_s = datetime.fromtimestamp(0, UTC), float("-inf")
         self._key_names: set[str] = set()
         self._secret_name = _compile_any_of(_SECRET_WORDS)
 
@@ -154,9 +158,13 @@ class AccessLogger:
         fields = request.fields if started_s else _fields_of_undispatched(request)
         if not entries:
             self._clock.callLater(FLUSH_DELAY_S, self.flush)
+        now_s = self._now_s()
+        if now_s >= self._time_expires_s:
+            self._time = datetime.fromtimestamp(self._wall_s(), UTC)
+            self._time_expires_s = now_s + TIME_RESOLUTION_S
         entries.append(
             AccessLogEntry(
-                datetime.fromtimestamp(self._wall_s(), UTC),
+                self._time,
                 client.decode("latin-1"),
                 request.method[:FIELD_LENGTH_MAX].decode("latin-1") if target else "",
                 target[:FIELD_LENGTH_MAX].decode("latin-1"),
@@ -167,7 +175,7 @@ class AccessLogger:
                 problem,
                 None if fields.transfer else fields.length or 0,
                 body_bytes,
-                (self._now_s() - started_s) * 1e6 // 1 / 1e6 if started_s else 0.0,
+                (now_s - started_s) * 1e6 // 1 / 1e6 if started_s else 0.0,
                 request.producer,
                 request.message_id.decode(),
                 request.upstream,
@@ -207,7 +215,7 @@ def _compile_any_of(words: Sequence[str]) -> re.Pattern[str]:
 
 def format_combined_lines(entries: Sequence[AccessLogEntry]) -> bytes:
     """Format entries as Apache's and nginx's combined format, with the producer as the user."""
-    lines = []
+    lines, time, time_text = [], None, ""
     for each in entries:
         request = f"{each.method} {each.target} {each.protocol}" if each.target else "-"
         referer = each.referer or "-"
@@ -218,9 +226,10 @@ def format_combined_lines(entries: Sequence[AccessLogEntry]) -> bytes:
                 _UNSAFE.sub(_escape, text) for text in (request, referer, agent)
             )
         user = _UNSAFE_UNQUOTED.sub(_escape, each.producer) if each.producer else "-"
-        time = _format_time(each.time.timestamp() // 1)
+        if each.time is not time:
+            time, time_text = each.time, _format_time(each.time.timestamp() // 1)
         lines.append(
-            f'{each.client or _NO_ADDRESS} - {user} [{time}] "{request}" {each.status} '
+            f'{each.client or _NO_ADDRESS} - {user} [{time_text}] "{request}" {each.status} '
             f'{each.response_bytes} "{referer}" "{agent}"\n'
         )
     return "".join(lines).encode("ascii")

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from crowd.delivery.scheduling.retry_state import is_pseudo_position
 from crowd.delivery.waiting_hooks import consumer_gets_unmodified_request
 from crowd.model.client_identity import hash_client_credentials
-from crowd.model.message import RESPONSE_MARK, make_waiting_client_header
+from crowd.model.message import RESPONSE_MARK, make_waiting_client_header, verified_user
 from crowd.waiting.breaker_bypass import CircuitBreakerBypassPolicy
 
 if TYPE_CHECKING:
@@ -112,5 +112,7 @@ class EarlyAckPolicy:
 
 
 def _client_id(message: Message) -> bytes:
-    """Return a hash of the request's credentials or, if it has none, the client's address."""
+    """Return the verified user, else a hash of the request's credentials, else the client's address."""
+    if user := verified_user(message):
+        return b"\0".join(user)
     return hash_client_credentials(message.headers, with_cookies=True) or message.client

@@ -7,6 +7,13 @@ import pytest
 from crowd.delivery.scheduling.outcome import AttemptFailure, Outcome
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import PauseOrResumeConsumer
+from crowd.model.message import (
+    ISSUER_HEADER,
+    RESPONSE_MARK,
+    SUBJECT_HEADER,
+    Position,
+    make_waiting_client_header,
+)
 from crowd.waiting.breaker_bypass import CLIENTS_FOR_OUTAGE, CircuitBreakerBypassPolicy
 from tests.unit.delivery.front import API, BUFFERED, Front, response
 from tests.unit.delivery.rig import DOWN
@@ -41,6 +48,24 @@ def test_other_clients_get_the_apis_response_while_one_keeps_failing(failure, or
         assert front.call(b"wrong", user=b"cy") == ("rejected", 401)
         assert front.call(b"bob", user=b"bob") == ("delivered", 200)
         assert front.call(b"bob", user=b"bob", own=False) == ("delivered", 200)
+
+
+def test_verified_users_behind_one_address_are_separate_clients():
+    front = failing_for_ada(FAILURES["500"])
+
+    def post(name):
+        user = (ISSUER_HEADER, b"https://login.example"), (SUBJECT_HEADER, name)
+        front.store(name, *user, RESPONSE_MARK, make_waiting_client_header(API))
+        return front.wait(Position(front.ledger.last_position))
+
+    front.pass_s(2)
+    for _ in range(5):
+        for _ in range(300):
+            post(b"ada")
+        front.pass_s(3)
+        result = post(b"bob")
+        front.pass_s(0.2)
+        assert result == [("delivered", 200)]
 
 
 @pytest.mark.parametrize("status", ["429", "500"])

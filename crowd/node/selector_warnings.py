@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from crowd.config.policy import AdmissionPolicy
     from crowd.model.definition import ConsumerDefinition
 
+_ADDED_ON_ADMISSION: Final = frozenset({"crowd-producer", "crowd-issuer", "crowd-subject"})
+
 _ANY_TEXT: Final = ("", "")
 """The glob ``*``, as the literal parts around its wildcard."""
 
@@ -51,7 +53,7 @@ def _is_dropped_on_arrival(header_name: bytes) -> bool:
 
 
 def _reason_on_every_route(selector: MessageFieldSelector, *, has_proxies: bool) -> str:
-    if selector.source != "header" or selector.name == "crowd-producer":
+    if selector.source != "header" or selector.name in _ADDED_ON_ADMISSION:
         return ""
     name = selector.name.encode()
     if name.startswith(b"crowd-"):
@@ -81,6 +83,10 @@ def _reason_of_route(selector: MessageFieldSelector, policy: AdmissionPolicy) ->
     }
     if str(selector) in key_sources and not selector.reads_body:
         return f'route {policy.path} removes the API key from it; select "producer" instead'
+    if policy.jwt and not policy.jwt.forward_token and str(selector) == "header:authorization":
+        return (
+            f'route {policy.path} removes the token from it; select "header:Crowd-Subject" instead'
+        )
     if policy.many and selector.source == "header" and selector.name.encode() in WHOLE_BODY_HEADERS:
         return f"route {policy.path} removes that header when it splits a bulk request"
     return ""

@@ -138,7 +138,7 @@ class Ingress:
         own = (
             m for m in METRICS
             if m.name.startswith(("crowd_http_", "crowd_worker", "crowd_read", "crowd_door_", "crowd_pass_", "crowd_proxy_",
-                                  "crowd_idempotency_missing_"))
+                                  "crowd_idempotency_missing_", "crowd_jwks_"))
             and m.name != "crowd_http_certificate_end_seconds"
         )  # fmt: skip
         return {m.name + "".join(f'{{{label}="1"}}' for label in m.labels): 1 for m in own}

@@ -8,6 +8,7 @@ from crowd.config.loader import from_text
 from crowd.node.selector_warnings import selector_warnings
 
 KEY = f'key = [{{ name = "shop", sha256 = ["{"a" * 64}"] }}]\n'
+JWT = 'jwt = { issuer = "https://login.example", audience = "a" }\n'
 PROXIES = 'trusted_proxies = ["10.0.0.0/8"]'
 
 
@@ -36,6 +37,7 @@ url = "http://127.0.0.1:1"
         ('order = "header:Crowd-Message-Id"', "", "only on delivery"),
         ('filter = { "header:Transfer-Encoding" = "*" }', "", "removes that header"),
         ('filter = { "header:Authorization" = "*" }', KEY, "removes the API key"),
+        ('order = "header:Authorization"', JWT, "removes the token"),
         ('filter = { "query:k" = "*" }', KEY + 'key_from = ["query:k"]', "removes the API key"),
         ('order = "header:Webhook-Id"', "bulk = true", "splits a bulk request"),
         ('headers = { X-Shop = "a" }\norder = "header:X-Shop"', "", "not the consumer's `headers`"),
@@ -53,6 +55,7 @@ def test_selector_that_misses_its_value_gets_one_warning(consumer, route, warnin
     [
         ('filter = { "header:X-Forwarded-For" = "10.*" }', "", PROXIES),
         ('filter = { "header:Crowd-Producer" = "shop", "header:Host" = "a" }', KEY, ""),
+        ('order = "header:Crowd-Subject"', JWT, ""),
         ('routes = ["/b"]\nfilter = { "header:Authorization" = "*" }', KEY, ""),
         ('filter = { "form:website" = "", "json:/*/a" = 1 }', "", ""),
         ('exclude = { "form:email" = "*@shop.example" }', "", ""),

@@ -446,6 +446,39 @@ def test_listed_instances_get_their_own_host_unless_it_is_kept(
     assert received == (["shop", "shop"] if keeps_host else hosts)
 
 
+def serve_reply(reactor, reply, host=HERE):
+    """Return the URL of a server that sends `reply` to every request, and then closes."""
+
+    class Replier(Protocol):
+        def dataReceived(self, data):  # noqa: N802
+            self.transport.write(reply)
+            self.transport.loseConnection()
+
+    port = reactor.listenTCP(0, Factory.forProtocol(Replier), interface=host).getHost().port
+    return f"http://{host}:{port}"
+
+
+@pytest.mark.parametrize(
+    "reply", [b"HTTP/1.1 503 Busy\r\nConnection: close\r\n\r\n", b"", b"not HTTP\r\n\r\n"]
+)
+def test_failure_of_a_down_instance_is_marked_as_isolated(reactor, consumer, reply):
+    urls = [serve_reply(reactor, reply), f"http://{HERE}:{consumer.port}"]
+    sender = configured_sender(reactor, f"url = {urls}")
+    once = DeliveryMetadata("0123abcd-0000000000000009", Position(9), 1, repeatable=False)
+    results = [attempts(reactor, sender, metadata=once)[0] for _ in range(8)]
+    failures = [each for each in results if each != ConsumerResponse(200)]
+    assert [each.is_isolated for each in failures] in ([True], [False, False, True])
+
+
+def test_redirect_is_compared_with_the_instance_that_sent_it(reactor):
+    reply = b"HTTP/1.1 303 X\r\nConnection: close\r\nLocation: http://%b/thanks\r\n\r\n"
+    urls = [serve_reply(reactor, reply % host.encode(), host) for host in (HERE, ELSEWHERE)]
+    headers = ((b"Content-Type", b"application/x-www-form-urlencoded"),)
+    form = Message(b"POST", b"/leads", headers, b"", 1, b"192.0.2.1", b"http")
+    results = attempts(reactor, configured_sender(reactor, f"url = {urls}"), 2, message=form)
+    assert len({each.redirect_target for each in results if each.is_successful_redirect}) == 2
+
+
 def test_tls_verifies_ip_address_without_sni(reactor, files, consumer):
     port = listen(reactor, consumer, files.server_options())
     assert attempt(

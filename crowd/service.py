@@ -72,12 +72,13 @@ from crowd.producers.ingress import (
 from crowd.raft import consensus
 from crowd.replica.dependencies import DiskSpace, EngineDependencies, EngineLimits, NodeIdentity
 from crowd.replica.engine import RaftEngine
-from crowd.sockets.descriptors import raise_open_file_soft_limit
+from crowd.sockets.descriptors import open_file_soft_limit, raise_open_file_soft_limit
 from crowd.sockets.dns import install_threaded_resolver
 from crowd.sockets.error_text import describe_failure
 from crowd.storage.data_directory import open_storage
 from crowd.storage.dead_letters import DeadLetterStore, SqliteDeadLetterBackend
 from crowd.storage.journal import DiskFileSystem, IoThread
+from crowd.waiting.burst_limit import burst_limit
 from crowd.waiting.client import ConsumerResponseRelay
 from crowd.waiting.policy import waiting_hooks
 from crowd.waiting.registry import WaitingClientRegistry
@@ -91,6 +92,7 @@ if TYPE_CHECKING:
 
     from crowd.config.loader import CheckedConfiguration, Configuration
     from crowd.credentials.secrets import SecretKeyring
+    from crowd.model.definition import ConsumerDefinition
     from crowd.peers.transport import PeerListener
     from crowd.peers.wire import Hello
     from crowd.producers.ingress import Ingress
@@ -490,7 +492,7 @@ class Node(Service):
             engine.ledger,
             engine,
             sender,
-            waiting_hooks(self._waiters),
+            waiting_hooks(self._waiters, self._burst_limit),
             lambda: engine.are_producers_awaiting_commit,
             self._exit_on_fatal_error,
             time.thread_time,
@@ -502,6 +504,10 @@ class Node(Service):
             self._configuration.limits
         )
         return dispatcher
+
+    def _burst_limit(self, definition: ConsumerDefinition) -> int:
+        loaded = self._reload.loaded.configuration  # also after a reload that replicates nothing
+        return burst_limit(definition, loaded, open_file_soft_limit())
 
     def _make_notifier(self) -> WebhookNotifier | None:
         notify, reactor = self._configuration.notify, self._reactor
@@ -560,5 +566,4 @@ class Node(Service):
         return make(self._reactor, description)
 
     def _disk_space(self) -> DiskSpace:
-        usage = os.statvfs(self._configuration.node.directory)
-        return DiskSpace(usage.f_bavail * usage.f_frsize, usage.f_blocks * usage.f_frsize)
+        return DiskSpace.of_directory(self._configuration.node.directory)

@@ -44,10 +44,18 @@ class EarlyAckPolicy:
         self._failing_keys: set[bytes] = set()  # their first message failed at its last attempt
         self._needs_recheck = False
 
+    @property
+    def has_old_backlog(self) -> bool:
+        """Whether a message that skipped the queue could overtake its client's earlier writes."""
+        is_catching_up = self._scheduler.queue.is_catching_up_after_outage
+        return self.is_lagging or is_catching_up or self.bypass.is_draining_after_outage
+
     def poll(self, now_s: float) -> None:
         """Re-examine some of the current waits, if delivery has become slower since they began."""
         scheduler, waiters, consumer = self._scheduler, self._waiters, self._consumer
         is_stopped = scheduler.paused or scheduler.breaker.is_open
+        if self._is_stopped:
+            scheduler.burst.old_through = self._ledger.last_position
         has_stopped, self._is_stopped = is_stopped and not self._is_stopped, is_stopped
         if has_stopped or self._needs_recheck:
             self._needs_recheck = False

@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from crowd.delivery.waiting_hooks import CompleteAttempt, PipelineParts
     from crowd.http.client.request import DeliveryMetadata
     from crowd.model.message import Message, Position
+    from crowd.waiting.burst_limit import BurstLimit
     from crowd.waiting.table import FinalDeliveryState, WaiterTable
 
 REGISTER_POLL_S: Final = 0.002
@@ -63,15 +64,18 @@ DEADLINES_EVERY_S: Final = 0.1
 """Polling interval for waits that are about to end while their request is in flight."""
 
 
-def waiting_hooks(waiters: WaiterTable) -> WaitingHooks:
+def waiting_hooks(waiters: WaiterTable, burst_limit: BurstLimit = lambda _: 0) -> WaitingHooks:
     """Return the hooks through which a dispatcher serves `waiters`."""
-    return WaitingHooks(waiters, partial(WaitPolicy, waiters))
+    return WaitingHooks(waiters, partial(WaitPolicy, waiters, burst_limit))
 
 
 class WaitPolicy:
     """Implements `crowd.delivery.waiting_hooks.PipelineWaits`, which documents the methods."""
 
-    def __init__(self, waiters: WaiterTable, pipeline: PipelineParts) -> None:
+    def __init__(
+        self, waiters: WaiterTable, burst_limit: BurstLimit, pipeline: PipelineParts
+    ) -> None:
+        self._burst_limit = burst_limit
         self._waiters = waiters
         self._pipeline = pipeline
         self._consumer = pipeline.consumer
@@ -82,6 +86,7 @@ class WaitPolicy:
         self._upstream_marks = (RESPONSE_MARK, *self._mark)
         self._inherited_through = pipeline.ledger.last_position
         """Clients of messages up to here may have been acknowledged before this pipeline began."""
+        self._scheduler.burst.old_through = self._inherited_through
         self._window = RegistrationWindow(pipeline.ledger.last_position, pipeline.clock.seconds())
         self._gate = RejectionGate(waiters, pipeline, self._window)
         self._early_ack = EarlyAckPolicy(waiters, pipeline)
@@ -127,9 +132,16 @@ class WaitPolicy:
 
     def should_ack_early(self, position: Position) -> bool:
         should_ack = self._early_ack.should_ack(position)
-        if self._scheduler.bypass_queue:
+        needs_burst = not should_ack and self._allow_burst(position)
+        if needs_burst or self._scheduler.bypass_queue:
             self._pipeline.request_poll()
         return should_ack
+
+    def _allow_burst(self, position: Position) -> bool:
+        limit = self._burst_limit(self._pipeline.definition())
+        if not limit or self._early_ack.has_old_backlog:
+            return False
+        return self._scheduler.allow_burst(position, limit)
 
     # --- Before sending ---
 
@@ -139,8 +151,10 @@ class WaitPolicy:
         position = attempt.position
         if position < 0:  # a dead letter, whose client got a response long ago
             return metadata
+        if position in self._scheduler.burst.in_flight:
+            metadata = replace(metadata, is_burst=True)
         # With several ordering keys, one message's delay says nothing about the others.
-        if attempt.number == 1 and not self._scheduler.settings.order.key_depends_on_content:
+        elif attempt.number == 1 and not self._scheduler.settings.order.key_depends_on_content:
             self._early_ack.is_lagging = position <= self._window.lagging_through
         if message.headers[-1:] != self._mark:
             return metadata

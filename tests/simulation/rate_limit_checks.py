@@ -14,7 +14,7 @@ from crowd.model.units import parse_rate_per_s
 from tests.simulation.check import Check
 from tests.simulation.consumer_settings import counts_every_failure
 from tests.simulation.destinations import LOGIN_FAILURES
-from tests.simulation.waiting_clients import ROUTE
+from tests.simulation.waiting_clients import ROUTE, burst_limit
 
 TOLERANCE_S = 0.001
 DEFAULT_THRESHOLD_MAX = 256
@@ -60,6 +60,8 @@ class _History:
     def __init__(self):
         self.in_flight = {}
         """Start times of the requests in flight."""
+        self.bursts = set()
+        """The requests in flight in burst slots, which are not in `in_flight`."""
         self.starts = deque(maxlen=WINDOWS)
         self.rate = None
         self.failed = {}
@@ -100,7 +102,8 @@ class _History:
 class RateLimitsKept(Check):
     """Attempts respect `concurrency`, `rate` and Retry-After.
 
-    After an outage concurrency starts at one, and each success adds one.
+    After an outage concurrency starts at one, and each success adds one. Only the first attempt of
+    a waiting client's message may exceed these two limits, if `concurrency` is not set.
     """
 
     def __init__(self, checks):
@@ -110,6 +113,10 @@ class RateLimitsKept(Check):
     def attempted(self, request):
         history = self._histories.setdefault(request.pipeline, _History())
         definition, name = request.definition, request.definition.name
+        if request.items[0][1].is_burst:
+            self._burst(history, request)
+            self._rate(history, request)
+            return
         history.in_flight[request] = request.started_s
         if len(history.in_flight) > definition.concurrency:
             self.fail(
@@ -139,6 +146,14 @@ class RateLimitsKept(Check):
             for key in [position] if position else list(history.retry_after):
                 history.retry_after.pop(key, None)
 
+    def _burst(self, history, request):
+        history.bursts.add(request)
+        name, limit = request.definition.name, burst_limit(request.definition)
+        if len(history.bursts) > limit:
+            self.fail(f"{len(history.bursts)} burst attempts at once at {name}; at most {limit}")
+        if request.breaker_open or request.letter or request.items[0][1].attempt > 1:
+            self.fail(f"{request.position} uses a burst slot of {name} to retry, or in an outage")
+
     def _rate(self, history, request):
         rate = request.definition.rate
         if rate != history.rate:
@@ -165,6 +180,7 @@ class RateLimitsKept(Check):
     def responding(self, request, responses):
         history = self._histories[request.pipeline]
         history.in_flight.pop(request, None)
+        history.bursts.discard(request)
 
     def response_handled(self, request, responses):
         history = self._histories[request.pipeline]

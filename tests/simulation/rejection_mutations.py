@@ -11,6 +11,7 @@ POLICY = "crowd/waiting/policy.py"
 BYPASS = "crowd/waiting/breaker_bypass.py"
 ENGINE = "crowd/replica/engine.py"
 PROPOSER = "crowd/replica/proposer.py"
+BURST = "tests/unit/waiting/test_burst.py::"
 STALE = "tests/unit/replica/test_recent_rejections.py::"
 FAILOVER = "tests/unit/delivery/test_scenarios.py::test_scenario[oldest-first-after-a-failover]"
 
@@ -129,6 +130,31 @@ FRONT = (
         "        if bypassing >= self.limiter.limit:\n",
         "        if False:\n", profile="responses",
         also=((PLAN, "is_full = len(self._in_flight) - self._burst_count >= self.settings.concurrency", "is_full = False"),),
+    ),
+    Mutation(
+        "no burst", "a default concurrency does not limit waiting clients", POLICY,
+        "if not limit or self._early_ack.has_old_backlog:", "if True:",
+        test=BURST + "test_every_client_of_a_slow_api_gets_its_response",
+    ),
+    Mutation(
+        "burst without a limit", "burst slots are limited", "crowd/delivery/scheduling/burst.py",
+        " and len(self.in_flight) < self._limit", "", profile="responses",
+    ),
+    Mutation(
+        "burst despite a setting", "an explicit concurrency limits waiting clients", POLICY,
+        "self._burst_limit(self._pipeline.definition())", "2", profile="responses",
+    ),
+    Mutation(
+        "burst overtakes an old backlog", "a client does not overtake its acknowledged writes", PLAN,
+        "if fresh and fresh[0] < position and", "if False and",
+        test=BURST + "test_client_does_not_overtake_its_writes_in_an_old_backlog",
+    ),
+    Mutation(
+        "burst starves the backlog", "burst attempts take no regular slot", PLAN,
+        "is_full = len(self._in_flight) - self._burst_count >= self._in_flight_limit",
+        "is_full = len(self._in_flight) >= self._in_flight_limit",
+        test=BURST + "test_messages_without_a_client_keep_their_limit_and_are_not_starved",
+        also=((PLAN, "or len(self._in_flight) - self._burst_count >=", "or len(self._in_flight) >="),),
     ),
     Mutation(
         "new messages overtake a replay", "a key's new messages wait for its replayed ones", PIPELINE,

@@ -11,6 +11,7 @@ import random
 
 import msgspec
 
+from crowd.delivery.waiting_hooks import consumer_gets_unmodified_request
 from crowd.waiting.client import ConsumerResponseRelay
 
 ROUTE = "/orders"
@@ -29,6 +30,11 @@ class MarkingRelay(ConsumerResponseRelay):
         if wait is not None:
             wait.consumer = None
         return wait, headers
+
+
+def burst_limit(definition):
+    """Return a consumer's burst slots. An odd `concurrency` stands for one that is not set."""
+    return 2 if definition.concurrency % 2 and consumer_gets_unmodified_request(definition) else 0
 
 
 def adapt_consumer(definition, plan):

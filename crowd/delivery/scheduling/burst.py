@@ -28,6 +28,10 @@ class BurstSlots:
         self.candidates: list[Position] = []
         """A heap of waiting clients' messages. Some may have got a regular slot since."""
         self.last_candidate = 0
+        self.old_through = 0
+        """Messages up to here predate a pause, an outage or this leader. A client may have been
+        acknowledged for one of them long ago, so its next write must not overtake them.
+        """
         self.in_flight: set[Position] = set()
         self._limit = 0
 

@@ -394,6 +394,9 @@ class DeliveryScheduler:
         has_regular_slot = len(self._in_flight) - self._burst_count < self.limiter.limit
         if position is None or position > self.queue.cursor or has_regular_slot or self._is_stopped:
             return math.inf
+        fresh = self.queue.fresh
+        if fresh and fresh[0] < position and fresh[0] <= self.burst.old_through:
+            return math.inf
         rate_s = -math.inf if self.rate is None else self.rate.next_allowed_s()
         return max(self._suspended_until_s, rate_s)
 

@@ -25,15 +25,17 @@ def response(status, **more):
 class Front:
     """`respond` maps a request's body to the API's response. Other consumers accept everything."""
 
-    def __init__(self, respond, *others, **definition):
-        self.respond = respond
+    marks = (RESPONSE_MARK, make_waiting_client_header(API))
+
+    def __init__(self, respond, *others, burst=0, **definition):
+        self.respond, self._burst = respond, burst
         self.definition = consumer("api", **{"answers": ResponseStatusRules(), **definition})
         self.cluster = Cluster(self.definition, *others)
         self.ledger = self.cluster.ledger
         self.lead()
 
     def lead(self):
-        self.node = Node(self.cluster, answer=self._answer)
+        self.node = Node(self.cluster, answer=self._answer, burst=self._burst)
         self.node.dispatcher.start_delivering()
         self.pass_s = self.node.pass_s
 

@@ -6,7 +6,7 @@ One node proxies an upstream that sends as fast as backpressure allows. Measures
 
 - the speed of a download of `--mib` MiB, directly and through crowd;
 - with a reader limited to `--rate` MiB/s, the node's peak memory growth and how far the upstream
-  gets ahead, including socket buffers;
+  gets ahead, which is held in socket buffers and a temporary file;
 - the memory growth with `--stalled` readers that read nothing for a few seconds;
 - the rate of small sequential reads on one connection, directly and through crowd.
 

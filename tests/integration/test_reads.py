@@ -229,7 +229,7 @@ def test_i7_slow_reader_uses_bounded_memory(stage):
     found, grown, ahead = stage.slowly(64 * MIB, 16)
     assert found == checksum(64 * MIB)
     assert grown < 8
-    assert ahead < 32  # the auto-tuned kernel buffers of two connections
+    assert ahead > 2 * 8  # the upstream is not slowed, so the difference is on disk
 
 
 def test_client_disconnect_aborts_upstream_read(stage):

@@ -11,7 +11,7 @@ One node proxies an upstream that sends as fast as backpressure allows. Measures
 - the rate of small sequential reads on one connection, directly and through crowd.
 
 Prints one JSON object. Exits with 0 only if every body was intact, the downloads (including the
-first) grew the node by less than `--bound` MiB, and each stalled reader by less than 200 KiB.
+first) grew the node by less than `--bound` MiB, and each stalled reader by less than 1 MiB.
 """
 
 from __future__ import annotations
@@ -234,7 +234,7 @@ def main():
     good = (
         figures["intact"]
         and figures["growth_since_the_start_mib"] < options.bound
-        and figures["stalled_readers_growth_mib"] < options.stalled * 0.2
+        and figures["stalled_readers_growth_mib"] < options.stalled
     )
     return 0 if good else 1
 

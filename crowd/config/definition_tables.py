@@ -90,6 +90,10 @@ def read_consumer(table: TableReader, route_paths: frozenset[str] | None) -> Con
         table.add_problem("format", expected)
     if consumer.batch is not None and options.KEEP_HOST.value_or_default(consumer):
         table.add_problem("keep_host", "false, because a batch can mix messages for several hosts")
+    is_bulk = is_http and consumer.batch is not None and consumer.batch.form == "bulk"
+    if options.ELASTICSEARCH_ACTION.value_or_default(consumer) and not is_bulk:
+        expected = 'no value, because it needs an HTTP consumer with batch.format = "elasticsearch"'
+        table.subtable("elasticsearch").add_problem("action", expected)
     if consumer.order == "none":
         table.warn_no_effect("on_dead_letter", 'order is "none"')
     if destinations.destination_of(consumer.url) and not options.IDEMPOTENT.value_or_default(

@@ -638,6 +638,10 @@ _BATCH.add_field("bytes", BODY, "1 MiB", """
 _BATCH.add_field("linger", duration_us_type("0 s", "1 min"), "100 ms", """
     How long an incomplete batch waits for more messages.""", "linger_us")
 
+ELASTICSEARCH_ACTION: Final = CONSUMER.add_option("elasticsearch.action", enum_type("index", "create"), None, """
+    [Bulk action](forms.md#elasticsearchs-bulk-format) for `batch.format = "elasticsearch"`. If it is not set, crowd sends
+    `index`, and `create` once the target turns out to be a data stream.""", since_format=4)
+
 CONSUMER.add_field("gzip", FLAG, False, """
     Whether to [compress request bodies](forms.md#gzip) with gzip.""")
 _add_signing_secrets(CONSUMER)

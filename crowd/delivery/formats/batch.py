@@ -30,10 +30,10 @@ MEDIA_TYPES: Final = {
 }
 
 
-def batch_body(batch_format: str, items: BatchItems) -> bytes:
+def batch_body(batch_format: str, items: BatchItems, bulk_action: str = "index") -> bytes:
     """Encode messages as one request body. `batch_format` is a key of `MEDIA_TYPES`."""
     if batch_format == "bulk":
-        return b"".join(starmap(elasticsearch.encode_bulk_lines, items))
+        return b"".join([elasticsearch.encode_bulk_lines(*item, bulk_action) for item in items])
     if batch_format == "cloudevents":
         return b"[%b]" % b",\n".join(starmap(encode_event_json, items))
     values = [compact_json(message.body) or wrap_body_as_base64(message) for message, _ in items]

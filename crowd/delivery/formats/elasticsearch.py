@@ -1,7 +1,8 @@
 """Elasticsearch's bulk API format, which OpenSearch and others also accept.
 
-See "Bulk index or delete documents" in the Elasticsearch reference. Each message is an ``index``
-action with the message id as the document id, which makes redelivery idempotent.
+See "Bulk index or delete documents" in the Elasticsearch reference. Each message is one action
+with the message id as the document id, which makes redelivery idempotent: ``index`` replaces the
+document, and ``create``, the only action that a data stream accepts, responds 409.
 """
 
 from __future__ import annotations
@@ -28,6 +29,12 @@ MEDIA_TYPE: Final = b"application/x-ndjson"
 
 PATH: Final = b"/_bulk"
 
+NEEDS_CREATE: Final = AttemptFailure(
+    FailureKind.BUSY,
+    own_text('the target is a data stream, which needs elasticsearch.action = "create"'),
+)
+"""The result of an ``index`` action for a data stream. The message is not at fault."""
+
 _RESPONSE_BASE_BYTES: Final = 64 << 10
 _RESPONSE_ITEM_BYTES: Final = 2 << 10  # a success takes 200 bytes, an error rarely 1,000
 _RESPONSE_BYTES_MAX: Final = 16 << 20
@@ -51,7 +58,7 @@ class _BulkResponse(msgspec.Struct, frozen=True):
 _decode = msgspec.json.Decoder(_BulkResponse).decode
 
 
-def encode_bulk_lines(message: Message, metadata: DeliveryMetadata) -> bytes:
+def encode_bulk_lines(message: Message, metadata: DeliveryMetadata, action: str) -> bytes:
     """Return a message's action line and document line, each ending in a newline.
 
     A document must be an object. A body that is a JSON object is compacted to one line, and any
@@ -60,7 +67,7 @@ def encode_bulk_lines(message: Message, metadata: DeliveryMetadata) -> bytes:
     document = compact_json(message.body)
     if document is None or not document.startswith(b"{"):
         document = wrap_body_as_base64(message)
-    return b'{"index":{"_id":"%b"}}\n%b\n' % (metadata.id.encode("ascii"), document)
+    return b'{"%b":{"_id":"%b"}}\n%b\n' % (action.encode(), metadata.id.encode("ascii"), document)
 
 
 def parse_bulk_response(
@@ -87,9 +94,21 @@ def parse_bulk_response(
         )
     per_message: list[AttemptResult] = []
     for message_id, results in zip(message_ids, bulk.items, strict=True):
-        result = next(iter(results.values()), None)
+        action, result = next(iter(results.items()), ("", None))
         if result is None or result.id not in {None, message_id}:
             return fail_all("the items of the bulk response do not match the messages sent")
         excerpt = bytes(result.error)[:DETAIL_LENGTH_MAX]
-        per_message.append(ConsumerResponse(result.status, response.retry_after_s, excerpt))
+        if action == "create" and result.status == 409:  # an earlier attempt stored it
+            per_message.append(ConsumerResponse(200))
+        elif action == "index" and result.status == 400 and _is_data_stream_error(excerpt):
+            per_message.append(NEEDS_CREATE)
+        else:
+            per_message.append(ConsumerResponse(result.status, response.retry_after_s, excerpt))
     return per_message
+
+
+def _is_data_stream_error(error: bytes) -> bool:
+    """Return whether an item's error asks for ``create``. ``filter_path`` may omit its reason."""
+    if b'"reason"' in error:
+        return b"op_type of create" in error
+    return b"illegal_argument_exception" in error

@@ -57,6 +57,8 @@ class EncodedRequest(msgspec.Struct, frozen=True, gc=False):
 class RequestEncoder:
     def __init__(self, definition: ConsumerDefinition, destination: HTTPAddress) -> None:
         self._batch_format = definition.batch.form if definition.batch else ""
+        self._bulk_action = options.ELASTICSEARCH_ACTION.value_or_default(definition)
+        self._is_data_stream = False  # learned from a response
         self._destination = destination
         self._gzip = definition.gzip
         self._to_event = EVENT_CONVERTER_BY_FORM.get(definition.form)
@@ -130,7 +132,8 @@ class RequestEncoder:
         if self._to_event is not None and self._batch_format != "cloudevents":
             # The "cloudevents" batch format does its own conversion.
             items = [(self._to_event(message, metadata), metadata) for message, metadata in items]
-        body = batches.batch_body(self._batch_format, items)
+        bulk_action = self._bulk_action or ("create" if self._is_data_stream else "index")
+        body = batches.batch_body(self._batch_format, items, bulk_action)
         extra = list(credential_headers)
         if self._gzip and (smaller := gzip_if_smaller(body)) is not None:
             body = smaller
@@ -152,9 +155,14 @@ class RequestEncoder:
         """Return one result per message, in the order of `items`. `body` may be truncated.
 
         Only a 2xx from Elasticsearch's bulk API has a result for each message. Otherwise all
-        messages get the `result` of the request.
+        messages get the `result` of the request. If it reveals a data stream, later batches use
+        the ``create`` action, unless one is configured.
         """
         is_delivered = outcome_of(result) is Outcome.DELIVERED
         if self.has_results_in_body and isinstance(result, ConsumerResponse) and is_delivered:
-            return elasticsearch.parse_bulk_response([each.id for _, each in items], result, body)
+            results = elasticsearch.parse_bulk_response(
+                [each.id for _, each in items], result, body
+            )
+            self._is_data_stream |= any(each is elasticsearch.NEEDS_CREATE for each in results)
+            return results
         return [result] * len(items)

@@ -368,3 +368,36 @@ def test_structured_form_encodes_each_batch_element_as_an_event(kind):
         whole = kind in {"json", "cloudevents"}
         event = json.loads(sent.body)[0] if whole else json.loads(sent.body.splitlines()[-1])
         assert (event["id"], event["type"], event["data"]) == (*name, {"a": 1})
+
+
+def bulk_actions(encoder):
+    return [action for action, _, _ in read_bulk(encoder.encode_batch(items(b"{}")).body)]
+
+
+def bulk_result(encoder, action, status, **error):
+    body = json.dumps({"errors": True, "items": [{action: {"status": status, "error": error}}]})
+    return encoder.split_batch_response(items(b"{}"), ConsumerResponse(200), body.encode())[0]
+
+
+def test_conflict_counts_as_delivered_only_for_create():
+    encoder = form("bulk", options=(("elasticsearch.action", '"create"'),))
+    assert bulk_actions(encoder) == ["create"]
+    assert bulk_result(encoder, "create", 409).status == 200
+    assert bulk_result(form("bulk"), "index", 409).status == 409
+
+
+@pytest.mark.parametrize(
+    ("options", "action"), [((), "create"), ((("elasticsearch.action", '"index"'),), "index")]
+)
+def test_data_stream_keeps_its_messages_and_gets_create_unless_configured(options, action):
+    encoder = form("bulk", options=options)
+    reason = "only write ops with an op_type of create are allowed in data streams"
+    assert bulk_result(encoder, "index", 400, reason=reason).kind is FailureKind.BUSY
+    assert bulk_actions(encoder) == [action]
+
+
+def test_rejected_document_does_not_change_the_action():
+    encoder = form("bulk")
+    error = {"type": "illegal_argument_exception", "reason": "mapper [a] cannot be changed"}
+    assert bulk_result(encoder, "index", 400, **error).status == 400
+    assert bulk_actions(encoder) == ["index"]

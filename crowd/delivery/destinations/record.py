@@ -6,6 +6,7 @@ The encoding is pure, so every attempt sends the same bytes.
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
+from urllib.parse import unquote_to_bytes
 
 import msgspec
 
@@ -18,7 +19,7 @@ from crowd.model.message import producer_name, verified_user
 from crowd.model.units import format_timestamp
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from crowd.http.client.request import DeliveryMetadata
     from crowd.model.definition import ConsumerDefinition
@@ -85,9 +86,7 @@ class QueueRecordEncoder:
             passed = passed | {b"content-type"}
         headers = tuple(
             (name.decode("latin-1"), value.decode("latin-1"))
-            for name, value in message.headers
-            if name.lower() in passed
-            or (self._to_event is not None and name.lower().startswith(b"ce-"))
+            for name, value in self._record_headers(message, passed)
         )
         content_type = b""
         codings = []
@@ -102,6 +101,19 @@ class QueueRecordEncoder:
             metadata.id, metadata.position, key, headers, message.body, metadata.replay,
             tuple(attributes), content_type,
         )  # fmt: skip
+
+    def _record_headers(
+        self, message: Message, passed: set[bytes]
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the `passed` headers, and the attributes of a converted event as plain UTF-8."""
+        for name, value in message.headers:
+            lowered = name.lower()
+            if self._to_event is not None and lowered.startswith(b"ce-"):
+                # Of the CloudEvents bindings, only the one for HTTP has percent-encoding.
+                # CloudEvents forbids NUL in a string, and PostgreSQL would reject it.
+                yield name, unquote_to_bytes(value).replace(b"\0", "\ufffd".encode())
+            elif lowered in passed:
+                yield name, value
 
 
 def _request_metadata_headers(message: Message) -> list[tuple[str, str]]:

@@ -13,7 +13,7 @@ from crowd.delivery.scheduling.outcome import CONFIRMED, Outcome, describe_resul
 from crowd.delivery.sender_factory import create_sender
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.command import ApplyConfig
-from crowd.model.message import Message
+from crowd.model.message import EVENT_MARK, Message
 from crowd.replica.format_version import required_log_format
 
 BODY = '{"shop": "Zoë", "n": 1}'.encode()
@@ -133,3 +133,13 @@ def test_void_destination_confirms_everything(reactor):
     assert answers == [CONFIRMED] * 3
     assert outcome_of(answers[0]) is Outcome.DELIVERED
     assert describe_result(answers[0]) == "confirmed"
+
+
+def test_event_attributes_are_not_percent_encoded():
+    event = {"specversion": "1.0", "type": "a", "id": "1", "source": "/a%20b", "subject": '"é" 1%'}
+    headers = (b"Content-Type", b"application/cloudevents+json"), EVENT_MARK
+    message = Message(b"POST", b"/", headers, json.dumps(event).encode(), 7, b"", b"http")
+    encoder = QueueRecordEncoder(consumer("form = 'cloudevents-binary'"))
+    found = dict(encoder.encode(message, DeliveryMetadata("a-7", 7, 1)).headers)
+    for name in ("source", "subject"):
+        assert found[f"ce-{name}"].encode("latin-1").decode() == event[name]

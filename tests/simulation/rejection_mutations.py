@@ -181,7 +181,7 @@ FRONT = (
     Mutation(
         "acknowledge an expired wait unasked", "a client never gets 200 for a rejected write",
         "crowd/waiting/registry.py", ".route) in self.upstream_routes", ".route) in ()",
-        profile="responses", seeds=150,
+        test="tests/unit/waiting/test_results_table.py::test_client_and_log_get_what_the_table_says",
     ),
     Mutation(
         "reject an acknowledged write", "a write that got a 200 becomes a dead letter instead",

@@ -1,5 +1,10 @@
 """Sender for Kafka. ``crowd.delivery.destinations.kafka_client`` wraps the client and its thread.
 
+The producer is idempotent (KIP-98), and retries within an attempt. A change of partition leader
+therefore neither fails the attempt nor duplicates the record, and the broker discards a delayed
+request that arrives after newer records of the same client. Where the brokers deny idempotence, as
+they do before Kafka 2.8 without the IDEMPOTENT_WRITE permission, a client works without it.
+
 A broker rejects a whole record batch because of one record, and not every broker says which. So
 rejected records are sent again within the same attempt, one per batch, and only that second result
 counts.
@@ -7,13 +12,16 @@ counts.
 
 from __future__ import annotations
 
+import math
 import re
 import socket
 import time
+from functools import partial
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, succeed
+from twisted.logger import Logger
 
 from crowd.config.destinations.kafka import (
     EXTENSIONS,
@@ -24,7 +32,7 @@ from crowd.config.destinations.kafka import (
     parse_brokers,
 )
 from crowd.config.options import OAUTH2
-from crowd.delivery.destinations.kafka_client import KafkaClient, KafkaRecord
+from crowd.delivery.destinations.kafka_client import KafkaClient, KafkaRecord, StaleClientFailure
 from crowd.delivery.destinations.sender import (
     CONNECTION_AGE_MAX_S,
     FENCED,
@@ -38,9 +46,12 @@ from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
 from crowd.http.client.egress_filter import EgressFilter
 from crowd.http.client.endpoint import CONNECT_TIMEOUT_S
 from crowd.http.client.failure import FailureKind
+from crowd.model.disclosure import own_text
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from crowd.credentials.signing import Secret
     from crowd.delivery.destinations.record import QueueRecord
     from crowd.delivery.formats.batch import BatchItems
@@ -49,6 +60,14 @@ if TYPE_CHECKING:
 
 _RECORD_BYTES_MAX: Final = 64 << 20
 """Client-side size limit, above that of any encoded message, so that the topic's limit decides."""
+
+_RETRIES: Final = 5
+"""Retries within an attempt, which take about 2.5 s. With more, a lasting error such as too few
+replicas would be reported as a timeout. Waiting for a partition's new leader uses up none.
+"""
+
+_BROKER_WAIT_MAX_S: Final = 5.0
+"""Longest wait for replicas or for a topic's metadata: a third of the default ``timeout``."""
 
 _Login = tuple[str, str] | AccessToken | None
 
@@ -73,10 +92,17 @@ def to_kafka_record(record: QueueRecord) -> KafkaRecord:
     return KafkaRecord(record.body, record.key, headers)
 
 
+def _broker_wait_s(definition: ConsumerDefinition) -> float:
+    """Return how long one step may take, so that the attempt has time left for a retry."""
+    return min(definition.timeout_us / 1e6 / 3, _BROKER_WAIT_MAX_S)
+
+
 def librdkafka_settings(definition: ConsumerDefinition, login: _Login) -> dict[str, Any]:
     """Return a consumer's librdkafka settings. `login` is a user and password, or a token."""
     tls_config = definition.proof
     transport = "SSL" if definition.url.startswith(TLS_SCHEME) else "PLAINTEXT"
+    timeout_ms = definition.timeout_us // 1000
+    wait_ms = math.ceil(_broker_wait_s(definition) * 1000)
     settings = {
         "bootstrap.servers": ",".join(
             f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -84,9 +110,14 @@ def librdkafka_settings(definition: ConsumerDefinition, login: _Login) -> dict[s
         ),
         "client.id": f"crowd-{definition.name}",
         "acks": "all",
-        # crowd does the retrying, possibly on a new leader, so no write may outlive its attempt.
-        "message.send.max.retries": 0,
-        "message.timeout.ms": definition.timeout_us // 1000,
+        "enable.idempotence": True,
+        "message.send.max.retries": _RETRIES,
+        "message.timeout.ms": timeout_ms,  # no retry may outlive its attempt
+        # A broker serves a connection's requests one by one, so it must give up before crowd does.
+        "request.timeout.ms": wait_ms,
+        # Leave a frozen broker in time to retry with its successor. The bounds are librdkafka's.
+        "socket.timeout.ms": min(max(timeout_ms // 2, 10), 300_000),
+        "reconnect.backoff.max.ms": 1_000,  # as in the Java client; the default is 10 s
         # Lingering multiplies throughput, except in total order, where each message waits for the
         # previous one.
         "linger.ms": 0 if definition.order == "all" else 1,
@@ -94,7 +125,7 @@ def librdkafka_settings(definition: ConsumerDefinition, login: _Login) -> dict[s
         "socket.connection.setup.timeout.ms": int(CONNECT_TIMEOUT_S * 1000),
         # An auto-created topic would have one replica and an arbitrary partition count.
         "allow.auto.create.topics": False,
-        "topic.metadata.propagation.max.ms": 0,  # do not wait for a missing topic
+        "topic.metadata.propagation.max.ms": wait_ms,  # a new topic reaches brokers one by one
         "partitioner": "murmur2_random",  # same partitions as the Java producer
         "enable.metrics.push": False,
         "log_level": 0,  # `KafkaClient` handles the errors
@@ -114,7 +145,36 @@ def librdkafka_settings(definition: ConsumerDefinition, login: _Login) -> dict[s
     return {name: value for name, value in settings.items() if value is not None}
 
 
+def _is_refused(result: AttemptResult) -> bool:
+    return isinstance(result, AttemptFailure) and result.kind is FailureKind.REFUSED
+
+
+def _is_from_stale_client(result: AttemptResult) -> bool:
+    return isinstance(result, StaleClientFailure)
+
+
+def _resend_selected(
+    results: list[AttemptResult], records: list[KafkaRecord],
+    is_selected: Callable[[AttemptResult], bool],
+    send: Callable[[list[KafkaRecord]], Deferred[list[AttemptResult]]],
+) -> list[AttemptResult] | Deferred[list[AttemptResult]]:  # fmt: skip
+    """Send the records with a selected result once more, and return the final results of all."""
+    selected = [index for index, result in enumerate(results) if is_selected(result)]
+    if not selected:
+        return results
+
+    def merge_results(final: list[AttemptResult]) -> list[AttemptResult]:
+        for index, result in zip(selected, final, strict=True):
+            # FENCED would claim that nothing was sent, but other records may have been.
+            results[index] = STOPPED if result is FENCED else result
+        return results
+
+    return send([records[each] for each in selected]).addCallback(merge_results)
+
+
 class KafkaSender(QueueOrTableSender):
+    _log = Logger()
+
     def _configure_destination(self, definition: ConsumerDefinition) -> None:
         self._topic = TOPIC.value_or_default(definition) or ""
         self._brokers = parse_brokers(definition.url)
@@ -127,6 +187,8 @@ class KafkaSender(QueueOrTableSender):
         self._clients: dict[bool, KafkaClient] = {}  # keyed by `one_record_per_batch`
         self._running: list[KafkaClient] = []  # also replaced clients that still have records
         self._is_closed = self._is_aborted = False
+        self._throttled_until_s = -math.inf
+        self._has_logged_denied_idempotence = False
 
     def _broker_egress_denial_reason(self) -> str | None:
         """Return why the egress filter forbids a bootstrap broker, or None. Blocks on DNS lookups."""
@@ -147,30 +209,15 @@ class KafkaSender(QueueOrTableSender):
     def _send_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
         if self._is_closed:
             return succeed([STOPPED] * len(items))
+        throttled_s = self._throttled_until_s - self.reactor.seconds()
+        if throttled_s > _broker_wait_s(self.definition):
+            # The request would time out unread, and its retries would prolong the throttling.
+            reason = own_text(f"topic {self._topic}: throttled by a producer quota")
+            return succeed([AttemptFailure(FailureKind.BUSY, reason)] * len(items))
         records = self._encode_batch(items, to_kafka_record)
         sent = self._send(records, one_record_per_batch=False)
-        return sent.addCallback(self._resend_rejected_records_one_by_one, records)
-
-    def _resend_rejected_records_one_by_one(
-        self, results: list[AttemptResult], records: list[KafkaRecord]
-    ) -> list[AttemptResult] | Deferred[list[AttemptResult]]:
-        """Send each rejected record again in a record batch of its own; return the final results."""
-        rejected = [
-            index
-            for index, result in enumerate(results)
-            if isinstance(result, AttemptFailure) and result.kind is FailureKind.REFUSED
-        ]
-        if not rejected:
-            return results
-
-        def merge_results(final: list[AttemptResult]) -> list[AttemptResult]:
-            for index, result in zip(rejected, final, strict=True):
-                # FENCED would claim that nothing was sent, but other records may have been.
-                results[index] = STOPPED if result is FENCED else result
-            return results
-
-        sent = self._send([records[each] for each in rejected], one_record_per_batch=True)
-        return sent.addCallback(merge_results)
+        send_one_by_one = partial(self._send, one_record_per_batch=True)
+        return sent.addCallback(_resend_selected, records, _is_refused, send_one_by_one)
 
     def _send(
         self, records: list[KafkaRecord], *, one_record_per_batch: bool
@@ -207,6 +254,14 @@ class KafkaSender(QueueOrTableSender):
     def _produce(
         self, login: _Login, records: list[KafkaRecord], *, one_record_per_batch: bool
     ) -> Deferred[list[AttemptResult]]:
+        produce = partial(self._produce_once, login, one_record_per_batch=one_record_per_batch)
+        return produce(records).addCallback(
+            _resend_selected, records, _is_from_stale_client, produce
+        )
+
+    def _produce_once(
+        self, login: _Login, records: list[KafkaRecord], *, one_record_per_batch: bool
+    ) -> Deferred[list[AttemptResult]]:
         if self._is_aborted:  # a rejection that arrives afterwards must not open a new client
             return succeed([STOPPED] * len(records))
         client = self._get_or_create_client(login, one_record_per_batch=one_record_per_batch)
@@ -227,11 +282,27 @@ class KafkaSender(QueueOrTableSender):
             settings = librdkafka_settings(self.definition, login)
             if one_record_per_batch:
                 settings["batch.num.messages"] = 1
+            # The next client asks again, since a missing WRITE permission has the same effect.
+            if client is not None and client.was_denied_idempotence:
+                settings["enable.idempotence"] = False
+                self._log_denied_idempotence()
             client = self._clients[one_record_per_batch] = KafkaClient(
-                self, self._topic, settings, self._broker_egress_denial_reason
+                self, self._topic, settings, self._broker_egress_denial_reason, self._on_throttle
             )
             self._running = [*(each for each in self._running if not each.is_finished), client]
         return client
+
+    def _log_denied_idempotence(self) -> None:
+        if not self._has_logged_denied_idempotence:
+            self._has_logged_denied_idempotence = True
+            self._log.warn(
+                "consumer {name}: Kafka denied idempotent writes, so retries may duplicate "
+                "records. Grant WRITE on the topic, and before Kafka 2.8 also IDEMPOTENT_WRITE",
+                name=self.definition.name,
+            )
+
+    def _on_throttle(self, duration_s: float) -> None:
+        self._throttled_until_s = max(self._throttled_until_s, self.reactor.seconds() + duration_s)
 
     def close(self) -> None:
         self._is_closed = True

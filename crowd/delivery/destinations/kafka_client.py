@@ -3,15 +3,16 @@
 librdkafka does its I/O in its own threads and reports results only when polled. One thread polls it
 and passes the results to the reactor in batches.
 
-Invariants: everything except `_run_poll_thread` and the callbacks that it triggers runs in the reactor thread.
-Each record sent gets one delivery report within ``message.timeout.ms``. Queued records are purged
-when the leader's lease expires, which is checked every `POLL_S` while any are in flight.
+Invariants: everything except `_run_poll_thread` and what it calls or starts runs in the reactor thread.
+Each record sent gets one delivery report within ``message.timeout.ms``. Records are purged when the
+leader's lease expires, which is checked every `POLL_S` while any are in flight.
 """
 
 from __future__ import annotations
 
 import re
 import threading
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -19,12 +20,14 @@ from confluent_kafka import KafkaError, KafkaException, Producer
 
 from crowd.delivery.destinations.sender import FENCED, STOPPED, InFlightRecords
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
+from crowd.http.client.endpoint import CONNECT_TIMEOUT_S
 from crowd.http.client.failure import FailureKind
 from crowd.model.disclosure import ErrorText, join_texts, own_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from confluent_kafka import Message, ThrottleEvent
     from twisted.internet.defer import Deferred
 
     from crowd.delivery.destinations.sender import QueueOrTableSender
@@ -35,16 +38,19 @@ POLL_S: Final = 0.1
 the new leader's first delivery (`crowd.delivery.pipeline.TAKEOVER_DELAY_S`).
 """
 
+_UNKNOWN_TOPIC_ERRORS: Final = ("UNKNOWN_TOPIC_OR_PART", "_UNKNOWN_TOPIC", "_UNKNOWN_PARTITION")
+
 _ERRORS_BY_KIND: Final = {
     FailureKind.REFUSED: (
         "MSG_SIZE_TOO_LARGE", "RECORD_LIST_TOO_LARGE", "INVALID_RECORD", "_INVALID_DIFFERENT_RECORD",
     ),
     FailureKind.MISPLACED: (
-        "UNKNOWN_TOPIC_OR_PART", "_UNKNOWN_TOPIC", "TOPIC_EXCEPTION", "TOPIC_AUTHORIZATION_FAILED",
+        *_UNKNOWN_TOPIC_ERRORS, "TOPIC_EXCEPTION", "TOPIC_AUTHORIZATION_FAILED",
         "CLUSTER_AUTHORIZATION_FAILED", "_AUTHENTICATION",
     ),
     FailureKind.BUSY: ("NOT_ENOUGH_REPLICAS", "THROTTLING_QUOTA_EXCEEDED"),
-    FailureKind.TIMEOUT: ("_MSG_TIMED_OUT", "REQUEST_TIMED_OUT"),
+    # A record that was appended may yet be committed, so the outcome is unknown, as after a timeout.
+    FailureKind.TIMEOUT: ("_MSG_TIMED_OUT", "REQUEST_TIMED_OUT", "NOT_ENOUGH_REPLICAS_AFTER_APPEND"),
     FailureKind.STOPPED: ("_PURGE_INFLIGHT",),
 }  # fmt: skip
 """librdkafka error names by failure kind. After any other error the record may have arrived."""
@@ -90,6 +96,10 @@ class KafkaRecord(NamedTuple):
     headers: list[tuple[str, str | bytes | None]]
 
 
+class StaleClientFailure(AttemptFailure, frozen=True, gc=False):
+    """A failure that may be due to the client's state, so a new client should try at once."""
+
+
 _DeliveryReport = tuple[InFlightRecords[KafkaRecord], int, KafkaError | None]
 """A batch, the index of one of its records, and that record's error, if any."""
 
@@ -99,11 +109,12 @@ class KafkaClient:
 
     def __init__(
         self, sender: QueueOrTableSender, topic: str, settings: dict[str, Any],
-        egress_denial_reason: Callable[[], str | None],
+        egress_denial_reason: Callable[[], str | None], on_throttle: Callable[[float], None],
     ) -> None:  # fmt: skip
         """Start a thread that creates a producer with librdkafka's `settings`, and then polls it.
 
         If `egress_denial_reason` returns a reason in that thread, all records fail with it instead.
+        `on_throttle` receives the seconds for which a broker will ignore requests because of a quota.
         """
         self._sender, self._reactor, self._topic = sender, sender.reactor, topic
         self._producer: Producer | None = None
@@ -111,7 +122,10 @@ class KafkaClient:
         self._in_flight = 0  # records without a result
         self._stop_failure: AttemptFailure | None = None  # the failure that stopped this client
         self.is_closing = False  # if true, it must not be given more records
-        self._has_written = False  # until then, a timeout means a connection failure
+        self.has_written = False
+        self.was_denied_idempotence = False
+        self._on_throttle = on_throttle
+        self._has_metadata = False  # set by the polling thread, and only when a record fails
         self.created_s = self._reactor.seconds()
         reason = f"no broker responded; {_NO_RESPONSE_HINTS[settings['security.protocol']]}"
         self._connect_failure = AttemptFailure(
@@ -190,9 +204,10 @@ class KafkaClient:
         for error in errors:
             self._on_client_error(error)
         if not self._sender.holds_leader_lease():
-            self._stop_and_fail_records(STOPPED)
+            # Sent records too, or librdkafka could retry one after the next leader's newer ones.
+            self._stop_and_fail_records(STOPPED, include_sent=True)
         for batch, index, report_error in reports:
-            self._has_written = self._has_written or report_error is None
+            self.has_written = self.has_written or report_error is None
             result = CONFIRMED if report_error is None else self._classify_error(report_error)
             self._set_record_result(batch, index, result)
         self._sender.record_reactor_time_s(self._reactor.seconds() - started_s)
@@ -200,7 +215,9 @@ class KafkaClient:
     def _on_client_error(self, error: KafkaError) -> None:
         """Handle a client-level error, such as a failed connection that librdkafka will retry."""
         name, text = error.name(), error.str()
-        if name == "_ALL_BROKERS_DOWN":
+        if error.fatal():
+            self._on_fatal_error(error)
+        elif name == "_ALL_BROKERS_DOWN":
             self._stop_and_fail_records(self._connect_failure)
         elif _KIND_BY_ERROR.get(name) is FailureKind.MISPLACED:
             self._stop_and_fail_records(
@@ -212,18 +229,30 @@ class KafkaClient:
             self._last_client_error = describe_kafka_error(error)
             self._connect_failure = AttemptFailure(kind, self._last_client_error)
 
+    def _on_fatal_error(self, error: KafkaError) -> None:
+        """Stop an idempotent producer that got no producer ID, or lost track of its sequence."""
+        self.was_denied_idempotence = not self.has_written
+        failure = StaleClientFailure(FailureKind.BROKEN, describe_kafka_error(error))
+        self._stop_and_fail_records(failure)
+
     def _classify_error(self, error: KafkaError) -> AttemptFailure:
-        if error.name() == "_PURGE_QUEUE":
+        if error.name() == "_FATAL":  # the polling thread has not reported its cause yet
+            self._on_fatal_error(error)
+        is_stale = isinstance(self._stop_failure, StaleClientFailure)
+        if is_stale or error.name() in {"_PURGE_QUEUE", "_FATAL"}:
             return self._stop_failure or STOPPED
         kind = _KIND_BY_ERROR.get(error.name(), FailureKind.BROKEN)
-        if error.name() == "_MSG_TIMED_OUT" and not self._has_written:
+        is_connected = self.has_written or (self._has_metadata and not self._last_client_error)
+        if error.name() == "_MSG_TIMED_OUT" and not is_connected:
             return self._connect_failure
         reason = join_texts(own_text(f"topic {self._topic}: "), describe_kafka_error(error))
         if error.name() == "_MSG_TIMED_OUT" and self._last_client_error:
             reason = join_texts(
                 reason, own_text("; last connection error: "), self._last_client_error
             )
-        result = AttemptFailure(kind, reason)
+        # A broker that has just restarted may not know the topic yet. A new client waits for it.
+        is_stale = self.has_written and error.name() in _UNKNOWN_TOPIC_ERRORS
+        result = (StaleClientFailure if is_stale else AttemptFailure)(kind, reason)
         if kind is FailureKind.MISPLACED:
             self._stop_and_fail_records(result)  # librdkafka would cache this error for minutes
         return result
@@ -238,21 +267,45 @@ class KafkaClient:
             report_creation(AttemptFailure(FailureKind.CONNECT, own_text(reason)))
             return
         try:
-            producer = Producer(settings, error_cb=self._errors.append)
+            producer = Producer(
+                settings, error_cb=self._errors.append, throttle_cb=self._on_throttle_event
+            )
         except KafkaException as error:  # an unreadable TLS file; the rest was validated
             report_creation(AttemptFailure(FailureKind.TLS, describe_kafka_error(error.args[0])))
             return
         report_creation(producer)
+        warm_up = threading.Thread(target=self._warm_up, args=(producer,), daemon=True)
+        warm_up.start()
         while not self.is_finished:
-            producer.poll(POLL_S)
+            try:
+                producer.poll(POLL_S)
+            except KafkaException as error:  # a fatal error bypasses `error_cb`
+                self._errors.append(error.args[0])
             reports, errors = self._reports, self._errors[:]
             self._reports = []
             self._errors.clear()
             if reports or errors or self._in_flight:
                 self._reactor.callFromThread(self._on_poll_results, reports, errors)
+        warm_up.join()
         producer.close()
 
+    def _warm_up(self, producer: Producer) -> None:
+        """Make librdkafka request its producer ID now, not up to a second later from a timer.
+
+        It does so on a metadata response from any but the bootstrap connection, hence two requests.
+        They block, so this runs in a thread of its own. The polling thread gets any errors.
+        """
+        with suppress(KafkaException):
+            for _ in range(2):
+                producer.list_topics(self._topic, CONNECT_TIMEOUT_S)
+
     def _on_delivery_report(
-        self, batch: InFlightRecords[KafkaRecord], index: int, error: KafkaError | None, _: Any
-    ) -> None:
+        self, batch: InFlightRecords[KafkaRecord], index: int, error: KafkaError | None,
+        record: Message,
+    ) -> None:  # fmt: skip
+        if error is not None and record.partition() is not None:
+            self._has_metadata = True
         self._reports.append((batch, index, error))
+
+    def _on_throttle_event(self, event: ThrottleEvent) -> None:
+        self._reactor.callFromThread(self._on_throttle, event.throttle_time)

@@ -13,7 +13,7 @@ import threading
 
 from confluent_kafka import cimpl
 
-PRODUCE, HANDSHAKE, VERSIONS, AUTHENTICATE = 0, 17, 18, 36
+PRODUCE, HANDSHAKE, VERSIONS, INIT_PRODUCER_ID, AUTHENTICATE = 0, 17, 18, 22, 36
 """Kafka protocol API keys."""
 
 
@@ -35,12 +35,12 @@ class Brokers:
     def make(self, topic, partitions=3):
         self._library.rd_kafka_mock_topic_create(self._cluster, topic.encode(), partitions, 1)
 
-    def refuse(self, *errors):
-        """Fail the next produce requests with these librdkafka error codes."""
+    def refuse(self, *errors, request=PRODUCE):
+        """Fail the next requests of a type with these librdkafka error codes."""
         numbers = (ctypes.c_int * len(errors))(*errors)
         count = ctypes.c_size_t(len(errors))
         self._library.rd_kafka_mock_push_request_errors_array(
-            self._cluster, ctypes.c_int16(PRODUCE), count, numbers
+            self._cluster, ctypes.c_int16(request), count, numbers
         )
 
     def advertise(self, port):

@@ -26,7 +26,7 @@ from crowd.model.definition import ConsumerDefinition, EgressRules, RetryPolicy,
 from crowd.model.message import Message, Position
 from crowd.model.units import format_timestamp
 from crowd.peers.certificates import create_cluster_ca, create_node_certificate
-from tests.unit.delivery.destinations.kafka_brokers import BrokerProxy, Brokers
+from tests.unit.delivery.destinations.kafka_brokers import INIT_PRODUCER_ID, BrokerProxy, Brokers
 
 pytestmark = pytest.mark.processes
 
@@ -135,21 +135,56 @@ def test_empty_body_is_an_empty_value_not_a_tombstone(reactor, brokers, sender):
 
 
 @pytest.mark.parametrize(
-    ("error", "kind"),
+    ("error", "tries", "kind"),
     [
-        (KafkaError.TOPIC_AUTHORIZATION_FAILED, FailureKind.MISPLACED),
-        (KafkaError.NOT_ENOUGH_REPLICAS, FailureKind.BUSY),
-        (KafkaError.NOT_ENOUGH_REPLICAS_AFTER_APPEND, FailureKind.BROKEN),
-        (KafkaError.REQUEST_TIMED_OUT, FailureKind.TIMEOUT),
+        (KafkaError.TOPIC_AUTHORIZATION_FAILED, 1, FailureKind.MISPLACED),
+        (KafkaError.NOT_ENOUGH_REPLICAS, 6, FailureKind.BUSY),
+        (KafkaError.NOT_ENOUGH_REPLICAS_AFTER_APPEND, 6, FailureKind.TIMEOUT),
+        (KafkaError.REQUEST_TIMED_OUT, 6, FailureKind.TIMEOUT),
     ],
 )
-def test_broker_error_maps_to_failure_kind(reactor, brokers, sender, error, kind):
-    sent = sender()
-    brokers.refuse(error)
+def test_broker_error_maps_to_failure_kind(reactor, brokers, sender, error, tries, kind):
+    sent = sender(timeout_us=10_000_000)
+    brokers.refuse(*[error] * tries)
     answer = attempt(reactor, sent)
     assert answer.kind is kind
     assert answer.reason.startswith("topic leads: ")
     assert attempt(reactor, sent) is CONFIRMED  # the error is not sticky
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        KafkaError.NOT_LEADER_FOR_PARTITION,
+        KafkaError.NOT_ENOUGH_REPLICAS,
+        KafkaError.UNKNOWN_TOPIC_OR_PART,
+        KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER,  # fatal to the client
+    ],
+)
+def test_transient_error_does_not_fail_the_attempt(reactor, brokers, sender, error):
+    sent = sender(order="all")
+    assert attempt(reactor, sent) is CONFIRMED
+    brokers.refuse(error)
+    assert attempt(reactor, sent) is CONFIRMED
+
+
+def test_brokers_that_deny_idempotence_are_written_to_without_it(reactor, brokers, sender, logged):
+    brokers.refuse(*[KafkaError.CLUSTER_AUTHORIZATION_FAILED] * 10, request=INIT_PRODUCER_ID)
+    assert attempt(reactor, sender(), b"1", b"2") == [CONFIRMED] * 2
+    assert len([line for line in logged() if "IDEMPOTENT_WRITE" in line]) == 1
+
+
+def test_sent_record_is_not_retried_after_the_lease_expires(reactor, brokers, sender):
+    leads = [True]
+    sent, found = sender(order="all", may_send=lambda: leads[0]), []
+    assert attempt(reactor, sent) is CONFIRMED
+    brokers.delay(1_500)
+    sent.attempt(MESSAGE, metadata()).addBoth(found.append)
+    sent_s = reactor.seconds() + 0.2
+    until(reactor, lambda: reactor.seconds() > sent_s)
+    leads[0] = False
+    until(reactor, lambda: found)
+    assert found[0].kind is FailureKind.STOPPED
 
 
 @pytest.mark.parametrize("error", [KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.INVALID_RECORD])

@@ -52,6 +52,8 @@ def run_demo(directory, servers, away):
         server.directory.mkdir()
         if server.name == "http":
             server.port = free_ports(1) + 9
+        if server.name == "kafka":
+            server.size = 1  # three brokers take longer to start than the demo takes to run
         server.start()
         server.make("leads")
     retry_options = {"retry": {"most": "2 s"}, "breaker": {"most": "2 s"}}

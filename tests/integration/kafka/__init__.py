@@ -1,0 +1,1 @@
+"""Apache Kafka for the tests: three real brokers, their tools, and Java clients."""

@@ -23,6 +23,7 @@ from crowd.config import options
 from crowd.ledger.filter_history import FilterHistory, FilterText
 from crowd.ledger.ranges import RangeSet
 from crowd.ledger.snapshot_header import SnapshotFields, decode_ranges, require_consistent_snapshot
+from crowd.model.command import REPLAYED_FILTERED_SINCE
 from crowd.model.definition import definition_as_cbor_values
 from crowd.model.message import Position, SkippedOrErasedMessages
 from crowd.model.struct import INTEGER_MAX
@@ -63,11 +64,15 @@ class FilteredOutMessages:
 
     Invariant: only positions up to ``horizon`` have been forgotten. Any message there may have been
     excluded, so none is reported as delivered.
+
+    ``replayed`` has those that a replay has delivered since. If it is full, the oldest are
+    forgotten, and another replay would deliver them again.
     """
 
     def __init__(self) -> None:
         self.count = 0
         self.horizon = 0
+        self.replayed = RangeSet()
         self._positions = RangeSet()
 
     def __contains__(self, position: int) -> bool:
@@ -88,6 +93,15 @@ class FilteredOutMessages:
         if len(self._positions) > FILTERED_RANGES_MAX:
             _, self.horizon = next(islice(self._positions, FILTERED_RANGES_MAX // 8, None))
             self._positions.discard_through(self.horizon)
+
+    def mark_replayed(self, ranges: Iterable[tuple[int, int]]) -> None:
+        """Record that a replay delivered these messages, if any of them were filtered out."""
+        for first, last in ranges:
+            if self._positions.overlaps(first, last):
+                self.replayed.add(first, last)
+        if (excess := len(self.replayed) - FILTERED_RANGES_MAX) > 0:
+            _, last = next(islice(self.replayed, excess + FILTERED_RANGES_MAX // 8, None))
+            self.replayed.discard_through(last)
 
     def snapshot_state(self) -> SnapshotFields:
         """Return the count and positions of filtered messages for a snapshot; empty if none."""
@@ -502,6 +516,8 @@ class Consumer:
         optional = self.filtered.snapshot_state()
         if earlier_filters := self.filter_history.snapshot_state():
             optional = [*(optional or [None]), earlier_filters]
+        if self.filtered.replayed:  # then some message was filtered, so `optional` is not empty
+            optional = [optional[0], earlier_filters, self.filtered.replayed.to_bytes()]
         return [
             self.id,
             definition_as_cbor_values(self.definition),
@@ -531,7 +547,10 @@ class Consumer:
         if snapshot.filtered is not None:
             self.filtered.restore(*snapshot.filtered, last_position)
         self.filter_history.restore(snapshot.earlier_filters, last_position, header.format)
+        replayed = self.filtered.replayed = decode_ranges(snapshot.replayed, "replayed positions")
         require_consistent_snapshot(
+            not replayed or (header.format >= REPLAYED_FILTERED_SINCE and self.filtered.count > 0),
+            len(replayed) <= FILTERED_RANGES_MAX and not replayed.values_after(last_position, 1),
             snapshot.from_position <= snapshot.watermark <= last_position,
             header.position_index.first <= snapshot.watermark + 1
             or header.compactable.relocation is not None,

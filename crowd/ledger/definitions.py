@@ -20,7 +20,7 @@ from crowd.ledger.snapshot_header import (
     SnapshotFields,
     require_consistent_snapshot,
 )
-from crowd.model.command import NO_FILE_HASH, Index
+from crowd.model.command import NO_FILE_HASH, REPLAYED_FILTERED_SINCE, Index
 from crowd.model.definition import (
     CONSUMERS_MAX,
     FORMAT_1_LIMITS,
@@ -201,7 +201,8 @@ class RoutesAndConsumers:
     ) -> Consumer:
         """Build a consumer with its backlog, from where `resolve_start` puts its ``from`` setting.
 
-        A replay also gets a fixed end. A replay of filtered messages skips all others.
+        A replay also gets a fixed end. A replay of filtered messages skips all others, and those
+        that an earlier replay delivered.
         """
         from_position = resolve_start(definition.from_)
         consumer = Consumer(
@@ -218,15 +219,19 @@ class RoutesAndConsumers:
         if consumer.replay_of is not None and options.REPLAY_FILTERED.value_or_default(definition):
             filtered = self.consumers[self.consumer_ids[consumer.replay_of]].filtered
             consumer.skip_ranges(filtered.gaps(from_position + 1, self._index.last))
+            consumer.skip_ranges(filtered.replayed)
         return consumer
 
-    def remove_consumer(self, consumer: Consumer, index: Index, log_time_us: int) -> None:
+    def remove_consumer(
+        self, consumer: Consumer, index: Index, log_time_us: int, log_format: int
+    ) -> None:
         """Remove a consumer and record its removal. Its name can be reused, but its id cannot."""
         definition = consumer.definition
         del self.consumers[consumer.id], self.consumer_ids[definition.name]
+        keeps_count = consumer.replay_of is not None and log_format >= REPLAYED_FILTERED_SINCE
         self.removed[consumer.id] = RemovedConsumer(
             consumer.id, definition.name, index, log_time_us, consumer.backlog,
-            definition.dead.for_us,
+            definition.dead.for_us, consumer.filtered.count if keeps_count else 0,
         )  # fmt: skip
 
     def route_bitmask_for_paths(self, paths: Sequence[str]) -> int:
@@ -237,7 +242,11 @@ class RoutesAndConsumers:
         return sum(1 << route for route in known)
 
     def snapshot_state(self) -> SnapshotFields:
-        removed = [self.last_consumer, list(map(msgspec.structs.astuple, self.removed.values()))]
+        tombstones = [
+            msgspec.structs.astuple(each)[: None if each.filtered else -1]
+            for each in self.removed.values()
+        ]
+        removed = [self.last_consumer, tombstones]
         if self._route_mask_by_node or self._last_route != len(self.routes):
             masks = [[node, f"{mask:x}"] for node, mask in sorted(self._route_mask_by_node.items())]
             removed.append([self._last_route, self._accepted_on_removed_routes, masks])
@@ -298,6 +307,7 @@ class RoutesAndConsumers:
                 snapshot.id <= self.last_consumer,
                 snapshot.id not in self.consumers,
                 snapshot.id not in self.removed,
+                not snapshot.filtered or header.format >= REPLAYED_FILTERED_SINCE,
                 # replays are removed with their consumer
                 before <= snapshot.index <= header.applied.index,
                 snapshot.log_time_us <= header.applied.log_time_us,

@@ -42,6 +42,7 @@ from crowd.model.codec import pack
 from crowd.model.command import (
     ERASE_SINCE,
     FORMAT,
+    REPLAYED_FILTERED_SINCE,
     AcceptMessages,
     AllowCompaction,
     ApplyConfig,
@@ -212,6 +213,7 @@ class Ledger(LedgerQueries):
             if consumer.id > last_consumer:
                 rejected = self._rejections.rejected_ranges_after(consumer.watermark)
                 consumer.settle(rejected)
+                self._skip_resent_messages(consumer)
                 self.relocations.rewind_to(consumer.watermark)
 
     def _record_consumer_rejections(self, command: RecordConsumerRejections) -> None:
@@ -238,6 +240,17 @@ class Ledger(LedgerQueries):
             self._rejections.add(position)
             self.idempotency.delete_idempotency_key_of(position)
 
+    def _record_replayed_messages(
+        self, replay: Consumer, ranges: Sequence[tuple[Position, Position]]
+    ) -> None:
+        # A replay with a text filter settles messages that it did not deliver in the same way.
+        if replay.replay_of and not replay.is_filtered and self.format >= REPLAYED_FILTERED_SINCE:
+            original = self.consumer_id(replay.replay_of)
+            if original is not None and self.consumers[original].filtered.count:
+                self.consumers[original].filtered.mark_replayed(
+                    replay.pending_ranges_within(ranges)
+                )
+
     def _update_consumer(self, command: _ConsumerCommand) -> None:
         consumer = self.consumers.get(command.consumer)
         if isinstance(command, CreateDeadLetters):  # dead letters outlive their consumer
@@ -248,6 +261,7 @@ class Ledger(LedgerQueries):
             consumer.drop_filtered_out_messages(command.ranges, self.log_time_us)
         elif isinstance(command, MarkMessagesDelivered):
             self.missed.before_delivered(self, consumer, command.ranges)
+            self._record_replayed_messages(consumer, command.ranges)
             consumer.settle(command.ranges)
         elif isinstance(command, StoreRetryStates):
             self._retry_states.save(command)
@@ -306,7 +320,9 @@ class Ledger(LedgerQueries):
                 return
             del removed[oldest]
             self.dead_letters.drop_consumer_counters(oldest)
-        self._definitions.remove_consumer(consumer, self.applied_index, self.log_time_us)
+        self._definitions.remove_consumer(
+            consumer, self.applied_index, self.log_time_us, self.format
+        )
         self.dead_letters.on_consumer_removed(consumer.id)
         self.erasures.on_consumer_removed(self.applied_index, consumer)
         self.missed.on_consumer_removed(consumer.id)

@@ -11,6 +11,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
+from crowd.config import options
 from crowd.ledger import resends
 from crowd.ledger.dead_letters import DeadLetterEntry, DeadLetterTable
 from crowd.ledger.definitions import Route, RoutesAndConsumers
@@ -289,14 +290,27 @@ class LedgerQueries:
     def pending_message_count(self, consumer: ConsumerId) -> int:
         return self.consumers[consumer].backlog
 
-    def build_unregistered_consumer(self, definition: ConsumerDefinition) -> Consumer:
-        """Build a consumer without adding it, to report where it would start and its backlog."""
+    def build_unregistered_consumer(
+        self, definition: ConsumerDefinition, *, keep_resent: bool = False
+    ) -> Consumer:
+        """Build a consumer without adding it, to report where it would start and its backlog.
+
+        With `keep_resent`, a replay of filtered messages keeps those that a resend replaced.
+        """
         consumer = self._definitions.build_consumer(
             ConsumerId(0), definition, self.resolve_start_position
         )
         consumer.skip_ranges(self.erasures.positions)
         consumer.settle(self._rejections.rejected_ranges_after(consumer.watermark))
+        if not keep_resent:
+            self._skip_resent_messages(consumer)
         return consumer
+
+    def _skip_resent_messages(self, consumer: Consumer) -> None:
+        """Leave only the newest copy of each event in a new replay of filtered messages."""
+        if options.REPLAY_FILTERED.value_or_default(consumer.definition):
+            resent = resends.find_resent(self, consumer).positions
+            consumer.skip_ranges((each, each) for each in resent)
 
     @property
     def lowest_delivery_watermark(self) -> Position:

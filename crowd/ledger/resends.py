@@ -14,6 +14,8 @@ node proposes the resend under a *successor key*, a hash of the key and the aban
 A node that lags proposes K, and gets a duplicate of 5. By then it has applied all earlier entries,
 so `has_abandoned_original` detects the mistake, and the provider is asked to retry.
 
+A replay of filtered messages skips position 5, because 9 has replaced it.
+
 An ``Idempotency-Key`` is never freed in this way: its client expects the first request's result.
 Successor keys are stored and compared across nodes and versions, so their input must never change.
 """
@@ -21,7 +23,8 @@ Successor keys are stored and compared across nodes and versions, so their input
 from __future__ import annotations
 
 from hashlib import sha256
-from typing import TYPE_CHECKING, Final
+from itertools import islice
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.model.idempotency import (
     EVENT_REQUEST_DIGEST,
@@ -34,6 +37,7 @@ from crowd.model.message import Position
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from crowd.ledger.consumers import Consumer
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.idempotency import DuplicateMessageRange, PackedIdempotencyKeys
     from crowd.model.message import RouteId
@@ -42,6 +46,16 @@ SUCCESSORS_MAX: Final = 64
 """Maximum keys followed per request, at a few microseconds each. An event that was abandoned this
 often is stored without deduplication.
 """
+
+CHECKED_MAX: Final = 10_000
+"""Maximum messages of a new replay that are checked for resends: about 0.1 s while it is applied."""
+
+
+class ResentMessages(NamedTuple):
+    """Messages that a resend replaced, and the number for which that is unknown."""
+
+    positions: list[int]
+    unchecked: int
 
 
 def replace_abandoned_keys(
@@ -62,13 +76,33 @@ def current_key(ledger: LedgerQueries, route: RouteId, key: bytes) -> bytes:
         position = table.position_of(key)
         if position is None:
             return key
-        digest = sha256(key[:KEY_ID_BYTES] + position.to_bytes(8, "big")).digest()
-        successor = digest[:KEY_ID_BYTES] + key[KEY_ID_BYTES:]  # the end identifies the producer
+        # The end of a key identifies the producer.
+        successor = _successor_id(key, position) + key[KEY_ID_BYTES:]
         # A stored successor decides, even if this node does not remember why it was needed.
         if table.position_of(successor) is None and not is_abandoned(ledger, route, position):
             return key
         key = successor
     return b""
+
+
+def _successor_id(key: bytes, position: int) -> bytes:
+    return sha256(key[:KEY_ID_BYTES] + position.to_bytes(8, "big")).digest()[:KEY_ID_BYTES]
+
+
+def position_of_resend(ledger: LedgerQueries, position: int) -> int | None:
+    """Return the position of the resend that replaced a message, while both keys are stored."""
+    key = ledger.idempotency.key_id_of(position)
+    return None if key is None else ledger.idempotency.position_of(_successor_id(key, position))
+
+
+def find_resent(ledger: LedgerQueries, replay: Consumer) -> ResentMessages:
+    """Find the pending messages of `replay` that a resend replaced. Reads only replicated state."""
+    ranges = replay.pending_ranges_within([(1, ledger.last_position)])
+    pending = (each for first, last in ranges for each in range(first, last + 1))
+    checked = islice(pending, CHECKED_MAX if ledger.idempotency.key_count else 0)
+    with_id = list(filter(ledger.idempotency.has_event_id, checked))
+    resent = [each for each in with_id if position_of_resend(ledger, each)]
+    return ResentMessages(resent, replay.backlog - len(with_id))
 
 
 def has_abandoned_original(

@@ -204,6 +204,7 @@ class ConsumerSnapshot(CborStruct, frozen=True):
     - ``subscriptions``: each position after which its routes changed, and their ids as a bit mask.
     - ``filtered``: the state of `FilteredOutMessages`, null or absent while that is empty.
     - ``earlier_filters``: the state of `FilterHistory`, absent while that is empty (log format 4).
+    - ``replayed``: filtered positions that a replay delivered, absent while empty (log format 4).
     """
 
     id: _Id
@@ -221,13 +222,15 @@ class ConsumerSnapshot(CborStruct, frozen=True):
     earlier_filters: Annotated[
         tuple[tuple[Amount, str, str], ...], Meta(max_length=EARLIER_FILTERS_MAX)
     ] = ()
+    replayed: bytes = b""
 
 
 class RemovedConsumer(CborStruct, frozen=True):
     """Tombstone of a consumer that was removed at ``index`` and ``log_time_us``.
 
     ``dropped`` counts the messages that were still pending and will not be delivered. The
-    consumer's dead letters keep their retention period, ``dead_for_us``.
+    consumer's dead letters keep their retention period, ``dead_for_us``. ``filtered`` counts the
+    messages that a replay's filter excluded; it is absent if 0, and before log format 4.
     """
 
     id: _Id
@@ -236,6 +239,7 @@ class RemovedConsumer(CborStruct, frozen=True):
     log_time_us: Amount
     dropped: Amount
     dead_for_us: Amount
+    filtered: Amount = 0
 
 
 class RouteUsageSnapshot(CborStruct, frozen=True):

@@ -82,6 +82,9 @@ FILTER_SINCE: Final = 3
 FILTER_HISTORY_SINCE: Final = 4
 """The format from which the ledger's state includes the earlier filters of a consumer's backlog."""
 
+REPLAYED_FILTERED_SINCE: Final = 4
+"""The format from which the ledger's state includes the filtered messages that a replay delivered."""
+
 MISSED_MESSAGES_SINCE: Final = 4
 """The format from which the ledger's state includes the messages that a consumer never received."""
 

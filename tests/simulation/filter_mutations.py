@@ -92,6 +92,11 @@ FILTERS = (
         test=OF_FILTERS + "test_replay_of_filtered_messages_sends_no_other_message_and_follows_the_filter",
     ),
     Mutation(
+        "filter: its replay sends every copy", "a replay of filtered messages skips resent events",
+        "crowd/ledger/ledger.py", "                self._skip_resent_messages(consumer)\n", "",
+        test="tests/unit/ledger/test_resends.py::test_filtered_replay_sends_only_the_newest_copy_of_an_event",
+    ),
+    Mutation(
         "filter: an older leader gets a star step", "a selector needs a format that can evaluate it",
         "crowd/replica/format_version.py", "if selector.has_wildcard or selector", "if selector",
         test="tests/unit/replica/test_selector_formats.py::test_star_step_and_json_in_a_form_field_need_format_4",

@@ -28,6 +28,10 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
     """Whether only the messages that the filter excluded are replayed."""
     forgotten: int = 0
     """With `only_filtered`: messages left out because it is no longer known if they were filtered."""
+    resent: int = 0
+    """With `only_filtered`: messages left out because the provider's resend replaced them."""
+    unchecked: int = 0
+    """With `only_filtered`: replayed messages for which it is unknown if a resend replaced them."""
 
     def format_warnings(self, consumer_name: str) -> list[str]:
         found = []
@@ -39,6 +43,16 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
             found.append(
                 f"The replay leaves out {format_count(self.forgotten, 'older message')}: crowd no longer knows "
                 "which of them were filtered. To cover them, replay their period without --filtered."
+            )
+        if self.resent:
+            found.append(
+                f"The replay leaves out {format_count(self.resent, 'message')} that the provider sent again: "
+                "only the newest copy of an event counts."
+            )
+        if self.unchecked:
+            found.append(
+                f"crowd cannot check {format_count(self.unchecked, 'message')} for resends by the provider. "
+                f"{consumer_name} may receive such an event more than once, with different message IDs."
             )
         if self.has_filter and self.only_filtered:
             found.append(

@@ -20,6 +20,7 @@ from crowd.admin.ops.search_filter import SearchCriteria
 from crowd.config import options
 from crowd.config.replays import build_replay_consumer
 from crowd.config.schema import TEXT_MAX
+from crowd.ledger.resends import find_resent
 from crowd.model.command import (
     NO_FILE_HASH,
     ApplyConfig,
@@ -310,13 +311,14 @@ class ReplayAdmin:
         had = self._count_replayable_messages(
             consumer, consumer.definition.routes, own_first, consumer.highest_settled_position
         )
-        forgotten = 0
+        forgotten = resent = unchecked = 0
         if request.filtered:  # such messages were always the consumer's own
             new = maybe_new = 0
             start = max(consumer.from_position, ledger.resolve_start_position(definition.from_)) + 1
             forgotten = self._count_replayable_messages(
                 consumer, definition.routes, start, min(last, consumer.filtered.horizon)
             )
+            resent, unchecked = self._count_resent_and_unchecked(definition)
         risks = ReplaySideEffects(
             new=new,
             maybe_new=maybe_new,
@@ -327,6 +329,8 @@ class ReplayAdmin:
             has_filter=options.message_filter_of(definition) is not None,
             only_filtered=request.filtered,
             forgotten=forgotten,
+            resent=resent,
+            unchecked=unchecked,
         )
         return {
             "new": risks.new,
@@ -334,8 +338,22 @@ class ReplayAdmin:
             "later": risks.later,
             "truncated": risks.is_truncated,
             "forgotten": forgotten,
-            "warnings": risks.format_warnings(request.consumer) if replayed or forgotten else [],
+            "resent": resent,
+            "warnings": (
+                risks.format_warnings(request.consumer) if replayed or forgotten or resent else []
+            ),
         }
+
+    def _count_resent_and_unchecked(self, definition: ConsumerDefinition) -> tuple[int, int]:
+        ledger = self.engine.ledger
+        replay = ledger.build_unregistered_consumer(definition, keep_resent=True)
+        found = find_resent(ledger, replay)
+        has_provider_ids = any(
+            options.PROVIDER_ID.value_or_default(route.definition)
+            for path, route in ledger.routes.items()
+            if path in definition.routes or not definition.routes
+        )
+        return len(found.positions), found.unchecked if has_provider_ids else 0
 
     def _count_replayable_messages(
         self, consumer: Consumer, routes: tuple[str, ...], first: int, last: int,
@@ -413,6 +431,7 @@ class ReplayAdmin:
             "replays": [self._describe_replay(each, delivering.get(each.id)) for each in active],
             "ended": [
                 {"name": each.name, "left": each.dropped, "ended_us": each.log_time_us}
+                | ({"excluded": each.filtered} if each.filtered else {})
                 for each in reversed(ended[-ENDED_LISTED_MAX:])
             ],
         }

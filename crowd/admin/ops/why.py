@@ -30,8 +30,9 @@ from crowd.delivery.scheduling.outcome import (
 from crowd.delivery.scheduling.retry_state import dead_letter_pseudo_position
 from crowd.delivery.wait_reasons import MessageWithAttempts, WaitReason, explain_why_pending
 from crowd.ledger.message_status import WORST_FIRST, PerConsumerStatus, consumer_status_of
+from crowd.ledger.resends import position_of_resend
 from crowd.model.errors import CorruptEntryError, MalformedMessageError
-from crowd.model.message import decode_message
+from crowd.model.message import Position, decode_message
 from crowd.model.selector import MessageView, UnreadableBodyError
 
 if TYPE_CHECKING:
@@ -40,10 +41,11 @@ if TYPE_CHECKING:
     from crowd.admin.leader_queries import StatusQueryClient
     from crowd.delivery.dispatcher import Dispatcher
     from crowd.delivery.scheduling.attempt_history import AttemptRecord
+    from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.dead_letters import DeadLetterEntry
     from crowd.model.clock import Clock
-    from crowd.model.message import ConsumerId, Position
+    from crowd.model.message import ConsumerId
     from crowd.replica.engine import RaftEngine
 
 CONSUMERS_MAX: Final = 100
@@ -209,7 +211,10 @@ class MessageDeliveryExplainer:
         state = "delivered" if is_done else status.state
         reason = _explain_final_outcome(status.name, state, letter, attempts)
         if state in {"filtered", "settled"}:
-            filtered = _explain_filtered_message(
+            filtered = (
+                _explain_later_copy(ledger, consumer, position) if state == "filtered" else None
+            )
+            filtered = filtered or _explain_filtered_message(
                 ledger.consumers[consumer], position, state, message
             )
             reason = filtered or reason
@@ -359,6 +364,21 @@ def _explain_final_outcome(
         )
     if dead_letter is not None and dead_letter.state == "dead":
         return _explain_dead_letter(consumer_name, dead_letter, attempts)
+    return None
+
+
+def _explain_later_copy(
+    ledger: Ledger, consumer_id: ConsumerId, position: Position
+) -> WaitReason | None:
+    """Return why a filtered message needs no replay; None if it may need one."""
+    consumer = ledger.consumers[consumer_id]
+    why = f"the filter of {consumer.definition.name} excluded it"
+    if position in consumer.filtered.replayed:
+        return WaitReason("filtered", f"{why}, but a replay has delivered it since", "")
+    if resend := position_of_resend(ledger, position):
+        resend_id = ledger.ids.id_for_position(Position(resend))
+        why += f", and the provider sent the event again as {resend_id}"
+        return WaitReason("filtered", why, f"Run `crowd why {resend_id}`")
     return None
 
 

@@ -132,7 +132,8 @@ def start_replay(
     try:
         _wait_until_committed(endpoint, name)
         print_line(f"{name} started")
-        status = watch_replay_progress(endpoints, name) if watch else 0
+        count = preview.get("meant") or preview["messages"]
+        status = watch_replay_progress(endpoints, name, count) if watch else 0
     except KeyboardInterrupt:
         print_error(
             f"\n{name} is still running: check it with `crowd replay list`, or stop it with `crowd replay cancel`"
@@ -165,7 +166,7 @@ def format_replay_preview(preview: JsonObject) -> list[str]:
     log_start = format_log_start_time(preview["log_from_us"])
     if not preview["messages"] and preview.get("filtered"):
         return [
-            f"nothing to replay: no message in that time range is recorded as filtered for {consumer}; {log_start}",
+            f"nothing to replay: no message in that time range is recorded as filtered for {consumer} and not yet replayed; {log_start}",
             *(f"warning: {each}" for each in preview["warnings"]),
         ]
     if not preview["messages"]:
@@ -186,13 +187,15 @@ def format_replay_preview(preview: JsonObject) -> list[str]:
         messages, duration = f"those of {messages} that contain {text!r}", f"{duration} at most"
     is_new = any(map(preview.get, ("new", "maybe_new", "filtered")))
     action = "delivered" if is_new else "redelivered"
+    if preview.get("filtered"):
+        consumer += " if its filter now allows it"
     summary = f"{messages} will be {action} to {consumer}, starting from {format_time(preview['first_us'])}"
     warnings = [f"warning: {each}" for each in preview.get("warnings", [_OLDER_NODE])]
     return [f"{summary}; {log_start}", duration, *warnings]
 
 
-def watch_replay_progress(endpoints: Sequence[AdminEndpoint], name: str) -> ExitStatus:
-    """Show a replay's progress across leader changes; return 0 if all of it was delivered."""
+def watch_replay_progress(endpoints: Sequence[AdminEndpoint], name: str, count: int) -> ExitStatus:
+    """Show the progress of a replay of `count` messages across leader changes; return 0 on success."""
     can_overwrite, printed_s, seen_s = can_redraw(sys.stderr), 0.0, time.monotonic()
     endpoint: AdminEndpoint | None = None
     while True:
@@ -208,7 +211,11 @@ def watch_replay_progress(endpoints: Sequence[AdminEndpoint], name: str) -> Exit
             replay = _find_replay(response["replays"], name)
             ended = _find_replay(response["ended"], name)
             if ended is not None:
-                return _report_replay_result(name, pending=ended["left"])
+                excluded = ended.get("excluded", 0)
+                if excluded >= count and not ended["left"]:
+                    print_error(f"{name} delivered nothing: the filter excluded every message")
+                    return 1
+                return _report_replay_result(name, pending=ended["left"], excluded=excluded)
         now_s = time.monotonic()
         if replay is not None:
             seen_s = now_s
@@ -228,7 +235,9 @@ def _find_replay(replays: Sequence[JsonObject], name: str) -> JsonObject | None:
     return next((replay for replay in replays if replay["name"] == name), None)
 
 
-def _report_replay_result(name: str, *, pending: int = 0, dead_letters: int = 0) -> ExitStatus:
+def _report_replay_result(
+    name: str, *, pending: int = 0, dead_letters: int = 0, excluded: int = 0
+) -> ExitStatus:
     """Print how a replay ended; return the exit status."""
     if can_redraw(sys.stderr):
         print_error("")  # end the progress line
@@ -238,8 +247,13 @@ def _report_replay_result(name: str, *, pending: int = 0, dead_letters: int = 0)
         count = format_count(dead_letters, "dead letter")
         print_line(f"{name} finished with {count}; see `crowd dlq list --consumer {name}`")
     else:
-        print_line(f"{name} finished")
+        print_line(f"{name} {_format_finished(excluded)}")
     return 1 if pending or dead_letters else 0
+
+
+def _format_finished(excluded: int) -> str:
+    detail = f"; the filter excluded {format_count(excluded, 'message')}" if excluded else ""
+    return f"finished{detail}"
 
 
 def format_progress(replay: JsonObject) -> str:
@@ -269,7 +283,11 @@ def format_replay_table(listing: JsonObject) -> list[str]:
     lines = format_table(headings, rows) if rows else ["no replays are running"]
     for each in listing["ended"]:
         pending = format_count(each["left"], "message")
-        left = f"stopped with {pending} pending" if each["left"] else "finished"
+        left = (
+            f"stopped with {pending} pending"
+            if each["left"]
+            else _format_finished(each.get("excluded", 0))
+        )
         lines.append(f"ended {format_time(each['ended_us'])}: {each['name']}, {left}")
     return lines
 

@@ -230,3 +230,13 @@ def test_invalid_arguments_exit_2(node, capsys, wrong):
         status = error.code
     assert status == 2
     assert "expected" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("excluded", "status", "expected"),
+    [(5, 0, "finished; the filter excluded 5 messages"), (6_120, 1, "delivered nothing")],
+)
+def test_messages_that_the_filter_excluded_are_reported(node, capsys, excluded, status, expected):
+    node.responses += [listing(ended=[ended() | {"excluded": excluded}])] * 2
+    assert main(["replay", "crm", "--filtered", "--yes"]) == status
+    assert expected in "".join(capsys.readouterr())

@@ -219,3 +219,61 @@ def test_record_forgets_its_oldest_ranges():
     record.add_missed(1, ((at, at) for at in range(1, 2 * RANGES_MAX + 2, 2)))
     assert len(record.missed[1]) <= RANGES_MAX
     assert [record.was_missed(1, 1, at) for at in (1, 2 * RANGES_MAX + 1)] == [False, True]
+
+
+def pending_in_filtered_replay(events, name="crm.replay-1"):
+    last = events.ledger.last_position
+    definition = build_replay_consumer(CRM, name, ("/x",), "50/s", 1, last, only_filtered=True)
+    previewed = events.ledger.build_unregistered_consumer(definition).pending_positions(0, 9)
+    events.define(definition)
+    pending = events.ledger.consumers[events.ledger.consumer_id(name)].pending_positions(0, 9)
+    assert pending == previewed
+    return pending
+
+
+def test_filtered_replay_sends_only_the_newest_copy_of_an_event():
+    events = Events()
+    for position in (1, 2):
+        events.filter(position)
+        assert events.is_stored()
+    assert events.is_stored(b"o" * 16 + EVENT_REQUEST_DIGEST)
+    events.filter(3)
+    events.filter(4)
+    assert pending_in_filtered_replay(events) == [3, 4]
+
+
+def test_filtered_replay_skips_an_event_whose_resend_was_delivered():
+    events = Events()
+    events.filter()
+    assert events.is_stored()
+    events.settle(1, (2, 2))
+    assert pending_in_filtered_replay(events) == []
+
+
+def test_filtered_replay_skips_what_an_earlier_replay_delivered():
+    events = Events()
+    assert events.is_stored(b"o" * 16 + EVENT_REQUEST_DIGEST)
+    events.filter(1)
+    events.filter(2)
+    assert pending_in_filtered_replay(events) == [1, 2]
+    events.settle(2, (1, 1))
+    events.filter(2, consumer=2)
+    events.apply(RemoveConsumer(2, "refuse"))
+    restored = Ledger(chunk_rows=4)
+    restored.restore(events.ledger.take_snapshot())
+    assert restored.state_digest() == events.ledger.state_digest()
+    events.ledger = restored
+    assert restored.removed_consumers[2].filtered == 1
+    assert pending_in_filtered_replay(events, "crm.replay-2") == [2]
+
+
+def test_replay_of_a_filtered_message_adds_nothing_to_the_state_of_format_3():
+    events = Events(log_format=3)
+    events.filter()
+    events.start_replay()
+    events.settle(2, (1, 1))
+    events.define(build_replay_consumer(CRM, "crm.replay-2", ("/x",), "50/s", 1, 1))
+    events.filter(consumer=3)
+    events.apply(RemoveConsumer(3, "refuse"))
+    assert not events.ledger.consumers[1].filtered.replayed
+    assert not events.ledger.removed_consumers[3].filtered

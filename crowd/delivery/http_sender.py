@@ -269,6 +269,8 @@ class HTTPSender:
         result = ConsumerResponse(
             status, wait_s, excerpt, is_bulk_rejected=is_bulk_rejected, is_isolated=is_isolated
         )
+        if status in _UNAUTHORIZED and self._tokens is not None:
+            return replace(result, token_error=self._tokens.last_error)
         if 300 <= status <= 399:
             return self._mark_redirect_success_or_failure(
                 result,

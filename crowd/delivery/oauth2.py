@@ -172,6 +172,11 @@ class TokenSource:
             waiter.callback(None)
         return waiter_result
 
+    @property
+    def last_error(self) -> str:
+        """Why the last token request failed; empty if it succeeded."""
+        return self._error
+
     def record_replacement_helped(self) -> None:
         """Report that a new token made a rejected request succeed, which ends the backoff."""
         self._next_replacement_s = min(self._next_replacement_s, self._seconds() + RETRY_S)

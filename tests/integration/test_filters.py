@@ -107,6 +107,7 @@ def test_filter_survives_a_failover_and_can_be_corrected(tmp_path, capsys):
             assert body == preview["body"]
             differing = {name for name, _ in headers.items() ^ dict(preview["headers"]).items()}
             assert differing == {"Crowd-Message-Id", "Crowd-Position", "Crowd-Replay"}
+            eventually("the record", lambda: "a replay has delivered" in crowd("why", charge[2]))
         finally:
             nodes.close()
 

@@ -70,6 +70,7 @@ class ConsumerResponse(msgspec.Struct, frozen=True, gc=False):
       delivered for one message.
     - `unavailable_reason`: why the full response could not be kept for a waiting client.
     - `is_isolated`: the instance that responded is down, while another is healthy.
+    - `token_error`: why the access token that the consumer rejected could not be replaced. Private.
     """
 
     status: int
@@ -81,6 +82,7 @@ class ConsumerResponse(msgspec.Struct, frozen=True, gc=False):
     is_bulk_rejected: bool = False
     unavailable_reason: str = ""
     is_isolated: bool = False
+    token_error: str = ""
 
 
 class AttemptFailure(msgspec.Struct, frozen=True, gc=False):
@@ -314,7 +316,8 @@ def describe_result(result: AttemptResult) -> str:
     if result is CONFIRMED:
         return "confirmed"
     if isinstance(result, ConsumerResponse):
-        return f"answered {result.status}"
+        cause = ", and crowd cannot get an access token" if result.token_error else ""
+        return f"answered {result.status}{cause}"
     public = public_form(result.reason)
     if public != result.reason:
         public = f"{public}; {DETAILS_WITHHELD}" if public else DETAILS_WITHHELD
@@ -325,6 +328,8 @@ def describe_result_in_full(result: AttemptResult) -> str:
     """Return a result's description for the holder of the admin token. It may quote a message."""
     if not isinstance(result, ConsumerResponse):
         return to_printable_line(f"{result.kind}: {result.reason}")
+    if result.token_error:
+        return to_printable_line(f"answered {result.status}, and crowd {result.token_error}")
     if not result.redirect_target:
         return describe_result(result)
     return to_printable_line(f"answered {result.status}, redirect to {result.redirect_target}")

@@ -25,7 +25,7 @@ from crowd.delivery.oauth2 import (
     TIMEOUT_S,
     parse_token_response,
 )
-from crowd.delivery.scheduling.outcome import describe_result
+from crowd.delivery.scheduling.outcome import describe_result, describe_result_in_full
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.command import ApplyConfig
@@ -215,6 +215,16 @@ def test_rejected_token_stays_in_use_while_no_new_one_arrives(provider):
     provider.now_s, provider.token_response = BACKGROUND_RETRY_S, None
     assert provider.statuses(sender) == [200]
     assert provider.seen == ["t1", "t1", "t1", "t1", "t3"]
+
+
+def test_rejection_names_the_failing_token_endpoint(provider):
+    sender = provider.sender()
+    provider.deliver(sender)
+    provider.valid.clear()
+    provider.token_response = 503, b""
+    for result in (*provider.deliver(sender), *provider.deliver(sender)):
+        assert describe_result(result) == "answered 401, and crowd cannot get an access token"
+        assert describe_result_in_full(result).endswith(f"from {provider.url}: it responded 503")
 
 
 def start_attempt_with_a_token_that_has_no_time_left(provider):

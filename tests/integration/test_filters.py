@@ -67,7 +67,7 @@ def test_filter_survives_a_failover_and_can_be_corrected(tmp_path, capsys):
             )
             charge, xml = post(b'{"type": "charge.failed"}'), post(b"<type/>")
             states = [each[:2] for each in (invoice, charge, xml)]
-            assert states == [(201, "delivered"), (200, "filtered"), (200, "dead")]
+            assert states == [(201, "delivered"), (200, "filtered"), (502, "dead")]
             assert "cannot evaluate json:/type: the body is not valid JSON" in crowd("why", xml[2])
 
             crowd("consumer", "pause", "billing")

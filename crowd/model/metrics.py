@@ -160,8 +160,8 @@ METRICS: Final = (
     Metric("crowd_letters_pending_bytes", _GAUGE,
         "Size of the dead-letter payloads not yet written to disk. At 32 MiB, this node pauses applying log entries."),
     Metric("crowd_log_format", _GAUGE, "Format version of the replicated log."),
-    Metric("crowd_members", _GAUGE, "Cluster members, by role: voter or learner.", ("role",)),
     Metric("crowd_member_connected", _GAUGE, "1 if this node has a connection to that other member, else 0.", ("member",)),
+    Metric("crowd_members", _GAUGE, "Cluster members, by role: voter or learner.", ("role",)),
     Metric("crowd_node_ready", _GAUGE, "1 while /readyz returns 200."),
     Metric("crowd_pass_through_in_flight", _GAUGE,
         "Pass-through requests in progress, by the limit they count against: request (limits.max_proxy_requests) or stream "

@@ -168,7 +168,7 @@ class Workload:
             )
 
         dispatcher = Dispatcher(
-            clock, self.stage.cluster.chance, engine.ledger, engine, sender,
+            clock, self.stage.cluster.rng, engine.ledger, engine, sender,
             waiting_hooks(WaiterTable()),
             lambda: engine.are_producers_awaiting_commit, sys.exit,
         )  # fmt: skip

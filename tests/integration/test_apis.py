@@ -14,7 +14,7 @@ from flask import Flask, request
 from crowd.cli import main
 from tests.integration.applications import serving
 from tests.integration.cluster import eventually, free_ports
-from tests.integration.door import Single
+from tests.integration.single_node import Single
 
 NGINX = """
 daemon off; master_process off; pid {0}/pid; error_log {0}/errors;

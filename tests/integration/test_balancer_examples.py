@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.cluster import eventually, free_ports
-from tests.integration.door import Single
+from tests.integration.single_node import Single
 
 ROOT = Path(__file__).parents[2]
 BLOCKS = (ROOT / "docs/how-to/behind-a-balancer.md").read_text("utf-8").split("```")[1::2]

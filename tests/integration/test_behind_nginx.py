@@ -12,7 +12,7 @@ from werkzeug.middleware.proxy_fix import ProxyFix
 
 from tests.integration.applications import serving
 from tests.integration.cluster import eventually, free_ports
-from tests.integration.door import Single
+from tests.integration.single_node import Single
 
 # Matches docs/how-to/behind-a-balancer.md.
 NGINX = """

@@ -12,7 +12,7 @@ import pytest
 
 from tests.integration.applications import serving
 from tests.integration.cluster import eventually, free_ports
-from tests.integration.door import Single
+from tests.integration.single_node import Single
 
 PAGE = (Path(__file__).parents[2] / "docs/how-to/behind-a-balancer.md").read_text()
 

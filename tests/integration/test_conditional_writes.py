@@ -8,7 +8,7 @@ import pytest
 from flask import Flask, request
 
 from tests.integration.applications import serving
-from tests.integration.door import Single
+from tests.integration.single_node import Single
 
 TABLES = """
 [[route]]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.cluster import eventually
-from tests.integration.door import POST, Single, answer
+from tests.integration.single_node import POST, Single, answer
 
 HARD = ("sh", "-c", 'ulimit -n 512; exec "$0" "$@"')
 SOFT = ("sh", "-c", 'ulimit -Sn 256; exec "$0" "$@"')

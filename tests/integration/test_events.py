@@ -15,7 +15,7 @@ from flask import Flask, request
 
 from tests.integration.applications import serving
 from tests.integration.cluster import eventually
-from tests.integration.door import Single
+from tests.integration.single_node import Single
 
 FORMS = ("request", "cloudevents-binary", "cloudevents-structured")
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.door import POST, ROOT, Single, answer
+from tests.integration.single_node import POST, ROOT, Single, answer
 
 
 @pytest.fixture

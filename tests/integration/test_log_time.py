@@ -6,7 +6,7 @@ from http.client import HTTPConnection
 
 import pytest
 
-from tests.integration.door import ROOT, Single
+from tests.integration.single_node import ROOT, Single
 
 LATER = """
 import time

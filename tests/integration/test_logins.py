@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from tests.integration.door import Single
+from tests.integration.single_node import Single
 
 # MS-NLMP 2.2.1.2: a challenge with no target name and the Unicode and NTLM flags.
 CHALLENGE = "TlRMTVNTUAACAAAAAAAAADAAAAABAggAASNFZ4mrze8AAAAAAAAAAAAAAAAwAAAA"

@@ -21,7 +21,7 @@ import pytest
 
 from crowd.config.loader import from_text
 from tests.integration.cluster import eventually, free_ports
-from tests.integration.door import Single
+from tests.integration.single_node import Single
 
 PAGE = (Path(__file__).parents[2] / "docs/deliver.md").read_text("utf-8")
 ORDER = ("pen", 3)

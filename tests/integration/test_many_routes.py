@@ -8,7 +8,7 @@ from http.client import HTTPConnection
 import pytest
 
 from tests.integration.cluster import eventually
-from tests.integration.door import Single
+from tests.integration.single_node import Single
 
 
 @pytest.fixture

@@ -22,7 +22,7 @@ from tests.faults.disks import mount_skip_reason
 from tests.faults.leftovers import MOUNT, unmount
 from tests.integration.applications import serving
 from tests.integration.cluster import Nodes, eventually, free_ports
-from tests.integration.door import Authority, Single
+from tests.integration.single_node import Authority, Single
 
 MONITORING = Path(__file__).parents[2] / "cluster" / "monitoring"
 RULES = (MONITORING / "alerts.yml").read_text()

@@ -9,7 +9,7 @@ from crowd.cli import main
 from crowd.config.loader import load_file
 from crowd.config.value_types import admin_url
 from tests.integration.cluster import eventually
-from tests.integration.door import Single
+from tests.integration.single_node import Single
 
 TABLE = '[[consumer]]\nname = "crm"\nurl = "void:"\nconcurrency = {}\n'
 WARNING = "the cluster's definition of crm (concurrency) is in force"

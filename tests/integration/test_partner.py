@@ -19,7 +19,7 @@ from werkzeug.serving import make_server
 
 from crowd.cli import main
 from tests.integration.cluster import eventually
-from tests.integration.door import Single
+from tests.integration.single_node import Single
 
 CLIENT_SECRET = "right: +/%41secret"
 SIGNING_SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"

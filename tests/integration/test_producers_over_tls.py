@@ -10,7 +10,7 @@ from http.client import HTTPSConnection
 
 import pytest
 
-from tests.integration.door import Authority, Single
+from tests.integration.single_node import Authority, Single
 
 TLS = """
     [node.tls]

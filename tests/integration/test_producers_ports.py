@@ -8,7 +8,7 @@ import stat
 
 import pytest
 
-from tests.integration.door import BINARY, LINE, POST, Authority, Single, answer
+from tests.integration.single_node import BINARY, LINE, POST, Authority, Single, answer
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import json
 from contextlib import closing
 
 from tests.integration.cluster import eventually
-from tests.integration.door import Single
+from tests.integration.single_node import Single
 
 
 def problems(node):

@@ -13,7 +13,7 @@ import requests
 from crowd.cli import main
 from tests.integration.cluster import eventually
 from tests.integration.destinations.postgresql import PostgreSQLServer
-from tests.integration.door import Single
+from tests.integration.single_node import Single
 
 TABLE = """
 CREATE TABLE leads (

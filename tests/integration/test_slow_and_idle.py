@@ -9,7 +9,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.integration.door import POST, Single, answer
+from tests.integration.single_node import POST, Single, answer
 
 AT_ONCE = 600
 """Above Twisted's default listen backlog of 50, and below the process's file descriptor limit."""

@@ -7,7 +7,7 @@ import time
 from http.client import HTTPConnection
 
 import pytest
-from twisted.internet.selectreactor import SelectReactor
+from twisted.internet.pollreactor import PollReactor
 
 from crowd.config.loader import from_text
 from crowd.delivery.scheduling.outcome import CONFIRMED
@@ -16,7 +16,7 @@ from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.message import Message, Position
 from tests.integration.destinations.sqs import ACCOUNT, REGION, SQSServer
-from tests.integration.door import Authority
+from tests.integration.single_node import Authority
 
 POLICY = {
     "Version": "2012-10-17",
@@ -41,7 +41,7 @@ def server(tmp_path):
 @pytest.fixture
 def deliver():
     """Return a function that makes one delivery attempt and returns its result."""
-    reactor = SelectReactor()
+    reactor = PollReactor()
     reactor.seconds = time.monotonic
 
     def attempt(endpoint, more, queue="leads.fifo"):

@@ -13,7 +13,7 @@ import pytest
 
 from crowd.cli.commands.init import NewClusterSettings, write_cluster_files
 from tests.integration.cluster import eventually, free_ports
-from tests.integration.door import ROOT
+from tests.integration.single_node import ROOT
 
 
 class Unit:

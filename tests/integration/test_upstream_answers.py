@@ -11,7 +11,7 @@ from flask import Flask, request
 
 from tests.integration.applications import serving
 from tests.integration.cluster import Nodes, eventually
-from tests.integration.door import Single, answer
+from tests.integration.single_node import Single, answer
 
 pytestmark = pytest.mark.smoke
 

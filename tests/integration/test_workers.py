@@ -17,7 +17,7 @@ import pytest
 
 from tests.checker import check_deliveries
 from tests.integration.cluster import Nodes, eventually, free_ports
-from tests.integration.door import Authority, Single
+from tests.integration.single_node import Authority, Single
 
 
 def started(directory, size):

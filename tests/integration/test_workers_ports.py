@@ -14,7 +14,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from tests.integration.cluster import eventually
-from tests.integration.door import BINARY, LINE, POST, Single, answer
+from tests.integration.single_node import BINARY, LINE, POST, Single, answer
 
 CLIENT = "198.51.100.9"
 """The client address in `LINE` and `BINARY`."""

@@ -15,7 +15,7 @@ import asyncpg
 
 from tests.integration.cluster import free_ports
 from tests.integration.destinations.destination import Had, Server, code_block
-from tests.integration.door import Authority
+from tests.integration.single_node import Authority
 
 
 def program(name):

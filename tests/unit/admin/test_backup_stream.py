@@ -16,7 +16,7 @@ from crowd.admin.api.backup import (
 from crowd.model.command import CreateDeadLetters, DeadLetterPayload
 from crowd.sockets.frames import FrameDecoder
 from crowd.storage.compaction import LogGrowthPerCheckpoint
-from tests.unit.replica.cluster import BRISK, Cluster
+from tests.unit.replica.cluster import FREQUENT_CHECKPOINTS, Cluster
 
 
 class Client:
@@ -73,7 +73,9 @@ def write_and_settle(cluster):
 
 def node_with_letters(count, size_bytes):
     """Return a restarted single node with a compacted log, and its dead letters by number."""
-    cluster = Cluster(1, pace=LogGrowthPerCheckpoint(10, 1 << 30), segment_bytes=1 << 18).start()
+    cluster = Cluster(
+        1, checkpoint_growth=LogGrowthPerCheckpoint(10, 1 << 30), segment_bytes=1 << 18
+    ).start()
     cluster.run_until(lambda: cluster.leader and cluster.engines["a"].ledger.consumers)
     payloads = {n: (b"%d " % n).ljust(size_bytes, b"x") for n in range(1, count + 1)}
     for _ in payloads:
@@ -123,7 +125,7 @@ def test_missing_payload_ends_the_stream_with_its_number_and_the_remedy():
 
 
 def test_node_gives_no_backup_between_a_snapshot_and_the_entries_that_complete_it():
-    cluster = Cluster(pace=BRISK).start()
+    cluster = Cluster(checkpoint_growth=FREQUENT_CHECKPOINTS).start()
     cluster.run_until(lambda: cluster.leader and cluster.engines[cluster.leader].ledger.consumers)
     name = cluster.followers[0]
     cluster.crash(name)

@@ -33,7 +33,7 @@ class Member:
 
     def __init__(self, cluster, name):
         engine = cluster.engines[name]
-        self.cluster, self.answer, self.attempts, self.started_s = cluster, None, [], []
+        self.cluster, self.respond, self.attempts, self.started_s = cluster, None, [], []
         self.batches, self.open, self.closed = [], [], []
         self.dispatcher = Dispatcher(
             cluster.clock, random.Random(1), engine.ledger, engine,

@@ -95,7 +95,7 @@ def test_downtime_is_measured_from_the_disconnect(cluster):
 def test_removed_node_shows_only_itself(cluster):
     """The other nodes keep running, but the removed node receives nothing from them."""
     one, other = cluster.followers
-    cluster.expel(other, cluster.leader).run(3)
+    cluster.remove_member(other, cluster.leader).run(3)
     found = overview_on(cluster, other)
     assert [each["name"] for each in found["nodes"]] == [other]
     (alert,) = found["alerts"]

@@ -33,7 +33,7 @@ def cluster():
 
 def fail_messages(cluster, count, response):
     leader = cluster.members[cluster.leader]
-    leader.answer = lambda *_: response
+    leader.respond = lambda *_: response
     cluster.fill(count, MESSAGE).run(3)
     leader.attempts.clear()
 
@@ -50,7 +50,7 @@ def retry(cluster, name, position=0, seconds=0.2):
 def test_any_node_retries_one_message_or_all(cluster):
     fail_messages(cluster, 3, ConsumerResponse(500))
     assert retry(cluster, cluster.followers[0], 2) == (RetryResult(1), [2])
-    cluster.members[cluster.leader].answer = lambda *_: ConsumerResponse(200)
+    cluster.members[cluster.leader].respond = lambda *_: ConsumerResponse(200)
     result, attempted = retry(cluster, cluster.leader)
     assert (result, sorted(attempted)) == (RetryResult(3), [1, 2, 3])
     assert "not pending" in retry(cluster, cluster.leader, 2)[0].refusal
@@ -59,7 +59,7 @@ def test_any_node_retries_one_message_or_all(cluster):
 def test_open_breaker_is_probed_once_despite_retry_after(cluster):
     fail_messages(cluster, 10, ConsumerResponse(503, 60.0))
     leader = cluster.members[cluster.leader]
-    leader.answer = None
+    leader.respond = None
     result, attempted = retry(cluster, cluster.followers[0])
     assert (result.probing, attempted) == (True, [1])
     assert leader.dispatcher.pipeline(1).scheduler.breaker.state == "probing"

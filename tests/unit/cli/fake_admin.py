@@ -18,10 +18,10 @@ def status(name="a", *, members="a", leader="a", applied=9, **fields):
     } | fields  # fmt: skip
 
 
-def peer(name, *, applied=9, connected=True, age_s=0.1, **said):
+def peer(name, *, applied=9, connected=True, age_s=0.1, **report):
     """Return one of the ``nodes`` of ``/api/cluster``."""
-    said = {"applied_index": applied, "erasing": False, "unerased_entries": 0} | said
-    return {"name": name, "connected": connected, "age_s": age_s, "said": said}
+    report = {"applied_index": applied, "erasing": False, "unerased_entries": 0} | report
+    return {"name": name, "connected": connected, "age_s": age_s, "said": report}
 
 
 class FakeAdmin:

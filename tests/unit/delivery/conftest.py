@@ -5,14 +5,14 @@ from __future__ import annotations
 import time
 
 import pytest
-from twisted.internet.selectreactor import SelectReactor
+from twisted.internet.pollreactor import PollReactor
 from twisted.logger import formatEvent, globalLogPublisher
 
 
 @pytest.fixture
 def reactor():
     """Return a private, non-global reactor that uses the monotonic clock."""
-    made = SelectReactor()
+    made = PollReactor()
     made.seconds = time.monotonic
     yield made
     made.disconnectAll()

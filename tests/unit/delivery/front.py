@@ -35,7 +35,7 @@ class Front:
         self.lead()
 
     def lead(self):
-        self.node = Node(self.cluster, answer=self._answer, burst=self._burst)
+        self.node = Node(self.cluster, respond=self._respond, burst=self._burst)
         self.node.dispatcher.start_delivering()
         self.pass_s = self.node.pass_s
 
@@ -43,7 +43,7 @@ class Front:
         self.node.dispatcher.stop_delivering()
         self.lead()
 
-    def _answer(self, name, message, _naming):
+    def _respond(self, name, message, _metadata):
         if not name.startswith("api"):
             return OK
         return self.respond(message[0].body if isinstance(message, list) else message.body)
@@ -64,7 +64,7 @@ class Front:
         """Wait for a stored write, like a retry with its key or a client after a failover."""
         got, now_s = [], self.cluster.clock.seconds()
         self.node.dispatcher.awaited.add_waiter(
-            API, position, "a", lambda ending: got.append((ending.state, ending.status)),
+            API, position, "a", lambda outcome: got.append((outcome.state, outcome.status)),
             now_s, now_s + within_s, self.ledger.final_outcome(API, position),
         )  # fmt: skip
         return got

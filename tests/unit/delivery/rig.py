@@ -75,7 +75,7 @@ class Cluster:
         self.leads = True
         self.quorum = True
         self.held = False
-        self._gathers = False
+        self._is_batching = False
         self.reads = 0
         self.formats = self.lease = self.reader = self.letters = self
         self.old_members = ""
@@ -89,24 +89,24 @@ class Cluster:
         index = Index(self.ledger.applied_index + 1)
         self.log[index] = command
         self.ledger.apply(index, Term(1), self.current_log_timestamp_us(), command)
-        came, went = self.ledger.dead_letters.pop_added_and_removed_payloads()
-        self.letter_bytes |= dict(came)
-        for number in went:
+        added, removed = self.ledger.dead_letters.pop_added_and_removed_payloads()
+        self.letter_bytes |= dict(added)
+        for number in removed:
             self.letter_bytes.pop(number, None)
-        if not self._gathers:
-            self._tell()
+        if not self._is_batching:
+            self._notify()
 
-    def _tell(self):
+    def _notify(self):
         for listener in self.listeners:
             listener.on_entries_applied()
 
     @contextlib.contextmanager
     def one_turn(self):
         """Notify listeners once for all commands appended in the block, as the engine would."""
-        self._gathers = True
+        self._is_batching = True
         yield
-        self._gathers = False
-        self._tell()
+        self._is_batching = False
+        self._notify()
 
     def define(self, *consumers):
         routes = tuple(RouteDefinition(path, ("POST",), "refuse", None) for path in ("/a", "/b"))
@@ -169,20 +169,20 @@ class Cluster:
 class Node:
     """A dispatcher that records the attempts passed to its senders.
 
-    `answer` returns the consumer's response, or a pair of response and delay in seconds. For a
+    `respond` returns the consumer's response, or a pair of response and delay in seconds. For a
     batch it receives lists of messages and metadata, and may return a list of responses. `batches`
     records each batch as its consumer's name and the metadata.
     """
 
     def __init__(
-        self, cluster, *, producers_wait=lambda: False, answer=None, cpu_time_s=None, burst=0
+        self, cluster, *, producers_wait=lambda: False, respond=None, cpu_time_s=None, burst=0
     ):  # fmt: skip
         self.cluster = cluster
         self.attempts = []
         self.batches = []
         self.started_s = []
         self.open = []
-        self.answer = answer
+        self.respond = respond
         self.fatal = []
         self.closed = []
         self.dispatcher = Dispatcher(
@@ -198,11 +198,11 @@ class Node:
     def pass_s(self, seconds, step=0.01):
         self.cluster.clock.pump([step] * round(seconds / step))
 
-    def end(self, answer=OK):
-        """Complete every open attempt with `answer`."""
-        ending, self.open = self.open, []
-        for _, answered, _ in ending:
-            answered.callback(answer)
+    def end(self, response=OK):
+        """Complete every open attempt with `response`."""
+        attempts, self.open = self.open, []
+        for _, deferred, _ in attempts:
+            deferred.callback(response)
         self.pass_s(0.01)
 
     def bodies(self, name):
@@ -221,17 +221,17 @@ class FakeSender:
     def attempt(self, message, metadata):
         self.node.attempts.append((self.definition.name, message, metadata))
         self.node.started_s.append(self.node.cluster.clock.seconds())
-        answered = Deferred()
-        if self.node.answer is None:
-            self.node.open.append((metadata, answered, self.definition.name))
+        deferred = Deferred()
+        if self.node.respond is None:
+            self.node.open.append((metadata, deferred, self.definition.name))
         else:
-            answer = self.node.answer(self.definition.name, message, metadata)
-            if isinstance(answer, tuple):
-                answer, after_s = answer
-                self.node.cluster.clock.callLater(after_s, answered.callback, answer)
+            response = self.node.respond(self.definition.name, message, metadata)
+            if isinstance(response, tuple):
+                response, after_s = response
+                self.node.cluster.clock.callLater(after_s, deferred.callback, response)
             else:
-                answered.callback(answer)
-        return answered
+                deferred.callback(response)
+        return deferred
 
     def attempt_batch(self, items):
         """Attempt a batch; an open batch is listed under its first message's metadata."""
@@ -239,21 +239,21 @@ class FakeSender:
         self.node.batches.append((name, [metadata for _, metadata in items]))
         self.node.attempts += [(name, message, metadata) for message, metadata in items]
         self.node.started_s.append(self.node.cluster.clock.seconds())
-        answered = Deferred()
-        answered.addCallback(
-            lambda answer: answer if isinstance(answer, list) else [answer] * len(items)
+        deferred = Deferred()
+        deferred.addCallback(
+            lambda response: response if isinstance(response, list) else [response] * len(items)
         )
-        if self.node.answer is None:
-            self.node.open.append((items[0][1], answered, name))
-            return answered
+        if self.node.respond is None:
+            self.node.open.append((items[0][1], deferred, name))
+            return deferred
         messages, metadatas = zip(*items, strict=True)
-        answer = self.node.answer(name, list(messages), list(metadatas))
-        if isinstance(answer, tuple):
-            answer, after_s = answer
-            self.node.cluster.clock.callLater(after_s, answered.callback, answer)
+        response = self.node.respond(name, list(messages), list(metadatas))
+        if isinstance(response, tuple):
+            response, after_s = response
+            self.node.cluster.clock.callLater(after_s, deferred.callback, response)
         else:
-            answered.callback(answer)
-        return answered
+            deferred.callback(response)
+        return deferred
 
     def close(self):
         self.node.closed.append(("close", self.definition.url))

@@ -36,29 +36,34 @@ from tests.unit.delivery.rig import Cluster, Node, consumer, stored
 def definition(name, words):
     """Return a consumer definition with a fixed 10 s backoff and no jitter."""
     options = dict(word.split("=") for word in words)
-    take = lambda key, default: type(default)(options.pop(key, default))  # noqa: E731
+    pop_option = lambda key, default: type(default)(options.pop(key, default))  # noqa: E731
     retry = RetryPolicy(
-        10_000_000, 1.0, 10_000_000, round(take("for", 86_400.0) * 1e6), take("attempts", 0), 0.0
+        10_000_000,
+        1.0,
+        10_000_000,
+        round(pop_option("for", 86_400.0) * 1e6),
+        pop_option("attempts", 0),
+        0.0,
     )
     answers = {
-        what: tuple(options.pop(what).split(","))
-        for what in ("retry", "hold", "dead")
-        if what in options
+        kind: tuple(options.pop(kind).split(","))
+        for kind in ("retry", "hold", "dead")
+        if kind in options
     }
-    made = consumer(
-        name, order=take("order", "none"), concurrency=take("concurrency", 4), retry=retry,
-        rate=options.pop("rate", None), on_dead=take("on_dead", "release"), answers=ResponseStatusRules(**answers),
-        breaker=BreakerSettings(take("failures", 10)), batch=batch_of(take("batch", 0)), dead=DeadLetterRetention(bytes_max=take("bytes", 1 << 30)),
+    result = consumer(
+        name, order=pop_option("order", "none"), concurrency=pop_option("concurrency", 4), retry=retry,
+        rate=options.pop("rate", None), on_dead=pop_option("on_dead", "release"), answers=ResponseStatusRules(**answers),
+        breaker=BreakerSettings(pop_option("failures", 10)), batch=batch_of(pop_option("batch", 0)), dead=DeadLetterRetention(bytes_max=pop_option("bytes", 1 << 30)),
     )  # fmt: skip
     assert not options, f"unknown: {options}"
-    return made
+    return result
 
 
 def batch_of(count):
     return BatchLimits("ndjson", count, linger_us=100_000) if count else None
 
 
-def shown(metadata):
+def format_attempt(metadata):
     replayed = "replayed " if metadata.replay else ""
     return f"{replayed}{metadata.position}" + (
         f"#{metadata.attempt}" if metadata.attempt > 1 else ""
@@ -72,7 +77,7 @@ class Scenario:
         self.consumers = []
         self.cluster = None
         self.node = None
-        self.shown = []
+        self.output = []
         self.seen = {}
         self.letters = set()
 
@@ -85,45 +90,48 @@ class Scenario:
             lines.append(line)
             words = line.partition("  #")[0].split()
             if words and not line.startswith("#"):
-                self.shown = []
+                self.output = []
                 self.event(*words)
-                lines += [f"> {shown}" for shown in self.shown]
+                lines += [f"> {line}" for line in self.output]
         return "\n".join(lines) + "\n"
 
-    def event(self, what, *words):
-        if what == "consumer":
+    def event(self, kind, *words):
+        if kind == "consumer":
             self.consumers.append(definition(words[0], words[1:]))
             return
         if self.cluster is None:
             self.cluster = Cluster(*self.consumers)
             self.lead()
-        if what == "accept":
-            tip = self.cluster.ledger.last_position
-            bodies = [stored(b"%d" % (tip + n), target.encode()) for n, target in enumerate(words)]
+        if kind == "accept":
+            last_position = self.cluster.ledger.last_position
+            bodies = [
+                stored(b"%d" % (last_position + n), target.encode())
+                for n, target in enumerate(words)
+            ]
             self.cluster.accept(*bodies)
             self.advance(0)
-        elif what == "pass":
+        elif kind == "pass":
             self.advance(float(words[0]))
-        elif what in {"pause", "resume"}:
+        elif kind in {"pause", "resume"}:
             self.cluster.append(
-                PauseOrResumeConsumer(self.cluster.ledger.consumer_id(words[0]), what)
+                PauseOrResumeConsumer(self.cluster.ledger.consumer_id(words[0]), kind)
             )
             self.advance(0)
-        elif what == "replay":
+        elif kind == "replay":
             number = int(words[0])
             self.cluster.append(
                 ReplayDeadLetters(self.cluster.ledger.dead_letters[number].consumer, (number,))
             )
             self.advance(0)
-        elif what == "purge":
+        elif kind == "purge":
             self.cluster.append(PurgeDeadLetters("operator", (int(words[0]),)))
             self.letters.discard(int(words[0]))
             self.advance(0)
-        elif what == "leader":
+        elif kind == "leader":
             self.change_leader(leaves=words[0] == "leaves")
         else:
-            assert words[0] == "answers", f"no such event: {what}"
-            self.answer(what, *words[1:])
+            assert words[0] == "answers", f"no such event: {kind}"
+            self.respond(kind, *words[1:])
 
     def lead(self):
         self.node = Node(self.cluster)
@@ -141,20 +149,22 @@ class Scenario:
         self.cluster.leads = True
         self.lead()
 
-    def answer(self, name, which, what):
-        said, _, asked = what.partition("@")
-        answer = (
-            ConsumerResponse(int(said), float(asked) if asked else None, b"error text")
-            if said.isdigit()
-            else AttemptFailure(FailureKind(said), own_text("error text"))
+    def respond(self, name, which, kind):
+        status, _, retry_after = kind.partition("@")
+        response = (
+            ConsumerResponse(
+                int(status), float(retry_after) if retry_after else None, b"error text"
+            )
+            if status.isdigit()
+            else AttemptFailure(FailureKind(status), own_text("error text"))
         )
         open_here = [each for each in self.node.open if each[2] == name]
         chosen = [each for each in open_here if which in ("all", str(each[0].position))]
         if not chosen:
-            self.shown.append(f"there is no attempt at {which}")
+            self.output.append(f"there is no attempt at {which}")
         for each in chosen if which == "all" else chosen[:1]:
             self.node.open.remove(each)
-            each[1].callback(answer)
+            each[1].callback(response)
         self.advance(0)
 
     def advance(self, seconds):
@@ -177,24 +187,26 @@ class Scenario:
         batches, self.node.batches = self.node.batches, []
         for name in dict.fromkeys(name for name, _, _ in attempts):
             requests = [
-                f"[{' '.join(map(shown, metadatas))}]"
+                f"[{' '.join(map(format_attempt, metadatas))}]"
                 for receiver, metadatas in batches
                 if receiver == name
-            ] or [shown(metadata) for receiver, _, metadata in attempts if receiver == name]
-            self.shown.append(f"{now} {name} gets {' '.join(requests)}")
+            ] or [
+                format_attempt(metadata) for receiver, _, metadata in attempts if receiver == name
+            ]
+            self.output.append(f"{now} {name} gets {' '.join(requests)}")
         kept = self.cluster.ledger.dead_letters
         for number in sorted(kept.keys() - self.letters):
             letter = kept[number]
-            self.shown.append(
+            self.output.append(
                 f"{now} {number} is a dead letter: position {letter.position}, {letter.reason} "
                 f"{letter.status}, {letter.attempts} attempts, {letter.detail!r}"
             )
         for number in sorted(self.letters - kept.keys()):
-            self.shown.append(f"{now} dead letter {number} is gone")
+            self.output.append(f"{now} dead letter {number} is gone")
         self.letters = set(kept)
         for progress in self.node.dispatcher.progress_of_consumers():
-            held = f"is suspended: {progress.held}" if progress.held else "is not suspended"
-            if self.seen.get(progress.name, "is not suspended") != held:
+            breaker = f"is suspended: {progress.held}" if progress.held else "is not suspended"
+            if self.seen.get(progress.name, "is not suspended") != breaker:
                 left = f", {progress.held_for_s:.2f} s" if progress.held_for_s is not None else ""
-                self.shown.append(f"{now} {progress.name} {held}{left}")
-                self.seen[progress.name] = held
+                self.output.append(f"{now} {progress.name} {breaker}{left}")
+                self.seen[progress.name] = breaker

@@ -182,7 +182,7 @@ def accepted_messages(rng):
         server.turn()
         assert all(status < 500 for status in producer.statuses), request
     bulk = [encode_message(message) for group in log.groups for message in group]
-    return [stored for _, stored, _ in log.offered] + bulk
+    return [stored for _, stored, _ in log.submitted] + bulk
 
 
 def random_configuration(rng):

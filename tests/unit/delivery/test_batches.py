@@ -15,9 +15,9 @@ BY_THREE = BatchLimits("ndjson", 3, 1 << 20, 100_000)
 MANY = BatchLimits("ndjson", 500, 1 << 20, 100_000)
 
 
-def led(*consumers, answer=None):
+def led(*consumers, respond=None):
     cluster = Cluster(*consumers)
-    node = Node(cluster, answer=answer)
+    node = Node(cluster, respond=respond)
     node.dispatcher.start_delivering()
     node.pass_s(0.01)
     return cluster, node
@@ -32,7 +32,7 @@ def dead(cluster):
 
 
 def test_full_batch_is_sent_immediately_and_partial_batch_after_linger():
-    cluster, node = led(consumer("c", batch=BY_THREE), answer=lambda *_: OK)
+    cluster, node = led(consumer("c", batch=BY_THREE), respond=lambda *_: OK)
     cluster.accept(b"1", b"2", b"3", b"4", b"5")
     node.pass_s(0.05)
     assert positions(node) == [[1, 2, 3]]
@@ -47,7 +47,7 @@ def test_only_the_poison_message_of_a_batch_is_dead_lettered():
     def answer(name, messages, metadatas):
         return ConsumerResponse(400) if any(m.body == b"7" for m in messages) else OK
 
-    cluster, node = led(consumer("c", batch=MANY), answer=answer)
+    cluster, node = led(consumer("c", batch=MANY), respond=answer)
     cluster.accept(*[b"%d" % n for n in range(1, 501)])
     node.pass_s(5)
     assert dead(cluster) == [7]
@@ -58,7 +58,7 @@ def test_only_the_poison_message_of_a_batch_is_dead_lettered():
 
 def test_zero_linger_still_sends_a_backlog_in_full_batches():
     batch = BatchLimits("ndjson", 400, linger_us=0)
-    cluster, node = led(consumer("c", batch=batch), answer=lambda *_: OK)
+    cluster, node = led(consumer("c", batch=batch), respond=lambda *_: OK)
     cluster.accept(*[b"%d" % n for n in range(1, 1_001)])
     node.pass_s(0.01)
     assert [len(each) for each in positions(node)] == [400, 400, 200]
@@ -70,7 +70,7 @@ def test_zero_linger_still_sends_a_backlog_in_full_batches():
 def test_retried_messages_are_batched_again():
     said = iter([ConsumerResponse(503)])
     cluster, node = led(
-        consumer("c", batch=BY_THREE, retry=RETRY), answer=lambda *_: next(said, OK)
+        consumer("c", batch=BY_THREE, retry=RETRY), respond=lambda *_: next(said, OK)
     )
     cluster.accept(b"1", b"2")
     node.pass_s(0.12)
@@ -84,7 +84,7 @@ def test_retried_messages_are_batched_again():
 def test_bulk_items_have_separate_outcomes():
     said = iter([[OK, ConsumerResponse(400), ConsumerResponse(429)]])
     cluster, node = led(
-        consumer("c", batch=BatchLimits("bulk", 3)), answer=lambda *_: next(said, OK)
+        consumer("c", batch=BatchLimits("bulk", 3)), respond=lambda *_: next(said, OK)
     )
     cluster.accept(b"1", b"2", b"3")
     node.pass_s(0.2)
@@ -113,7 +113,7 @@ def test_concurrency_counts_requests_and_counters_count_messages():
 def test_rate_limit_counts_messages_not_requests():
     cluster, node = led(
         consumer("c", batch=BatchLimits("ndjson", 5, linger_us=1_000), rate="10/s"),
-        answer=lambda *_: OK,
+        respond=lambda *_: OK,
     )
     cluster.accept(*[b"%d" % n for n in range(1, 51)])
     node.pass_s(2.95)
@@ -123,7 +123,7 @@ def test_rate_limit_counts_messages_not_requests():
 
 
 def test_batch_ends_at_its_byte_limit():
-    cluster, node = led(consumer("c", batch=BatchLimits("ndjson", 10, 100)), answer=lambda *_: OK)
+    cluster, node = led(consumer("c", batch=BatchLimits("ndjson", 10, 100)), respond=lambda *_: OK)
     cluster.accept(b"a" * 60, b"b" * 60, b"c" * 20, b"d" * 500, b"e" * 10)
     node.pass_s(0.5)
     assert positions(node) == [[1], [2, 3], [4], [5]]
@@ -132,7 +132,9 @@ def test_batch_ends_at_its_byte_limit():
 def test_large_headers_count_toward_the_byte_limit():
     """Otherwise messages with small bodies and large headers would bypass the byte limit."""
     heads = ((b"Cookie", b"x" * 4_000),)
-    cluster, node = led(consumer("c", batch=BatchLimits("ndjson", 10, 3_000)), answer=lambda *_: OK)
+    cluster, node = led(
+        consumer("c", batch=BatchLimits("ndjson", 10, 3_000)), respond=lambda *_: OK
+    )
     cluster.accept(*[stored(b"%d" % n, headers=heads) for n in range(6)])
     node.pass_s(0.5)
     assert max(map(len, positions(node))) == 2
@@ -140,7 +142,7 @@ def test_large_headers_count_toward_the_byte_limit():
 
 def test_down_consumer_is_probed_with_single_message_batches():
     cluster, node = led(
-        consumer("c", batch=BY_THREE, breaker=BreakerSettings(1)), answer=lambda *_: DOWN
+        consumer("c", batch=BY_THREE, breaker=BreakerSettings(1)), respond=lambda *_: DOWN
     )
     cluster.accept(*[b"%d" % n for n in range(1, 8)])
     node.pass_s(10)
@@ -148,7 +150,7 @@ def test_down_consumer_is_probed_with_single_message_batches():
     assert first == [1, 2, 3]
     assert probes[:4] == [[1]] * 4
     assert all(len(probe) == 1 for probe in probes)
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     node.pass_s(20)
     assert cluster.ledger.lowest_delivery_watermark == 7
     assert dead(cluster) == []
@@ -160,7 +162,7 @@ def test_message_causing_500_is_isolated_and_dead_lettered():
         return ConsumerResponse(500) if any(m.body == b"7" for m in messages) else OK
 
     retry = RetryPolicy(100_000, 1.0, 100_000, 10**12, 3)
-    cluster, node = led(consumer("c", batch=MANY, retry=retry), answer=answer)
+    cluster, node = led(consumer("c", batch=MANY, retry=retry), respond=answer)
     cluster.accept(*[b"%d" % n for n in range(1, 101)])
     node.pass_s(10)
     assert dead(cluster) == [7]
@@ -171,7 +173,7 @@ def test_429_does_not_split_the_batch():
     said = iter([ConsumerResponse(429, 1.0)] * 3)
     cluster, node = led(
         consumer("c", batch=BY_THREE, breaker=BreakerSettings(100)),
-        answer=lambda *_: next(said, OK),
+        respond=lambda *_: next(said, OK),
     )
     cluster.accept(b"1", b"2", b"3")
     node.pass_s(60)
@@ -180,7 +182,7 @@ def test_429_does_not_split_the_batch():
 
 def test_all_rejected_messages_become_dead_letters_in_bounded_requests():
     """With 400 in `answers.dead`, bisection costs at most two requests per message."""
-    cluster, node = led(consumer("c", batch=MANY), answer=lambda *_: ConsumerResponse(400))
+    cluster, node = led(consumer("c", batch=MANY), respond=lambda *_: ConsumerResponse(400))
     cluster.accept(*[b"%d" % n for n in range(1, 101)])
     node.pass_s(5)
     assert dead(cluster) == list(range(1, 101))
@@ -191,7 +193,7 @@ def test_consumer_rejecting_everything_opens_the_breaker():
     """Splitting stops when the breaker opens, and no dead letters result."""
     answers = [ConsumerResponse(400)]
     held = consumer("c", batch=MANY, answers=ResponseStatusRules())
-    cluster, node = led(held, answer=lambda *_: answers[0])
+    cluster, node = led(held, respond=lambda *_: answers[0])
     cluster.accept(*[b"%d" % n for n in range(1, 501)])
     node.pass_s(10)
     assert len(node.batches) < 30 + 2 * 10, "two probes a second"
@@ -203,7 +205,7 @@ def test_consumer_rejecting_everything_opens_the_breaker():
 
 def test_batch_blocked_by_expired_lease_is_not_counted_as_an_attempt():
     said = iter([AttemptFailure(FailureKind.FENCED, "")])
-    cluster, node = led(consumer("c", batch=BY_THREE), answer=lambda *_: next(said, OK))
+    cluster, node = led(consumer("c", batch=BY_THREE), respond=lambda *_: next(said, OK))
     cluster.accept(b"1", b"2", b"3")
     node.pass_s(0.2)
     assert [[n.attempt for n in batch] for _, batch in node.batches] == [[1, 1, 1]] * 2
@@ -211,7 +213,7 @@ def test_batch_blocked_by_expired_lease_is_not_counted_as_an_attempt():
 
 
 def test_settled_message_is_removed_from_the_open_batch():
-    cluster, node = led(consumer("c", batch=BatchLimits("ndjson", 10)), answer=lambda *_: OK)
+    cluster, node = led(consumer("c", batch=BatchLimits("ndjson", 10)), respond=lambda *_: OK)
     cluster.accept(b"1", b"2", b"3")
     node.pass_s(0.01)
     cluster.append(MarkMessagesDelivered(cluster.ledger.consumer_id("c"), ((2, 2),)))
@@ -253,7 +255,7 @@ def test_changed_batch_settings_apply_to_the_open_batch():
 
 
 def test_undecodable_message_is_dead_lettered_without_its_batch():
-    cluster, node = led(consumer("c", batch=BY_THREE), answer=lambda *_: OK)
+    cluster, node = led(consumer("c", batch=BY_THREE), respond=lambda *_: OK)
     cluster.accept(b"1", b"\x88\x00", b"3", b"4")
     node.pass_s(0.5)
     assert positions(node) == [[1, 3, 4]]
@@ -285,7 +287,7 @@ def test_exactly_the_poison_messages_become_dead_letters(
             concurrency=concurrency,
             breaker=BreakerSettings(10_000, 2.0),
         ),
-        answer=answer,
+        respond=answer,
     )
     cluster.accept(*[b"%d" % n for n in range(1, count + 1)])
     node.pass_s(60, step=0.05)

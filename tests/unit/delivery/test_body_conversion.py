@@ -25,9 +25,9 @@ def consumer(settings, name="c", route="/a"):
     return from_text(text + settings, "file").consumers[0]
 
 
-def start(*consumers, answer=lambda *_: OK):
+def start(*consumers, respond=lambda *_: OK):
     cluster = Cluster(*consumers)
-    node = Node(cluster, answer=answer)
+    node = Node(cluster, respond=respond)
     node.dispatcher.start_delivering()
     return cluster, node
 
@@ -60,11 +60,11 @@ def test_unconvertible_bodies_become_dead_letters_without_opening_the_breaker(ba
 @either_pipeline
 def test_changed_template_applies_to_pending_messages(batch):
     down = AttemptFailure(FailureKind.CONNECT, "refused")
-    cluster, node = start(consumer(batch + 'body = { a = "form:a" }'), answer=lambda *_: down)
+    cluster, node = start(consumer(batch + 'body = { a = "form:a" }'), respond=lambda *_: down)
     cluster.accept(stored(b"a=1&b=2", headers=FORM))
     node.pass_s(0.5)
     cluster.define(consumer(batch + 'body = { b = "form:b" }'))
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     node.pass_s(5)
     assert (node.bodies("c")[0], node.bodies("c")[-1]) == (b'{"a":"1"}', b'{"b":"2"}')
 
@@ -73,13 +73,13 @@ def test_changed_template_applies_to_pending_messages(batch):
 def test_token_outage_uses_up_neither_attempts_nor_retry_time(batch):
     failure = AttemptFailure(FailureKind.TOKEN, "cannot get an access token")
     settings = batch + 'retry = { attempts = 1, for = "2 s" }'
-    cluster, node = start(consumer(settings), answer=lambda *_: failure)
+    cluster, node = start(consumer(settings), respond=lambda *_: failure)
     cluster.accept(b"first")
     node.pass_s(0.3)
     cluster.accept(*[b"later"] * 20)
     node.pass_s(30, step=0.1)
     assert set(node.bodies("c")) == {b"first"}, "the first failure opens the breaker"
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     node.pass_s(15, step=0.1)
     assert node.bodies("c").count(b"later") == 20
     assert cluster.ledger.delivery_watermark(cluster.ledger.consumer_id("c")) == 21

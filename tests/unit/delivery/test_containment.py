@@ -54,7 +54,7 @@ class FaultyNode(Node):
     def __init__(self, fault=lambda _: None, on_create=lambda: None, **settings):
         self.fault, self.on_create, self.on_close = fault, on_create, lambda: None
         super().__init__(
-            Cluster(consumer("c", **settings), consumer("other")), answer=lambda *_: OK
+            Cluster(consumer("c", **settings), consumer("other")), respond=lambda *_: OK
         )
         self.id = self.cluster.ledger.consumer_id("c")
         self.dispatcher.start_delivering()

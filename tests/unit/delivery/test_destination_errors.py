@@ -27,7 +27,7 @@ class Table:
             "c", retry=retry, answers=ResponseStatusRules(), concurrency=32, **options
         )
         self.cluster = Cluster(definition)
-        self.node = Node(self.cluster, answer=self.insert)
+        self.node = Node(self.cluster, respond=self.insert)
         self.node.dispatcher.start_delivering()
         self.error = error
         self.is_broken = False
@@ -124,7 +124,7 @@ def test_only_content_errors_count_toward_retry_attempts(error, count):
 @pytest.mark.parametrize(("error", "count"), [(REFUSED, 1), (DENIED, 0)])
 def test_content_error_in_a_partly_accepted_batch_is_final(error, count):
     table = Table(error, batch=BATCH)
-    table.node.answer = lambda _name, messages, _metadata: [
+    table.node.respond = lambda _name, messages, _metadata: [
         error if each.body == b"bad" else OK for each in messages
     ]
     table.cluster.accept(b"good", b"bad")

@@ -53,7 +53,7 @@ BATCH = BatchLimits("ndjson", 10, linger_us=0)
 
 def test_accepted_messages_reach_the_consumer_and_are_settled():
     cluster = Cluster(consumer("c"))
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.accept(b"one", b"two")
     cluster.accept(b"three")
@@ -68,7 +68,7 @@ def test_accepted_messages_reach_the_consumer_and_are_settled():
 
 def test_only_the_leader_delivers():
     cluster = Cluster(consumer("c"))
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     cluster.accept(b"one")
     node.pass_s(1)
     assert node.attempts == []
@@ -77,7 +77,7 @@ def test_only_the_leader_delivers():
 
 def test_idle_leader_has_no_timer():
     cluster = Cluster(consumer("c"))
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.accept(b"one")
     node.pass_s(1)
@@ -102,7 +102,7 @@ def test_last_delivery_schedules_only_the_settle_timer():
 def test_expired_lease_starts_no_attempt():
     """The lease expires when no majority has responded for half a second."""
     cluster = Cluster(consumer("c"))
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     cluster.quorum = False
     node.dispatcher.start_delivering()
     cluster.accept(b"one")
@@ -144,7 +144,7 @@ def test_i4_leader_change_repeats_only_unsettled_messages():
     first.dispatcher.stop_delivering()
     first.end()  # 3 and 4 are delivered, but can no longer be settled
     cluster.leads = True
-    second = Node(cluster, answer=lambda *_: OK)
+    second = Node(cluster, respond=lambda *_: OK)
     second.dispatcher.start_delivering()
     second.pass_s(1)
     assert second.bodies("c") == [b"3", b"4", b"5", b"6"]
@@ -155,7 +155,7 @@ def test_i4_leader_change_repeats_only_unsettled_messages():
 
 def test_down_consumer_does_not_slow_another():
     cluster = Cluster(consumer("dead"), consumer("live"))
-    node = Node(cluster, answer=lambda name, *_: OK if name == "live" else DOWN)
+    node = Node(cluster, respond=lambda name, *_: OK if name == "live" else DOWN)
     node.dispatcher.start_delivering()
     for n in range(40):
         cluster.accept(*[b"%d" % n] * 5)
@@ -168,7 +168,7 @@ def test_down_consumer_does_not_slow_another():
     assert 0 < dead.held_for_s <= 2
     assert dead.waiting < 20
     assert dead.last_problem == "connect: refused"
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     node.pass_s(4)
     assert cluster.ledger.lowest_delivery_watermark == 200
 
@@ -178,7 +178,7 @@ def test_rate_limit_covers_attempts_and_retries():
     cluster = Cluster(consumer("c", rate="20/s", concurrency=100, answers=refused))
     node = Node(
         cluster,
-        answer=lambda _c, _m, metadata: ConsumerResponse(422) if metadata.attempt == 1 else OK,
+        respond=lambda _c, _m, metadata: ConsumerResponse(422) if metadata.attempt == 1 else OK,
     )
     node.dispatcher.start_delivering()
     cluster.accept(*[b"x"] * 500)
@@ -190,7 +190,7 @@ def test_rate_limit_covers_attempts_and_retries():
 
 def test_rate_limited_consumer_uses_one_timer_and_delays_no_other():
     cluster = Cluster(consumer("slow", rate="30/min", concurrency=1), consumer("live"))
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.accept(*[b"x"] * 100)
     node.pass_s(1)
@@ -206,7 +206,7 @@ def test_rate_limited_consumer_uses_one_timer_and_delays_no_other():
 def test_changed_rate_applies_and_unchanged_rate_keeps_its_state():
     """Changing `concurrency` grants no new burst."""
     cluster = Cluster(consumer("c", rate="1/h"))
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.accept(*[b"x"] * 50)
     node.pass_s(1)
@@ -224,7 +224,7 @@ def test_changed_rate_applies_and_unchanged_rate_keeps_its_state():
 def test_invalid_rate_is_reported_and_nothing_is_attempted():
     """A rate that this version cannot parse must not mean unlimited."""
     cluster = Cluster(consumer("c", rate="often"), consumer("d"))
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.accept(b"one")
     node.pass_s(1)
@@ -235,7 +235,7 @@ def test_invalid_rate_is_reported_and_nothing_is_attempted():
 
 def test_a_consumer_gets_its_routes_only():
     cluster = Cluster(consumer("c", routes=("/b",)))
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.accept(b"not", route=1)
     cluster.accept(b"yes", route=2)
@@ -246,7 +246,7 @@ def test_a_consumer_gets_its_routes_only():
 
 def test_paused_consumer_gets_nothing_until_resumed():
     cluster = Cluster(consumer("c"))
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     identity = cluster.ledger.consumer_id("c")
     cluster.append(PauseOrResumeConsumer(identity, "pause"))
@@ -261,7 +261,7 @@ def test_paused_consumer_gets_nothing_until_resumed():
 
 def test_outcomes_are_settled_in_batches():
     cluster = Cluster(consumer("c", concurrency=50))
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.accept(*[b"x"] * 2_000)
     node.pass_s(2)
@@ -274,7 +274,7 @@ def test_outcomes_are_settled_in_batches():
 
 def test_settle_proposals_are_limited_while_nothing_commits():
     cluster = Cluster(consumer("c", concurrency=50))
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.held = True
     cluster.accept(*[b"x"] * 10_000)
@@ -289,7 +289,7 @@ def test_settle_proposals_are_limited_while_nothing_commits():
 
 def test_entry_is_read_once_for_all_messages_and_consumers():
     cluster = Cluster(consumer("c"), consumer("d"))
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.accept(*[b"x"] * 100)
     node.pass_s(1)
@@ -299,7 +299,7 @@ def test_entry_is_read_once_for_all_messages_and_consumers():
 
 def test_new_consumer_is_served_without_a_restart():
     cluster = Cluster(consumer("c"))
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.accept(b"one")
     node.pass_s(1)
@@ -328,7 +328,7 @@ def test_changed_definition_applies_to_new_attempts():
 
 def test_invalid_url_is_reported_and_can_be_corrected():
     cluster = Cluster(consumer("c", url="nowhere"), consumer("d"))
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.accept(b"one")
     node.pass_s(1)
@@ -344,7 +344,7 @@ def test_invalid_url_is_reported_and_can_be_corrected():
 
 def test_undecodable_message_becomes_a_letter_and_blocks_nothing():
     cluster = Cluster(consumer("c"))
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.number += 1
     cluster.append(
@@ -367,7 +367,7 @@ def test_i8_corruption_is_fatal():
         raise CorruptDataError("a bad checksum", place=f"entry {index}")
 
     cluster.read_messages = damaged
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.accept(b"one")
     node.pass_s(1)
@@ -413,7 +413,7 @@ def proposed(cluster, kind):
 
 def test_dead_letters_are_logged_with_payload_and_response():
     cluster = Cluster(consumer("c"))
-    node = Node(cluster, answer=lambda *_: ConsumerResponse(422, None, b"no such shop"))
+    node = Node(cluster, respond=lambda *_: ConsumerResponse(422, None, b"no such shop"))
     node.dispatcher.start_delivering()
     cluster.accept(b"one", b"two", b"three")
     node.pass_s(1)
@@ -431,7 +431,7 @@ def test_parked_message_records_its_last_failure(monkeypatch):
     monkeypatch.setattr(backlog, "PARK_AT", 50)
     cluster = Cluster(consumer("c", concurrency=10))
     refuses = ConsumerResponse(500, None, b"no such shop")
-    node = Node(cluster, answer=lambda _, message, __: refuses if message.body == b"bad" else OK)
+    node = Node(cluster, respond=lambda _, message, __: refuses if message.body == b"bad" else OK)
     node.dispatcher.start_delivering()
     cluster.accept(b"bad")
     for _ in range(20):
@@ -448,7 +448,7 @@ def test_parked_message_records_its_last_failure(monkeypatch):
 def test_dead_letter_entries_respect_the_size_limit():
     """A message larger than the limit gets an entry of its own."""
     cluster = Cluster(consumer("c", concurrency=50))
-    node = Node(cluster, answer=lambda *_: ConsumerResponse(400))
+    node = Node(cluster, respond=lambda *_: ConsumerResponse(400))
     node.dispatcher.start_delivering()
     sizes = [1_000, 200_000, 200_000, 200_000, 2 * LETTERS_BYTES_MAX, 10]
     cluster.accept(*[b"x" * size for size in sizes])
@@ -467,7 +467,7 @@ def test_dead_letter_entries_respect_the_size_limit():
 def test_full_dead_letter_queue_raises_an_alarm():
     """Nothing is evicted: rejected messages wait until the limit is raised."""
     cluster = Cluster(consumer("c", dead=DeadLetterRetention(bytes_max=200)))
-    node = Node(cluster, answer=lambda *_: ConsumerResponse(400))
+    node = Node(cluster, respond=lambda *_: ConsumerResponse(400))
     node.dispatcher.start_delivering()
     cluster.accept(*[b"x" * 50] * 20)
     node.pass_s(5)
@@ -480,7 +480,7 @@ def test_full_dead_letter_queue_raises_an_alarm():
     tried = len(node.attempts)
     node.pass_s(60)
     assert len(node.attempts) <= tried + 60, "about one a second is tried again"
-    node.answer = lambda _c, message, _n: OK if message.body == b"good" else ConsumerResponse(400)
+    node.respond = lambda _c, message, _n: OK if message.body == b"good" else ConsumerResponse(400)
     cluster.accept(b"good")
     node.pass_s(0.1)
     assert node.bodies("c")[-1] == b"good", "the others go on"
@@ -497,7 +497,7 @@ def test_replay_frees_capacity_in_a_full_dead_letter_queue(batch, breaker):
     cluster = Cluster(
         consumer("c", dead=DeadLetterRetention(bytes_max=200), batch=batch, breaker=breaker)
     )
-    node = Node(cluster, answer=lambda *_: ConsumerResponse(400))
+    node = Node(cluster, respond=lambda *_: ConsumerResponse(400))
     node.dispatcher.start_delivering()
     cluster.accept(*[b"x" * 50] * 3)
     node.pass_s(5)
@@ -510,7 +510,7 @@ def test_replay_frees_capacity_in_a_full_dead_letter_queue(batch, breaker):
     again = dict(cluster.ledger.dead_letters)
     assert {letter.state for letter in again.values()} == {"dead"}, "refused again, and kept"
     assert node.dispatcher.progress_of_consumers()[0].alarm
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     cluster.append(ReplayDeadLetters(order.consumer, tuple(again)))
     node.pass_s(5)
     assert not node.dispatcher.progress_of_consumers()[0].alarm
@@ -526,7 +526,7 @@ def test_retry_state_is_proposed_once_a_second_and_only_on_change():
     def answer(name, _message, metadata):
         return refused if name == "bad" and metadata.position % 3 == 0 else OK
 
-    node = Node(cluster, answer=answer)
+    node = Node(cluster, respond=answer)
     node.dispatcher.start_delivering()
     for _ in range(100):
         cluster.accept(*[b"x"] * 5)
@@ -535,7 +535,7 @@ def test_retry_state_is_proposed_once_a_second_and_only_on_change():
     assert {command.consumer for command in saved} == {cluster.ledger.consumer_id("bad")}
     assert 8 <= len(saved) <= 10.2 / SAVE_STATE_EVERY_S
     assert all(retry.position % 3 == 0 for command in saved for retry in command.retry_states)
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     node.pass_s(400, step=0.5)
     assert proposed(cluster, StoreRetryStates)[-1].retry_states == ()
     assert cluster.clock.getDelayedCalls() == []
@@ -545,7 +545,7 @@ def test_settled_message_is_dropped_from_retry_state():
     """The retry state is limited in size, so settled messages would displace waiting ones."""
     retry = RetryPolicy(60_000_000, 1.0, 60_000_000, 10**12, jitter=0.0)
     cluster = Cluster(consumer("c", retry=retry))
-    node = Node(cluster, answer=lambda *_: DOWN)
+    node = Node(cluster, respond=lambda *_: DOWN)
     node.dispatcher.start_delivering()
     cluster.accept(b"one", b"two")
     node.pass_s(2)
@@ -553,7 +553,7 @@ def test_settled_message_is_dropped_from_retry_state():
     saved = proposed(cluster, StoreRetryStates)[-1]
     assert [retry.position for retry in saved.retry_states] == [1, 2]
     cluster.append(MarkMessagesDelivered(saved.consumer, ((1, 1),)))
-    successor = Node(cluster, answer=lambda *_: DOWN)
+    successor = Node(cluster, respond=lambda *_: DOWN)
     successor.dispatcher.start_delivering()
     cluster.accept(b"three")
     successor.pass_s(2)
@@ -568,7 +568,7 @@ def test_stopping_replicates_retry_state_for_the_next_leader():
     cluster = Cluster(
         consumer("c", retry=RetryPolicy(60_000_000, 1.0, 60_000_000, 10**12, jitter=0.0))
     )
-    node = Node(cluster, answer=lambda *_: ConsumerResponse(503))
+    node = Node(cluster, respond=lambda *_: ConsumerResponse(503))
     node.dispatcher.start_delivering()
     cluster.accept(b"one")
     node.pass_s(0.5)
@@ -580,7 +580,7 @@ def test_stopping_replicates_retry_state_for_the_next_leader():
         1,
         2,
     ]
-    successor = Node(cluster, answer=lambda *_: OK)
+    successor = Node(cluster, respond=lambda *_: OK)
     successor.dispatcher.start_delivering()
     successor.pass_s(58)
     assert successor.attempts == []
@@ -590,13 +590,13 @@ def test_stopping_replicates_retry_state_for_the_next_leader():
 
 def test_letter_waits_for_its_missing_payload():
     cluster = Cluster(consumer("c"))
-    node = Node(cluster, answer=lambda _c, message, _n: OK if message.body == b"ok" else BAD)
+    node = Node(cluster, respond=lambda _c, message, _n: OK if message.body == b"ok" else BAD)
     node.dispatcher.start_delivering()
     cluster.accept(b"bad", b"ok")
     node.pass_s(1)
     here = cluster.get_or_load_payload
     cluster.get_or_load_payload = lambda _: None
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     cluster.append(ReplayDeadLetters(cluster.ledger.consumer_id("c"), (1,)))
     node.pass_s(5)
     assert len(node.attempts) == 2
@@ -612,7 +612,7 @@ def test_letter_waits_for_its_missing_payload():
 def test_letters_are_attempted_as_soon_as_payloads_arrive():
     """Payloads are read from disk one by one; letters must not wait for the polling timer."""
     cluster = Cluster(consumer("c", concurrency=1))
-    node = Node(cluster, answer=lambda *_: BAD)
+    node = Node(cluster, respond=lambda *_: BAD)
     node.dispatcher.start_delivering()
     cluster.accept(*[b"bad"] * 40)
     node.pass_s(2)
@@ -626,7 +626,7 @@ def test_letters_are_attempted_as_soon_as_payloads_arrive():
         return None
 
     cluster.get_or_load_payload = letter
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     node.attempts.clear()
     cluster.append(ReplayDeadLetters(cluster.ledger.consumer_id("c"), tuple(range(1, 41))))
     node.pass_s(0.2)
@@ -644,7 +644,7 @@ def test_letters_are_attempted_as_soon_as_payloads_arrive():
 def test_replayed_letter_rejected_again_returns_to_dead():
     """Even if replayed elsewhere, it returns to its original consumer under a new number."""
     cluster = Cluster(consumer("c", routes=("/a",)), consumer("other", routes=("/b",)))
-    node = Node(cluster, answer=lambda name, *_: BAD if name == "c" else ConsumerResponse(410))
+    node = Node(cluster, respond=lambda name, *_: BAD if name == "c" else ConsumerResponse(410))
     node.dispatcher.start_delivering()
     cluster.accept(b"one")
     node.pass_s(1)
@@ -655,7 +655,7 @@ def test_replayed_letter_rejected_again_returns_to_dead():
     first = cluster.ledger.consumer_id("c")
     assert (letter.number, letter.state, letter.status) == (2, "dead", 410)
     assert letter.consumer == first
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     cluster.append(ReplayDeadLetters(first, (2,)))
     node.pass_s(1)
     assert dict(cluster.ledger.dead_letters) == {}
@@ -664,11 +664,11 @@ def test_replayed_letter_rejected_again_returns_to_dead():
 def letter_to_each(retry=RETRY):
     """Return the cluster, node and both consumer IDs, with a letter in flight to c."""
     cluster = Cluster(consumer("c", routes=("/a",), retry=retry), consumer("other", routes=("/b",)))
-    node = Node(cluster, answer=lambda *_: BAD)
+    node = Node(cluster, respond=lambda *_: BAD)
     node.dispatcher.start_delivering()
     cluster.accept(b"one")
     node.pass_s(1)
-    node.answer = None
+    node.respond = None
     ids = [cluster.ledger.consumer_id(name) for name in ("c", "other")]
     cluster.append(ReplayDeadLetters(ids[0], (1,)))
     node.pass_s(0.2)
@@ -701,7 +701,7 @@ def test_letter_retargeted_and_back_is_still_delivered(said):
         cluster.append(ReplayDeadLetters(other, (1,)))
         cluster.commit()
         cluster.append(ReplayDeadLetters(first, (1,)))
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     node.pass_s(LETTER_RESULT_TIMEOUT_S + 1)
     assert [name for name, _, _ in node.attempts] == ["c", "c", "c"]
     assert dict(cluster.ledger.dead_letters) == {}
@@ -727,11 +727,11 @@ def test_letter_retargeted_while_queued_is_not_sent_to_the_previous_target():
     cluster = Cluster(
         consumer("c", routes=("/a",), concurrency=1), consumer("other", routes=("/b",))
     )
-    node = Node(cluster, answer=lambda *_: BAD)
+    node = Node(cluster, respond=lambda *_: BAD)
     node.dispatcher.start_delivering()
     cluster.accept(b"1", b"2")
     node.pass_s(1)
-    node.answer = None
+    node.respond = None
     node.attempts.clear()
     cluster.append(ReplayDeadLetters(cluster.ledger.consumer_id("c"), (1, 2)))
     node.pass_s(0.02)
@@ -744,7 +744,7 @@ def test_letter_retargeted_while_queued_is_not_sent_to_the_previous_target():
 
 def test_delivery_continues_after_an_overflow_letter_is_purged():
     cluster = Cluster(consumer("c"))
-    node = Node(cluster, answer=lambda *_: BAD)
+    node = Node(cluster, respond=lambda *_: BAD)
     node.dispatcher.start_delivering()
     cluster.accept(b"one")
     node.pass_s(1)
@@ -752,7 +752,7 @@ def test_delivery_continues_after_an_overflow_letter_is_purged():
     cluster.append(ReplayDeadLetters(cluster.ledger.consumer_id("c"), (1,)))
     node.pass_s(1)
     assert dict(cluster.ledger.dead_letters).keys() == {1}
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     cluster.append(PurgeDeadLetters("operator", (1,)))
     cluster.accept(b"two")
     node.pass_s(1)
@@ -761,11 +761,11 @@ def test_delivery_continues_after_an_overflow_letter_is_purged():
 
 def test_skipped_messages_are_not_attempted():
     cluster = Cluster(consumer("c", concurrency=1))
-    node = Node(cluster, answer=lambda *_: ConsumerResponse(500))
+    node = Node(cluster, respond=lambda *_: ConsumerResponse(500))
     node.dispatcher.start_delivering()
     cluster.accept(*[b"%d" % n for n in range(1, 9)])
     node.pass_s(0.02)
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     cluster.append(SkipMessages(cluster.ledger.consumer_id("c"), Position(6)))
     tried = len(node.attempts)
     node.pass_s(30)
@@ -782,7 +782,7 @@ def test_messages_erased_after_they_were_loaded_are_not_attempted():
     node.pass_s(0.02)
     assert node.bodies("c") == [b"1"]
     cluster.append(EraseMessages((2,)))
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     node.end()
     node.pass_s(1)
     assert node.bodies("c") == [b"1", b"3"]
@@ -810,7 +810,7 @@ def test_skipped_messages_are_not_settled_again(ended):
 @pytest.mark.parametrize("batch", [None, BatchLimits("ndjson", 4, linger_us=10_000_000)])
 def test_i7_skipped_messages_are_dropped_from_memory(order, batch):
     cluster = Cluster(consumer("c", concurrency=2, order=order, batch=batch))
-    node = Node(cluster, answer=lambda *_: DOWN)
+    node = Node(cluster, respond=lambda *_: DOWN)
     node.dispatcher.start_delivering()
     cluster.accept(*[stored(b"%d" % n, b"/%d" % (n % 3)) for n in range(1, 201)])
     node.pass_s(20)
@@ -830,7 +830,7 @@ def test_i7_skipped_messages_are_dropped_from_memory(order, batch):
     node.pass_s(0.01)
     assert (held(), scheduler.in_flight_count) == (0, 0)
     assert backlog.key_queues is None or len(backlog.key_queues) == 0
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     cluster.accept(b"next")
     node.pass_s(90)
     assert node.bodies("c")[-1] == b"next"
@@ -839,13 +839,13 @@ def test_i7_skipped_messages_are_dropped_from_memory(order, batch):
 
 def test_skipping_an_overflow_message_clears_the_alarm():
     cluster = Cluster(consumer("c", dead=DeadLetterRetention(bytes_max=1)))
-    node = Node(cluster, answer=lambda *_: BAD)
+    node = Node(cluster, respond=lambda *_: BAD)
     node.dispatcher.start_delivering()
     cluster.accept(b"one")
     node.pass_s(1)
     assert node.dispatcher.progress_of_consumers()[0].alarm
     cluster.append(SkipMessages(cluster.ledger.consumer_id("c"), Position(1)))
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     cluster.accept(b"two")
     node.pass_s(1)
     assert node.bodies("c") == [b"one", b"two"]
@@ -854,7 +854,7 @@ def test_skipping_an_overflow_message_clears_the_alarm():
 
 def test_removed_consumer_gets_no_more_attempts():
     cluster = Cluster(consumer("c"), consumer("d"))
-    node = Node(cluster, answer=lambda name, *_: OK if name == "d" else DOWN)
+    node = Node(cluster, respond=lambda name, *_: OK if name == "d" else DOWN)
     node.dispatcher.start_delivering()
     cluster.accept(b"one")
     node.pass_s(1)
@@ -871,7 +871,7 @@ def test_removed_consumer_gets_no_more_attempts():
 
 def test_dead_letters_expire_at_their_maximum_age():
     cluster = Cluster(consumer("c", dead=DeadLetterRetention(for_us=3_600_000_000)))
-    node = Node(cluster, answer=lambda _c, message, _n: BAD if message.body == b"bad" else OK)
+    node = Node(cluster, respond=lambda _c, message, _n: BAD if message.body == b"bad" else OK)
     node.dispatcher.start_delivering()
     cluster.accept(*[b"bad"] * (EXPIRE_MAX + 5))
     node.pass_s(3_500, step=5)
@@ -897,7 +897,7 @@ def test_ordered_delivery_waits_for_repair_of_a_corrupt_entry():
         return here(index)
 
     cluster.read_messages, cluster.on_corrupt_entry = messages, asked.append
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.accept(b"one", b"two")
     node.pass_s(TAKEOVER_DELAY_S + 1)
@@ -942,7 +942,7 @@ def test_delivery_during_a_definition_change_is_not_repeated(before, after):
     node.pass_s(TAKEOVER_DELAY_S + 0.1)
     cluster.define(consumer("c", **after))
     node.end()
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     cluster.accept(b"three")
     node.pass_s(2 * TAKEOVER_DELAY_S)
     assert sorted(node.bodies("c")) == [b"one", b"three", b"two"]
@@ -956,7 +956,7 @@ def test_order_change_keeps_attempt_counts():
         "breaker": BreakerSettings(50, 2.0),
     }
     cluster = Cluster(consumer("c", **tried))
-    node = Node(cluster, answer=lambda *_: ConsumerResponse(500))
+    node = Node(cluster, respond=lambda *_: ConsumerResponse(500))
     node.dispatcher.start_delivering()
     cluster.accept(b"one")
     node.pass_s(0.1)
@@ -970,7 +970,7 @@ def test_order_change_keeps_attempt_counts():
 def test_invalid_order_is_reported_and_nothing_is_attempted():
     """An order that this version cannot parse must not mean unordered."""
     cluster = Cluster(consumer("c", order="by weight"), consumer("d"))
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.accept(b"one")
     node.pass_s(3)
@@ -1005,11 +1005,11 @@ def test_dead_letter_just_before_an_order_change_blocks_its_key():
 
 def test_existing_letters_block_their_keys_once_on_dead_is_hold():
     cluster = Cluster(consumer("c", order="path"))
-    node = Node(cluster, answer=lambda *_: BAD)
+    node = Node(cluster, respond=lambda *_: BAD)
     node.dispatcher.start_delivering()
     cluster.accept(stored(b"1", b"/a"))
     node.pass_s(TAKEOVER_DELAY_S + 1)
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     cluster.define(consumer("c", order="path", on_dead="hold"))
     cluster.accept(stored(b"2", b"/a"), stored(b"3", b"/b"))
     node.pass_s(TAKEOVER_DELAY_S + 1)
@@ -1036,13 +1036,13 @@ def test_on_dead_hold_without_an_order_has_no_effect():
 def test_too_many_dead_letters_to_read_halt_an_ordered_consumer():
     """A leader that does not know which keys are blocked attempts nothing."""
     cluster = Cluster(consumer("c", order="path", on_dead="hold"))
-    first = Node(cluster, answer=lambda *_: BAD)
+    first = Node(cluster, respond=lambda *_: BAD)
     first.dispatcher.start_delivering()
     cluster.accept(*[stored(b"%d" % n, b"/%d" % n) for n in range(BLOCKING_MAX + 1)])
     first.pass_s(5)
     assert len(cluster.ledger.dead_letters) == BLOCKING_MAX + 1
     first.dispatcher.stop_delivering()
-    second = Node(cluster, answer=lambda *_: OK)
+    second = Node(cluster, respond=lambda *_: OK)
     second.dispatcher.start_delivering()
     cluster.accept(stored(b"next", b"/next"))
     second.pass_s(5)
@@ -1059,7 +1059,7 @@ def test_too_many_dead_letters_to_read_halt_an_ordered_consumer():
 def test_missing_letter_payloads_are_requested_at_a_limited_rate():
     """Doing so on every run would scan up to a thousand letters while others wait."""
     cluster = Cluster(consumer("c", order="path", on_dead="hold"))
-    first = Node(cluster, answer=lambda *_: BAD)
+    first = Node(cluster, respond=lambda *_: BAD)
     first.dispatcher.start_delivering()
     cluster.accept(stored(b"bad", b"/a"))
     first.pass_s(TAKEOVER_DELAY_S + 1)
@@ -1116,7 +1116,7 @@ def test_waiting_producers_have_priority_over_delivery(wait, others, least, most
     node = Node(
         cluster,
         producers_wait=lambda: wait,
-        answer=lambda *_: OK,
+        respond=lambda *_: OK,
         cpu_time_s=lambda: len(clock.took_s) * others,
     )
     node.dispatcher.start_delivering()
@@ -1131,7 +1131,7 @@ def test_every_consumer_gets_a_turn_then_smallest_backlog_has_priority():
         consumer("behind", concurrency=10_000), consumer("keeps-up", concurrency=10_000, routes=("/b",))
     )  # fmt: skip
     clock = cluster.clock = Worked()
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
 
     def accept():
@@ -1152,7 +1152,7 @@ def test_short_slices_starve_no_consumer():
     keep_up = [consumer(name, concurrency=1_000, routes=("/b",)) for name in ("a", "b", "c")]
     cluster = Cluster(*keep_up, consumer("behind", concurrency=1_000))
     clock = cluster.clock = Worked(look_s=TIME_SLICE_S / 3)
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
 
     def accept():
@@ -1171,7 +1171,7 @@ def test_i3_every_message_is_eventually_settled_despite_failures(data):
     answers = st.sampled_from([OK, OK, DOWN, ConsumerResponse(500), ConsumerResponse(422, 3.0)])
     cluster = Cluster(consumer("c", concurrency=3), consumer("b", routes=("/b",)))
     random_answer = lambda *_: data.draw(answers)  # noqa: E731
-    node = Node(cluster, answer=random_answer)
+    node = Node(cluster, respond=random_answer)
     node.dispatcher.start_delivering()
     for _ in range(data.draw(st.integers(1, 5))):
         cluster.accept(*[b"x"] * data.draw(st.integers(1, 10)), route=data.draw(st.integers(1, 2)))
@@ -1179,9 +1179,9 @@ def test_i3_every_message_is_eventually_settled_despite_failures(data):
         if data.draw(st.booleans()):
             node.dispatcher.stop_delivering()
             cluster.pending.clear()  # the new leader's log never had them
-            node = Node(cluster, answer=random_answer)
+            node = Node(cluster, respond=random_answer)
             node.dispatcher.start_delivering()
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     node.pass_s(700, step=0.5)
     assert cluster.ledger.lowest_delivery_watermark == cluster.ledger.last_position
     assert node.fatal == []
@@ -1189,14 +1189,14 @@ def test_i3_every_message_is_eventually_settled_despite_failures(data):
 
 def test_breaker_opening_and_closing_are_each_logged_once(logged):
     cluster = Cluster(consumer("c", answers=ResponseStatusRules()))
-    node = Node(cluster, answer=lambda *_: ConsumerResponse(404))
+    node = Node(cluster, respond=lambda *_: ConsumerResponse(404))
     node.dispatcher.start_delivering()
     cluster.accept(*[b"%d" % n for n in range(12)])
     node.pass_s(95)
     (progress,) = node.dispatcher.progress_of_consumers()
     assert progress.troubles["held"].startswith("circuit breaker open for 95 s (answered 404)")
     assert "next attempt in" in progress.troubles["held"]
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     node.pass_s(70)
     assert node.dispatcher.progress_of_consumers()[0].troubles == {}
     lines = [line for line in logged() if "consumer c" in line]
@@ -1207,7 +1207,7 @@ def test_breaker_opening_and_closing_are_each_logged_once(logged):
 
 def test_dead_letter_burst_is_logged_at_its_start_and_end(logged):
     cluster = Cluster(consumer("c"))
-    node = Node(cluster, answer=lambda *_: BAD)
+    node = Node(cluster, respond=lambda *_: BAD)
     node.dispatcher.start_delivering()
     cluster.accept(*[b"%d" % n for n in range(50)])
     node.pass_s(5)
@@ -1224,7 +1224,7 @@ def test_404_is_returned_to_a_waiting_producer_and_not_retried():
     """The producer acts on the response, so the message must not be resent."""
     cluster = Cluster(consumer("c", answers=ResponseStatusRules()))
     node = Node(
-        cluster, answer=lambda *_: ConsumerResponse(404, headers_and_body=((), b"no such shop"))
+        cluster, respond=lambda *_: ConsumerResponse(404, headers_and_body=((), b"no such shop"))
     )
     node.dispatcher.start_delivering()
     number = cluster.ledger.consumer_id("c")
@@ -1242,7 +1242,7 @@ def test_404_is_returned_to_a_waiting_producer_and_not_retried():
 def test_message_wakes_only_the_consumers_of_its_route():
     others = [consumer(f"other-{number}", routes=("/b",)) for number in range(5)]
     cluster = Cluster(consumer("own", routes=("/a",)), *others)
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     node.pass_s(5)
     looked, pending = [], cluster.ledger.pending_positions

@@ -54,7 +54,7 @@ class Stage:
         self.node = self.lead()
 
     def lead(self):
-        node = Node(self.cluster, answer=lambda *_: self.response)
+        node = Node(self.cluster, respond=lambda *_: self.response)
         node.dispatcher.start_delivering()
         return node
 
@@ -299,7 +299,7 @@ def test_path_variables_work_in_filters_and_ordering_keys():
     stage = Stage(crm({"path:shop": "eu-*"}, order="path:shop"))
     route = RouteDefinition("/shops/<shop>/<kind>", ("POST",), "refuse", None)
     stage.cluster.append(ApplyConfig("a", bytes(range(32)), (route,), ()))
-    stage.node.answer = None
+    stage.node.respond = None
     targets = (b"/shops/eu-1/a", b"/shops/us-1/a", b"/shops/eu-1/b", b"/shops/eu-2/a")
     stage.accept(*(stored(b"", target) for target in targets), route=3)
     assert stage.positions() == [1, 4]

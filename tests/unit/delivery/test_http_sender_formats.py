@@ -13,8 +13,8 @@ import msgspec
 import pytest
 from cloudevents.core.bindings.http import HTTPMessage, from_http_event
 from standardwebhooks import Webhook
+from twisted.internet.pollreactor import PollReactor
 from twisted.internet.protocol import Factory, Protocol
-from twisted.internet.selectreactor import SelectReactor
 from twisted.logger import globalLogPublisher
 
 from crowd.delivery.dispatcher import Dispatcher
@@ -36,7 +36,7 @@ OLDER = "whsec_BBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBB"
 @pytest.fixture
 def reactor():
     """Return a private, non-global reactor that uses the monotonic clock."""
-    made = SelectReactor()
+    made = PollReactor()
     made.seconds = time.monotonic
     yield made
     made.disconnectAll()

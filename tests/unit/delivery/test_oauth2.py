@@ -33,7 +33,7 @@ from crowd.model.errors import ConfigurationError
 from crowd.model.message import Message, Position
 from crowd.replica.format_version import required_log_format
 from crowd.sockets.tls import make_certificate_options, read_certificates, read_private_key
-from tests.integration.door import Authority
+from tests.integration.single_node import Authority
 
 CLIENT_SECRET = "s3cr:t +/é"
 MESSAGE = Message(b"POST", b"/leads", ((b"Authorization", b"Bearer own"),), b"{}", 1, b"", b"http")

@@ -15,7 +15,7 @@ def with_letter_limit(count, *consumers):
     """Return a cluster limited to `count` letters, and its leader."""
     cluster = Cluster(*consumers)
     cluster.ledger.dead_letters._records = DeadLetterRecords(count_max=count)
-    node = Node(cluster, answer=lambda *_: BAD)
+    node = Node(cluster, respond=lambda *_: BAD)
     node.dispatcher.start_delivering()
     return cluster, node
 
@@ -34,7 +34,7 @@ def test_message_waits_with_an_alarm_at_the_cluster_letter_limit():
     node.pass_s(10)
     assert len(cluster.ledger.dead_letters) == 2
     assert alarms(node) == {"c": True}
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     node.pass_s(10)
     assert alarms(node) == {"c": False}
     assert cluster.ledger.lowest_delivery_watermark == 4

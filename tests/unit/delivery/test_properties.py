@@ -58,7 +58,7 @@ class Watched(Node):
 
     def __init__(self, cluster, watch, answer):
         self.watch = watch
-        super().__init__(cluster, answer=answer)
+        super().__init__(cluster, respond=answer)
 
     def sender(self, definition):
         sender = super().sender(definition)
@@ -204,7 +204,7 @@ def test_failing_consumer_does_not_affect_a_healthy_ones_latency(how, order, gap
             return BAD[how]()
 
         arrived = []
-        node = Node(cluster, answer=answer)
+        node = Node(cluster, respond=answer)
         node.dispatcher.start_delivering()
         for number, gap_s in enumerate(gaps):
             cluster.accept(message_of(number % 3, number))
@@ -224,7 +224,7 @@ def test_end_of_a_burst_does_not_wait_for_the_progress_timer():
         arrived.append(cluster.clock.seconds())
         return OK, 0.005
 
-    node = Node(cluster, answer=answer)
+    node = Node(cluster, respond=answer)
     node.dispatcher.start_delivering()
     for number in range(6):
         cluster.accept(message_of(0, number))
@@ -265,7 +265,7 @@ def test_an_outage_makes_no_dead_letters(
         consumer("c", order=order, concurrency=concurrency, retry=retry, breaker=breaker)
     )
     gone = True
-    node = Node(cluster, answer=lambda *_: data.draw(st.sampled_from(NOBODY)) if gone else OK)
+    node = Node(cluster, respond=lambda *_: data.draw(st.sampled_from(NOBODY)) if gone else OK)
     node.dispatcher.start_delivering()
     cluster.accept(*[message_of(key, number) for number, key in enumerate(messages)])
     node.pass_s(outage_s, step=0.1)
@@ -288,7 +288,7 @@ def test_poison_message_does_not_block_its_key_forever(order, status, failures, 
     breaker = BreakerSettings(failures)
     cluster = Cluster(consumer("c", order=order, retry=retrying(**bound), breaker=breaker))
     node = Node(
-        cluster, answer=lambda _c, _m, n: ConsumerResponse(status) if n.position == 1 else OK
+        cluster, respond=lambda _c, _m, n: ConsumerResponse(status) if n.position == 1 else OK
     )
     node.dispatcher.start_delivering()
     cluster.accept(*[message_of(1, number) for number in range(1 + behind)])
@@ -300,7 +300,7 @@ def test_poison_message_does_not_block_its_key_forever(order, status, failures, 
 
 @settings(max_examples=40, deadline=None)
 @given(
-    answer=st.sampled_from([*NOBODY[:-1], ConsumerResponse(500), ConsumerResponse(404)]),
+    respond=st.sampled_from([*NOBODY[:-1], ConsumerResponse(500), ConsumerResponse(404)]),
     behind=st.integers(0, 3),
     failures=st.integers(1, 12),
 )
@@ -310,7 +310,7 @@ def test_failure_indistinguishable_from_an_outage_makes_no_dead_letters(answer, 
     retry = retrying(attempts=13, for_s=300)
     cluster = Cluster(consumer("c", order="all", retry=retry, breaker=BreakerSettings(failures)))
     answers = {1: answer}
-    node = Node(cluster, answer=lambda _c, _m, n: answers.get(n.position, OK))
+    node = Node(cluster, respond=lambda _c, _m, n: answers.get(n.position, OK))
     node.dispatcher.start_delivering()
     cluster.accept(*[message_of(1, number) for number in range(1 + behind)])
     node.pass_s(5_000, step=1)

@@ -25,7 +25,7 @@ class Refusing:
     def __init__(self, status, **more):
         more.setdefault("concurrency", 32)
         self.cluster = Cluster(consumer("c", retry=RETRY, answers=ResponseStatusRules(), **more))
-        self.node = Node(self.cluster, answer=self.answer)
+        self.node = Node(self.cluster, respond=self.answer)
         self.node.dispatcher.start_delivering()
         self.status = status
         self.is_down = False

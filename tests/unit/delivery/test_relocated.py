@@ -18,7 +18,7 @@ def test_a_retry_reads_the_copy_and_keeps_the_order(batch):
         consumer("shop", routes=("/b",)),
     )
     node, is_up = Node(cluster), False
-    node.answer = lambda *_: OK if is_up else ConsumerResponse(503)
+    node.respond = lambda *_: OK if is_up else ConsumerResponse(503)
     node.dispatcher.start_delivering()
     cluster.accept(b"1", b"2")
     floor = cluster.ledger.applied_index

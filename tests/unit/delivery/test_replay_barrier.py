@@ -33,7 +33,7 @@ class Replaying:
         self.cluster.define(build_replay_consumer(definition, "c-replay", (), "5/s", 1, 20, text))
 
     def lead(self):
-        self.node = Node(self.cluster, answer=lambda *_: (OK, 0.01))
+        self.node = Node(self.cluster, respond=lambda *_: (OK, 0.01))
         self.node.dispatcher.start_delivering()
 
     def write(self, path, version):

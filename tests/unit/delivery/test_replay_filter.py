@@ -67,7 +67,7 @@ class Stage:
         return self.ledger.pending_message_count(self.id)
 
     def lead(self):
-        node = Node(self.cluster, answer=lambda *_: self.says)
+        node = Node(self.cluster, respond=lambda *_: self.says)
         node.dispatcher.start_delivering()
         return node
 

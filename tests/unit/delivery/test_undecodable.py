@@ -7,7 +7,7 @@ from tests.unit.delivery.rig import OK, Cluster, Node, consumer, stored
 
 def test_undecodable_message_becomes_a_dead_letter_and_the_next_is_delivered():
     cluster = Cluster(consumer("c"))
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.accept(stored(b"truncated")[:-3], b"intact")
     node.pass_s(1)

@@ -34,10 +34,10 @@ def reason(node, position, *, letter=0, of=1):
     )
 
 
-def lead(*bodies, answer=None, **definition):
+def lead(*bodies, respond=None, **definition):
     """Return a leader that has accepted these messages for one consumer."""
     cluster = Cluster(consumer("c", **definition))
-    node = Node(cluster, answer=answer)
+    node = Node(cluster, respond=respond)
     node.dispatcher.start_delivering()
     cluster.accept(*bodies)
     node.pass_s(0.1)
@@ -49,7 +49,7 @@ def test_attempt_in_flight():
 
 
 def test_failed_message_reports_its_response_and_next_attempt():
-    node = lead(b"one", answer=lambda *_: ConsumerResponse(503, retry_after_s=30.0))
+    node = lead(b"one", respond=lambda *_: ConsumerResponse(503, retry_after_s=30.0))
     found = reason(node, 1)
     assert (found.kind, found.why) == (
         "asked_to_wait",
@@ -60,7 +60,7 @@ def test_failed_message_reports_its_response_and_next_attempt():
 
 def test_open_breaker():
     node = lead(
-        b"one", b"two", b"three", answer=lambda *_: DOWN, breaker=BreakerSettings(failures=2)
+        b"one", b"two", b"three", respond=lambda *_: DOWN, breaker=BreakerSettings(failures=2)
     )
     found = reason(node, 3)
     assert found.kind == "held"
@@ -76,13 +76,15 @@ def test_open_breaker():
     ],
 )
 def test_open_breaker_reports_a_specific_cause(answer, kind):
-    node = lead(b"one", b"two", answer=lambda *_: answer, breaker=BreakerSettings(failures=2))
+    node = lead(b"one", b"two", respond=lambda *_: answer, breaker=BreakerSettings(failures=2))
     assert reason(node, 2).kind == kind
 
 
 def test_message_behind_another_of_its_key():
     first = stored(b"1", headers=((b"X-Lead", b"7"),))
-    node = lead(first, first, first, order="header:x-lead", answer=lambda *_: ConsumerResponse(500))
+    node = lead(
+        first, first, first, order="header:x-lead", respond=lambda *_: ConsumerResponse(500)
+    )
     assert (
         reason(node, 1).why == "delivery to c is suspended: waiting for earlier attempts to finish"
     )
@@ -96,14 +98,18 @@ def test_message_behind_another_of_its_key():
 def test_key_blocked_by_a_dead_letter():
     first = stored(b"1", headers=((b"X-Lead", b"7"),))
     node = lead(
-        first, first, order="header:x-lead", answer=lambda *_: ConsumerResponse(400), on_dead="hold"
+        first,
+        first,
+        order="header:x-lead",
+        respond=lambda *_: ConsumerResponse(400),
+        on_dead="hold",
     )
     node.pass_s(TAKEOVER_DELAY_S + 1)
     assert reason(node, 2).why.endswith("and is a dead letter")
 
 
 def test_message_behind_a_backlog():
-    node = lead(*[b"x"] * 50, answer=lambda *_: OK, rate="1/s")
+    node = lead(*[b"x"] * 50, respond=lambda *_: OK, rate="1/s")
     found = reason(node, 50)
     assert found.kind == "backlog"
     assert found.why.startswith("this message is in the backlog of c, with up to 4")
@@ -121,9 +127,9 @@ def test_invalid_consumer_definition():
 
 
 def test_replayed_letter_in_flight():
-    node = lead(b"one", answer=lambda *_: ConsumerResponse(400))
+    node = lead(b"one", respond=lambda *_: ConsumerResponse(400))
     node.pass_s(1)
-    node.answer = None
+    node.respond = None
     node.cluster.append(ReplayDeadLetters(consumer=1, letters=(1,)))
     node.pass_s(0.2)
     assert reason(node, 1, letter=1).kind == "under_way"

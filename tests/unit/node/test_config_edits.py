@@ -121,17 +121,17 @@ def wipe_disk(cluster, text):
 
 def add_member(cluster, text):
     cluster.files["d"] = text
-    cluster.add("d").enroll("d", cluster.leader)
+    cluster.add("d").add_member("d", cluster.leader)
     return "d"
 
 
 def replace_machine(cluster, text):
     name, leader = cluster.followers[0], cluster.leader
     cluster.crash(name)
-    cluster.expel(name, leader).run_until(lambda: name not in cluster.ledger.members)
+    cluster.remove_member(name, leader).run_until(lambda: name not in cluster.ledger.members)
     cluster.wipe(name)
     cluster.files[name] = text
-    cluster.start(name).enroll(name, leader)
+    cluster.start(name).add_member(name, leader)
     return name
 
 
@@ -202,7 +202,9 @@ def test_readded_member_applies_only_what_was_edited_meanwhile(cluster, load):
     """As after `crowd recover`, the node has its record, but the ledger has no hash for it."""
     name, leader = cluster.followers[0], cluster.leader
     cluster.reload(name, file(crm=2)).sync().apply(file(crm=9))
-    load(cluster.expel(name, leader).run(2), name, file(crm=2, audit=2)).enroll(name, leader)
+    load(cluster.remove_member(name, leader).run(2), name, file(crm=2, audit=2)).add_member(
+        name, leader
+    )
     assert cluster.sync().in_force() == {"crm": 9, "audit": 2}
 
 

@@ -12,7 +12,7 @@ from crowd.config.replays import build_replay_consumer
 from crowd.model.command import NO_FILE_HASH, ApplyConfig
 from crowd.node.definition_diff import changed_options
 from tests.unit.node.configured_cluster import ConfiguredCluster, file, parse
-from tests.unit.replica.cluster import BRISK
+from tests.unit.replica.cluster import FREQUENT_CHECKPOINTS
 
 WHEN = re.compile(r" \(entry \d+, 20\d\d-\d\d-\d\dT\d\d:\d\d:\d\dZ\)")
 
@@ -53,7 +53,7 @@ def test_restart_logs_only_the_changes_that_the_node_missed():
 
 
 def test_changes_in_a_snapshot_are_not_attributed_to_the_next_command():
-    cluster = ConfiguredCluster(pace=BRISK)
+    cluster = ConfiguredCluster(checkpoint_growth=FREQUENT_CHECKPOINTS)
     cluster.files = dict.fromkeys(cluster.names, file(audit=None))
     name = cluster.start().sync().followers[0]
     cluster.crash(name)

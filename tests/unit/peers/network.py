@@ -95,11 +95,11 @@ class Wire:
     def abortConnection(self):
         self.clock.callLater(0, self.end, ConnectionLost())
 
-    def end(self, why):
+    def end(self, reason):
         for wire in (self, self.other):
             if not wire.gone:
                 wire.gone = True
-                wire.protocol.connectionLost(Failure(why))
+                wire.protocol.connectionLost(Failure(reason))
 
 
 class Port:
@@ -227,8 +227,8 @@ class Recorder:
     def on_peer_connected(self, name, hello):
         self._record("connected", name)
 
-    def on_peer_disconnected(self, name, why):
-        self._record("disconnected", name, why)
+    def on_peer_disconnected(self, name, reason):
+        self._record("disconnected", name, reason)
 
     def on_partial_message_transferred(self, name):
         self._record("progress", name)

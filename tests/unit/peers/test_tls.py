@@ -13,8 +13,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from OpenSSL.crypto import X509
 from twisted.internet.endpoints import TCP4ClientEndpoint, TCP4ServerEndpoint, wrapClientTLS
 from twisted.internet.interfaces import IHandshakeListener
+from twisted.internet.pollreactor import PollReactor
 from twisted.internet.protocol import Factory, Protocol
-from twisted.internet.selectreactor import SelectReactor
 from twisted.internet.ssl import TLSVersion
 from zope.interface import implementer
 
@@ -37,7 +37,7 @@ def authority():
 @pytest.fixture
 def reactor():
     """Return a private reactor that uses the monotonic clock."""
-    own = SelectReactor()
+    own = PollReactor()
     own.seconds = time.monotonic
     yield own
     own.removeAll()

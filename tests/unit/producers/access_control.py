@@ -135,9 +135,9 @@ class Node:
         return client
 
     def response_to(self, client):
-        self.log.answer_all()
+        self.log.accept_all()
         self.reactor.advance(0)
-        (response,) = client.answers
+        (response,) = client.responses
         return response
 
     def request(self, *headers, **options):
@@ -145,7 +145,7 @@ class Node:
 
     def proxied_request(self):
         """Accept a connection to the upstream, and return what the node sends on it."""
-        factory, connecting = self.upstream.asked.pop(0)
+        factory, connecting = self.upstream.connecting_to.pop(0)
         protocol = factory.buildProtocol(None)
         protocol.makeConnection(socket := Socket())
         connecting.callback(protocol)

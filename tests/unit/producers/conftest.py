@@ -54,20 +54,20 @@ ROUTES = (
 
 
 class FakeMessageLog:
-    """Fake log that replies on demand; `offered` holds each message and its Deferred."""
+    """Fake log that replies on demand; `submitted` holds each message and its Deferred."""
 
     message_id_codec = MessageIdCodec("0123abcd")
     log_format_version = 1
 
     def __init__(self) -> None:
         self.routes = {route.path: RouteId(number) for number, route in enumerate(ROUTES, 1)}
-        self.offered: list[tuple[RouteId, bytes, Deferred[Position]]] = []
+        self.submitted: list[tuple[RouteId, bytes, Deferred[Position]]] = []
         self.digests: list[bytes] = []
         self.keys: list[bytes] = []
         self.received_s: list[float] = []
         self.groups: list[list[Message]] = []
-        self._answers: list[Deferred[BulkRequestResult]] = []
-        self.answered = 0
+        self._bulk_results: list[Deferred[BulkRequestResult]] = []
+        self.accepted_count = 0
 
     def route_id(self, path: str) -> RouteId | None:
         return self.routes.get(path)
@@ -78,7 +78,7 @@ class FakeMessageLog:
         accepted: Deferred[Position] = Deferred()
         self.digests.append(digests)
         self.received_s.append(received_s)
-        self.offered.append((route, stored, accepted))
+        self.submitted.append((route, stored, accepted))
         return accepted
 
     def accept_bulk_request(
@@ -88,38 +88,38 @@ class FakeMessageLog:
         self.keys.append(keys)
         self.received_s.append(received_s)
         self.groups.append([decode_message(one) for one in stored])
-        self._answers.append(accepted)
+        self._bulk_results.append(accepted)
         return accepted
 
-    def answer_group(self, number: int, outcome: BulkRequestResult | Exception) -> None:
+    def finish_bulk(self, number: int, outcome: BulkRequestResult | Exception) -> None:
         """Resolve the group at index `number` of `groups` with `outcome`."""
-        accepted = self._answers[number]
+        accepted = self._bulk_results[number]
         step = accepted.errback if isinstance(outcome, Exception) else accepted.callback
         step(outcome)
 
     @property
     def messages(self) -> list[Message]:
-        return [decode_message(stored) for _, stored, _ in self.offered]
+        return [decode_message(stored) for _, stored, _ in self.submitted]
 
-    def answer_all(self) -> None:
-        while self.answered < len(self.offered):
-            self.answered += 1
-            self.offered[self.answered - 1][2].callback(Position(self.answered))
+    def accept_all(self) -> None:
+        while self.accepted_count < len(self.submitted):
+            self.accepted_count += 1
+            self.submitted[self.accepted_count - 1][2].callback(Position(self.accepted_count))
 
-    def answer(self, place: int) -> None:
-        """Accept the message at index `place` of `offered`, with position `place + 1`."""
-        self.offered[place][2].callback(Position(place + 1))
+    def accept_one(self, index: int) -> None:
+        """Accept the message at index `index` of `submitted`, with position `index + 1`."""
+        self.submitted[index][2].callback(Position(index + 1))
 
 
 class FakeWaits:
     """Fake response waits for consumer 7, which the test resolves manually.
 
-    `asked` holds each wait and its Deferred; `left` holds the waits that producers abandoned.
+    `requests` holds each wait and its Deferred; `left` holds the waits that producers abandoned.
     """
 
     def __init__(self) -> None:
         self.consumer: ConsumerId | None = ConsumerId(7)
-        self.asked: list[tuple[Position, ConsumerId, float, Deferred[Any]]] = []
+        self.requests: list[tuple[Position, ConsumerId, float, Deferred[Any]]] = []
         self.left: list[tuple[Position, ConsumerId, Deferred[Any]]] = []
 
     def consumer_to_wait_for(self, route: RouteId) -> ConsumerId | None:
@@ -130,7 +130,7 @@ class FakeWaits:
         self, position: Position, consumer: ConsumerId, within_s: float
     ) -> Deferred[Any]:
         ended: Deferred[Any] = Deferred()
-        self.asked.append((position, consumer, within_s, ended))
+        self.requests.append((position, consumer, within_s, ended))
         return ended
 
     def cancel_delivery_wait(
@@ -223,20 +223,20 @@ class Producer:
         for start in range(0, len(data), 65536):
             self.channel.dataReceived(data[start : start + 65536])
 
-    def taken(self) -> bytes:
+    def pop_written(self) -> bytes:
         """Return the bytes received since the last call."""
         data: bytes = self.transport.value()
         self.transport.clear()
         return data
 
     @property
-    def answers(self) -> list[SimpleNamespace]:
-        self._read.feed(self.taken())
+    def responses(self) -> list[SimpleNamespace]:
+        self._read.feed(self.pop_written())
         return self._read.all
 
     @property
     def statuses(self) -> list[int]:
-        return [answer.status for answer in self.answers]
+        return [response.status for response in self.responses]
 
     @property
     def is_paused(self) -> bool:
@@ -274,14 +274,14 @@ class InMemoryServer:
         self.admissions = AdmissionChecksByRoute(
             admission_checks, self.wall_us, self.clock.seconds, self.counters, proxies
         )
-        taken = [RouteDefinition(*route, "refuse", None) for route in routes] or ROUTES
+        definitions = [RouteDefinition(*route, "refuse", None) for route in routes] or ROUTES
         waits = {policy.path: policy.wait_s for policy in policies if policy.wait_s}
-        paths = {route.path for route in taken}
+        paths = {route.path for route in definitions}
         own = {policy.path for policy in policies if policy.answer == "upstream"}
         pages = MessageStatusAPI(self.status_source, paths, self.admissions, waits.keys() - own)
-        replies = replies_by_route(taken, policies)
+        replies = replies_by_route(definitions, policies)
         self.producer_api = ProducerAPI(
-            self.message_log, taken, self.wall_us, self.upstreams, self.admissions,
+            self.message_log, definitions, self.wall_us, self.upstreams, self.admissions,
             ConsumerResponseRelay(self.waits, waits, self.clock, own), pages, replies,
             challenge_responders_by_route(policies, self.clock.seconds),
         )  # fmt: skip

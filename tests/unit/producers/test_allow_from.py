@@ -32,12 +32,12 @@ PREFLIGHT = "Origin: https://shop.example", "Access-Control-Request-Method: POST
 def test_only_listed_clients_reach_any_part_of_a_route(tmp_path, settings, line):
     closed = Node(tmp_path, f'{settings}allow_from = "10.0.0.0/8"')
     client = closed.send("X-Forwarded-For: 10.0.0.1", line=line, body=b"")
-    assert client.taken().startswith(b"HTTP/1.1 403 ")
-    assert closed.log.offered == closed.upstream.asked == []
+    assert client.pop_written().startswith(b"HTTP/1.1 403 ")
+    assert closed.log.submitted == closed.upstream.connecting_to == []
 
     listed = Node(tmp_path, f'{settings}allow_from = ["10.0.0.0/8", "192.0.2.7"]')
     client = listed.send(line=line, body=b"")
-    assert listed.log.offered or listed.upstream.asked or b" 200 " in client.taken()
+    assert listed.log.submitted or listed.upstream.connecting_to or b" 200 " in client.pop_written()
 
 
 @pytest.mark.parametrize(

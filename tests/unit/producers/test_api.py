@@ -32,7 +32,7 @@ def test_request_is_stored_unchanged(server):
         b"Webhook-Id: theirs\r\n"
         b"\r\n" + body
     )
-    ((route, _, _),) = server.message_log.offered
+    ((route, _, _),) = server.message_log.submitted
     (message,) = server.message_log.messages
     assert route == 1
     assert message.method == b"PUT"
@@ -66,8 +66,8 @@ def test_delivery_loop_is_rejected_with_508(server, post, ways, status):
     """If a consumer's URL leads back to crowd, each message would otherwise create another."""
     producer = server.connect()
     producer.send(post(b"/leads", b"x", *(b"Via: " + way.encode() for way in ways)))
-    server.message_log.answer_all()
-    (answer,) = producer.answers
+    server.message_log.accept_all()
+    (answer,) = producer.responses
     assert answer.status == status
 
 
@@ -98,7 +98,7 @@ def test_absolute_target_is_stored_as_path_and_host(server):
 def test_path_is_matched_decoded_and_stored_encoded(server, post):
     producer = server.connect()
     producer.send(post(b"/any/%66oo%2Fbar/../x") + post(b"/l%65ads/") + post(b"/any/%ff"))
-    assert [route for route, _, _ in server.message_log.offered] == [2, 1, 2]
+    assert [route for route, _, _ in server.message_log.submitted] == [2, 1, 2]
     targets = [message.target for message in server.message_log.messages]
     assert targets == [b"/any/%66oo%2Fbar/../x", b"/l%65ads/", b"/any/%ff"]
 
@@ -117,8 +117,8 @@ def test_error_response_states_whether_message_was_stored(server, post, error, n
     """Only an unknown outcome is reported as unknown; every error has Retry-After."""
     producer = server.connect()
     producer.send(post(b"/leads", b"x"))
-    server.message_log.offered[0][2].errback(error)
-    (answer,) = producer.answers
+    server.message_log.submitted[0][2].errback(error)
+    (answer,) = producer.responses
     assert answer.status == 503
     assert answer.fields[b"retry-after"] == b"3"
     assert answer.fields[b"content-type"] == b"application/problem+json"
@@ -137,8 +137,8 @@ def test_route_missing_from_ledger_gets_no_quorum(server, post):
     server.message_log.routes.clear()
     producer = server.connect()
     producer.send(post(b"/leads", b"x"))
-    assert json.loads(producer.answers[0].body)["type"] == "/problems/no-quorum"
-    assert server.message_log.offered == []
+    assert json.loads(producer.responses[0].body)["type"] == "/problems/no-quorum"
+    assert server.message_log.submitted == []
 
 
 def test_catch_all_route_matches_its_own_root(server, post):
@@ -147,4 +147,4 @@ def test_catch_all_route_matches_its_own_root(server, post):
     producer.send(post(b"/any/"))
     producer.send(post(b"/any/deep/er"))
     server.turn()
-    assert [route for route, _, _ in server.message_log.offered] == [2, 2]
+    assert [route for route, _, _ in server.message_log.submitted] == [2, 2]

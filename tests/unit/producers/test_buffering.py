@@ -83,13 +83,13 @@ class BufferingProxy(Proxy):
         """Send parts until the API is paused; return the rest."""
         parts = deque(parts)
         while parts and not api.paused:
-            api.says(parts.popleft())
+            api.respond(parts.popleft())
             self.turn()
         return parts
 
     def blocked_download(self, response_head=DOWNLOAD):
         client, api = self.open(head(b"GET"))
-        api.says(response_head)
+        api.respond(response_head)
         client.channel.pauseProducing()
         return client, api
 
@@ -105,7 +105,7 @@ def proxy(tmp_path):
 
 
 def split_request(api):
-    return api.taken().split(b"\r\n\r\n", 1)
+    return api.pop_written().split(b"\r\n\r\n", 1)
 
 
 def dechunk(body):
@@ -120,18 +120,18 @@ class TestUploads:
         for part in PARTS[:-1]:
             proxy.upload(client, [part])
             proxy.wait(5)
-        assert (proxy.endpoint.asked, list(tmp_path.iterdir())) == ([], [])
+        assert (proxy.endpoint.connecting_to, list(tmp_path.iterdir())) == ([], [])
         assert proxy.storage.used_bytes >= len(BODY) - 3 * CHUNK_BYTES
         client.send(PARTS[-1])
         api = proxy.accept()
         assert split_request(api)[1] == BODY
-        api.says(OK)
+        api.respond(OK)
         assert (client.statuses, client.is_ending, proxy.is_idle) == ([200], False, True)
 
     def test_small_body_stays_in_memory(self, proxy):
         client = proxy.send(head(length=255 << 10))
         client.send(bytes(255 << 10))
-        assert (len(proxy.endpoint.asked), proxy.storage.used_bytes) == (1, 0)
+        assert (len(proxy.endpoint.connecting_to), proxy.storage.used_bytes) == (1, 0)
 
     @pytest.mark.parametrize("body", [b"", b"{}", BODY], ids=len)
     def test_prompt_chunked_body_is_sent_with_a_length(self, proxy, body):
@@ -150,22 +150,22 @@ class TestUploads:
         api = proxy.accept()
         assert split_request(api)[1] == chunk(b"ping")
         for _ in range(3):
-            api.says(b"pong" if api.written else b"HTTP/1.1 200 OK\r\n\r\npong")
-            assert client.taken().endswith(chunk(b"pong"))
+            api.respond(b"pong" if api.written else b"HTTP/1.1 200 OK\r\n\r\npong")
+            assert client.pop_written().endswith(chunk(b"pong"))
             proxy.wait(50)
             client.send(chunk(b"ping"))
         client.send(chunk(b""))
-        assert api.taken() == chunk(b"ping") * 3 + chunk(b"")
+        assert api.pop_written() == chunk(b"ping") * 3 + chunk(b"")
 
     def test_api_can_reject_an_upload_that_expects_100(self, proxy):
         client, api = proxy.open(head(b"PUT", b"/a", EXPECT, length=LARGE))
-        api.says(b"HTTP/1.1 413 -\r\nContent-Length: 0\r\n\r\n")
+        api.respond(b"HTTP/1.1 413 -\r\nContent-Length: 0\r\n\r\n")
         assert client.statuses == [413]
 
     def test_explicit_setting_buffers_every_body(self, tmp_path):
         proxy = BufferingProxy(tmp_path, "request_buffering = true")
         client = proxy.send(head(b"PUT", b"/a", EXPECT, CHUNKED))
-        assert client.taken() == CONTINUE
+        assert client.pop_written() == CONTINUE
         proxy.wait(30)
         client.send(chunk(b"late") + chunk(b""))
         sent_head, body = split_request(proxy.accept())
@@ -191,7 +191,7 @@ class TestUploads:
         else:
             client.channel.connectionLost()
         assert client.statuses == {"stalled": [408], "half-closed": [400], "lost": []}[end]
-        assert (proxy.endpoint.asked, proxy.is_idle) == ([], True)
+        assert (proxy.endpoint.connecting_to, proxy.is_idle) == ([], True)
 
     def test_unreachable_api_frees_the_file(self, proxy):
         client = proxy.send(head(length=len(BODY)))
@@ -211,7 +211,7 @@ class TestUploads:
         client = proxy.send(head(length=LARGE))
         proxy.upstreams.close_unused_upstreams(())
         client.send(bytes(LARGE))
-        proxy.accept().says(OK)
+        proxy.accept().respond(OK)
         assert client.statuses == [200]
 
 
@@ -222,7 +222,7 @@ class TestResponses:
         assert client.statuses == []
         client.channel.resumeProducing()
         proxy.turn()
-        assert (client.answers[0].body, proxy.is_idle) == (BODY, True)
+        assert (client.responses[0].body, proxy.is_idle) == (BODY, True)
 
     def test_truncated_response_stays_visibly_incomplete(self, proxy):
         client, api = proxy.blocked_download()
@@ -263,13 +263,13 @@ class TestDiskLimits:
         assert len(rest) > len(PARTS) // 2
         api = proxy.accept()
         assert not proxy.upload(client, rest)
-        api.says(OK)
+        api.respond(OK)
         assert dechunk(split_request(api)[1]) == BODY
         assert (client.statuses, proxy.storage.overflows, proxy.is_idle) == ([200], 1, True)
 
     def test_body_that_can_never_fit_is_streamed_from_its_start(self, proxy):
         proxy.send(head(length=5 * MIB))
-        assert (len(proxy.endpoint.asked), proxy.storage.overflows) == (1, 1)
+        assert (len(proxy.endpoint.connecting_to), proxy.storage.overflows) == (1, 1)
 
     def test_files_stay_within_the_limit(self, tmp_path):
         proxy = BufferingProxy(tmp_path, bytes_max=2 * MIB)
@@ -280,7 +280,7 @@ class TestDiskLimits:
             client.channel.resumeProducing()
             proxy.turn()
             proxy.download(api, rest)
-            assert client.answers[0].body == BODY
+            assert client.responses[0].body == BODY
         assert proxy.is_idle
 
     def test_files_are_discarded_before_the_log_runs_out_of_space(self, proxy):
@@ -294,7 +294,7 @@ class TestDiskLimits:
         proxy.disk.free_bytes -= 1
         proxy.wait(1)
         assert (proxy.is_idle, uploader.statuses, reader.transport.aborted) == (True, [503], True)
-        assert proxy.endpoint.asked == []
+        assert proxy.endpoint.connecting_to == []
 
 
 class IdleOwner:

@@ -36,7 +36,7 @@ def post(server, body, media=LINES, *fields):
 
 
 def response_to(producer):
-    (answer,) = producer.answers
+    (answer,) = producer.responses
     return answer
 
 
@@ -85,15 +85,15 @@ def test_request_scoped_headers_are_not_copied_to_elements(make_server):
 def test_response_lists_all_ids_and_header_has_first(make_server):
     server = make_server([MANY])
     producer = post(server, b"1\n2\n3\n")
-    assert producer.answers == []
-    server.message_log.answer_group(0, BulkRequestResult(Position(7), 3))
+    assert producer.responses == []
+    server.message_log.finish_bulk(0, BulkRequestResult(Position(7), 3))
     answer = response_to(producer)
     ids = [f"0123abcd-{n:016x}" for n in (7, 8, 9)]
     assert (answer.status, json.loads(answer.body)) == (200, {"status": "OK", "ids": ids})
     assert answer.fields[b"crowd-message-id"] == ids[0].encode()
     assert b"idempotent-replayed" not in answer.fields
     producer = post(server, b"1\n2\n3\n", LINES, b"Accept-Encoding: gzip")
-    server.message_log.answer_group(1, BulkRequestResult(Position(7), 3))
+    server.message_log.finish_bulk(1, BulkRequestResult(Position(7), 3))
     packed = response_to(producer)
     assert packed.fields[b"content-encoding"] == b"gzip"
     assert gzip.decompress(packed.body) == answer.body
@@ -103,14 +103,14 @@ def test_conditional_bulk_write_gets_202(make_server):
     """The responses to the elements are not awaited, so 200 cannot be returned."""
     server = make_server([MANY])
     producer = post(server, b"1\n2\n", LINES, b'If-Match: "v1"')
-    server.message_log.answer_group(0, BulkRequestResult(Position(7), 2))
+    server.message_log.finish_bulk(0, BulkRequestResult(Position(7), 2))
     assert response_to(producer).status == 202
 
 
 def test_non_array_json_on_bulk_route_is_one_message(make_server):
     server = make_server([MANY])
     producer = post(server, b'{"a": [1]}', b"application/json")
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     assert response_to(producer).body == b'{"status": "OK"}'
     assert server.message_log.messages[0].body == b'{"a": [1]}'
     assert server.message_log.groups == []
@@ -122,7 +122,7 @@ def test_invalid_element_rejects_whole_request(make_server):
     assert (status, problem["type"]) == (400, "/problems/malformed-body")
     assert (problem["index"], problem["line"], problem["column"]) == (2, 3, 2)
     assert problem_of(post(server, b""))[0] == 400
-    assert server.message_log.groups == server.message_log.offered == []
+    assert server.message_log.groups == server.message_log.submitted == []
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,7 @@ def test_idempotency_key_covers_whole_bulk_request(make_server):
         request
         != pack_key_and_request_digests("/leads", "", b"k", b"POST", b"/leads?a=b", b"1\n2\n")[16:]
     )
-    server.message_log.answer_group(0, BulkRequestResult(Position(9), 2, ((0, 2, 4),)))
+    server.message_log.finish_bulk(0, BulkRequestResult(Position(9), 2, ((0, 2, 4),)))
     answer = response_to(producer)
     assert answer.fields[b"idempotent-replayed"] == b"true"
     assert answer.fields[b"crowd-message-id"] == b"0123abcd-0000000000000004"
@@ -176,7 +176,7 @@ def test_bulk_request_errors_match_single_message_errors(make_server):
         ((KeyReusedError("k"), 422), (OutcomeUnknownError("x"), 503))
     ):
         producer = post(server, b"1\n2\n")
-        server.message_log.answer_group(number, error)
+        server.message_log.finish_bulk(number, error)
         assert problem_of(producer)[0] == status
 
 
@@ -198,7 +198,7 @@ def test_each_event_in_batch_has_own_idempotency_key(make_server):
     assert {m.headers[2] for m in server.message_log.groups[0]} == {
         (b"content-type", b"application/cloudevents+json")
     }
-    server.message_log.answer_group(0, BulkRequestResult(Position(9), 3, ((1, 1, 3), (2, 1, 9))))
+    server.message_log.finish_bulk(0, BulkRequestResult(Position(9), 3, ((1, 1, 3), (2, 1, 9))))
     answer = response_to(producer)
     names = [f"0123abcd-{n:016x}" for n in (9, 3, 9)]
     assert json.loads(answer.body) == {"status": "OK", "ids": names, "replayed": [1, 2]}

@@ -39,14 +39,14 @@ def ask(server, post):
 
 
 def only(producer):
-    (answer,) = producer.answers
+    (answer,) = producer.responses
     return answer.status, dict(answer.headers)
 
 
 def test_browser_is_redirected_to_thanks_page(server, ask):
     producer = ask(BROWSER)
-    assert producer.answers == [], "not before it is stored"
-    server.message_log.answer_all()
+    assert producer.responses == [], "not before it is stored"
+    server.message_log.accept_all()
     status, headers = only(producer)
     assert (status, headers[b"Location"]) == (303, PAGE.encode())
     assert headers[b"Crowd-Message-Id"].endswith(b"1")
@@ -55,13 +55,13 @@ def test_browser_is_redirected_to_thanks_page(server, ask):
 @pytest.mark.parametrize("headers", [(), (b"Accept: */*",), (b"Accept: application/json",)])
 def test_non_browser_client_gets_usual_response(server, ask, headers):
     producer = ask(*headers)
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     assert only(producer)[0] == 200
 
 
 def test_replayed_form_is_redirected_to_thanks_page(server, ask):
     producer = ask(BROWSER, b"Idempotency-Key: one")
-    server.message_log.offered[-1][-1].callback(DuplicateOfStoredMessage(Position(4)))
+    server.message_log.submitted[-1][-1].callback(DuplicateOfStoredMessage(Position(4)))
     status, headers = only(producer)
     assert (status, headers[b"Idempotent-Replayed"]) == (303, b"true")
 
@@ -78,7 +78,7 @@ def test_rejected_form_is_redirected_to_sorry_page(make_server, post):
         server = make_server(policies=[AdmissionPolicy("/leads", rate=rate, options=options)])
         first, second = server.connect(), server.connect()
         first.send(post(b"/leads", b"a=b", *headers))
-        server.message_log.offered[-1][-1].errback(BacklogFullError("full"))
+        server.message_log.submitted[-1][-1].errback(BacklogFullError("full"))
         status, fields = only(first)
         assert (status, fields.get(b"Location")) == expected
         second.send(post(b"/leads", b"a=b", *headers))
@@ -90,8 +90,8 @@ def test_consumer_response_takes_precedence_over_redirect(server, ask):
     """The redirect is used only if the wait ends without a response."""
     for ending, expected in ((WaitingClientResult("delivered", 201, (), b""), 201), (None, 303)):
         producer = ask(BROWSER, b"Prefer: wait=10")
-        server.message_log.answer_all()
-        server.waits.asked[-1][-1].callback(ending)
+        server.message_log.accept_all()
+        server.waits.requests[-1][-1].callback(ending)
         assert only(producer)[0] == expected
 
 
@@ -129,7 +129,7 @@ def test_invalid_page_url_is_rejected(typed):
 )
 def test_only_browser_navigation_is_redirected(server, ask, headers, is_page):
     producer = ask(*headers)
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     assert only(producer)[0] == (303 if is_page else 200)
 
 

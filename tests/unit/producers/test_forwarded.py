@@ -47,7 +47,7 @@ def test_forwarded_host_and_scheme_from_untrusted_peer_are_dropped(make_server, 
         assert message.client == b"192.0.2.7"
     reader = server.connect()
     reader.send(b"\r\n".join([b"GET /api/a HTTP/1.1", b"Host: crowd.test", *CLAIMS, b"", b""]))
-    lines = server.endpoint.succeed().taken().split(b"\r\n")
+    lines = server.endpoint.succeed().pop_written().split(b"\r\n")
     assert b"X-Forwarded-Host: crowd.test" in lines
     assert b"Forwarded: for=192.0.2.7;host=crowd.test;proto=http" in lines
     assert not [line for line in lines if b"other.example" in line]
@@ -89,7 +89,7 @@ def test_http_version_is_preserved_for_via_header(server):
     old, new = server.message_log.messages
     assert old.headers == (*new.headers, (b"Crowd-Version", b"1.0"))
     server.connect().send(b"GET /api/a HTTP/1.0\r\nHost: a\r\n\r\n")
-    assert b"\r\nVia: 1.0 crowd\r\n" in server.endpoint.succeed().taken()
+    assert b"\r\nVia: 1.0 crowd\r\n" in server.endpoint.succeed().pop_written()
 
 
 @pytest.mark.parametrize(

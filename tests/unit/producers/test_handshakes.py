@@ -62,7 +62,7 @@ class Hook:
         return producer
 
     def ask(self, *request):
-        (answer,) = self.send(*request).answers
+        (answer,) = self.send(*request).responses
         return answer
 
 

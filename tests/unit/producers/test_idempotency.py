@@ -165,11 +165,11 @@ def test_empty_key_is_ignored(server, post):
 def test_replay_repeats_first_response_with_replayed_header(server, post):
     producer = server.connect()
     producer.send(post(b"/leads", b"x", b"Idempotency-Key: k") * 2)
-    (_, _, first), (_, _, second) = server.message_log.offered
+    (_, _, first), (_, _, second) = server.message_log.submitted
     first.callback(18)
     second.callback(DuplicateOfStoredMessage(18))
     server.turn()
-    one, other = producer.answers
+    one, other = producer.responses
     assert one.fields[b"crowd-message-id"] == b"0123abcd-0000000000000012"
     assert b"idempotent-replayed" not in one.fields
     assert other.fields.pop(b"idempotent-replayed") == b"true"
@@ -179,10 +179,10 @@ def test_replay_repeats_first_response_with_replayed_header(server, post):
 def test_key_reused_for_different_request_gets_422(server, post):
     producer = server.connect()
     producer.send(post(b"/leads", b"x", b"Idempotency-Key: k"))
-    server.message_log.offered[0][2].errback(
+    server.message_log.submitted[0][2].errback(
         KeyReusedError("this key came with another request before")
     )
-    (answer,) = producer.answers
+    (answer,) = producer.responses
     assert answer.status == 422
     assert json.loads(answer.body)["type"] == "/problems/idempotency-key-reused"
     assert b"retry-after" not in answer.fields

@@ -62,7 +62,7 @@ def test_user_replaces_the_token_in_the_stored_message(node):
     assert node.request(bearer(), *FORGED, "Connection: Crowd-Subject").status == 200
     (message,) = node.log.messages
     assert (verified_user(message), producer_name(message)) == (ALICE, "jwt")
-    assert not any(text in node.log.offered[0][1] for text in (b"Bearer", b"mallory"))
+    assert not any(text in node.log.submitted[0][1] for text in (b"Bearer", b"mallory"))
 
 
 def test_token_is_stored_on_request(tmp_path):
@@ -83,7 +83,7 @@ def test_token_is_stored_on_request(tmp_path):
 def test_identity_headers_cannot_be_forged_on_any_route(tmp_path, settings, line):
     node = Node(tmp_path, settings)
     node.send(bearer(), *FORGED, line=line, body=b"")
-    assert b"mallory" not in (node.proxied_request() if settings else node.log.offered[0][1])
+    assert b"mallory" not in (node.proxied_request() if settings else node.log.submitted[0][1])
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_invalid_claims_get_401_without_a_fetch(node, changes, problem, detail):
         assert problem_of(response) == problem
         assert detail in json.loads(response.body)["detail"]
         assert b'error="invalid_token"' in response.fields[b"www-authenticate"]
-    assert not node.log.offered
+    assert not node.log.submitted
 
 
 def test_audience_list_leeway_and_extra_header_parameters_are_accepted(node):
@@ -140,7 +140,7 @@ def test_audience_list_leeway_and_extra_header_parameters_are_accepted(node):
 )  # fmt: skip
 def test_forged_or_malformed_token_gets_401(node, header):
     assert problem_of(node.request(header)) == INVALID
-    assert not node.log.offered
+    assert not node.log.submitted
 
 
 def test_random_tokens_are_rejected_without_an_internal_error(node):
@@ -166,7 +166,7 @@ def test_random_tokens_are_rejected_without_an_internal_error(node):
         for _ in range(rng.randint(1, 3)):
             rng.choice([header, claims])[rng.choice(names)] = rng.choice(values)
         client = node.send(handmade(header, lambda _: rng.randbytes(256), claims))
-        node.serve_issuer(0 if client.answers else 5)
+        node.serve_issuer(0 if client.responses else 5)
         assert client.statuses == [401]
 
 
@@ -285,11 +285,11 @@ def test_pass_through_request_waits_for_its_key(tmp_path, size):
     node = Node(tmp_path, PASS_THROUGH + JWT)
     unknown = node.send(bearer(NEXT_KEY), body=b"1" * size)
     node.serve_issuer(5)
-    assert (unknown.statuses, node.upstream.asked) == ([401], [])
+    assert (unknown.statuses, node.upstream.connecting_to) == ([401], [])
 
     node.publish(NEXT_KEY)
     node.send(bearer(NEXT_KEY), body=b"1" * size)
-    assert not node.upstream.asked
+    assert not node.upstream.connecting_to
     node.serve_issuer(5)
     head, _, body = node.proxied_request().partition(b"\r\n\r\n")
     assert (b"Crowd-Subject: alice" in head, b"Bearer" in head, len(body)) == (True, False, size)
@@ -298,5 +298,5 @@ def test_pass_through_request_waits_for_its_key(tmp_path, size):
 def test_nothing_is_stored_while_an_older_member_could_deliver_it(node):
     node.log.log_format_version = 3
     response = node.request(bearer())
-    assert (response.status, node.log.offered) == (503, [])
+    assert (response.status, node.log.submitted) == (503, [])
     assert b"log format 4" in response.body

@@ -127,7 +127,7 @@ class Proxy:
         return client
 
     def accept(self):
-        factory, connecting = self.endpoint.asked.pop(0)
+        factory, connecting = self.endpoint.connecting_to.pop(0)
         api = ApiSocket()
         api.protocol = factory.buildProtocol(None)
         api.protocol.makeConnection(api)
@@ -140,9 +140,9 @@ class Proxy:
 
     def websocket(self):
         client, api = self.open(head(b"GET", b"/ws", *UPGRADE))
-        api.says(SWITCH)
-        client.taken()
-        api.taken()
+        api.respond(SWITCH)
+        client.pop_written()
+        api.pop_written()
         return client, api
 
     def turn(self):
@@ -172,22 +172,22 @@ class TestRouting:
     def test_request_reaches_the_api_and_is_not_stored(self, proxy, method, target):
         proxy.log.routes.clear()  # no quorum yet
         client, api = proxy.open(head(method, target, length=2) + b"hi")
-        sent = api.taken()
+        sent = api.pop_written()
         assert sent.startswith(b"%b %b HTTP/1.1\r\nHost: shop.test\r\n" % (method, target))
         assert sent.endswith(b"\r\n\r\nhi")
-        api.says(OK)
-        assert (client.statuses, proxy.log.offered, proxy.is_idle) == ([200], [], True)
+        api.respond(OK)
+        assert (client.statuses, proxy.log.submitted, proxy.is_idle) == ([200], [], True)
 
     @pytest.mark.parametrize("target", [b"/leads", b"/leads/", b"//leads", b"/%6ceads?a"])
     def test_variants_of_a_stored_path_are_stored(self, proxy, target):
         proxy.send(head(b"POST", target, length=0))
-        assert (len(proxy.log.offered), proxy.endpoint.asked) == (1, [])
+        assert (len(proxy.log.submitted), proxy.endpoint.connecting_to) == (1, [])
 
     @pytest.mark.parametrize("target", [b"/x/../leads", b"/leads;a", b"/./leads", b"/leads//"])
     def test_ambiguous_path_does_not_bypass_a_stored_route(self, target):
         proxy = Proxy(stored=KEY)
         assert proxy.send(head(b"POST", target, length=0)).statuses[0] in {400, 401}
-        assert proxy.endpoint.asked == []
+        assert proxy.endpoint.connecting_to == []
 
     def test_stored_route_keeps_its_body_limit(self, proxy):
         assert proxy.send(head(b"POST", b"/leads", length=2 << 20)).statuses == [413]
@@ -201,20 +201,20 @@ class TestRouting:
         assert proxy.send(head(b"POST", b"/a", length=0)).statuses == [405]
         proxy.send(head(b"PUT", b"/a", length=0))
         proxy.send(head(b"GET", b"/a"))
-        assert len(proxy.endpoint.asked) == 2
+        assert len(proxy.endpoint.connecting_to) == 2
 
     def test_pipelined_requests_are_forwarded_in_order(self, proxy):
         second = head(b"PUT", b"/b", length=LARGE) + b"x" * LARGE
         client, api = proxy.open(head(length=0) + second + head(b"GET", b"/c"))
-        assert (api.taken().count(b"HTTP/1.1"), proxy.endpoint.asked) == (1, [])
-        api.says(OK)
+        assert (api.pop_written().count(b"HTTP/1.1"), proxy.endpoint.connecting_to) == (1, [])
+        api.respond(OK)
         proxy.turn()
         api = proxy.accept()
-        assert api.taken().endswith(b"\r\n\r\n" + b"x" * LARGE)
-        assert proxy.endpoint.asked == []
-        api.says(OK)
+        assert api.pop_written().endswith(b"\r\n\r\n" + b"x" * LARGE)
+        assert proxy.endpoint.connecting_to == []
+        api.respond(OK)
         proxy.turn()
-        proxy.accept().says(OK)
+        proxy.accept().respond(OK)
         assert (client.statuses, proxy.is_idle) == ([200] * 3, True)
 
 
@@ -222,15 +222,15 @@ class TestHeaders:
     @pytest.mark.parametrize("request_bytes", [head(b"GET"), head(b"PUT", b"/a", EXPECT, length=1)])
     def test_via_is_not_added(self, proxy, request_bytes):
         _, api = proxy.open(request_bytes)
-        assert b"Via" not in api.taken()
+        assert b"Via" not in api.pop_written()
 
     def test_via_of_an_earlier_proxy_is_unchanged(self, proxy):
         _, api = proxy.open(head(b"GET", b"/a", b"Via: 1.1 edge"))
-        assert b"\r\nVia: 1.1 edge\r\n" in api.taken()
+        assert b"\r\nVia: 1.1 edge\r\n" in api.pop_written()
 
     def test_client_cannot_choose_its_address(self, proxy):
         _, api = proxy.open(head(b"GET", b"/a", b"X-Real-IP: 10.9.9.9"))
-        assert b"10.9.9.9" not in api.taken()
+        assert b"10.9.9.9" not in api.pop_written()
 
 
 class TestAdmission:
@@ -240,36 +240,36 @@ class TestAdmission:
     )  # fmt: skip
     def test_key_is_required_before_anything_is_forwarded(self, request_bytes):
         proxy = Proxy(KEY)
-        assert (proxy.send(request_bytes).statuses, proxy.endpoint.asked) == ([401], [])
+        assert (proxy.send(request_bytes).statuses, proxy.endpoint.connecting_to) == ([401], [])
         assert proxy.is_idle
 
     def test_key_is_not_forwarded(self):
         _, api = Proxy(KEY).open(head(b"GET", b"/a", AUTHORIZED))
-        assert b"Authorization" not in api.taken()
+        assert b"Authorization" not in api.pop_written()
 
     def test_rate_limit_counts_each_request_once(self):
         proxy = Proxy('rate = { limit = "1/h", burst = 2 }')
         statuses = [proxy.send(head(length=LARGE)).statuses for _ in range(3)]
-        assert (statuses, len(proxy.endpoint.asked)) == ([[], [], [429]], 2)
+        assert (statuses, len(proxy.endpoint.connecting_to)) == ([[], [], [429]], 2)
 
     def test_cors_applies_to_preflights_responses_and_websockets(self):
         proxy = Proxy(CORS)
         asks = b"Access-Control-Request-Method: PROPFIND"
-        (preflight,) = proxy.send(head(b"OPTIONS", b"/a", ORIGIN, asks)).answers
+        (preflight,) = proxy.send(head(b"OPTIONS", b"/a", ORIGIN, asks)).responses
         assert preflight.fields[b"access-control-allow-methods"] == b"PROPFIND"
         foreign = proxy.send(head(b"GET", b"/ws", b"Origin: https://other.test", *UPGRADE))
-        assert (foreign.statuses, proxy.endpoint.asked) == ([403], [])
+        assert (foreign.statuses, proxy.endpoint.connecting_to) == ([403], [])
         client, api = proxy.open(head(b"GET", b"/a", ORIGIN))
-        api.says(OK)
-        assert client.answers[0].fields[b"access-control-allow-origin"] == b"https://shop.test"
+        api.respond(OK)
+        assert client.responses[0].fields[b"access-control-allow-origin"] == b"https://shop.test"
 
     def test_preflight_goes_to_the_route_that_would_get_the_request(self):
         proxy = Proxy(stored=CORS)
         asks = b"Access-Control-Request-Method: "
         assert proxy.send(head(b"OPTIONS", b"/leads", ORIGIN, asks + b"POST")).statuses == [204]
-        assert b"GET" in proxy.send(head(b"OPTIONS", b"/leads")).answers[0].fields[b"allow"]
+        assert b"GET" in proxy.send(head(b"OPTIONS", b"/leads")).responses[0].fields[b"allow"]
         _, api = proxy.open(head(b"OPTIONS", b"/leads", ORIGIN, asks + b"GET"))
-        assert api.taken().startswith(b"OPTIONS /leads ")
+        assert api.pop_written().startswith(b"OPTIONS /leads ")
 
 
 class TestFailures:
@@ -286,19 +286,19 @@ class TestFailures:
     @pytest.mark.parametrize("method", [b"POST", b"PUT", b"PATCH", b"DELETE"])
     def test_write_gets_a_new_connection_and_is_never_sent_twice(self, proxy, method):
         client, idle = proxy.open(head(b"GET"))
-        idle.says(OK)
+        idle.respond(OK)
         client.send(head(method, length=0))
-        assert idle.taken().count(b"HTTP/1.1") == 1
+        assert idle.pop_written().count(b"HTTP/1.1") == 1
         proxy.accept().lose()
-        assert (client.statuses, proxy.endpoint.asked) == ([200, 502], [])
+        assert (client.statuses, proxy.endpoint.connecting_to) == ([200, 502], [])
 
     def test_read_is_resent_if_the_api_was_closing_its_connection(self, proxy):
         client, api = proxy.open(head(b"GET"))
-        api.says(OK)
+        api.respond(OK)
         client.send(head(b"GET"))
-        assert api.taken().count(b"HTTP/1.1") == 2
+        assert api.pop_written().count(b"HTTP/1.1") == 2
         api.lose()
-        proxy.accept().says(OK)
+        proxy.accept().respond(OK)
         assert client.statuses == [200, 200]
 
 
@@ -307,28 +307,28 @@ class TestUploads:
         client = proxy.send(head(length=1 << 40) + b"x" * 10)
         assert client.is_paused
         api = proxy.accept()
-        assert b"Content-Length: %d\r\n" % (1 << 40) in api.taken()
+        assert b"Content-Length: %d\r\n" % (1 << 40) in api.pop_written()
         assert not client.is_paused
         api.producer.pauseProducing()
         client.send(b"y" * LARGE)
-        assert (client.is_paused, api.taken(), proxy.server.budget.used) == (True, b"", 0)
+        assert (client.is_paused, api.pop_written(), proxy.server.budget.used) == (True, b"", 0)
         api.producer.resumeProducing()
         proxy.turn()
-        assert (client.is_paused, api.taken()) == (False, b"y" * LARGE)
+        assert (client.is_paused, api.pop_written()) == (False, b"y" * LARGE)
 
     def test_body_is_read_while_the_client_does_not_read_the_response(self, proxy):
         client, api = proxy.open(head(length=LARGE))
-        api.says(b"HTTP/1.1 200 OK\r\n\r\necho")
+        api.respond(b"HTTP/1.1 200 OK\r\n\r\necho")
         client.channel.pauseProducing()
         client.send(b"x" * LARGE)
-        assert (api.paused, api.taken().count(b"xxxx")) == (True, LARGE // 4)
+        assert (api.paused, api.pop_written().count(b"xxxx")) == (True, LARGE // 4)
 
     def test_upload_continues_while_stored_bodies_fill_the_budget(self):
         proxy = Proxy(in_flight_bytes_max=10)
         proxy.send(head(b"POST", b"/leads", length=100) + b"x" * 100)
         client, api = proxy.open(head(length=LARGE))
         client.send(b"y" * LARGE)
-        assert api.taken().endswith(b"y" * LARGE)
+        assert api.pop_written().endswith(b"y" * LARGE)
 
     def test_slow_upload_outlasts_the_timeout(self):
         proxy = Proxy('timeout = "1 s"')
@@ -337,7 +337,7 @@ class TestUploads:
             proxy.wait(50)
             client.send(chunk(b"x"))
         client.send(chunk(b""))
-        api.says(OK)
+        api.respond(OK)
         assert (client.statuses, client.is_ending) == ([200], False)
 
     def test_stalled_client_is_408(self, proxy):
@@ -361,22 +361,22 @@ class TestUploads:
             client.channel.readConnectionLost()
         else:
             client.channel.connectionLost()
-        assert api.taken().endswith(chunk(b"abc"))
+        assert api.pop_written().endswith(chunk(b"abc"))
         assert (api.aborted, proxy.is_idle) == (True, True)
         assert client.statuses == ([] if end == "lost" else [400])
 
     def test_early_rejection_is_relayed_and_the_rest_is_discarded(self, proxy):
         client, api = proxy.open(head(length=1 << 30) + b"x")
         api.producer.pauseProducing()
-        api.says(b"HTTP/1.1 413 Too Large\r\nContent-Length: 0\r\n\r\n")
+        api.respond(b"HTTP/1.1 413 Too Large\r\nContent-Length: 0\r\n\r\n")
         proxy.turn()
-        assert (client.statuses, client.answers[0].fields[b"connection"]) == ([413], b"close")
+        assert (client.statuses, client.responses[0].fields[b"connection"]) == ([413], b"close")
         for _ in range(7):
             client.send(head(b"GET", b"/smuggled"))
             proxy.wait(4)
             assert (client.is_paused, client.transport.disconnecting) == (False, False)
         proxy.wait(3)
-        assert (client.transport.disconnecting, proxy.endpoint.asked) == (True, [])
+        assert (client.transport.disconnecting, proxy.endpoint.connecting_to) == (True, [])
         assert (api.aborted, proxy.is_idle) == (True, True)
 
     def test_early_rejection_survives_a_failed_write(self, proxy):
@@ -387,10 +387,10 @@ class TestUploads:
 
     def test_api_that_accepts_early_gets_the_whole_body(self, proxy):
         client, api = proxy.open(head(length=LARGE))
-        api.says(OK)
+        api.respond(OK)
         assert client.statuses == [200]
         client.send(b"x" * LARGE)
-        assert api.taken().endswith(b"x" * LARGE)
+        assert api.pop_written().endswith(b"x" * LARGE)
         assert (api.closed, api.aborted, client.is_ending, proxy.is_idle) == (
             True,
             False,
@@ -400,16 +400,16 @@ class TestUploads:
 
     def test_http_1_0_upload(self, proxy):
         client, api = proxy.open(head(length=LARGE, version=b"1.0") + b"x" * LARGE)
-        assert api.taken().endswith(b"x" * LARGE)
-        api.says(OK)
+        assert api.pop_written().endswith(b"x" * LARGE)
+        api.respond(OK)
         assert (client.statuses, client.is_ending) == ([200], True)
 
     def test_h2c_offer_is_dropped_and_the_body_forwarded(self, proxy):
         offer = (b"Connection: Upgrade, HTTP2-Settings", b"Upgrade: h2c", b"HTTP2-Settings: AA")
         client, api = proxy.open(head(b"POST", b"/a", *offer, length=LARGE) + b"x" * LARGE)
-        sent = api.taken()
+        sent = api.pop_written()
         assert (b"h2c" in sent, sent.endswith(b"\r\n\r\n" + b"x" * LARGE)) == (False, True)
-        api.says(SWITCH)
+        api.respond(SWITCH)
         assert client.statuses == [502]
 
     @pytest.mark.parametrize("seed", range(60))
@@ -431,13 +431,13 @@ class TestUploads:
                 size = rng.choice([1, 5, 300, 9_000, 60_000])
                 client.send(wire[:size])
                 wire = wire[size:]
-            if proxy.endpoint.asked and rng.random() < 0.5:
+            if proxy.endpoint.connecting_to and rng.random() < 0.5:
                 parsers[proxy.accept()] = h11.Connection(h11.SERVER)
             for api, parser in parsers.items():
                 if api.producer is not None:
                     rng.choice([api.producer.pauseProducing, api.producer.resumeProducing])()
                 if api.written:
-                    parser.receive_data(api.taken())
+                    parser.receive_data(api.pop_written())
                 while (event := parser.next_event()) is not h11.NEED_DATA:
                     if isinstance(event, h11.Data):
                         received[-1] += event.data
@@ -445,7 +445,7 @@ class TestUploads:
                         received.append(b"")
                         parsers[api] = h11.Connection(h11.SERVER)
                         assert parser.trailing_data[0] == b""
-                        api.says(OK)
+                        api.respond(OK)
                         break
             proxy.turn()
             if len(received) > len(bodies):
@@ -457,52 +457,52 @@ class TestUploads:
 class TestExpectContinue:
     def test_api_asks_for_the_body(self, proxy):
         client, api = proxy.open(head(b"PUT", b"/a", EXPECT, length=2))
-        assert (EXPECT in api.taken(), client.taken()) == (True, b"")
-        api.says(CONTINUE)
-        assert client.taken() == CONTINUE
+        assert (EXPECT in api.pop_written(), client.pop_written()) == (True, b"")
+        api.respond(CONTINUE)
+        assert client.pop_written() == CONTINUE
         client.send(b"hi")
-        api.says(OK)
-        assert (api.taken(), client.statuses, client.is_ending) == (b"hi", [200], False)
+        api.respond(OK)
+        assert (api.pop_written(), client.statuses, client.is_ending) == (b"hi", [200], False)
 
     @pytest.mark.parametrize("status", [401, 200])
     def test_api_responds_without_the_body(self, proxy, status):
         client, api = proxy.open(head(b"PUT", b"/a", EXPECT, length=2))
-        api.says(b"HTTP/1.1 %d -\r\nContent-Length: 0\r\n\r\n" % status)
+        api.respond(b"HTTP/1.1 %d -\r\nContent-Length: 0\r\n\r\n" % status)
         assert (client.statuses, client.is_ending, proxy.is_idle) == ([status], True, True)
 
     def test_crowd_asks_once_if_the_api_does_not(self, proxy):
         client, api = proxy.open(head(b"PUT", b"/a", EXPECT, length=2))
         proxy.wait(1)
-        assert client.taken() == CONTINUE
-        api.says(CONTINUE)
-        assert client.taken() == b""
+        assert client.pop_written() == CONTINUE
+        api.respond(CONTINUE)
+        assert client.pop_written() == b""
 
 
 class TestWebSockets:
     def test_frames_flow_both_ways_including_those_behind_the_handshake(self, proxy):
         client, api = proxy.open(head(b"GET", b"/ws", *UPGRADE) + b"early")
-        sent = api.taken()
+        sent = api.pop_written()
         assert b"\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n" in sent
         assert sent.endswith(b"\r\n\r\n")
-        api.says(SWITCH + b"\x81\x02hi")
-        assert client.taken().endswith(b"Connection: Upgrade\r\n\r\n\x81\x02hi")
+        api.respond(SWITCH + b"\x81\x02hi")
+        assert client.pop_written().endswith(b"Connection: Upgrade\r\n\r\n\x81\x02hi")
         proxy.turn()
         client.send(b"GET / HTTP/1.1\r\n\r\n")
-        assert api.taken() == b"earlyGET / HTTP/1.1\r\n\r\n"
+        assert api.pop_written() == b"earlyGET / HTTP/1.1\r\n\r\n"
 
     def test_rejected_handshake_does_not_open_a_tunnel(self, proxy):
         client, api = proxy.open(head(b"GET", b"/ws", *UPGRADE) + head(b"GET", b"/smuggled"))
-        api.says(b"HTTP/1.1 403 No\r\nContent-Length: 0\r\n\r\n")
+        api.respond(b"HTTP/1.1 403 No\r\nContent-Length: 0\r\n\r\n")
         proxy.turn()
         assert (client.statuses, client.is_ending, proxy.is_idle) == ([403], True, True)
-        assert b"smuggled" not in api.taken()
+        assert b"smuggled" not in api.pop_written()
 
     @pytest.mark.parametrize(
         "response", [SWITCH.replace(b"websocket", b"h2c"), b"HTTP/1.1 101 -\r\n\r\n"]
     )
     def test_switch_to_another_protocol_is_502(self, proxy, response):
         client, api = proxy.open(head(b"GET", b"/ws", *UPGRADE))
-        api.says(response)
+        api.respond(response)
         assert client.statuses == [502]
 
     def test_backpressure_in_each_direction_is_independent(self, proxy):
@@ -534,31 +534,31 @@ class TestWebSockets:
             proxy.wait(50)
             client.send(b"ping")
             proxy.wait(50)
-            api.says(b"\x8a\x00")
-        assert (client.is_ending, client.taken()) == (False, b"\x8a\x00" * 3)
+            api.respond(b"\x8a\x00")
+        assert (client.is_ending, client.pop_written()) == (False, b"\x8a\x00" * 3)
         proxy.wait(61)
-        assert (client.taken(), client.transport.disconnecting) == (GOING_AWAY, True)
+        assert (client.pop_written(), client.transport.disconnecting) == (GOING_AWAY, True)
 
 
 class TestLimits:
     def test_streams_starve_neither_requests_nor_stored_routes(self, proxy):
         first, _ = proxy.websocket()
         _, api = proxy.open(head(length=0))
-        api.says(EVENTS)
+        api.respond(EVENTS)
         assert (
             proxy.slots.in_use(ConnectionLimitKind.STREAM),
             proxy.slots.in_use(ConnectionLimitKind.REQUEST),
         ) == (2, 0)
         for stream in (UPGRADE, [b"Accept: text/event-stream"]):
-            (full,) = proxy.send(head(b"GET", b"/a", *stream)).answers
+            (full,) = proxy.send(head(b"GET", b"/a", *stream)).responses
             assert (full.status, b"limits.max_streams" in full.body) == (503, True)
         assert [proxy.send(head(length=0)).statuses for _ in range(5)] == [[]] * 4 + [[503]]
         assert proxy.server.budget.used == 0
         lead = proxy.send(head(b"POST", b"/leads", length=0))
-        proxy.log.answer_all()
+        proxy.log.accept_all()
         assert lead.statuses == [200]
         first.channel.connectionLost()
-        proxy.endpoint.asked.clear()
+        proxy.endpoint.connecting_to.clear()
         proxy.websocket()
 
     def test_half_of_the_file_descriptors_stay_free(self):
@@ -568,7 +568,7 @@ class TestLimits:
 
     def test_silent_event_stream_frees_its_slot_when_the_client_leaves(self, proxy):
         client, api = proxy.open(head(b"GET"))
-        api.says(EVENTS)
+        api.respond(EVENTS)
         client.channel.readConnectionLost()
         proxy.wait(4)
         assert client.transport.aborted
@@ -577,38 +577,42 @@ class TestLimits:
 class TestShutdown:
     def test_websocket_gets_close_1001_after_the_current_frame(self, proxy):
         client, api = proxy.websocket()
-        api.says(b"\x81\x04ab")
+        api.respond(b"\x81\x04ab")
         proxy.slots.close_streams_of_obsolete_routes(())
-        api.says(b"cd\x81\x01e")
-        api.says(b"\x81\x01f")
-        assert client.taken() == b"\x81\x04abcd" + GOING_AWAY
+        api.respond(b"cd\x81\x01e")
+        api.respond(b"\x81\x01f")
+        assert client.pop_written() == b"\x81\x04abcd" + GOING_AWAY
         client.send(b"close reply")
-        assert api.taken() == b"close reply"
+        assert api.pop_written() == b"close reply"
         proxy.wait(2)
         assert (client.transport.disconnecting, api.closed, proxy.is_idle) == (True, True, True)
 
     def test_websocket_that_opens_during_shutdown_is_closed_too(self, proxy):
         client, api = proxy.open(head(b"GET", b"/ws", *UPGRADE))
         proxy.slots.close_streams_of_obsolete_routes(())
-        api.says(SWITCH)
-        assert client.taken().endswith(b"\r\n\r\n" + GOING_AWAY)
+        api.respond(SWITCH)
+        assert client.pop_written().endswith(b"\r\n\r\n" + GOING_AWAY)
 
     def test_event_stream_of_a_get_ends_after_the_current_event(self, proxy):
         client, api = proxy.open(head(b"GET"))
-        api.says(EVENTS + chunk(b"data: a"))
+        api.respond(EVENTS + chunk(b"data: a"))
         proxy.slots.close_streams_of_obsolete_routes(())
         assert client.statuses == []
-        api.says(chunk(b"b\n\n"))
-        assert (client.answers[0].body, api.aborted, proxy.is_idle) == (b"data: ab\n\n", True, True)
+        api.respond(chunk(b"b\n\n"))
+        assert (client.responses[0].body, api.aborted, proxy.is_idle) == (
+            b"data: ab\n\n",
+            True,
+            True,
+        )
 
     def test_unfinished_event_stream_of_a_post_does_not_look_complete(self, proxy):
         client, api = proxy.open(head(length=0))
-        api.says(EVENTS + chunk(b"data: a\n\n"))
+        api.respond(EVENTS + chunk(b"data: a\n\n"))
         proxy.slots.close_streams_of_obsolete_routes(())
         proxy.wait(7)
         assert not client.is_ending
         proxy.wait(1)
-        assert client.taken().endswith(chunk(b"data: a\n\n"))
+        assert client.pop_written().endswith(chunk(b"data: a\n\n"))
         assert (client.transport.disconnecting, client.transport.aborted) == (True, False)
 
     def test_upload_in_flight_finishes(self, proxy):
@@ -616,5 +620,5 @@ class TestShutdown:
         proxy.slots.close_streams_of_obsolete_routes(())
         proxy.server.drain()
         client.send(b"x" * LARGE)
-        api.says(OK)
+        api.respond(OK)
         assert (client.statuses, client.is_ending) == ([200], True)

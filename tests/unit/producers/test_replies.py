@@ -40,9 +40,9 @@ def get(*headers, method=b"GET"):
 def test_reply_is_sent_only_after_the_message_is_stored(serve, post):
     server, producer = serve('reply = { status = 204, headers = { X-Version = "1.8" } }')
     producer.send(post(body=b"cpu load=1"))
-    assert producer.answers == []
-    server.message_log.answer_all()
-    (answer,) = producer.answers
+    assert producer.responses == []
+    server.message_log.accept_all()
+    (answer,) = producer.responses
     assert (answer.status, answer.body, answer.fields[b"x-version"]) == (204, b"", b"1.8")
     assert b"crowd-message-id" in answer.fields
     assert not {b"content-length", b"content-type"} & answer.fields.keys()
@@ -53,8 +53,8 @@ def test_committed_route_stores_no_get_until_log_format_3(serve, post, method):
     server, producer = serve(PIXEL)
     server.message_log.log_format_version = 2
     producer.send(get(method=method) + post(body=b"lead"))
-    server.message_log.answer_all()
-    refused, accepted = producer.answers
+    server.message_log.accept_all()
+    refused, accepted = producer.responses
     assert (refused.status, accepted.status) == (503, 200)
     assert b'"/problems/no-quorum", "title": "Not stored: the route is not ready"' in refused.body
     assert b"needs log format 3" in refused.body
@@ -64,15 +64,15 @@ def test_committed_route_stores_no_get_until_log_format_3(serve, post, method):
 def test_failure_is_not_replaced_by_the_reply(serve, post):
     server, producer = serve("reply = { status = 204 }")
     producer.send(post())
-    server.message_log.offered[0][2].errback(NoQuorumError("no leader"))
+    server.message_log.submitted[0][2].errback(NoQuorumError("no leader"))
     assert producer.statuses == [503]
 
 
 def test_duplicate_gets_the_reply(serve, post):
     server, producer = serve('reply = { body = "<Response/>" }')
     producer.send(post(b"/leads", b"a", b"Idempotency-Key: 1", b"Accept-Encoding: gzip"))
-    server.message_log.offered[0][2].callback(DuplicateOfStoredMessage(Position(4)))
-    (answer,) = producer.answers
+    server.message_log.submitted[0][2].callback(DuplicateOfStoredMessage(Position(4)))
+    (answer,) = producer.responses
     assert (answer.body, answer.fields[b"idempotent-replayed"]) == (b"<Response/>", b"true")
     assert answer.fields[b"content-type"] == b"text/xml; charset=utf-8"
 
@@ -80,15 +80,15 @@ def test_duplicate_gets_the_reply(serve, post):
 def test_bulk_request_gets_the_reply(serve, post):
     server, producer = serve("many = true\nreply = { status = 204 }")
     producer.send(post(b"/leads", b"{}\n{}\n", b"Content-Type: application/x-ndjson"))
-    assert producer.answers == []
-    server.message_log.answer_group(0, BulkRequestResult(Position(1), 2))
+    assert producer.responses == []
+    server.message_log.finish_bulk(0, BulkRequestResult(Position(1), 2))
     assert producer.statuses == [204]
 
 
 def test_thanks_applies_to_browsers_and_reply_to_other_clients(serve, post):
     server, producer = serve('thanks = "/thanks"\nreply = { status = 201 }')
     producer.send(post(b"/leads", b"a", b"Sec-Fetch-Mode: navigate") + post())
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     server.turn()
     assert producer.statuses == [303, 201]
 
@@ -98,8 +98,8 @@ def test_reply_ends_a_wait_unless_a_precondition_is_unconfirmed(serve, post, hea
     server, producer = serve('wait = "10 s"\nreply = { status = 204 }')
     server.waits.consumer = None
     producer.send(post(b"/leads", b"a", header))
-    server.message_log.answer_all()
-    (answer,) = producer.answers
+    server.message_log.accept_all()
+    (answer,) = producer.responses
     assert (answer.status, answer.fields[b"crowd-state"]) == (status, b"accepted")
 
 
@@ -110,17 +110,17 @@ def test_reply_file_is_sent_verbatim_and_is_part_of_the_file_hash(serve, post, t
         hashes.add(from_text(ROUTE + keys, "test", tmp_path).file_hash)
     server, producer = serve(keys)
     producer.send(post())
-    server.message_log.answer_all()
-    assert (producer.answers[0].body, len(hashes)) == (b"\xff\x00new", 2)
+    server.message_log.accept_all()
+    assert (producer.responses[0].body, len(hashes)) == (b"\xff\x00new", 2)
 
 
 def test_get_is_stored_and_gets_an_uncached_gif(serve, post):
     server, producer = serve(PIXEL + 'content = { json = true, types = ["text/plain"] }')
     producer.send(get() + post(b"/leads", b"{}", b"Content-Type: text/plain"))
-    assert producer.answers == []
-    server.message_log.answer_all()
+    assert producer.responses == []
+    server.message_log.accept_all()
     server.turn()
-    pixel, beacon = producer.answers
+    pixel, beacon = producer.responses
     assert (pixel.body[:6], pixel.fields[b"cache-control"]) == (b"GIF89a", b"no-store")
     assert beacon.body == b'{"status": "OK"}'
     message = server.message_log.messages[0]
@@ -130,25 +130,25 @@ def test_get_is_stored_and_gets_an_uncached_gif(serve, post):
 def test_custom_reply_to_get_is_not_cached(serve):
     server, producer = serve(PIXEL + "reply = { status = 204 }")
     producer.send(get())
-    server.message_log.answer_all()
-    (answer,) = producer.answers
+    server.message_log.accept_all()
+    (answer,) = producer.responses
     assert (answer.status, answer.fields[b"cache-control"]) == (204, b"no-store")
 
 
 def test_head_is_not_stored(serve):
     server, producer = serve(PIXEL)
     producer.send(get(method=b"HEAD"))
-    response = producer.taken()
+    response = producer.pop_written()
     assert response.startswith(b"HTTP/1.1 200 OK\r\nContent-Type: image/gif")
     assert response.endswith(b"\r\n\r\n")
-    assert (b"Crowd-Message-Id" in response, server.message_log.offered) == (False, [])
+    assert (b"Crowd-Message-Id" in response, server.message_log.submitted) == (False, [])
 
 
 def test_stored_get_loses_its_validators_but_keeps_other_headers(serve):
     server, producer = serve(PIXEL)
     kept = (b"Sec-Purpose: prefetch", b"Idempotency-Key: 1")
     producer.send(get(b'If-None-Match: "1"', b"Range: bytes=0-", *kept) * 2)
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     server.turn()
     assert producer.statuses == [200, 200]
     for message in server.message_log.messages:
@@ -159,7 +159,7 @@ def test_stored_get_loses_its_validators_but_keeps_other_headers(serve):
 def test_find_and_replay_search_the_query_of_a_get(serve, text, matches):
     server, producer = serve(PIXEL)
     producer.send(get())
-    stored = server.message_log.offered[0][1]
+    stored = server.message_log.submitted[0][1]
     assert (MessageMatcher(SearchCriteria(text=text)).match(stored) is not None) == matches
     search = BodySearch(text).search(stored)
     with pytest.raises(StopIteration) as end:  # noqa: PT012

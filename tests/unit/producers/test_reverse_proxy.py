@@ -40,7 +40,7 @@ def ask(server):
 
 def taken(reader):
     """Return the head lines and body that the client has received since the last call."""
-    head, _, body = reader.taken().partition(b"\r\n\r\n")
+    head, _, body = reader.pop_written().partition(b"\r\n\r\n")
     return head.split(b"\r\n"), body
 
 
@@ -51,7 +51,7 @@ def why(server):
 
 def test_read_and_response_are_proxied(server, ask):
     reader, upstream = ask(b"/api/a%20b?c=%2f", b"Range: bytes=0-1", b"Crowd-Evil: 1")
-    lines = upstream.taken().split(b"\r\n")
+    lines = upstream.pop_written().split(b"\r\n")
     assert lines[:3] == [
         b"GET /api/a%20b?c=%2f HTTP/1.1",
         b"Host: upstream.test:8080",
@@ -59,12 +59,14 @@ def test_read_and_response_are_proxied(server, ask):
     ]
     assert b"Crowd-Through: thisnode" in lines
     assert not [line for line in lines if line.startswith(b"Crowd-Evil")]
-    upstream.says(b"HTTP/1.1 206 Some Of It\r\nETag: x\r\nContent-Length: 2\r\nDate: d\r\n\r\nab")
-    assert reader.taken() == (
+    upstream.respond(
+        b"HTTP/1.1 206 Some Of It\r\nETag: x\r\nContent-Length: 2\r\nDate: d\r\n\r\nab"
+    )
+    assert reader.pop_written() == (
         b"HTTP/1.1 206 Some Of It\r\nETag: x\r\nContent-Length: 2\r\nDate: d\r\n"
         b"Via: 1.1 crowd\r\nConnection: keep-alive\r\n\r\nab"
     )
-    assert server.message_log.offered == []
+    assert server.message_log.submitted == []
     assert server.upstreams.counters.in_flight == 0
     assert server.upstreams.counters.body_bytes == 2
     assert server.producers.budget.used == 0
@@ -73,7 +75,7 @@ def test_read_and_response_are_proxied(server, ask):
 def test_writes_on_proxy_route_are_still_stored(server, post):
     reader = server.connect()
     reader.send(post(b"/api/a", b"x"))
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     assert reader.statuses == [200]
     assert [message.target for message in server.message_log.messages] == [b"/api/a"]
 
@@ -82,7 +84,7 @@ def test_reads_do_not_need_route_in_ledger(server, ask):
     """Reads work without a quorum, a leader or a log."""
     server.message_log.routes.clear()
     reader, upstream = ask()
-    upstream.says(HEAD % 0)
+    upstream.respond(HEAD % 0)
     assert reader.statuses == [200]
 
 
@@ -91,31 +93,31 @@ def test_only_proxy_routes_forward_reads(server):
     reader.send(get(b"/leads") + get(b"/api/a", method=b"TRACE") + get(b"/none"))
     server.turn()
     assert reader.statuses == [405, 405, 404]
-    assert b"OPTIONS" in reader.answers[1].fields[b"allow"]
-    assert server.endpoint.asked == []
+    assert b"OPTIONS" in reader.responses[1].fields[b"allow"]
+    assert server.endpoint.connecting_to == []
 
 
 def test_response_body_is_streamed(server, ask):
     reader, upstream = ask()
-    upstream.says(HEAD % 6 + b"abc")
+    upstream.respond(HEAD % 6 + b"abc")
     assert taken(reader)[1] == b"abc"
-    upstream.says(b"def")
-    assert reader.taken() == b"def"
+    upstream.respond(b"def")
+    assert reader.pop_written() == b"def"
     assert reader.is_ending is False
 
 
 def test_body_of_unknown_length_is_sent_chunked(server, ask):
     """Data from one socket read forms one chunk; the last chunk follows only a complete body."""
     reader, upstream = ask()
-    upstream.says(CHUNKED + b"1\r\na\r\n2\r\nbc\r\n")
+    upstream.respond(CHUNKED + b"1\r\na\r\n2\r\nbc\r\n")
     lines, body = taken(reader)
     assert b"Transfer-Encoding: chunked" in lines
     assert any(line.startswith(b"Date: Wed, 23 Jul 2025") for line in lines)
     assert body == b"3\r\nabc\r\n"
-    upstream.says(b"0\r\nTrailer: x\r\n\r\n")
-    assert reader.taken() == b"0\r\n\r\n"
+    upstream.respond(b"0\r\nTrailer: x\r\n\r\n")
+    assert reader.pop_written() == b"0\r\n\r\n"
     reader.send(get())
-    upstream.says(HEAD % 0)
+    upstream.respond(HEAD % 0)
     assert reader.statuses == [200]
 
 
@@ -126,51 +128,51 @@ def test_http_1_0_client_gets_close_delimited_body(server, ask, headers):
     """HTTP/1.0 has no chunked encoding."""
     reader, upstream = ask(b"/api/a", *headers, version=b"1.0")
     reader.send(get(b"/api/b", *headers, version=b"1.0"))
-    upstream.says(CHUNKED + b"3\r\nabc\r\n")
+    upstream.respond(CHUNKED + b"3\r\nabc\r\n")
     lines, body = taken(reader)
     assert b"Connection: close" in lines
     assert not [line for line in lines if line.startswith(b"Transfer-Encoding")]
     assert not reader.is_ending
-    upstream.says(b"0\r\n\r\n")
-    assert (body, reader.taken(), reader.is_ending) == (b"abc", b"", True)
-    assert upstream.taken().count(b"GET") == 1
+    upstream.respond(b"0\r\n\r\n")
+    assert (body, reader.pop_written(), reader.is_ending) == (b"abc", b"", True)
+    assert upstream.pop_written().count(b"GET") == 1
 
 
 @pytest.mark.parametrize("answer", [HEAD % 1000, CHUNKED, b"HTTP/1.1 200 OK\r\n\r\n"])
 def test_head_response_has_no_body(server, ask, answer):
     """Content-Length is preserved and the connection stays open."""
     reader, upstream = ask(method=b"HEAD")
-    assert upstream.taken().startswith(b"HEAD /api/a HTTP/1.1\r\n")
-    upstream.says(answer)
+    assert upstream.pop_written().startswith(b"HEAD /api/a HTTP/1.1\r\n")
+    upstream.respond(answer)
     lines, body = taken(reader)
     assert (b"Content-Length: 1000" in lines) == (b"1000" in answer)
     assert (body, b"Connection: keep-alive" in lines) == (b"", True)
     assert server.upstreams.counters.in_flight == 0
     reader.send(get(method=b"OPTIONS"))
-    upstream = server.endpoint.succeed() if server.endpoint.asked else upstream
-    assert upstream.taken().startswith(b"OPTIONS")
-    upstream.says(b"HTTP/1.1 204 None\r\nAllow: GET\r\n\r\n")
+    upstream = server.endpoint.succeed() if server.endpoint.connecting_to else upstream
+    assert upstream.pop_written().startswith(b"OPTIONS")
+    upstream.respond(b"HTTP/1.1 204 None\r\nAllow: GET\r\n\r\n")
     assert taken(reader)[1] == b""
 
 
 def test_304_response_has_no_body_despite_content_length(server, ask):
     reader, upstream = ask(b"/api/a", b'If-None-Match: "1"')
-    assert b'\r\nIf-None-Match: "1"\r\n' in upstream.taken()
-    upstream.says(b"HTTP/1.1 304 Not Modified\r\nContent-Length: 9\r\n\r\n")
+    assert b'\r\nIf-None-Match: "1"\r\n' in upstream.pop_written()
+    upstream.respond(b"HTTP/1.1 304 Not Modified\r\nContent-Length: 9\r\n\r\n")
     assert b"Content-Length: 9" in taken(reader)[0]
     reader.send(get())
-    upstream.says(HEAD % 2 + b"ok")
+    upstream.respond(HEAD % 2 + b"ok")
     assert taken(reader)[1] == b"ok"
 
 
 def test_slow_client_pauses_upstream(server, ask):
     reader, upstream = ask()
-    upstream.says(HEAD % 12 + b"abcd")
+    upstream.respond(HEAD % 12 + b"abcd")
     reader.channel.pauseProducing()  # the transport's buffer is full
     assert (upstream.paused, reader.is_paused) == (True, True)
     reader.channel.resumeProducing()
     assert not upstream.paused
-    upstream.says(b"efgh")
+    upstream.respond(b"efgh")
     server.turn()
     assert not reader.is_paused
     assert taken(reader)[1] == b"abcdefgh"
@@ -179,7 +181,7 @@ def test_slow_client_pauses_upstream(server, ask):
 def test_client_that_stops_reading_is_aborted(server, ask):
     """The write buffer must drain within 30 s, so that no slot is held forever."""
     reader, upstream = ask()
-    upstream.says(HEAD % 12 + b"abcd")
+    upstream.respond(HEAD % 12 + b"abcd")
     for _ in range(3):
         reader.channel.pauseProducing()
         server.wait(25)
@@ -196,7 +198,7 @@ def test_client_that_stops_reading_is_aborted(server, ask):
 
 def test_read_stays_in_flight_until_client_drains_response(server, ask):
     reader, upstream = ask()
-    upstream.says(HEAD % 12 + b"abcd")
+    upstream.respond(HEAD % 12 + b"abcd")
     reader.channel.pauseProducing()
     upstream.protocol.dataReceived(b"efghijkl")  # already buffered by TLS
     assert taken(reader)[1] == b"abcdefghijkl"
@@ -206,7 +208,7 @@ def test_read_stays_in_flight_until_client_drains_response(server, ask):
     assert server.upstreams.counters.in_flight == 0
     server.turn()
     reader.send(get())
-    upstream.says(HEAD % 0)
+    upstream.respond(HEAD % 0)
     assert reader.statuses == [200]
 
 
@@ -214,12 +216,12 @@ def test_response_waits_if_client_transport_is_already_full(server, ask):
     """The transport may have signalled the pause only once, during an earlier response."""
     reader, upstream = ask()
     reader.channel.pauseProducing()
-    upstream.says(HEAD % 8 + b"abcd")
-    assert (upstream.paused, reader.taken()) == (True, b"")
+    upstream.respond(HEAD % 8 + b"abcd")
+    assert (upstream.paused, reader.pop_written()) == (True, b"")
     reader.channel.resumeProducing()
     server.turn()
     assert not upstream.paused
-    upstream.says(b"efgh")
+    upstream.respond(b"efgh")
     assert taken(reader)[1] == b"abcdefgh"
     assert server.upstreams.counters.in_flight == 0
 
@@ -230,8 +232,8 @@ def test_client_paused_before_response_starts_is_aborted(server, post):
     reader.send(post() + get())
     reader.channel.pauseProducing()
     upstream = server.endpoint.succeed()
-    upstream.says(HEAD % 12 + b"abcd")
-    server.message_log.answer_all()
+    upstream.respond(HEAD % 12 + b"abcd")
+    server.message_log.accept_all()
     server.turn()
     assert upstream.paused
     for _ in range(100):
@@ -244,10 +246,10 @@ def test_client_paused_before_response_starts_is_aborted(server, post):
 
 def test_streaming_response_has_no_total_deadline(server, ask):
     reader, upstream = ask()
-    upstream.says(HEAD % 1_000_000 + b"a")
+    upstream.respond(HEAD % 1_000_000 + b"a")
     for _ in range(20):
         server.wait(50)
-        upstream.says(b"b")
+        upstream.respond(b"b")
     assert not reader.transport.aborted
     assert taken(reader)[1] == b"a" + b"b" * 20
 
@@ -255,11 +257,11 @@ def test_streaming_response_has_no_total_deadline(server, ask):
 def test_upstream_stall_within_body_aborts_client(server, ask):
     """The abort keeps the client from treating the partial body as complete."""
     reader, upstream = ask()
-    upstream.says(CHUNKED + b"3\r\nabc\r\n")
+    upstream.respond(CHUNKED + b"3\r\nabc\r\n")
     server.wait(61)
     assert reader.transport.aborted
     assert upstream.aborted
-    assert not reader.taken().endswith(b"0\r\n\r\n")
+    assert not reader.pop_written().endswith(b"0\r\n\r\n")
     assert why(server) == {"slow": 1}
 
 
@@ -267,7 +269,7 @@ def test_upstream_stall_within_body_aborts_client(server, ask):
 def test_upstream_disconnect_within_body_aborts_client(server, ask, answer):
     reader, upstream = ask()
     reader.send(get(b"/api/b"))
-    upstream.says(answer)
+    upstream.respond(answer)
     upstream.lose()
     assert reader.transport.aborted
     assert taken(reader)[1] in {b"3\r\nabc\r\n", b"abc"}
@@ -283,7 +285,7 @@ def test_client_disconnect_cancels_upstream_request(server, step):
     if step != "connecting":
         upstream = server.endpoint.succeed()
         if step == "answering":
-            upstream.says(HEAD % 12 + b"abcd")
+            upstream.respond(HEAD % 12 + b"abcd")
     reader.channel.connectionLost()
     if step == "connecting":
         assert server.endpoint.cancelled == 1
@@ -297,9 +299,9 @@ def test_half_closed_client_gets_only_a_prompt_response(server, ask):
     """A half-closed client may still be waiting, but has probably gone."""
     patient, upstream = ask()
     patient.channel.readConnectionLost()
-    upstream.says(HEAD % 12 + b"abcd")
+    upstream.respond(HEAD % 12 + b"abcd")
     server.wait(5)
-    upstream.says(b"efghijkl")
+    upstream.respond(b"efghijkl")
     assert taken(patient)[1] == b"abcdefghijkl"
     assert patient.is_ending
     gone, _ = server.connect(), upstream.lose()
@@ -317,21 +319,21 @@ def test_pipelined_responses_keep_request_order(server, post):
     reader = server.connect()
     reader.send(post() + get(b"/api/1") + post() + get(b"/api/2") + post(b"/nowhere"))
     first, second = server.endpoint.succeed(), server.endpoint.succeed()
-    second.says(HEAD % 6 + b"2nd")
-    first.says(CHUNKED + b"3\r\n1st\r\n")
+    second.respond(HEAD % 6 + b"2nd")
+    first.respond(CHUNKED + b"3\r\n1st\r\n")
     server.turn()
-    assert (first.paused, second.paused, reader.taken()) == (True, True, b"")
-    server.message_log.answer(1)
-    server.message_log.answer(0)
+    assert (first.paused, second.paused, reader.pop_written()) == (True, True, b"")
+    server.message_log.accept_one(1)
+    server.message_log.accept_one(0)
     server.turn()
     assert (first.paused, second.paused) == (False, True)
-    assert [answer.status for answer in reader.answers] == [200]
-    first.says(b"0\r\n\r\n")
+    assert [answer.status for answer in reader.responses] == [200]
+    first.respond(b"0\r\n\r\n")
     server.turn()
     assert not second.paused
-    second.says(b"2nd")
+    second.respond(b"2nd")
     server.turn()
-    assert [(answer.status, answer.body[:6]) for answer in reader.answers[1:4]] == [
+    assert [(answer.status, answer.body[:6]) for answer in reader.responses[1:4]] == [
         (200, b"1st"), (200, b'{"stat'), (200, b"2nd2nd"),
     ]  # fmt: skip
     assert reader.statuses[4:] == [404]
@@ -346,7 +348,7 @@ def test_pipelined_reads_pause_connection_at_limit(make_server):
     assert reader.is_paused
     sides = [server.endpoint.succeed() for _ in range(4)]
     for side in sides:
-        side.says(HEAD % 1 + b"x")
+        side.respond(HEAD % 1 + b"x")
         server.turn()
     server.turn()
     assert reader.statuses == [200] * 4
@@ -363,7 +365,7 @@ def test_pipelined_reads_in_one_packet_do_not_use_all_slots(make_server):
 
 def test_small_response_is_sent_in_one_write(server, ask):
     reader, upstream = ask()
-    upstream.says(HEAD % 2 + b"ok")
+    upstream.respond(HEAD % 2 + b"ok")
     assert reader.transport.writes == 1
 
 
@@ -371,13 +373,13 @@ def test_read_beyond_limit_gets_503(server):
     readers = [server.connect() for _ in range(5)]
     for reader in readers:
         reader.send(get())
-    problem = readers[4].answers[0]
+    problem = readers[4].responses[0]
     assert (problem.status, problem.fields[b"retry-after"]) == (503, b"1")
     assert json.loads(problem.body)["type"] == "/problems/too-many-reads"
     upstream = server.endpoint.succeed()
-    upstream.says(HEAD % 0)
+    upstream.respond(HEAD % 0)
     readers[4].send(get())
-    upstream.says(HEAD % 0)
+    upstream.respond(HEAD % 0)
     assert readers[4].statuses == [503, 200]
     assert why(server) == {"busy": 1}
 
@@ -398,8 +400,8 @@ def test_proxy_loop_gets_508(server, through, status):
         assert b"\r\nCrowd-Through: a, b, thisnode\r\n" in server.endpoint.succeed().written
     else:
         assert reader.statuses == [status]
-        assert json.loads(reader.answers[0].body)["type"] == "/problems/loop"
-        assert server.endpoint.asked == []
+        assert json.loads(reader.responses[0].body)["type"] == "/problems/loop"
+        assert server.endpoint.connecting_to == []
 
 
 @pytest.mark.parametrize(
@@ -420,10 +422,10 @@ def test_upstream_failure_gets_502_with_problem_type(server, says, status, name)
     else:
         upstream = server.endpoint.succeed()
         if says:
-            upstream.says(says)
+            upstream.respond(says)
         else:
             upstream.lose()
-    problem = reader.answers[0]
+    problem = reader.responses[0]
     document = json.loads(problem.body)
     assert (problem.status, document["type"]) == (status, f"/problems/{name}")
     assert "detail" not in document
@@ -452,22 +454,22 @@ def test_options_with_max_forwards_zero_is_answered_locally(server, ask):
     """RFC 9110, 7.6.2."""
     reader = server.connect()
     reader.send(get(b"/api/a", b"Max-Forwards: 0", method=b"OPTIONS"))
-    answer = reader.answers[0]
+    answer = reader.responses[0]
     assert (answer.status, answer.fields[b"allow"]) == (204, b"GET, HEAD, OPTIONS, POST")
-    assert server.endpoint.asked == []
+    assert server.endpoint.connecting_to == []
     assert server.upstreams.counters.responses["2xx"] == 1
     _, upstream = ask(b"/api/a", b"Max-Forwards: 2", method=b"OPTIONS")
-    assert b"\r\nMax-Forwards: 1\r\n" in upstream.taken()
+    assert b"\r\nMax-Forwards: 1\r\n" in upstream.pop_written()
     _, upstream = ask(b"/api/a", b"Max-Forwards: 0")
-    assert b"\r\nMax-Forwards: 0\r\n" in upstream.taken()
+    assert b"\r\nMax-Forwards: 0\r\n" in upstream.pop_written()
 
 
 def test_max_forwards_decrement_does_not_affect_next_request(server, ask):
     """Requests with identical headers on one connection share the parsed headers."""
     reader, upstream = ask(b"/api/a", b"Max-Forwards: 2", method=b"OPTIONS")
     for _ in range(2):
-        upstream.says(HEAD % 0)
-        assert b"\r\nMax-Forwards: 1\r\n" in upstream.taken()
+        upstream.respond(HEAD % 0)
+        assert b"\r\nMax-Forwards: 1\r\n" in upstream.pop_written()
         reader.send(get(b"/api/a", b"Max-Forwards: 2", method=b"OPTIONS"))
     assert reader.statuses == [200, 200]
 
@@ -487,7 +489,7 @@ def test_read_body_is_buffered_and_sent_with_content_length(server):
     assert body == b"abc"
     assert b"\r\nContent-Length: 3" in head
     assert server.producers.budget.used > 0
-    upstream.says(HEAD % 1)
+    upstream.respond(HEAD % 1)
     assert server.producers.budget.used == 0
     large = server.connect()
     large.send(get(b"/api/a", b"Content-Length: 9999999"))
@@ -496,20 +498,20 @@ def test_read_body_is_buffered_and_sent_with_content_length(server):
 
 def test_drain_closes_connection_after_response(server, ask):
     reader, upstream = ask()
-    upstream.says(HEAD % 6 + b"abc")
+    upstream.respond(HEAD % 6 + b"abc")
     server.producers.drain()
     assert not reader.is_ending
-    upstream.says(b"def")
+    upstream.respond(b"def")
     assert reader.is_ending
     assert not reader.transport.aborted
 
 
 def test_removed_upstream_closes_after_in_flight_read_finishes(server, ask):
     reader, upstream = ask()
-    upstream.says(HEAD % 6 + b"abc")
+    upstream.respond(HEAD % 6 + b"abc")
     server.upstreams.close_unused_upstreams([])
     assert not upstream.aborted
-    upstream.says(b"def")
+    upstream.respond(b"def")
     assert taken(reader)[1] == b"abcdef"
     assert upstream.aborted
 
@@ -519,7 +521,7 @@ def test_client_address_from_trusted_proxy_is_appended(make_server):
     server = make_server(proxies=TrustedProxies(("192.0.2.0/24",), "X-Forwarded-For"))
     reader = server.connect()
     reader.send(get(b"/api/a", b"X-Forwarded-For: 203.0.113.9, 198.51.100.7"))
-    lines = server.endpoint.succeed().taken().split(b"\r\n")
+    lines = server.endpoint.succeed().pop_written().split(b"\r\n")
     assert b"X-Forwarded-For: 203.0.113.9, 198.51.100.7, 198.51.100.7" in lines
 
 
@@ -537,7 +539,7 @@ def test_upstream_auth_replaces_client_credentials(tmp_path):
     secret.write_text("hush\n")
     clock.advance(READ_AGAIN_S)
     upstream.send_request(read, [b"node"])
-    lines = endpoint.succeed().taken().split(b"\r\n")
+    lines = endpoint.succeed().pop_written().split(b"\r\n")
     assert [line for line in lines if line.startswith(b"Auth")] == [b"Authorization: Bearer hush"]
 
 
@@ -546,23 +548,23 @@ def test_ntlm_connection_is_not_shared_between_clients(server, ask, scheme):
     """NTLM authenticates the connection, so its next user would inherit the identity."""
     refused = b"HTTP/1.1 401 No\r\nWWW-Authenticate: %b x\r\nContent-Length: 0\r\n\r\n" % scheme
     first, upstream = ask(b"/api/a", b"Authorization: %b one" % scheme)
-    upstream.says(refused)
+    upstream.respond(refused)
     _, other = ask(b"/api/b")
-    other.says(HEAD % 0)
+    other.respond(HEAD % 0)
     first.send(get(b"/api/a", b"Authorization: %b two" % scheme))
-    assert upstream.taken().count(b"Authorization") == 2
-    upstream.says(HEAD % 0)
+    assert upstream.pop_written().count(b"Authorization") == 2
+    upstream.respond(HEAD % 0)
     assert (first.statuses, upstream.aborted) == ([401, 200], True)
     first.send(get(b"/api/a"))
-    assert b"GET /api/a " in other.taken()
+    assert b"GET /api/a " in other.pop_written()
 
 
 def test_basic_auth_requests_share_connections(server, ask):
     """Basic and Bearer authenticate each request separately."""
     _, upstream = ask(b"/api/a", b"Authorization: Basic TlRMTQ==")
-    upstream.says(HEAD % 0)
+    upstream.respond(HEAD % 0)
     server.connect().send(get(b"/api/b"))
-    assert b"GET /api/b " in upstream.taken()
+    assert b"GET /api/b " in upstream.pop_written()
 
 
 def test_complete_response_is_forwarded_like_a_streamed_one(server):
@@ -575,14 +577,14 @@ def test_complete_response_is_forwarded_like_a_streamed_one(server):
         reader.send(request)
         upstream = server.endpoint.succeed()
         for data in reads:
-            upstream.says(data)
+            upstream.respond(data)
         server.turn()
         was_closed = upstream.aborted
         upstream.lose()
         assert (counters.in_flight, server.producers.budget.used, why(server)) == (0, 0, {})
         after = {"bytes": counters.body_bytes, **counters.responses}
         counted = {name: after[name] - before[name] for name in after}
-        return reader.taken(), reader.is_ending, was_closed, counted
+        return reader.pop_written(), reader.is_ending, was_closed, counted
 
     for _ in range(200):
         request = get(
@@ -603,7 +605,7 @@ def test_complete_response_is_forwarded_like_a_streamed_one(server):
 def test_complete_response_that_fills_the_write_buffer_has_the_slow_client_deadline(server, ask):
     reader, upstream = ask()
     reader.transport.write = lambda _: reader.channel.pauseProducing()  # as a full transport does
-    upstream.says(HEAD % 2 + b"ok")
+    upstream.respond(HEAD % 2 + b"ok")
     server.wait(25)
     assert (reader.transport.aborted, server.upstreams.counters.in_flight) == (False, 1)
     server.wait(6)

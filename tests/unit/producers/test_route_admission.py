@@ -41,7 +41,7 @@ def keyed(make_server):
 def test_valid_key_is_accepted_and_not_stored(keyed, post):
     producer = keyed.connect()
     producer.send(post(b"/leads", b"x", SHOWN, b"X-A: b"))
-    keyed.message_log.answer_all()
+    keyed.message_log.accept_all()
     assert producer.statuses == [200]
     (message,) = keyed.message_log.messages
     assert message.headers == (
@@ -50,7 +50,7 @@ def test_valid_key_is_accepted_and_not_stored(keyed, post):
         (b"Content-Length", b"1"),
         (b"Crowd-Producer", b"shop-a"),
     )
-    ((_, stored, _),) = keyed.message_log.offered
+    ((_, stored, _),) = keyed.message_log.submitted
     assert KEY not in stored
 
 
@@ -61,9 +61,9 @@ def test_only_authentication_sets_producer_name(make_server, post, policies, nam
     own = (b"Crowd-Producer: other", b"crowd_producer: other", b"Connection: Crowd-Producer")
     for _ in range(2):  # the second request uses the connection's cached verdict
         producer.send(post(b"/leads", b"x", SHOWN, *own))
-        server.message_log.answer_all()
+        server.message_log.accept_all()
     assert [producer_name(each) for each in server.message_log.messages] == [name, name]
-    assert not any(b"other" in stored for _, stored, _ in server.message_log.offered)
+    assert not any(b"other" in stored for _, stored, _ in server.message_log.submitted)
 
 
 def test_missing_or_wrong_key_gets_401_and_connection_stays_open(keyed, post):
@@ -71,9 +71,9 @@ def test_missing_or_wrong_key_gets_401_and_connection_stays_open(keyed, post):
     producer.send(post(b"/leads", b"x") + post(b"/leads", b"x", b"Authorization: Bearer no"))
     producer.send(post(b"/leads", b"x", SHOWN))
     keyed.turn()
-    keyed.message_log.answer_all()
+    keyed.message_log.accept_all()
     keyed.turn()
-    none, wrong, right = producer.answers
+    none, wrong, right = producer.responses
     assert (none.status, problem(none)["type"]) == (401, "/problems/no-credential")
     assert none.fields[b"www-authenticate"] == b'Bearer realm="crowd"'
     assert (wrong.status, problem(wrong)["type"]) == (401, "/problems/unknown-credential")
@@ -89,7 +89,7 @@ def test_every_request_on_connection_is_authenticated(keyed, post):
 
     def name(*fields):
         producer.send(post(b"/leads", b"x", *fields))
-        keyed.message_log.answer_all()
+        keyed.message_log.accept_all()
         return producer.statuses[-1]
 
     numbered = [b"Idempotency-Key: %d" % number for number in range(3)]
@@ -114,13 +114,13 @@ def test_key_removed_by_reload_is_rejected_on_open_connection(make_server, post)
     )  # fmt: skip
     producer = old.connect()
     producer.send(post(b"/leads", b"x", SHOWN))
-    old.message_log.answer_all()
+    old.message_log.accept_all()
     old.producers.set_router(new.router)
     producer.send(post(b"/leads", b"x", SHOWN))
     assert producer.statuses == [200, 401]
     old.producers.set_router(old.router)
     producer.send(post(b"/leads", b"x", SHOWN))
-    old.message_log.answer_all()
+    old.message_log.accept_all()
     assert producer.statuses == [200, 401, 200]
 
 
@@ -131,7 +131,7 @@ def test_api_key_may_be_read_from_idempotency_key_header(make_server, post):
     producer = server.connect()
     for key in (KEY, b"other", KEY):
         producer.send(post(b"/leads", b"x", b"Idempotency-Key: " + key))
-        server.message_log.answer_all()
+        server.message_log.accept_all()
     assert producer.statuses == [200, 401, 200]
 
 
@@ -143,7 +143,7 @@ def test_unauthenticated_large_body_is_not_read(keyed, post):
     assert keyed.producers.budget.used == 0
     producer = keyed.connect()
     producer.send(post(b"/leads", b"x" * 500_000, SHOWN))
-    keyed.message_log.answer_all()
+    keyed.message_log.accept_all()
     assert producer.statuses == [200]
 
 
@@ -160,16 +160,16 @@ def test_unauthenticated_expect_continue_gets_401(keyed):
     assert producer.statuses == [401]
     producer = keyed.connect()
     producer.send(head + SHOWN + b"\r\n\r\n")
-    assert producer.taken() == b"HTTP/1.1 100 Continue\r\n\r\n"
+    assert producer.pop_written() == b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
 def test_policy_applies_only_to_its_route(keyed, post):
     producer = keyed.connect()
     producer.send(post(b"/any/thing", b"x"))
     producer.send(post(b"/leads/", b"x"))
-    assert len(keyed.message_log.offered) == 1
+    assert len(keyed.message_log.submitted) == 1
     keyed.turn()
-    keyed.message_log.answer_all()
+    keyed.message_log.accept_all()
     keyed.turn()
     assert producer.statuses == [200, 401]
 
@@ -180,7 +180,7 @@ def test_catch_all_policy_cannot_be_bypassed_by_path_spelling(make_server, post)
     for path in (b"/any/", b"/any", b"/any/x", b"//any/x", b"/%61ny/x", b"/any/../any/x"):
         producer.send(post(path, b"x"))
     below.turn()
-    assert below.message_log.offered == []
+    assert below.message_log.submitted == []
     assert set(producer.statuses) <= {400, 401, 404}
 
 
@@ -205,11 +205,11 @@ def options(target, *headers):
 def test_preflight_needs_no_key_and_is_not_stored(paged):
     producer = paged.connect()
     producer.send(options(b"/leads", ORIGIN, b"Access-Control-Request-Method: POST"))
-    (answer,) = producer.answers
+    (answer,) = producer.responses
     assert (answer.status, answer.body) == (204, b"")
     assert answer.fields[ALLOWED] == SHOP
     assert answer.fields[b"access-control-allow-methods"] == b"POST, PUT"
-    assert paged.message_log.offered == []
+    assert paged.message_log.submitted == []
 
 
 @pytest.mark.parametrize(
@@ -228,7 +228,7 @@ def test_preflight_needs_no_key_and_is_not_stored(paged):
 def test_invalid_preflight_or_plain_options_grants_no_methods(paged, target, headers, status):
     producer = paged.connect()
     producer.send(options(target, *headers))
-    (answer,) = producer.answers
+    (answer,) = producer.responses
     assert answer.status == status
     assert b"access-control-allow-methods" not in answer.fields
     if status == 204:
@@ -252,7 +252,7 @@ def test_loop_response_has_cors_headers(paged, post):
     via = b"Via: " + b", ".join([b"1.1 crowd"] * 4)
     producer.send(post(b"/leads", b"x", ORIGIN, SHOWN, via))
     assert producer.statuses == [508]
-    assert producer.answers[0].fields[ALLOWED] == SHOP
+    assert producer.responses[0].fields[ALLOWED] == SHOP
 
 
 def test_success_and_error_responses_have_cors_headers(paged, post):
@@ -260,20 +260,20 @@ def test_success_and_error_responses_have_cors_headers(paged, post):
     paged.message_log.routes["/leads"] = 1
     producer = paged.connect()
     producer.send(post(b"/leads", b"x", ORIGIN, SHOWN))
-    paged.message_log.offered[0][2].errback(BacklogFullError("test reason"))
+    paged.message_log.submitted[0][2].errback(BacklogFullError("test reason"))
     producer.send(post(b"/leads", b"x", ORIGIN, SHOWN))
-    paged.message_log.offered[1][2].callback(Position(2))
+    paged.message_log.submitted[1][2].callback(Position(2))
     producer.send(post(b"/leads", b"x", ORIGIN))
     producer.send(post(b"/leads", b"x", ORIGIN).replace(b"POST", b"PATCH"))
     producer.send(post(b"/leads", b"x" * 2_000_000, ORIGIN)[:2000])
     assert producer.statuses == [503, 200, 401, 405, 413]
-    for answer in producer.answers:
+    for answer in producer.responses:
         assert answer.fields[ALLOWED] == SHOP
     late = paged.connect()
     late.send(b"POST /leads HTTP/1.1\r\nHost: h\r\n" + ORIGIN + b"\r\nX")
     paged.wait(11)
     assert late.statuses == [408]
-    assert late.answers[0].fields[ALLOWED] == SHOP
+    assert late.responses[0].fields[ALLOWED] == SHOP
 
 
 def test_head_error_does_not_reuse_previous_request_origin(paged, post):
@@ -281,7 +281,7 @@ def test_head_error_does_not_reuse_previous_request_origin(paged, post):
     producer.send(post(b"/leads", b"x", ORIGIN))
     producer.send(b"POST /leads HTTP/1.1\r\nX")
     paged.wait(11)
-    first, second = producer.answers
+    first, second = producer.responses
     assert first.fields[ALLOWED] == SHOP
     assert second.status == 408
     assert ALLOWED not in second.fields
@@ -292,11 +292,11 @@ def test_foreign_origin_is_rejected_without_preflight(make_server, post):
     pages = make_server(policies=[PAGED])
     producer = pages.connect()
     producer.send(post(b"/leads", b"a=b", b"Origin: http://other", b"Content-Type: text/plain"))
-    assert problem(producer.answers[0])["type"] == "/problems/foreign-page"
-    assert ALLOWED not in producer.answers[0].fields
+    assert problem(producer.responses[0])["type"] == "/problems/foreign-page"
+    assert ALLOWED not in producer.responses[0].fields
     producer.send(post(b"/leads", b"a=b", ORIGIN, b"Content-Type: text/plain;charset=UTF-8"))
     producer.send(post(b"/leads", b"a=b"))
-    assert len(pages.message_log.offered) == 2
+    assert len(pages.message_log.submitted) == 2
     assert pages.counters.by_reason[RejectionReason.FOREIGN_PAGE] == 1
 
 
@@ -304,8 +304,8 @@ def test_route_without_cors_policy_sends_no_cors_headers(server, post):
     producer = server.connect()
     producer.send(options(b"/leads", ORIGIN, b"Access-Control-Request-Method: POST"))
     producer.send(post(b"/leads", b"x", ORIGIN))
-    server.message_log.answer_all()
-    refused, accepted = producer.answers
+    server.message_log.accept_all()
+    refused, accepted = producer.responses
     assert (refused.status, refused.fields[b"allow"]) == (405, b"POST, PUT")
     assert ALLOWED not in accepted.fields
 
@@ -340,12 +340,12 @@ def test_invalid_body_reports_location_and_connection_stays_open(checked, post):
     )
     producer.send(post(b"/leads", b"{}", JSON))
     checked.turn()
-    malformed, other = producer.answers
+    malformed, other = producer.responses
     assert (malformed.status, problem(malformed)["type"]) == (400, "/problems/malformed-body")
     found = problem(malformed)
     assert (found["line"], found["column"], found["offset"]) == (1, 9, 8)
     assert (other.status, other.fields[b"accept-post"]) == (415, b"application/json")
-    assert len(checked.message_log.offered) == 1
+    assert len(checked.message_log.submitted) == 1
     assert not producer.is_ending
 
 
@@ -362,7 +362,7 @@ def test_route_body_limit_is_enforced_before_reading(checked, post):
         + b"\r\n\r\n9c41\r\n" + b" " * 40_001 + b"\r\n0\r\n\r\n"
     )  # fmt: skip
     assert chunked.statuses == [413]
-    assert checked.message_log.offered == []
+    assert checked.message_log.submitted == []
 
 
 # --- Rate limits and client addresses -----------------------------------------------------------
@@ -373,15 +373,15 @@ def test_rate_limited_producer_gets_429_with_retry_after(make_server, post):
     limited = make_server(policies=[policy])
     producer = limited.connect()
     producer.send(post(b"/leads", b"x", SHOWN) + post(b"/leads", b"x", SHOWN))
-    limited.message_log.answer_all()
+    limited.message_log.accept_all()
     limited.turn()
-    accepted, early = producer.answers
+    accepted, early = producer.responses
     assert (accepted.status, early.status) == (200, 429)
     assert problem(early)["type"] == "/problems/too-many-requests"
     assert early.fields[b"retry-after"] == b"2"
     limited.wait(2)
     producer.send(post(b"/leads", b"x", SHOWN))
-    assert len(limited.message_log.offered) == 2
+    assert len(limited.message_log.submitted) == 2
 
 
 def test_guesses_with_large_bodies_are_limited_by_forwarded_address(make_server, post):
@@ -411,6 +411,6 @@ def test_address_from_trusted_proxy_is_stored_and_rate_limited(make_server, post
         b"203.0.113.6",
     ]
     behind.turn()
-    behind.message_log.answer_all()
+    behind.message_log.accept_all()
     behind.turn()
     assert producer.statuses == [200, 200, 429]

@@ -272,12 +272,12 @@ def test_request_resumes_after_body_is_validated(make_server, post):
     large.send(post(b"/leads", body))
     bad.send(post(b"/leads", body + b"x"))
     small.send(post(b"/leads", b"{}"))
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     assert (large.statuses, small.statuses) == ([], [200])
     for done, check, one, producer in later.asked:
         assert producer == str(b"192.0.2.7")
         done.callback(check.validate(one))
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     assert (large.statuses, bad.statuses) == ([200], [400])
     assert server.message_log.messages[-1].body == body
     large.send(post(b"/leads", body))

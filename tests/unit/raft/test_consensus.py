@@ -64,25 +64,25 @@ def test_d7_commit_waits_for_the_leaders_own_disk():
 
 def test_d7_an_acknowledgement_waits_for_the_followers_disk():
     member = Member().append(entry(2), entry(3))
-    assert member.take(AppendResponse) == []  # not even the term is on disk
+    assert member.pop_sent(AppendResponse) == []  # not even the term is on disk
     member.sync()
-    assert {response.next_index for _, response in member.take(AppendResponse)} == {2, 4}
+    assert {response.next_index for _, response in member.pop_sent(AppendResponse)} == {2, 4}
     member.append(entry(4), prev=(3, 5))
-    assert [response.next_index for _, response in member.take(AppendResponse)] == [4]
+    assert [response.next_index for _, response in member.pop_sent(AppendResponse)] == [4]
     member.sync()
-    assert [response.next_index for _, response in member.take(AppendResponse)] == [5]
+    assert [response.next_index for _, response in member.pop_sent(AppendResponse)] == [5]
 
 
 def test_d8_vote_is_sent_only_when_durable():
     member = Member()
     member.raft.receive_message("b", RequestVote(term=3, last_index=1, last_term=0, config_index=0))
-    assert member.take(VoteGranted) == []
+    assert member.pop_sent(VoteGranted) == []
     member.sync()
-    assert member.take(VoteGranted) == [("b", VoteGranted(term=3))]
+    assert member.pop_sent(VoteGranted) == [("b", VoteGranted(term=3))]
 
 
 def test_d8_candidate_leads_only_when_its_own_vote_is_durable():
-    member = Member().stand()
+    member = Member().campaign()
     member.journal.vote_pending = True
     member.raft.receive_message("b", VoteGranted(term=member.raft.term))
     assert member.raft.role is Role.CANDIDATE
@@ -94,7 +94,7 @@ def test_d8_learner_does_not_vote_campaign_or_count_for_quorum():
     member.learners = {"a"}
     member.raft.receive_message("b", RequestVote(term=3, last_index=1, last_term=0, config_index=0))
     member.sync().wait(10)
-    assert member.take(VoteGranted) == member.take(PreVote) == []
+    assert member.pop_sent(VoteGranted) == member.pop_sent(PreVote) == []
     leader = Member().lead()
     leader.learners = {"b"}
     leader.acknowledge("b", leader.journal.last_index)
@@ -105,11 +105,11 @@ def test_d10_reset_below_match_index_is_ignored():
     member = Member().lead()
     last = member.journal.last_index
     member.acknowledge("b", last)
-    member.take(AppendEntries)
+    member.pop_sent(AppendEntries)
     member.acknowledge("b", 0, success=False, reset=True)
     assert member.raft.match_index("b") == last
     member.propose()
-    sent = [(each.prev_index, len(each.entries)) for _, each in member.take(AppendEntries, "b")]
+    sent = [(each.prev_index, len(each.entries)) for _, each in member.pop_sent(AppendEntries, "b")]
     assert sent == [(last, 1)], "replication continues without a probe"
 
 
@@ -134,7 +134,7 @@ def test_d14_active_configuration_entry_is_committed_at_startup(term, committed)
 
 
 def test_d15_duplicate_votes_count_once():
-    member = Member(("b", "c", "d", "e")).stand()
+    member = Member(("b", "c", "d", "e")).campaign()
     for _ in range(5):
         member.clock.advance(0.001)
         member.raft.receive_message("b", VoteGranted(term=member.raft.term))
@@ -148,21 +148,21 @@ def test_d17_node_missing_committed_entries_cannot_campaign_or_get_vote():
     member = Member().append(entry(2)).sync()
     member.append(prev=(9, 5), commit=8)
     member.wait(10).wait(10).sync()
-    assert member.take(PreVote) == []
+    assert member.pop_sent(PreVote) == []
     for term, last_index, votes in ((7, 7, 0), (8, 8, 1)):
         request = RequestVote(term=term, last_index=last_index, last_term=6, config_index=0)
         member.raft.receive_message("c", request)
         member.sync()
-        assert len(member.take(VoteGranted)) == votes
+        assert len(member.pop_sent(VoteGranted)) == votes
 
 
 def test_l1_probing_sends_no_entries_and_next_index_only_decreases():
     member = Member().lead()
-    member.propose(10).take(AppendEntries)
+    member.propose(10).pop_sent(AppendEntries)
     places = []
     for hint in (9, 5, 7, 3):
         member.acknowledge("c", hint - 1, success=False, reset=True).wait(0.2)
-        sent = [m for name, m in member.take(AppendEntries) if name == "c"]
+        sent = [m for name, m in member.pop_sent(AppendEntries) if name == "c"]
         assert all(m.entries == () for m in sent)
         places += [m.prev_index for m in sent]
     assert places == sorted(places, reverse=True)
@@ -170,21 +170,21 @@ def test_l1_probing_sends_no_entries_and_next_index_only_decreases():
 
 def test_l2_a_mismatch_names_the_first_index_of_the_conflicting_term():
     member = Member().append(entry(2, 3), *(entry(n, 4) for n in range(3, 50)), term=4).sync()
-    member.take(AppendResponse)
+    member.pop_sent(AppendResponse)
     member.append(term=6, prev=(49, 5)).sync()
-    ((_, response),) = member.take(AppendResponse)
+    ((_, response),) = member.pop_sent(AppendResponse)
     assert (response.success, response.next_index) == (False, 3)
 
 
 def test_l3_entries_in_flight_are_limited_by_window():
     member = Member().lead()
     member.acknowledge("b", 1)
-    member.take(AppendEntries)
+    member.pop_sent(AppendEntries)
     member.propose(3 * WINDOW_MESSAGES)
-    sent = [m for name, m in member.take(AppendEntries) if name == "b" and m.entries]
+    sent = [m for name, m in member.pop_sent(AppendEntries) if name == "b" and m.entries]
     assert len(sent) <= WINDOW_MESSAGES
     member.acknowledge("b", sent[-1].entries[-1][1])
-    assert [m for name, m in member.take(AppendEntries) if name == "b" and m.entries]
+    assert [m for name, m in member.pop_sent(AppendEntries) if name == "b" and m.entries]
 
 
 def leading():
@@ -193,13 +193,13 @@ def leading():
     member.acknowledge("b", member.journal.last_index)
     member.raft.propose(b"first")
     member.raft.tick()
-    member.take(AppendEntries)
+    member.pop_sent(AppendEntries)
     return member
 
 
 def appended(member):
     """Return the number of entries in each AppendEntries sent to b."""
-    return [len(m.entries) for _, m in member.take(AppendEntries, "b")]
+    return [len(m.entries) for _, m in member.pop_sent(AppendEntries, "b")]
 
 
 def test_proposals_are_batched_while_entries_are_in_flight():
@@ -213,7 +213,7 @@ def test_proposals_are_batched_while_entries_are_in_flight():
     assert (member.journal.last_index, appended(member)) == (last, [])
     member.acknowledge("b", last)
     assert (member.raft.commit_index, member.raft.buffered_proposal_count) == (last, 0)
-    (message,) = [m for _, m in member.take(AppendEntries, "b")]
+    (message,) = [m for _, m in member.pop_sent(AppendEntries, "b")]
     assert (len(message.entries), message.commit_index) == (3, last)
 
 
@@ -249,27 +249,27 @@ def test_batched_proposals_are_dropped_on_step_down():
 def test_l5_campaign_requires_prevote_majority():
     member = Member().wait(5)
     assert member.raft.term == 0
-    assert member.take(RequestVote) == []
-    member.stand()
+    assert member.pop_sent(RequestVote) == []
+    member.campaign()
     assert member.raft.role is Role.CANDIDATE
 
 
 def test_l5_stale_leader_is_rejected_with_current_term():
     member = Member().append(term=5).sync()
-    member.take(AppendResponse)
+    member.pop_sent(AppendResponse)
     member.append(term=3, leader="c")
-    ((name, response),) = member.take(AppendResponse)
+    ((name, response),) = member.pop_sent(AppendResponse)
     assert (name, response.term, response.success) == ("c", 5, False)
 
 
 def test_l5_a_follower_with_a_live_leader_grants_no_pre_vote():
     member = Member().append(term=5).sync()
     member.raft.receive_message("c", PreVote(term=6, last_index=9, last_term=5, config_index=0))
-    ((_, response),) = member.take(PreVoteResponse)
+    ((_, response),) = member.pop_sent(PreVoteResponse)
     assert not response.granted
     member.wait(consensus.ELECTION_MIN_S + 0.01)
     member.raft.receive_message("c", PreVote(term=6, last_index=9, last_term=5, config_index=0))
-    assert member.take(PreVoteResponse)[-1][1].granted
+    assert member.pop_sent(PreVoteResponse)[-1][1].granted
 
 
 def test_l5_a_leader_without_a_majority_steps_down():
@@ -282,7 +282,7 @@ def test_l5_a_leader_without_a_majority_steps_down():
 @pytest.mark.parametrize(("late_s", "role"), [(-0.01, Role.LEADER), (0.01, Role.CANDIDATE)])
 def test_votes_expire_after_leader_quorum_timeout(late_s, role):
     """A suspended candidate reads old votes when it resumes, before its next tick."""
-    member = Member().stand()
+    member = Member().campaign()
     member.clock.advance(consensus.LEADER_FALLBACK_S + late_s)
     member.raft.receive_message("b", VoteGranted(term=member.raft.term))
     assert member.raft.role is role
@@ -291,28 +291,28 @@ def test_votes_expire_after_leader_quorum_timeout(late_s, role):
 def test_l7_new_commit_index_is_sent_immediately():
     member = Member().lead()
     last = member.journal.last_index
-    member.acknowledge("c", 1).take(AppendEntries)
+    member.acknowledge("c", 1).pop_sent(AppendEntries)
     member.acknowledge("b", last)
-    assert ("b", last) in [(n, m.commit_index) for n, m in member.take(AppendEntries)]
+    assert ("b", last) in [(n, m.commit_index) for n, m in member.pop_sent(AppendEntries)]
 
 
 def test_commit_index_is_deferred_to_heartbeat_if_no_follower_waits():
     member = Member().lead()
     member.waiting = set()
     last = member.journal.last_index
-    member.acknowledge("c", 1).take(AppendEntries)
+    member.acknowledge("c", 1).pop_sent(AppendEntries)
     member.acknowledge("b", last)
     assert member.raft.commit_index == last
-    assert member.take(AppendEntries) == []
+    assert member.pop_sent(AppendEntries) == []
     member.wait(0.2)
-    assert {m.commit_index for _, m in member.take(AppendEntries)} == {last}
+    assert {m.commit_index for _, m in member.pop_sent(AppendEntries)} == {last}
 
 
 def test_leadership_transfer_skips_prevote():
     member = Member().append(term=5).sync()
     member.raft.receive_message("b", TimeoutNow(term=5))
     member.wait(0.01).sync()
-    assert {name for name, _ in member.take(RequestVote)} == {"b", "c"}
+    assert {name for name, _ in member.pop_sent(RequestVote)} == {"b", "c"}
 
 
 def two_leaders():
@@ -368,10 +368,10 @@ def test_impossible_terms_are_rejected_without_state_change(what, leads):
 def test_quorum_contact_time_is_heartbeat_send_time():
     """The lease must not depend on when the response was read."""
     member = Member().lead()
-    member.take(AppendEntries)
+    member.pop_sent(AppendEntries)
     sent_s = member.clock.seconds() + 0.2
     member.wait(0.2)
-    sent_us = max(m.sent_us for name, m in member.take(AppendEntries) if name == "b")
+    sent_us = max(m.sent_us for name, m in member.pop_sent(AppendEntries) if name == "b")
     member.clock.advance(60)  # the process was suspended
     member.acknowledge("b", 1, sent_us=sent_us)
     assert member.raft.last_quorum_contact_s() == pytest.approx(sent_s, abs=0.001)
@@ -404,12 +404,12 @@ def test_follower_receiving_large_message_does_not_campaign():
     for _ in range(30):
         member.wait(0.1)
         member.raft.record_peer_activity("b")
-    assert not member.take(PreVote)
-    responses = [response for _, response in member.take(AppendResponse, "b")]
+    assert not member.pop_sent(PreVote)
+    responses = [response for _, response in member.pop_sent(AppendResponse, "b")]
     assert 10 <= len(responses) <= 30, "one for each heartbeat's time at most"
     assert {(a.success, a.next_index, a.sent_us) for a in responses} == {(True, 2, 0)}
     member.wait(1.3)
-    assert member.take(PreVote), "and then it has come to an end"
+    assert member.pop_sent(PreVote), "and then it has come to an end"
 
 
 def test_bytes_from_non_leader_do_not_reset_election_timer():
@@ -418,7 +418,7 @@ def test_bytes_from_non_leader_do_not_reset_election_timer():
     for _ in range(15):
         member.wait(0.1)
         member.raft.record_peer_activity("c")
-    assert member.take(PreVote)
+    assert member.pop_sent(PreVote)
 
 
 def test_incoming_bytes_keep_leadership_but_do_not_extend_lease():

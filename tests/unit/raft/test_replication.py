@@ -16,13 +16,13 @@ def leader(entries=0):
         made.raft.on_peer_disconnected(name)
         made.raft.on_peer_connected(name)
     made.wait(0.001)
-    made.take(AppendEntries)
+    made.pop_sent(AppendEntries)
     return made
 
 
 def sent(member, name="b"):
     """Return the AppendEntries sent to a follower since the last call."""
-    return [message for _, message in member.take(AppendEntries, name)]
+    return [message for _, message in member.pop_sent(AppendEntries, name)]
 
 
 def join(member, index):
@@ -176,7 +176,7 @@ def test_follower_needing_compacted_entries_is_sent_snapshot(has):
     member.journal.cut_below(10)
     sent(member)
     member.acknowledge("b", has, success=False, reset=True)
-    assert set(member.wanted) == {"b"}
+    assert set(member.snapshot_requests) == {"b"}
     assert indices(sent(member)) == []
 
 
@@ -185,7 +185,7 @@ def test_follower_with_first_entry_needs_no_snapshot():
     member.journal.cut_below(10)
     sent(member)
     join(member, 10)
-    assert member.wanted == []
+    assert member.snapshot_requests == []
     assert indices(sent(member)) == list(range(11, member.journal.last_index + 1))
 
 

@@ -43,7 +43,7 @@ REST_API = ConsumerDefinition(
     timeout_us=1_000_000, order="none", from_="now", retry=RetryPolicy(1, 2.0, 10, 100),
     backlog_bytes=1 << 30, when_full="refuse",
 )  # fmt: skip
-BRISK = LogGrowthPerCheckpoint(entries=10, size_bytes=1 << 20)
+FREQUENT_CHECKPOINTS = LogGrowthPerCheckpoint(entries=10, size_bytes=1 << 20)
 """Checkpoint frequency that is high enough for a short test."""
 CHANGES = (AddMember, PromoteLearner, DemoteVoter, RemoveMember)
 
@@ -63,7 +63,7 @@ class FakeLinks:
         return succeed(None)
 
     def set_peers(self, peers, dialled):
-        self.wires.part(self.name, self.peers.keys() - peers.keys())
+        self.wires.disconnect_peers(self.name, self.peers.keys() - peers.keys())
         self.peers, self.dialled = dict(peers), dialled
 
     def send(self, name, message):
@@ -72,8 +72,8 @@ class FakeLinks:
     def has_send_capacity(self, name):
         return frozenset((self.name, name)) in self.wires.up
 
-    def disconnect(self, name, why):
-        self.wires.disconnect(self.name, name, why)
+    def disconnect(self, name, reason):
+        self.wires.disconnect(self.name, name, reason)
 
 
 class Wires:
@@ -127,21 +127,21 @@ class Wires:
         self.sent.append((one, two, message))
         return True
 
-    def disconnect(self, one, two, why):
+    def disconnect(self, one, two, reason):
         pair = frozenset((one, two))
         if pair in self.up:
             self.up.discard(pair)
             self.queues.pop((one, two), None)
             self.queues.pop((two, one), None)
-            self.ended += [(one, two, why), (two, one, why)]
+            self.ended += [(one, two, reason), (two, one, reason)]
 
     def _report_disconnections(self):
         while self.ended:
-            me, peer, why = self.ended.popleft()
+            me, peer, reason = self.ended.popleft()
             if me in self.ends:
-                self.ends[me].listener.on_peer_disconnected(peer, why)
+                self.ends[me].listener.on_peer_disconnected(peer, reason)
 
-    def part(self, one, names):
+    def disconnect_peers(self, one, names):
         """Close the connections from `one` to `names` after queued messages are delivered."""
         self.closing |= self.up & {frozenset((one, two)) for two in names}
 
@@ -188,15 +188,15 @@ class Cluster:
         size=3,
         seed=1,
         *,
-        pace=LogGrowthPerCheckpoint(),  # noqa: B008
+        checkpoint_growth=LogGrowthPerCheckpoint(),  # noqa: B008
         retention_us=0,
         segment_bytes=1 << 14,
     ):
         self.clock = Clock()
         self.clock.advance(1000)
-        self.chance = random.Random(seed)
-        consensus.install_clock_and_rng(self.clock.seconds, self.chance)
-        self.names = [chr(ord("a") + place) for place in range(size)]
+        self.rng = random.Random(seed)
+        consensus.install_clock_and_rng(self.clock.seconds, self.rng)
+        self.names = [chr(ord("a") + number) for number in range(size)]
         self.wires = Wires()
         self.disks = {name: FaultyFileSystem() for name in self.names}
         self.engines, self.writers, self.fatal = {}, {}, []
@@ -205,7 +205,11 @@ class Cluster:
         self.cache_bytes = 1 << 12
         self.definitions = (LEADS,), (REST_API,)
         self.space = DiskSpace(100 << 30, 200 << 30)
-        self.pace, self.retention_us, self.segment_bytes = pace, retention_us, segment_bytes
+        self.checkpoint_growth, self.retention_us, self.segment_bytes = (
+            checkpoint_growth,
+            retention_us,
+            segment_bytes,
+        )
 
     @property
     def journals(self):
@@ -229,7 +233,7 @@ class Cluster:
                     FaultyBackend(disk), writers[2], pending_bytes_max=self.pending_bytes_max
                 ),
                 segment_bytes=self.segment_bytes,
-                cache_bytes=self.cache_bytes, monotonic_s=self.clock.seconds, random_bytes=self.chance.randbytes,
+                cache_bytes=self.cache_bytes, monotonic_s=self.clock.seconds, random_bytes=self.rng.randbytes,
             )  # fmt: skip
 
         alone = list(peers) == [name]
@@ -243,10 +247,10 @@ class Cluster:
         engine = RaftEngine(
             self.clock,
             lambda: 1_700_000_000_000_000 + int(self.clock.seconds() * 1e6),
-            self.chance,
+            self.rng,
             NodeIdentity(name, "leads", files_members),
             dependencies,
-            EngineLimits(5.0, 1 << 30, self.retention_us, checkpoints=self.pace),
+            EngineLimits(5.0, 1 << 30, self.retention_us, checkpoints=self.checkpoint_growth),
         )
         define = ApplyConfig(name, b"f" * 32, *self.definitions)
         engine.housekeeper.propose_until(
@@ -263,7 +267,7 @@ class Cluster:
             self.wires.leave(name)
             engine.scheduler.on_fatal_error(SystemError("crashed"))
             self.fatal.pop()
-            self.disks[name].crash(self.chance)
+            self.disks[name].crash(self.rng)
 
     def wipe(self, name):
         """Give a stopped member an empty disk."""
@@ -275,19 +279,19 @@ class Cluster:
         self.names.append(name)
         return self.start(name)
 
-    def enroll(self, name, through):
+    def add_member(self, name, through):
         self.engines[through].reconfiguration.add_member(name, f"{name}.example:2107")
         return self
 
-    def expel(self, name, through):
+    def remove_member(self, name, through):
         self.engines[through].reconfiguration.remove_member(name)
         return self
 
     def work(self):
         """Run the pending jobs of every disk that is not marked slow."""
         for name, writers in list(self.writers.items()):
-            for place, writer in enumerate(writers):
-                if name in self.slow or (name in self.slow_letters and place == 2):
+            for number, writer in enumerate(writers):
+                if name in self.slow or (name in self.slow_letters and number == 2):
                     writer.turn()
                 else:
                     writer.finish()
@@ -301,10 +305,10 @@ class Cluster:
             self.clock.advance(step)
         return self
 
-    def run_until(self, holds, seconds=10, step=0.01):
-        """Run until `holds()` is true; fail after `seconds`."""
+    def run_until(self, condition, seconds=10, step=0.01):
+        """Run until `condition()` is true; fail after `seconds`."""
         for _ in range(round(seconds / step)):
-            if holds():
+            if condition():
                 return self
             self.run(step, step)
         raise AssertionError(f"not within {seconds} s")
@@ -352,8 +356,8 @@ class Cluster:
         leader = self.engines[self.leader]
         letter_payloads = []
         for position in positions:
-            place = leader.ledger.locate_message(position)
-            message = leader.reader.read_message(place.index, place.offset)
+            location = leader.ledger.locate_message(position)
+            message = leader.reader.read_message(location.index, location.offset)
             letter_payloads.append(
                 DeadLetterPayload(position, "dead", "answer", 400, "no", 1, 0, 0, message)
             )

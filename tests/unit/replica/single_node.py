@@ -45,16 +45,16 @@ class FakeJournal:
         return self.log[index - self.first_index]
 
     def entries(self, from_index, bytes_max):
-        taken, size = [], 0
+        found, size = [], 0
         for index in range(from_index, self.last_index + 1):
-            if taken and index in self.damaged:
+            if found and index in self.damaged:
                 break
             entry = self.entry(index)
             size += len(entry[0])
-            if taken and size > bytes_max:
+            if found and size > bytes_max:
                 break
-            taken.append(entry)
-        return taken
+            found.append(entry)
+        return found
 
     def term_at(self, index):
         assert self.first_index <= index <= self.last_index
@@ -114,14 +114,14 @@ class Member:
         consensus.install_clock_and_rng(self.clock.seconds, random.Random(7))
         self.journal = journal or FakeJournal()
         self.sent, self.applied, self.learners = [], [], set()
-        self.wanted, self.holes, self.full = [], [], set()
+        self.snapshot_requests, self.holes, self.full = [], [], set()
         self.forgotten = []
         self.members = {"a", *others}
         self.config = SimpleNamespace(index=config[0], term=config[1])
         self.is_log_intact = True
         self.membership = self.state_machine = self
         self.waiting = set(others)
-        self.applies = self.letters = self.takes = True
+        self.applies = self.letters = self.can_append = True
         self.raft = RaftConsensus(
             "a", self.journal, self, self, applied_index=applied_index, batch_delay_s=batch_delay_s
         )
@@ -155,7 +155,7 @@ class Member:
         return self.applies
 
     def can_append_as_follower(self):
-        return self.takes
+        return self.can_append
 
     def has_all_dead_letter_payloads(self):
         return self.letters
@@ -170,7 +170,7 @@ class Member:
         return 0
 
     def on_follower_needs_snapshot(self, name):
-        self.wanted.append(name)
+        self.snapshot_requests.append(name)
 
     def on_follower_lost_entries(self, name, last_index, had_index):
         self.forgotten.append((name, last_index, had_index))
@@ -198,22 +198,22 @@ class Member:
         self.raft.tick()
         return self
 
-    def take(self, kind, name=None):
+    def pop_sent(self, kind, name=None):
         """Remove and return the sent messages of one type, optionally only those to `name`."""
 
-        def fits(one):
-            return isinstance(one[1], kind) and name in {None, one[0]}
+        def fits(sent_message):
+            return isinstance(sent_message[1], kind) and name in {None, sent_message[0]}
 
-        taken = [one for one in self.sent if fits(one)]
-        self.sent = [one for one in self.sent if not fits(one)]
-        return taken
+        found = [sent_message for sent_message in self.sent if fits(sent_message)]
+        self.sent = [sent_message for sent_message in self.sent if not fits(sent_message)]
+        return found
 
     def wait(self, seconds):
         self.clock.advance(seconds)
         self.raft.tick()
         return self
 
-    def expel(self, name):
+    def remove_member(self, name):
         """Apply a configuration change that removes `name`."""
         self.members.discard(name)
         self.config.index += 1
@@ -229,16 +229,16 @@ class Member:
         self.raft.receive_message(leader, message)
         return self
 
-    def stand(self):
+    def campaign(self):
         """Win the pre-vote and become a candidate whose own vote is durable."""
         self.wait(2)
-        for name, question in self.take(PreVote):
-            answer = PreVoteResponse(question.term, granted=True, commit_index=1, commit_term=0)
-            self.raft.receive_message(name, answer)
+        for name, request in self.pop_sent(PreVote):
+            response = PreVoteResponse(request.term, granted=True, commit_index=1, commit_term=0)
+            self.raft.receive_message(name, response)
         return self.wait(0.01).sync()
 
     def lead(self):
-        self.stand()
+        self.campaign()
         self.raft.receive_message("b", VoteGranted(term=self.raft.term))
         return self.sync()
 

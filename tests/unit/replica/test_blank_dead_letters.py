@@ -20,7 +20,7 @@ from crowd.model.tombstone import erase_payloads_in_command
 from crowd.node.storage_alerts import local_storage_report, storage_alerts
 from crowd.peers.wire import EntryFetched, TimeoutNow
 from crowd.raft.interfaces import REGULAR
-from tests.unit.replica.cluster import BRISK
+from tests.unit.replica.cluster import FREQUENT_CHECKPOINTS
 from tests.unit.replica.test_erasure import SECRET, begin, command_at, files_containing, settled
 
 ORDER = b"\x88an unrelated order" * 4
@@ -48,7 +48,7 @@ def blank_like_release_0_3(cluster, *names):
 
 def with_released_dead_letter():
     """Return a cluster whose logs still have released entries: `SECRET`, then dead letter 1."""
-    cluster = begin(pace=BRISK, segment_bytes=1 << 20)
+    cluster = begin(checkpoint_growth=FREQUENT_CHECKPOINTS, segment_bytes=1 << 20)
     for engine in cluster.engines.values():
         engine.ledger.position_index._chunk_rows = 8
     cluster.fill(1, SECRET).make_new_letters(1, ORDER)

@@ -18,7 +18,7 @@ from crowd.storage.compaction import (
     LogGrowthPerCheckpoint,
 )
 from tests.unit.ledger.history import row_count
-from tests.unit.replica.cluster import BRISK, Cluster
+from tests.unit.replica.cluster import FREQUENT_CHECKPOINTS, Cluster
 
 
 def checkpoint(index, *, last_position=None, log_time_us=0, size_bytes=100):
@@ -72,9 +72,9 @@ class Log:
         return b"\x00command", index, 1
 
 
-def compaction(*checkpoints, pace=LogGrowthPerCheckpoint(10, 1000), retention_us=0):  # noqa: B008
+def compaction(*checkpoints, checkpoint_growth=LogGrowthPerCheckpoint(10, 1000), retention_us=0):  # noqa: B008
     return LogCompactor(
-        State(), Log(), Store(*checkpoints), interval=pace, retention_us=retention_us
+        State(), Log(), Store(*checkpoints), interval=checkpoint_growth, retention_us=retention_us
     )
 
 
@@ -202,7 +202,7 @@ def test_newest_checkpoint_is_not_released():
 
 @pytest.fixture
 def cluster():
-    return Cluster(pace=BRISK).start().run(4)
+    return Cluster(checkpoint_growth=FREQUENT_CHECKPOINTS).start().run(4)
 
 
 def test_log_is_compacted_up_to_base_checkpoint_on_every_node(cluster):
@@ -233,7 +233,9 @@ def test_i3_needed_messages_are_readable_after_compaction(cluster):
 
 
 def test_retention_keeps_settled_messages():
-    cluster = Cluster(pace=BRISK, retention_us=60_000_000).start().run(4)
+    cluster = (
+        Cluster(checkpoint_growth=FREQUENT_CHECKPOINTS, retention_us=60_000_000).start().run(4)
+    )
     cluster.fill(30).settle().fill(30).settle().run(2)
     assert {journal.first_index for journal in cluster.journals.values()} == {1}
     # The first checkpoint then becomes the base; a newer one must also outlive the retention.
@@ -255,11 +257,11 @@ def test_i7_log_and_ledger_size_are_independent_of_message_count(cluster):
 def test_i5_checkpoint_timing_does_not_affect_ledger_digest():
     cluster = Cluster()
     for name, pace in (
-        ("a", BRISK),
+        ("a", FREQUENT_CHECKPOINTS),
         ("b", LogGrowthPerCheckpoint(17, 1 << 20)),
         ("c", LogGrowthPerCheckpoint()),
     ):
-        cluster.pace = pace
+        cluster.checkpoint_growth = pace
         cluster.start(name)
     cluster.run(4).fill(70).converge()
     taken = [{one.index for one in e.store.checkpoints} for e in cluster.engines.values()]
@@ -401,7 +403,7 @@ def test_low_disk_forces_no_checkpoints_while_messages_arrive():
 @pytest.mark.parametrize("size", [1, 3])
 def test_i7_completely_full_disk_is_compacted_to_newest_checkpoint(size):
     """No further checkpoint fits, so there is no other way to free space, even after a restart."""
-    cluster = Cluster(size=size, pace=BRISK).start().run(4)
+    cluster = Cluster(size=size, checkpoint_growth=FREQUENT_CHECKPOINTS).start().run(4)
     cluster.fill(60).run(1)
     cluster.space = DiskSpace(0, 200 << 30)
     cluster.crash(*cluster.names)

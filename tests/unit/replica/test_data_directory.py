@@ -3,13 +3,13 @@
 import pytest
 
 from crowd.model.errors import CorruptDataError
-from tests.unit.replica.cluster import BRISK, Cluster
+from tests.unit.replica.cluster import FREQUENT_CHECKPOINTS, Cluster
 
 
 @pytest.fixture
 def cluster():
     """Three members with checkpoints and compacted logs."""
-    return Cluster(pace=BRISK).start().run(4).compact().fill(15).run(1)
+    return Cluster(checkpoint_growth=FREQUENT_CHECKPOINTS).start().run(4).compact().fill(15).run(1)
 
 
 def files(cluster, name, *suffixes):
@@ -49,7 +49,7 @@ def test_restart_applies_only_entries_above_checkpoint(cluster):
 
 
 def test_i5_restart_with_and_without_checkpoint_yields_same_ledger():
-    cluster = Cluster(pace=BRISK).start().run(4).fill(40).converge()
+    cluster = Cluster(checkpoint_growth=FREQUENT_CHECKPOINTS).start().run(4).fill(40).converge()
     with_one, without = cluster.followers
     for name in (with_one, without):
         cluster.crash(name)
@@ -94,7 +94,7 @@ def test_compacted_log_without_any_checkpoint_prevents_startup(cluster):
 
 
 def test_complete_log_starts_without_intact_checkpoint():
-    cluster = Cluster(pace=BRISK).start().run(4).fill(40)
+    cluster = Cluster(checkpoint_growth=FREQUENT_CHECKPOINTS).start().run(4).fill(40)
     name = cluster.followers[0]
     assert cluster.journals[name].first_index == 1
     cluster.crash(name)
@@ -105,7 +105,12 @@ def test_complete_log_starts_without_intact_checkpoint():
 
 def test_log_ending_below_checkpoint_prevents_startup():
     """Entries are durable before a checkpoint covers them, so some have been lost."""
-    cluster = Cluster(pace=BRISK, segment_bytes=1 << 20).start().run(4).fill(5)
+    cluster = (
+        Cluster(checkpoint_growth=FREQUENT_CHECKPOINTS, segment_bytes=1 << 20)
+        .start()
+        .run(4)
+        .fill(5)
+    )
     name = cluster.followers[0]
     (path,) = files(cluster, name, ".segment")
     early = bytes(cluster.disks[name].inodes[path].disk)
@@ -158,8 +163,8 @@ def test_all_members_restart_from_their_checkpoints(cluster):
 @pytest.mark.long
 def test_cluster_survives_power_loss_during_checkpoints_and_compaction(seed):
     """Checks I1 and I5."""
-    cluster = Cluster(seed=seed, pace=BRISK).start().run(4)
-    chance = cluster.chance
+    cluster = Cluster(seed=seed, checkpoint_growth=FREQUENT_CHECKPOINTS).start().run(4)
+    chance = cluster.rng
     for _ in range(12):
         cluster.fill(8).settle().run(chance.choice([0.1, 0.6]))
         victims = chance.sample(sorted(cluster.engines), chance.randrange(1, 4))

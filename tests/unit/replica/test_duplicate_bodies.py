@@ -11,14 +11,14 @@ from crowd.model.idempotency import EVENT_REQUEST_DIGEST
 from crowd.model.message import encode_message_fields
 from crowd.replica.duplicate_bodies import READ_BYTES_PER_S
 from crowd.replica.status import build_status_document
-from tests.unit.replica.cluster import BRISK, Cluster
+from tests.unit.replica.cluster import FREQUENT_CHECKPOINTS, Cluster
 
 EVENT = b"e" * 16 + EVENT_REQUEST_DIGEST
 
 
 @pytest.fixture
 def cluster():
-    cluster = Cluster(pace=BRISK)
+    cluster = Cluster(checkpoint_growth=FREQUENT_CHECKPOINTS)
     return cluster.start().run_until(lambda: cluster.leader).run(0.5)
 
 

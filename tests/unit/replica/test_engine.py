@@ -102,7 +102,7 @@ def test_i1_follower_acknowledges_only_durable_entries(cluster):
 
     cluster.wires.send = watched
     for turn in range(30):
-        cluster.slow = {name for name in cluster.names if cluster.chance.random() < 0.4}
+        cluster.slow = {name for name in cluster.names if cluster.rng.random() < 0.4}
         cluster.post(cluster.names[turn % 3])
         cluster.run(0.1)
     assert claims
@@ -385,7 +385,7 @@ def test_single_node_persists_final_proposals_before_stopping():
     cluster.run_until(lambda: ended)
     assert ended == [None]
     del cluster.engines[name], cluster.writers[name]
-    cluster.disks[name].crash(cluster.chance)
+    cluster.disks[name].crash(cluster.rng)
     cluster.start(name).run(2)
     assert cluster.engines[name].ledger.delivery_watermark(1) == 3
 
@@ -517,7 +517,7 @@ def test_malformed_forwarded_proposal_is_not_appended(cluster):
 def test_kills_partitions_and_slow_disks_lose_nothing(seed):
     """Checks I1, I2 and I5 under seeded faults; every acknowledged position must survive."""
     cluster = Cluster(seed=seed).start().run(4)
-    chance, acknowledged = cluster.chance, []
+    chance, acknowledged = cluster.rng, []
     for turn in range(150):
         fault = chance.random()
         if fault < 0.06 and len(cluster.engines) == 3:

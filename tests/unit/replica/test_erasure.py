@@ -25,7 +25,7 @@ from crowd.peers.wire import EntryFetched
 from crowd.raft.interfaces import REGULAR
 from crowd.storage.erasure import REPAIR_TIMEOUT_S, _LogErasurePass
 from tests.unit.ledger.test_model import STEP, play
-from tests.unit.replica.cluster import BRISK, Cluster
+from tests.unit.replica.cluster import FREQUENT_CHECKPOINTS, Cluster
 
 SECRET = b"\x88ana@example.com" * 8
 
@@ -117,7 +117,7 @@ def test_offline_node_erases_message_after_restart():
 @pytest.mark.parametrize("lacked", [True, False])
 def test_node_applying_already_erased_entries_converges(lacked):
     """A node that catches up or restarts applies blanked messages before the Erase command."""
-    cluster = begin(pace=BRISK)
+    cluster = begin(checkpoint_growth=FREQUENT_CHECKPOINTS)
     late = cluster.followers[0]
     if lacked:
         cluster.wires.partition(late)
@@ -159,7 +159,7 @@ def test_erasure_during_rewrite_does_not_make_sweep_skip_entries():
 
 def test_checkpoint_does_not_cover_unfinished_erasure():
     """A node that crashes during the erasure therefore repeats it."""
-    cluster = begin("a", size=1, pace=BRISK)
+    cluster = begin("a", size=1, checkpoint_growth=FREQUENT_CHECKPOINTS)
     cluster.fill(3, SECRET)
     engine = cluster.engines["a"]
     engine.journal.overwrite_entry = lambda entry, done: None  # a stalled disk
@@ -215,7 +215,7 @@ def command_at(engine, index):
 
 def test_erasing_released_message_erases_all_released_entries():
     """The message's entry is no longer known, and released entries are no longer needed."""
-    cluster = begin(pace=BRISK, segment_bytes=1 << 20)
+    cluster = begin(checkpoint_growth=FREQUENT_CHECKPOINTS, segment_bytes=1 << 20)
     for engine in cluster.engines.values():
         engine.ledger.position_index._chunk_rows = 8
     cluster.fill(1, SECRET)

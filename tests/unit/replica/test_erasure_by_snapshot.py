@@ -11,7 +11,7 @@ from crowd.admin.api.erase import has_pending_erasure
 from crowd.peers.wire import AppendEntries, AppendResponse
 from crowd.raft.interfaces import REGULAR
 from crowd.storage.journal.write_buffer import BATCH_BYTES_MAX
-from tests.unit.replica.cluster import BRISK
+from tests.unit.replica.cluster import FREQUENT_CHECKPOINTS
 from tests.unit.replica.test_blank_dead_letters import ORDER
 from tests.unit.replica.test_erasure import SECRET, begin, erase, files_containing
 from tests.unit.replica.test_snapshots import pieces
@@ -19,7 +19,7 @@ from tests.unit.replica.test_snapshots import pieces
 
 def erase_while_away():
     """Return a cluster that has released an erasure, and the stopped member that missed it."""
-    cluster = begin(pace=BRISK, segment_bytes=1 << 20)
+    cluster = begin(checkpoint_growth=FREQUENT_CHECKPOINTS, segment_bytes=1 << 20)
     cluster.make_new_letters(1, SECRET)
     cluster.make_new_letters(1, ORDER)
     away = cluster.followers[0]

@@ -135,10 +135,10 @@ def test_rotating_disk_stalls_lose_no_acknowledged_message(seed):
     cluster = Cluster(seed=seed).start().run(4)
     outcomes = []
     for _ in range(4):
-        stalled = cluster.chance.choice(cluster.names)
+        stalled = cluster.rng.choice(cluster.names)
         cluster.slow = {stalled}
         for _ in range(20):
-            outcomes.append(cluster.post(cluster.chance.choice(cluster.names)))
+            outcomes.append(cluster.post(cluster.rng.choice(cluster.names)))
             cluster.run(0.2)
         cluster.slow = set()
         cluster.run(1)

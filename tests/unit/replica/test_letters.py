@@ -6,7 +6,7 @@ from crowd.model.command import PurgeDeadLetters
 from crowd.model.errors import StorageFailedError
 from crowd.peers.wire import AppendResponse, DeadLetterFetched
 from crowd.storage.dead_letters.interfaces import StoredPayload
-from tests.unit.replica.cluster import BRISK, Cluster
+from tests.unit.replica.cluster import FREQUENT_CHECKPOINTS, Cluster
 from tests.unit.replica.single_node import Member
 
 BODY = b"letter" * 50
@@ -15,7 +15,7 @@ BODY = b"letter" * 50
 @pytest.fixture
 def cluster():
     """Three members with frequent checkpoints."""
-    return Cluster(pace=BRISK).start().run(4)
+    return Cluster(checkpoint_growth=FREQUENT_CHECKPOINTS).start().run(4)
 
 
 def hold(cluster, kind=DeadLetterFetched):
@@ -218,7 +218,7 @@ def test_corrupt_table_is_refetched_entirely(cluster):
 
 
 def test_single_node_withholds_corrupt_letter_and_still_compacts():
-    cluster = Cluster(1, pace=BRISK).start("a", peers=["a"]).run(2)
+    cluster = Cluster(1, checkpoint_growth=FREQUENT_CHECKPOINTS).start("a", peers=["a"]).run(2)
     (number,) = cluster.make_new_letters(1)
     sha256, message = cluster.disks["a"].letters[number]
     cluster.disks["a"].letters[number] = StoredPayload(sha256, message[:-1] + b"!")
@@ -292,4 +292,4 @@ def test_append_response_reports_whether_all_letters_are_stored(has):
     member = Member()
     member.letters = has
     member.append(entry(2)).sync()
-    assert {answer.has_all_payloads for _, answer in member.take(AppendResponse)} == {has}
+    assert {answer.has_all_payloads for _, answer in member.pop_sent(AppendResponse)} == {has}

@@ -12,7 +12,7 @@ from crowd.storage.repair.peer_repair import (
     REREAD_INTERVAL_S,
     CorruptEntryFetcher,
 )
-from tests.unit.replica.cluster import BRISK, Cluster
+from tests.unit.replica.cluster import FREQUENT_CHECKPOINTS, Cluster
 from tests.unit.replica.single_node import FakeJournal, Member
 
 
@@ -221,7 +221,7 @@ def test_d9_leader_with_corrupt_unreplicated_entry_is_replaced(cluster):
 
 
 def test_d9_compaction_clears_pending_repair():
-    cluster = Cluster(pace=BRISK).start().run(4)
+    cluster = Cluster(checkpoint_growth=FREQUENT_CHECKPOINTS).start().run(4)
     for number in range(40):
         cluster.fill(1, needle(number))
     name = cluster.followers[0]
@@ -241,7 +241,7 @@ def test_d9_random_corruption_is_repaired_under_load(seed):
     cluster = Cluster(seed=seed).start().run(4)
     for number in range(60):
         cluster.fill(1, needle(number))
-    chance = cluster.chance
+    chance = cluster.rng
     for _ in range(10):
         damage(cluster, chance.choice(cluster.names), chance.randrange(30))
         for name in cluster.names:
@@ -273,11 +273,11 @@ def test_member_with_corrupt_entry_sends_no_prevote():
     member.is_log_intact = False
     for _ in range(20):
         member.wait(1)
-    assert member.take(PreVote) == []
+    assert member.pop_sent(PreVote) == []
     member.is_log_intact = True
     for _ in range(3):
         member.wait(1)
-    assert member.take(PreVote)
+    assert member.pop_sent(PreVote)
 
 
 class Node:
@@ -448,7 +448,7 @@ def test_bad_sector_is_repaired_from_peer_and_is_not_fatal(cluster, place):
 
 
 def test_bad_sector_in_newest_checkpoint_falls_back_to_previous():
-    cluster = Cluster(pace=BRISK).start().run(4).fill(40).run(1)
+    cluster = Cluster(checkpoint_growth=FREQUENT_CHECKPOINTS).start().run(4).fill(40).run(1)
     name = cluster.followers[0]
     store = cluster.engines[name].store
     cluster.crash(name)

@@ -12,7 +12,7 @@ from crowd.model.idempotency import DuplicateOfStoredMessage, pack_idempotency_k
 from crowd.peers.wire import ForwardedKeyedProposal, ForwardedProposal
 from crowd.replica.proposer import RESEND_S
 from crowd.replica.recent_rejections import KEYS_MAX
-from tests.unit.replica.cluster import BRISK, Cluster
+from tests.unit.replica.cluster import FREQUENT_CHECKPOINTS, Cluster
 
 KEY, OTHER_KEY = b"k" * 32, b"o" * 32
 
@@ -129,7 +129,7 @@ def test_new_leader_drops_the_attempt_before_it_has_applied_the_rejection(rig):
 
 
 def test_leader_that_restarted_from_a_checkpoint_drops_the_attempt():
-    rig = Rig(pace=BRISK)
+    rig = Rig(checkpoint_growth=FREQUENT_CHECKPOINTS)
     rig.abandon_first_attempt()
     rig.store_and_reject()
     rig.fill(25).run(1)
@@ -175,7 +175,7 @@ def test_attempt_that_waited_in_a_worker_or_for_validation_is_refused(rig):
 
 
 def test_node_that_learns_of_the_rejection_from_a_snapshot_refuses_the_attempt():
-    rig = Rig(pace=BRISK, segment_bytes=4096)
+    rig = Rig(checkpoint_growth=FREQUENT_CHECKPOINTS, segment_bytes=4096)
     slow = rig.engines[rig.slow_node]
     rig.wires.partition(rig.slow_node)
     received_s = rig.clock.seconds()

@@ -7,7 +7,7 @@ import pytest
 from crowd.model.command import AddMember, PromoteLearner, RemoveMember
 from crowd.peers.wire import PreVote, PreVoteResponse, RequestVote, TimeoutNow, VoteGranted
 from crowd.raft.interfaces import Role
-from tests.unit.replica.cluster import BRISK, Cluster
+from tests.unit.replica.cluster import FREQUENT_CHECKPOINTS, Cluster
 from tests.unit.replica.single_node import FakeJournal, Member
 
 
@@ -23,7 +23,7 @@ def voters(cluster):
 
 def add(cluster, name, through=None):
     """Start a node and request its addition to the cluster."""
-    return cluster.add(name).enroll(name, through or cluster.leader)
+    return cluster.add(name).add_member(name, through or cluster.leader)
 
 
 def under_load(cluster, seconds):
@@ -47,7 +47,7 @@ def test_a_cluster_grows_from_one_to_two_to_three():
     cluster = Cluster(size=1).start().run(2).fill(5)
     cluster.crash("a")
     cluster.start("a", peers=["a", "b"]).run(2)
-    cluster.add("b").enroll("b", "a").run(3)
+    cluster.add("b").add_member("b", "a").run(3)
     assert voters(cluster) == {"a", "b"}
     cluster.fill(5)
     add(cluster, "c").run(3)
@@ -58,17 +58,17 @@ def test_a_cluster_grows_from_one_to_two_to_three():
 
 
 def test_compacted_single_node_adds_member_by_snapshot():
-    cluster = Cluster(size=1, pace=BRISK).start().run(2).compact()
+    cluster = Cluster(size=1, checkpoint_growth=FREQUENT_CHECKPOINTS).start().run(2).compact()
     cluster.crash("a")
     cluster.start("a", peers=["a", "b"]).run(2)
-    cluster.add("b").enroll("b", "a").run(5)
+    cluster.add("b").add_member("b", "a").run(5)
     assert voters(cluster) == {"a", "b"}
     assert cluster.journals["b"].first_index > 1
     cluster.converge()
 
 
 def test_a_fourth_member_joins_under_load(cluster):
-    cluster.add("d").enroll("d", cluster.followers[0])
+    cluster.add("d").add_member("d", cluster.followers[0])
     outcomes = under_load(cluster, 4)
     cluster.run(1)
     all_accepted(outcomes)
@@ -99,7 +99,7 @@ def test_new_member_is_promoted_only_after_catching_up(cluster):
 
 def test_removed_member_learns_of_removal_and_does_not_disrupt(cluster):
     gone = cluster.followers[0]
-    cluster.expel(gone, cluster.followers[1]).run(3)
+    cluster.remove_member(gone, cluster.followers[1]).run(3)
     assert voters(cluster) == set(cluster.names) - {gone}
     assert cluster.engines[gone].role == "outsider"
     term = cluster.engines[cluster.leader].raft.term
@@ -111,7 +111,7 @@ def test_removed_member_learns_of_removal_and_does_not_disrupt(cluster):
 
 def test_leader_transfers_leadership_before_its_removal(cluster):
     leader, before = cluster.leader, len(cluster.wires.sent)
-    cluster.expel(leader, cluster.followers[0])
+    cluster.remove_member(leader, cluster.followers[0])
     outcomes = under_load(cluster, 3)
     handed = [one for one, _, m in cluster.wires.sent[before:] if isinstance(m, TimeoutNow)]
     assert handed[0] == leader
@@ -127,7 +127,7 @@ def test_leader_transfers_leadership_before_its_removal(cluster):
 def test_a_cluster_shrinks_to_one(cluster):
     for _ in range(2):
         gone = cluster.followers[0]
-        cluster.expel(gone, cluster.leader).run(3)
+        cluster.remove_member(gone, cluster.leader).run(3)
         cluster.crash(gone)
     assert len(voters(cluster)) == 1
     cluster.fill(5)
@@ -135,7 +135,7 @@ def test_a_cluster_shrinks_to_one(cluster):
 
 def test_the_last_voter_cannot_be_removed():
     cluster = Cluster(size=1).start().run(2)
-    cluster.expel("a", "a").run(5)
+    cluster.remove_member("a", "a").run(5)
     assert cluster.engines["a"].ledger.members.keys() == {"a"}
     cluster.fill(3)
 
@@ -143,7 +143,7 @@ def test_the_last_voter_cannot_be_removed():
 def test_a_dead_member_is_replaced(cluster):
     dead = cluster.followers[0]
     cluster.crash(dead)
-    cluster.expel(dead, cluster.leader).run(2)
+    cluster.remove_member(dead, cluster.leader).run(2)
     add(cluster, "d").run(4)
     assert voters(cluster) == set(cluster.names) - {dead}
     cluster.fill(3).converge()
@@ -192,9 +192,9 @@ def test_d14_concurrent_changes_are_serialized(cluster):
     one, two = cluster.followers
     cluster.add("d")
     cluster.add("e")
-    cluster.enroll("d", one)
-    cluster.enroll("e", two)
-    cluster.expel(one, two)
+    cluster.add_member("d", one)
+    cluster.add_member("e", two)
+    cluster.remove_member(one, two)
     cluster.run(8)
     assert voters(cluster) == set(cluster.names) - {one}
     found = steps(cluster)
@@ -203,8 +203,8 @@ def test_d14_concurrent_changes_are_serialized(cluster):
 
 def test_d14_conflicting_add_and_remove_requests_terminate(cluster):
     one, two = cluster.followers
-    cluster.add("d").enroll("d", one)
-    cluster.expel("d", two)
+    cluster.add("d").add_member("d", one)
+    cluster.remove_member("d", two)
     cluster.run(10)
     count = len(cluster.changes(cluster.leader))
     cluster.run(10)
@@ -264,11 +264,11 @@ def test_d14_restart_uses_last_durable_configuration(cluster):
 def test_completed_removal_is_not_repeated_after_member_is_readded(cluster):
     one, two = cluster.followers
     add(cluster, "d").run(3)
-    cluster.expel("d", one)
+    cluster.remove_member("d", one)
     cluster.run_until(
         lambda: not any("d" in cluster.engines[n].ledger.members for n in (one, two)), step=0.001
     )
-    cluster.enroll("d", two).run(6)
+    cluster.add_member("d", two).run(6)
     assert voters(cluster) == {"a", "b", "c", "d"}
 
 
@@ -276,13 +276,13 @@ def test_completed_removal_is_not_repeated_after_member_is_readded(cluster):
 @pytest.mark.long
 def test_d14_cluster_converges_after_power_loss_during_change(seed):
     cluster = Cluster(seed=seed).start().run(4).fill(3)
-    cluster.add("d").enroll("d", cluster.leader)
+    cluster.add("d").add_member("d", cluster.leader)
     for _ in range(4):
-        cluster.run(cluster.chance.choice([0.01, 0.03, 0.1, 0.3]), step=0.005)
+        cluster.run(cluster.rng.choice([0.01, 0.03, 0.1, 0.3]), step=0.005)
         cluster.crash(*cluster.engines)
-        cluster.start().run(cluster.chance.choice([0.5, 1.5]))
+        cluster.start().run(cluster.rng.choice([0.5, 1.5]))
     cluster.run(4)
-    cluster.enroll("d", cluster.leader).run(6)
+    cluster.add_member("d", cluster.leader).run(6)
     assert voters(cluster) == {"a", "b", "c", "d"}
     cluster.fill(2).converge()
 
@@ -291,8 +291,8 @@ def test_d14_cluster_converges_after_power_loss_during_change(seed):
 @pytest.mark.long
 def test_d14_membership_changes_under_faults_lose_nothing(seed):
     """Checks I1 and I5 under partitions, stalled disks and power loss."""
-    cluster = Cluster(seed=seed, pace=BRISK).start().run(4)
-    chance, acknowledged = cluster.chance, []
+    cluster = Cluster(seed=seed, checkpoint_growth=FREQUENT_CHECKPOINTS).start().run(4)
+    chance, acknowledged = cluster.rng, []
     cluster.add("d")
     for turn in range(80):
         fault = chance.random()
@@ -314,9 +314,9 @@ def test_d14_membership_changes_under_faults_lose_nothing(seed):
         elif fault < 0.52 and "d" in cluster.engines:
             through = chance.choice([name for name in living if name != "d"])
             if chance.random() < 0.5:
-                cluster.enroll("d", through)
+                cluster.add_member("d", through)
             else:
-                cluster.expel("d", through)
+                cluster.remove_member("d", through)
         for name in sorted(cluster.engines):
             body = b"%d-%s" % (turn, name.encode())
             acknowledged.append((body, cluster.post(name, body)))
@@ -328,7 +328,7 @@ def test_d14_membership_changes_under_faults_lose_nothing(seed):
     if down:
         cluster.start(*down)
     cluster.run(10)
-    cluster.enroll("d", cluster.leader).run(10)
+    cluster.add_member("d", cluster.leader).run(10)
     assert voters(cluster) == {"a", "b", "c", "d"}
     cluster.converge()
     engine = cluster.engines[cluster.leader]
@@ -349,12 +349,12 @@ def test_d14_vote_is_refused_to_candidate_with_older_configuration():
         "b", RequestVote(term=3, last_index=20, last_term=2, config_index=8)
     )
     member.sync()
-    assert member.take(VoteGranted) == []
+    assert member.pop_sent(VoteGranted) == []
     member.raft.receive_message(
         "b", RequestVote(term=4, last_index=20, last_term=2, config_index=9)
     )
     member.sync()
-    assert member.take(VoteGranted) == [("b", VoteGranted(term=4))]
+    assert member.pop_sent(VoteGranted) == [("b", VoteGranted(term=4))]
 
 
 def test_d14_prevote_is_refused_to_candidate_with_older_configuration():
@@ -364,7 +364,7 @@ def test_d14_prevote_is_refused_to_candidate_with_older_configuration():
         member.raft.receive_message(
             "b", PreVote(term=9, last_index=20, last_term=2, config_index=config_index)
         )
-        ((_, response),) = member.take(PreVoteResponse)
+        ((_, response),) = member.pop_sent(PreVoteResponse)
         assert response.granted is granted
 
 
@@ -402,16 +402,16 @@ def test_d14_demoted_leader_steps_down():
     member.raft.on_config_changed()
     assert member.raft.role is Role.FOLLOWER
     member.wait(10)
-    assert member.take(PreVote) == []
+    assert member.pop_sent(PreVote) == []
 
 
 @pytest.mark.parametrize(("voter", "gone"), [("d", "d"), ("b", "a"), ("b", "c")])
 def test_d14_configuration_change_discards_collected_votes(voter, gone):
     """Removing any member would otherwise turn two votes of four into a majority of three."""
-    member = Member(("b", "c", "d")).stand()
+    member = Member(("b", "c", "d")).campaign()
     member.raft.receive_message(voter, VoteGranted(term=member.raft.term))
     assert member.raft.role is Role.CANDIDATE
-    member.expel(gone).sync()
+    member.remove_member(gone).sync()
     assert member.raft.role is Role.FOLLOWER
     member.raft.receive_message("b", VoteGranted(term=member.raft.term))  # already in flight
     member.raft.receive_message("c", VoteGranted(term=member.raft.term))
@@ -419,10 +419,10 @@ def test_d14_configuration_change_discards_collected_votes(voter, gone):
 
 
 def test_d14_candidate_restarts_prevote_after_configuration_change():
-    member = Member(("b", "c", "d")).stand()
+    member = Member(("b", "c", "d")).campaign()
     term = member.raft.term
-    member.expel("d").sync()
-    requests = member.take(PreVote)
+    member.remove_member("d").sync()
+    requests = member.pop_sent(PreVote)
     assert [(name, request.term, request.config_index) for name, request in requests] == [
         ("b", term + 1, 1), ("c", term + 1, 1),
     ]  # fmt: skip
@@ -437,10 +437,10 @@ def test_d14_candidate_restarts_prevote_after_configuration_change():
 @pytest.mark.parametrize("gone", ["a", "d"])
 def test_d14_configuration_change_discards_collected_prevotes(gone):
     member = Member(("b", "c", "d")).wait(2)
-    ((_, request), *_) = member.take(PreVote)
+    ((_, request), *_) = member.pop_sent(PreVote)
     response = PreVoteResponse(request.term, granted=True, commit_index=1, commit_term=0)
     member.raft.receive_message("d", response)
-    member.expel(gone).wait(0.01)
+    member.remove_member(gone).wait(0.01)
     assert member.raft.role is Role.FOLLOWER
 
 

@@ -16,14 +16,14 @@ from crowd.replica.dependencies import DiskSpace
 from crowd.replica.relocation import HEADROOM_BYTES
 from crowd.storage.journal.metadata_file import read_both_metadata_copies
 from crowd.storage.repair.salvage_plan import CorruptLogSalvager, IntactCheckpoint
-from tests.unit.replica.cluster import BRISK, Cluster
+from tests.unit.replica.cluster import FREQUENT_CHECKPOINTS, Cluster
 
 FIRST, SECOND = b"the first straggler", b"the second straggler"
 
 
 def started(size=3, *, log_format=3, **more):
     """Return a cluster in which positions 1 and 2 are pending."""
-    cluster = Cluster(size, **{"pace": BRISK, **more}).start().run(4)
+    cluster = Cluster(size, **{"checkpoint_growth": FREQUENT_CHECKPOINTS, **more}).start().run(4)
     assert cluster.engines[cluster.leader].try_propose(UpgradeLogFormat(log_format))
     return cluster.fill(1, FIRST).fill(1, SECOND)
 

@@ -17,7 +17,7 @@ from crowd.model.command import (
     RemoveConsumer,
     encode_command,
 )
-from tests.unit.replica.cluster import BRISK, REST_API
+from tests.unit.replica.cluster import FREQUENT_CHECKPOINTS, REST_API
 from tests.unit.replica.test_erasure import begin, erase, files_containing, settled
 
 TEXT = "ana.müller@example.com"
@@ -52,7 +52,7 @@ def cancel(cluster):
 @pytest.fixture
 def cluster():
     """Three nodes with a running replay of three messages."""
-    cluster = begin(pace=BRISK, segment_bytes=1 << 20)
+    cluster = begin(checkpoint_growth=FREQUENT_CHECKPOINTS, segment_bytes=1 << 20)
     cluster.fill(3)
     propose(cluster, request())
     assert segments_with_text(cluster) == {"a", "b", "c"}

@@ -67,17 +67,17 @@ def test_salvage_keeps_all_intact_messages(seed, size_bytes):
 def test_salvage_interrupted_by_crash_can_be_repeated(seed):
     """A partly salvaged log is refused at startup."""
     log = Log(seed).live(150)
-    log.damage(log.chance.choice((16, 3000)))
+    log.damage(log.rng.choice((16, 3000)))
     log.damage(16)
     salvage = log.salvage()
     losses = salvage.assess_losses()
-    log.disk.steps_left = log.chance.randrange(12)
+    log.disk.steps_left = log.rng.randrange(12)
     with contextlib.suppress(PowerCutError):
         salvage.rewrite_without_lost_entries(lambda *_: None)
     log.disk.steps_left = None
-    log.disk.crash(log.chance)
+    log.disk.crash(log.rng)
     try:
-        recover(log.disk, log.directory, log.memory)
+        recover(log.disk, log.directory, log.metadata)
     except CorruptDataError:
         again = log.salvage()
         left = again.assess_losses().undelivered_messages
@@ -127,7 +127,7 @@ def test_compacted_log_is_salvaged(seed, is_restored):
     log.checkpoints.pop()
     log.journal.deleteEntriesTo(log.checkpoints[0].index - log.journal.first_index)
     log.stop()
-    assert is_restored or log.memory.first_segment > 1
+    assert is_restored or log.metadata.first_segment > 1
     log.damage(4096)
     salvage = log.salvage()
     losses = salvage.assess_losses()

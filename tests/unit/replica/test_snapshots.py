@@ -3,13 +3,13 @@
 import pytest
 
 from crowd.peers.wire import AppendEntries, SnapshotAck, SnapshotChunk
-from tests.unit.replica.cluster import BRISK, Cluster
+from tests.unit.replica.cluster import FREQUENT_CHECKPOINTS, Cluster
 
 
 @pytest.fixture
 def cluster():
     """Three members with checkpoints and compacted logs."""
-    return Cluster(pace=BRISK).start().run(4).compact()
+    return Cluster(checkpoint_growth=FREQUENT_CHECKPOINTS).start().run(4).compact()
 
 
 def leave_behind(cluster, *, wiped=False):
@@ -182,11 +182,11 @@ def test_d5_crash_between_log_reset_and_snapshot_rename_completes_install(cluste
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.long
 def test_d5_follower_converges_after_crash_at_any_transfer_step(seed):
-    cluster = Cluster(seed=seed, pace=BRISK).start().run(4).compact()
+    cluster = Cluster(seed=seed, checkpoint_growth=FREQUENT_CHECKPOINTS).start().run(4).compact()
     away = leave_behind(cluster, wiped=seed % 2 == 0)
     for _ in range(6):
         cluster.start(away)
-        for _ in range(cluster.chance.randrange(40)):
+        for _ in range(cluster.rng.randrange(40)):
             cluster.wires.connect()
             cluster.wires.deliver()
             for name, writers in cluster.writers.items():
@@ -194,7 +194,7 @@ def test_d5_follower_converges_after_crash_at_any_transfer_step(seed):
                     writer.turn()
                     if name != away:
                         writer.finish()
-                    elif writer.waiting and cluster.chance.random() < 0.5:
+                    elif writer.waiting and cluster.rng.random() < 0.5:
                         writer.work()
             cluster.clock.advance(0.01)
         assert not cluster.fatal
@@ -237,7 +237,7 @@ def test_i3_base_checkpoint_is_pinned_during_transfer(cluster):
 
 
 def test_d10_snapshot_older_than_applied_index_is_ignored():
-    cluster = Cluster(pace=BRISK).start().run(4).compact()
+    cluster = Cluster(checkpoint_growth=FREQUENT_CHECKPOINTS).start().run(4).compact()
     away = leave_behind(cluster)
     cluster.start(away).converge()
     engine, leader = cluster.engines[away], cluster.engines[cluster.leader]

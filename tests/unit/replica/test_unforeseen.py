@@ -10,7 +10,7 @@ from crowd.storage.dead_letters.store import DeadLetterStore
 from crowd.storage.journal.hard_state import HardState
 from crowd.storage.journal.journal import JournalCounters
 from crowd.storage.journal.maintenance import SegmentMaintenance
-from tests.unit.replica.cluster import BRISK, Cluster
+from tests.unit.replica.cluster import FREQUENT_CHECKPOINTS, Cluster
 
 
 def post(cluster):
@@ -39,7 +39,12 @@ def make_letters(cluster):
 )
 def test_i8_unexpected_error_in_disk_callback_is_fatal(monkeypatch, kind, name, trigger):
     """Otherwise the node would report itself ready while accepting nothing."""
-    cluster = Cluster(pace=BRISK, segment_bytes=1 << 12).start().run(4).fill(8)
+    cluster = (
+        Cluster(checkpoint_growth=FREQUENT_CHECKPOINTS, segment_bytes=1 << 12)
+        .start()
+        .run(4)
+        .fill(8)
+    )
     own, broken = getattr(kind, name), []
 
     def once(self, *given):

@@ -33,16 +33,16 @@ class Log:
     """A node's log, by default on an in-memory disk, and its expected ledger."""
 
     def __init__(self, seed, disk=None, directory="/node"):
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.disk, self.directory = disk or FaultyFileSystem(), directory
         self.writer = ManualWriter()
         self.journal = open_journal(
             self.directory, cluster="leads", node="a", filesystem=self.disk, writer=self.writer,
             segment_bytes=SEGMENT_BYTES, monotonic_s=lambda: 0.0,
         )  # fmt: skip
-        seat = ConfiguredMember("a", "", self.journal.journal_id, 0)
+        member = ConfiguredMember("a", "", self.journal.journal_id, 0)
         self.journal.save_raft_config(
-            encode_raft_config("leads", RaftConfiguration(1, 0, (seat,))), lambda: None
+            encode_raft_config("leads", RaftConfiguration(1, 0, (member,))), lambda: None
         )
         self.ledger = Ledger()
         self.ledger.apply_noop(1, 0)
@@ -62,16 +62,16 @@ class Log:
         )
         self.journal.add(entry, index, 1)
         self.ledger.apply(index, 1, 1_700_000_000_000_000 + index, command)
-        if self.chance.random() < 0.7:
+        if self.rng.random() < 0.7:
             self.writer.finish()
-        if self.chance.random() < 0.1:
+        if self.rng.random() < 0.1:
             self.journal.onOneSecondTimer()
             self.writer.finish()
         return index
 
     def start(self):
         """Open a session, as every start of a node does."""
-        self.session = self.put(OpenProposalSession("a", self.chance.randbytes(16)))
+        self.session = self.put(OpenProposalSession("a", self.rng.randbytes(16)))
         self.number = 0
 
     def post(self, count):
@@ -85,26 +85,26 @@ class Log:
             )
             for place in range(first, first + count)
         )
-        low = max(1, self.number - self.chance.randrange(3))
+        low = max(1, self.number - self.rng.randrange(3))
         self.put(AcceptMessages(self.session, self.number, low, (1,) * count, messages))
         self.messages |= dict(enumerate(messages, first))
 
     def deliver(self):
         pending = self.ledger.pending_positions(1, 0, 40)
         if pending:
-            first, last = sorted(self.chance.choices(pending, k=2))
+            first, last = sorted(self.rng.choices(pending, k=2))
             self.put(MarkMessagesDelivered(1, ((first, last),)))
 
     def live(self, entries):
         self.start()
         for _ in range(entries):
-            match self.chance.randrange(30):
+            match self.rng.randrange(30):
                 case 0:
                     self.start()
                 case 1:
                     self.checkpoints = [self.checkpoint()]
                 case n if n < 20:
-                    self.post(self.chance.choice((1, 1, 1, 2, 7)))
+                    self.post(self.rng.choice((1, 1, 1, 2, 7)))
                 case _:
                     self.deliver()
         return self.stop()
@@ -122,21 +122,21 @@ class Log:
         names = sorted(name for name in self.disk.inodes if name.endswith(".segment"))
         if len(self.disk.inodes[names[-1]].disk.rstrip(b"\0")) < 200:
             names.pop()  # the last segment is nearly empty
-        name = self.chance.choice(names)
+        name = self.rng.choice(names)
         inode = self.disk.inodes[name]
         # Avoid the end of the log: corruption with no later batch looks like a torn write.
         used = len(inode.disk.rstrip(b"\0")) - 60 * (name == names[-1])
-        start = self.chance.randrange(1000 * (name == names[0]) + 60, used)
+        start = self.rng.randrange(1000 * (name == names[0]) + 60, used)
         for at in range(start, min(start + size_bytes, used)):
-            inode.disk[at] = inode.seen[at] = inode.disk[at] ^ self.chance.randrange(1, 256)
+            inode.disk[at] = inode.seen[at] = inode.disk[at] ^ self.rng.randrange(1, 256)
 
     @property
-    def memory(self):
+    def metadata(self):
         file = self.disk.open(f"{self.directory}/memory")
         return max(read_both_metadata_copies(file))[1]
 
     def salvage(self):
-        return CorruptLogSalvager(self.disk, self.directory, self.memory, self.checkpoints)
+        return CorruptLogSalvager(self.disk, self.directory, self.metadata, self.checkpoints)
 
     def applied(self):
         """Replay the whole log and return the ledger and the messages by position."""

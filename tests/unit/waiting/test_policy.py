@@ -31,7 +31,7 @@ def posted(body=b"x"):
 def started(answer, **definition):
     """Return a leader whose consumer responds with `answer()`."""
     definition.setdefault("answers", ResponseStatusRules())
-    node = Node(Cluster(consumer("c", **definition)), answer=lambda *_: answer())
+    node = Node(Cluster(consumer("c", **definition)), respond=lambda *_: answer())
     node.dispatcher.start_delivering()
     return node
 
@@ -201,7 +201,7 @@ def test_waiter_behind_a_failed_message_of_its_key_is_released():
     answers = {b"/a": [(DOWN, 0.1), MADE, MADE, MADE], b"/b": [MADE]}
     node = Node(
         Cluster(consumer("c", order="path", answers=ResponseStatusRules())),
-        answer=lambda _, message, __: answers[message.target].pop(0),
+        respond=lambda _, message, __: answers[message.target].pop(0),
     )
     node.dispatcher.start_delivering()
     node.pass_s(2)  # with an order, a new leader waits out the previous lease

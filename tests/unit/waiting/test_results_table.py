@@ -106,7 +106,7 @@ class Site:
     def _serve(self, engine):
         clock, waiters, configuration = self.cluster.clock, WaiterTable(), self._configuration
         dispatcher = Dispatcher(
-            clock, self.cluster.chance, engine.ledger, engine, lambda each: self._senders[each.name],
+            clock, self.cluster.rng, engine.ledger, engine, lambda each: self._senders[each.name],
             waiting_hooks(waiters), lambda: False, self.cluster.fatal.append,
         )  # fmt: skip
         engine.applied_hooks.append(dispatcher.on_entries_applied)
@@ -138,13 +138,13 @@ class Site:
         """Return the table's last three columns, once every wait has ended."""
         cluster = self.cluster
         until_s = cluster.clock.seconds() + WAIT_S + RELEASE_TIMEOUT_S
-        cluster.run_until(lambda: self.client.answers or cluster.clock.seconds() > until_s)
+        cluster.run_until(lambda: self.client.responses or cluster.clock.seconds() > until_s)
         cluster.run(0.5)
         assert not cluster.fatal
         ledger, position = self.leader.ledger, Position(1)
         assert ledger.last_position == position
         logged = ledger.final_outcome(ledger.consumer_id("api"), position) or "pending"
-        answers = self.client.answers
+        answers = self.client.responses
         self.post(node=cluster.leader)
         is_key_freed = ledger.last_position > position
         if logged == "rejected":

@@ -189,7 +189,7 @@ def test_response_with_too_many_headers_becomes_502(headers, body):
 def delivered(answer, *, mark=1, more=b"", **definition):
     """Accept one awaited message; return the results reported to its waiter, and the node."""
     cluster = Cluster(consumer("c", **definition), consumer("other"))
-    node = Node(cluster, answer=answer)
+    node = Node(cluster, respond=answer)
     node.dispatcher.start_delivering()
     headers = ((b"X-A", b"b"), make_waiting_client_header(ConsumerId(mark)))
     cluster.accept(stored(b"x", headers=headers), *([more] if more else []))
@@ -229,7 +229,7 @@ def test_waiter_does_not_get_another_consumers_response():
 
 def test_unawaited_messages_cache_no_response():
     cluster = Cluster(consumer("c"))
-    node = Node(cluster, answer=lambda *_: OK)
+    node = Node(cluster, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.accept(b"one", stored(b"two", headers=((b"Crowd-Wait", b"7"),)))
     node.pass_s(0.5)
@@ -271,7 +271,7 @@ def test_i3_dead_letter_is_reported_only_after_commit():
     """After a failover, the next leader could contradict an uncommitted result."""
     refused = ConsumerResponse(422, headers_and_body=(((b"A", b"b"),), b"no"))
     cluster = Cluster(consumer("c"))
-    node = Node(cluster, answer=lambda *_: refused)
+    node = Node(cluster, respond=lambda *_: refused)
     node.dispatcher.start_delivering()
     cluster.held = True
     cluster.accept(stored(b"x", headers=(make_waiting_client_header(FIRST),)))
@@ -287,7 +287,7 @@ def test_i3_dead_letter_is_reported_only_after_commit():
 
 def test_awaited_dead_letter_is_proposed_promptly():
     cluster = Cluster(consumer("c"))
-    node = Node(cluster, answer=lambda *_: ConsumerResponse(422))
+    node = Node(cluster, respond=lambda *_: ConsumerResponse(422))
     node.dispatcher.start_delivering()
     cluster.accept(stored(b"x", headers=(make_waiting_client_header(FIRST),)))
     notified = ask(node.dispatcher.awaited)
@@ -299,7 +299,7 @@ def test_dead_letter_without_capacity_is_not_reported():
     """With no capacity for the letter, the next leader attempts the message again."""
     cluster = Cluster(consumer("c"))
     cluster.ledger.dead_letters._records = DeadLetterRecords(count_max=0)
-    node = Node(cluster, answer=lambda *_: ConsumerResponse(422))
+    node = Node(cluster, respond=lambda *_: ConsumerResponse(422))
     node.dispatcher.start_delivering()
     cluster.accept(stored(b"x", headers=(make_waiting_client_header(FIRST),)))
     notified = ask(node.dispatcher.awaited)

@@ -68,11 +68,11 @@ class End:
     def abortConnection(self):
         self.clock.callLater(0, self.end, ConnectionLost())
 
-    def end(self, why):
+    def end(self, reason):
         for one in (self, self.other):
             if not one.gone:
                 one.gone = True
-                one.protocol.connectionLost(Failure(why))
+                one.protocol.connectionLost(Failure(reason))
 
 
 def join(clock, one, other):

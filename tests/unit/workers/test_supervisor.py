@@ -40,7 +40,7 @@ def test_worker_responds_only_after_engine_accepts_message(node):
     node.proposer.accept_all()
     settle(node.clock)
     assert [producer.statuses for producer in producers] == [[200]] * 3
-    ids = {producer.answers[0].fields[b"crowd-message-id"] for producer in producers}
+    ids = {producer.responses[0].fields[b"crowd-message-id"] for producer in producers}
     assert ids == {b"0123abcd-%016x" % position for position in (1, 2, 3)}
 
 
@@ -65,7 +65,7 @@ def test_engine_error_is_returned_to_producer(node):
     producer = node.post()
     node.proposer.proposals[0][2].errback(NoQuorumError("no quorum within 5 s", retry_after_s=3))
     settle(node.clock)
-    (answer,) = producer.answers
+    (answer,) = producer.responses
     assert answer.status == 503
     assert answer.fields[b"retry-after"] == b"3"
     assert json.loads(answer.body)["type"] == "/problems/no-quorum"
@@ -74,7 +74,7 @@ def test_engine_error_is_returned_to_producer(node):
 def test_workers_reject_locally_while_engine_rejects(node):
     node.refusal = BacklogFullError("the configured backlog is reached", retry_after_s=10)
     node.pass_s(0.2)
-    (answer,) = node.post().answers
+    (answer,) = node.post().responses
     assert json.loads(answer.body)["type"] == "/problems/backlog-full"
     assert node.proposer.proposals == []
     node.refusal = None
@@ -248,7 +248,7 @@ def test_request_on_keep_alive_connection_is_answered_during_drain(node):
     node.proposer.accept_all()
     settle(node.clock)
     assert kept.statuses == [200, 200]
-    assert kept.answers[1].fields[b"connection"] == b"close"
+    assert kept.responses[1].fields[b"connection"] == b"close"
 
 
 def test_worker_that_does_not_exit_is_killed(node):
@@ -269,7 +269,7 @@ def test_worker_reports_unknown_outcome_and_exits_when_engine_is_lost(node):
     waiting = node.post(0)
     process.ours.abortConnection()
     settle(node.clock)
-    (answer,) = waiting.answers
+    (answer,) = waiting.responses
     assert json.loads(answer.body)["type"] == "/problems/outcome-unknown"
     assert not process.port.open
     node.pass_s(0.9)
@@ -346,7 +346,7 @@ def test_idempotency_key_works_through_worker(authenticated_node):
     assert len(digests) == 32
     waiter.callback(DuplicateOfStoredMessage(7))
     settle(authenticated_node.clock)
-    (answer,) = first.answers
+    (answer,) = first.responses
     assert answer.fields[b"crowd-message-id"] == b"0123abcd-%016x" % 7
     assert answer.fields[b"idempotent-replayed"] == b"true"
     second = send_request(authenticated_node, b"POST /leads", b'Idempotency-Key: "k"', body=b"y")
@@ -360,7 +360,7 @@ def test_bulk_request_is_one_group_with_one_response(authenticated_node):
     ((_, stored, _, _),) = authenticated_node.proposer.proposals
     assert [decode_message(one).body for one in stored] == [b'{"n":1}', b'{"n":2}']
     accept(authenticated_node)
-    ids = json.loads(producer.answers[0].body)["ids"]
+    ids = json.loads(producer.responses[0].body)["ids"]
     assert ids == [f"0123abcd-{position:016x}" for position in (1, 2)]
 
 
@@ -392,7 +392,9 @@ def test_each_worker_has_its_own_rate_limit(authenticated_node):
 
 
 def test_worker_serves_message_status(authenticated_node):
-    (answer,) = send_request(authenticated_node, b"GET /.crowd/messages/0123abcd-%016x" % 5).answers
+    (answer,) = send_request(
+        authenticated_node, b"GET /.crowd/messages/0123abcd-%016x" % 5
+    ).responses
     document = json.loads(answer.body)
     assert (answer.status, document["state"]) == (200, "dead")
     assert [each["name"] for each in document["consumers"]] == ["rest-api", "audit"]
@@ -411,7 +413,7 @@ def test_producer_can_wait_for_consumer_through_worker(authenticated_node):
     assert producer.statuses == []
     ended.callback(WaitingClientResult("delivered", 201, ((b"Location", b"/made"),), b"made"))
     settle(authenticated_node.clock)
-    (answer,) = producer.answers
+    (answer,) = producer.responses
     assert (answer.status, answer.body) == (201, b"made")
     assert answer.fields[b"crowd-state"] == b"delivered"
 
@@ -423,7 +425,7 @@ def test_pending_wait_is_answered_when_engine_is_lost(authenticated_node):
     accept(authenticated_node)
     process.ours.abortConnection()
     settle(authenticated_node.clock)
-    (answer,) = producer.answers
+    (answer,) = producer.responses
     assert (answer.status, answer.fields[b"crowd-state"]) == (200, b"accepted")
 
 

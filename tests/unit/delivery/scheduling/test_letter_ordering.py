@@ -47,14 +47,14 @@ def test_letters_queued_behind_one_key_are_limited():
 def test_letter_with_missing_payload_delays_others_only_briefly():
     """The key of a letter is unknown until its payload is available."""
     cluster = Cluster(consumer("c", order="path"))
-    node = Node(cluster, answer=lambda *_: ConsumerResponse(400))
+    node = Node(cluster, respond=lambda *_: ConsumerResponse(400))
     node.dispatcher.start_delivering()
     cluster.accept(stored(b"lost", b"/a"), stored(b"there", b"/b"))
     node.pass_s(TAKEOVER_DELAY_S + 1)
     assert len(cluster.ledger.dead_letters) == 2
     here = cluster.get_or_load_payload
     cluster.get_or_load_payload = lambda number: here(number) if number != 1 else None
-    node.answer = lambda *_: OK
+    node.respond = lambda *_: OK
     cluster.append(ReplayDeadLetters(cluster.ledger.consumer_id("c"), (1, 2)))
     node.pass_s(TAKEOVER_DELAY_S - 0.1)
     assert node.bodies("c") == [b"lost", b"there"]

@@ -34,12 +34,12 @@ class UpstreamSide:
     def resumeProducing(self):  # noqa: N802
         self.paused = False
 
-    def says(self, data):
+    def respond(self, data):
         """Deliver `data` to the client, which must not be paused."""
         assert not self.paused, "nobody reads"
         self.protocol.dataReceived(data)
 
-    def taken(self):
+    def pop_written(self):
         """Return the request bytes received since the last call."""
         written, self.written = self.written, b""
         return written
@@ -55,7 +55,7 @@ class Endpoint:
     authority = "api.example:8080"
 
     def __init__(self):
-        self.asked = []
+        self.connecting_to = []
         self.cancelled = 0
 
     def connect(self, factory):
@@ -63,12 +63,12 @@ class Endpoint:
             self.cancelled += 1
 
         connecting = Deferred(cancel)
-        self.asked.append((factory, connecting))
+        self.connecting_to.append((factory, connecting))
         return connecting
 
     def succeed(self):
         """Complete the oldest pending connection attempt."""
-        factory, connecting = self.asked.pop(0)
+        factory, connecting = self.connecting_to.pop(0)
         side = UpstreamSide()
         side.protocol = factory.buildProtocol(None)
         side.protocol.transport = side
@@ -77,4 +77,4 @@ class Endpoint:
         return side
 
     def fail(self):
-        self.asked.pop(0)[1].errback(Failure(ConnectError()))
+        self.connecting_to.pop(0)[1].errback(Failure(ConnectError()))

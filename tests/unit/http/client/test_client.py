@@ -59,8 +59,8 @@ class Server:
         results = []
         self.client.send_request(exchange).addBoth(results.append)
         self.connection = self.connection or self.endpoint.succeed()
-        received = self.connection.taken()
-        self.connection.says(response)
+        received = self.connection.pop_written()
+        self.connection.respond(response)
         return received, results[0]
 
 
@@ -140,4 +140,4 @@ def test_redirect_is_not_followed(make_exchange):
     server = Server()
     redirect = b"HTTP/1.1 302 Found\r\nLocation: /other\r\nContent-Length: 0\r\n\r\n"
     assert server.round_trip(make_exchange(GET, b""), redirect)[1].code == 302
-    assert (server.connection.taken(), server.endpoint.asked) == (b"", [])
+    assert (server.connection.pop_written(), server.endpoint.connecting_to) == (b"", [])

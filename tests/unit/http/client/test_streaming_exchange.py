@@ -89,12 +89,12 @@ def test_response_is_returned_at_head_and_body_waits_for_reader():
     rig = Rig()
     upstream = rig.asked()
     assert upstream.written == GET.head
-    upstream.says(b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nabc")
+    upstream.respond(b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nabc")
     assert rig.kinds == [200]
     assert upstream.paused
     collector = rig.take()
     assert (collector.body, collector.end, upstream.paused) == (b"abc", None, False)
-    upstream.says(b"def")
+    upstream.respond(b"def")
     assert (collector.body, collector.end) == (b"abcdef", ResponseDone)
 
 
@@ -102,7 +102,7 @@ def test_reader_can_pause_response_body():
     """Backpressure: while paused, the connection is not read and no timeout runs."""
     rig = Rig(timeout_s=5.0)
     upstream = rig.asked()
-    upstream.says(b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nabc")
+    upstream.respond(b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nabc")
     collector = rig.take()
     collector.transport.pauseProducing()
     assert upstream.paused
@@ -111,7 +111,7 @@ def test_reader_can_pause_response_body():
     collector.transport.resumeProducing()
     assert not upstream.paused
     rig.pass_s(4)
-    upstream.says(b"d")
+    upstream.respond(b"d")
     rig.pass_s(4)
     assert collector.end is None
     rig.pass_s(2)
@@ -121,7 +121,7 @@ def test_reader_can_pause_response_body():
 def test_complete_response_frees_connection_before_body_is_read():
     rig = Rig()
     upstream = rig.asked()
-    upstream.says(OK)
+    upstream.respond(OK)
     rig.ask()
     assert upstream.written == GET.head * 2
     assert connection_count(rig.pool) == 1
@@ -132,11 +132,13 @@ def test_complete_response_frees_connection_before_body_is_read():
 def test_pool_size_equals_number_of_concurrent_requests():
     rig = Rig()
     first, second = rig.asked(), rig.asked()
-    second.says(OK)
-    first.says(OK)
+    second.respond(OK)
+    first.respond(OK)
     for _ in range(5):
         rig.ask()
-        (first if first.written.count(b"GET") > second.written.count(b"GET") else second).says(OK)
+        (first if first.written.count(b"GET") > second.written.count(b"GET") else second).respond(
+            OK
+        )
     assert connection_count(rig.pool) == 2
     assert rig.kinds == [200] * 7
 
@@ -158,12 +160,12 @@ def test_response_to_head_request_ends_after_headers(answer, status):
     """Content-Length is ignored (RFC 9110, 9.3.2), and the connection is reused."""
     rig = Rig()
     upstream = rig.asked(HEAD)
-    upstream.says(answer)
+    upstream.respond(answer)
     assert rig.kinds == [status]
     collector = rig.take()
     assert (collector.body, collector.end) == (b"", ResponseDone)
     rig.ask()
-    upstream.says(OK)
+    upstream.respond(OK)
     assert rig.kinds == [status, 200]
     assert rig.take().body == b"ok"
 
@@ -181,7 +183,7 @@ def test_body_in_response_to_head_request_closes_connection(answer):
     """Leftover bytes of one response must never become part of another."""
     rig = Rig()
     upstream = rig.asked(HEAD)
-    upstream.says(answer)
+    upstream.respond(answer)
     assert rig.kinds == [200]
     assert rig.take().body == b""
     assert upstream.aborted
@@ -198,7 +200,7 @@ def test_body_in_response_to_head_request_closes_connection(answer):
 def test_bodiless_response_completes_and_connection_is_reused(head):
     rig = Rig()
     upstream = rig.asked()
-    upstream.says(head)
+    upstream.respond(head)
     assert (rig.take().end, upstream.paused, upstream.aborted) == (ResponseDone, False, False)
     rig.ask()
     assert upstream.written == GET.head * 2
@@ -207,10 +209,10 @@ def test_bodiless_response_completes_and_connection_is_reused(head):
 def test_interim_responses_and_trailers_are_dropped():
     rig = Rig()
     upstream = rig.asked()
-    upstream.says(b"HTTP/1.1 100 Continue\r\nX: 1\r\nContent-Length: 0\r\n\r\n" + CHUNKED)
+    upstream.respond(b"HTTP/1.1 100 Continue\r\nX: 1\r\nContent-Length: 0\r\n\r\n" + CHUNKED)
     upstream_fields = rig.results[0].head.headers
     collector = rig.take()
-    upstream.says(b"3;ext=1\r\nabc\r\n0\r\nX-Trailer: 1\r\n\r\n")
+    upstream.respond(b"3;ext=1\r\nabc\r\n0\r\nX-Trailer: 1\r\n\r\n")
     assert (collector.body, collector.end) == (b"abc", ResponseDone)
     assert upstream_fields == [(b"Via", b"1.1 crowd")]
     assert not upstream.aborted
@@ -221,7 +223,7 @@ def test_connection_is_not_reused_after_large_request(size):
     """An early response (413) would leave the next request waiting behind the unsent bytes."""
     rig = Rig()
     upstream = rig.asked(StreamedResponseExchange(GET.head, b"x" * (size - len(GET.head))))
-    upstream.says(OK)
+    upstream.respond(OK)
     assert rig.take().body == b"ok"
     assert upstream.aborted == (size > SENT_BYTES_MAX)
     assert connection_count(rig.pool) == (size <= SENT_BYTES_MAX)
@@ -231,7 +233,7 @@ def test_connection_is_not_reused_after_large_request(size):
 def test_bytes_after_response_close_connection(tail):
     rig = Rig()
     upstream = rig.asked()
-    upstream.says(OK + tail)
+    upstream.respond(OK + tail)
     assert rig.kinds == [200]
     assert rig.take().body == b"ok"
     assert upstream.aborted
@@ -252,7 +254,7 @@ def test_bytes_after_response_close_connection(tail):
 def test_bytes_after_response_do_not_alter_it(head, body, tail):
     rig = Rig()
     upstream = rig.asked()
-    upstream.says(b"HTTP/1.1 " + head + b"\r\n\r\n" + body + tail)
+    upstream.respond(b"HTTP/1.1 " + head + b"\r\n\r\n" + body + tail)
     answer = rig.results[0].head
     assert (answer.phrase, (b"ETag", b"x") in answer.headers) == (b"Fine", True)
     assert b"X" not in [name for name, _ in answer.headers]
@@ -264,9 +266,9 @@ def test_bytes_after_response_do_not_alter_it(head, body, tail):
 def test_http_1_0_body_without_length_ends_at_connection_close():
     rig = Rig()
     upstream = rig.asked()
-    upstream.says(b"HTTP/1.0 200 OK\r\n\r\nsome")
+    upstream.respond(b"HTTP/1.0 200 OK\r\n\r\nsome")
     collector = rig.take()
-    upstream.says(b" more")
+    upstream.respond(b" more")
     upstream.lose()
     assert (collector.body, collector.end) == (b"some more", ResponseDone)
 
@@ -282,7 +284,7 @@ def test_http_1_0_body_without_length_ends_at_connection_close():
 def test_truncated_body_is_reported_as_broken(answer, error):
     rig = Rig()
     upstream = rig.asked()
-    upstream.says(answer)
+    upstream.respond(answer)
     collector = rig.take()
     upstream.lose(error)
     assert (collector.body, collector.end) == (b"some", "broken")
@@ -293,7 +295,7 @@ def test_close_before_complete_head_is_reported_as_broken(before):
     rig = Rig()
     upstream = rig.asked()
     if before:
-        upstream.says(before)
+        upstream.respond(before)
     upstream.lose()
     assert rig.kinds == ["broken"]
 
@@ -328,7 +330,7 @@ def test_close_before_complete_head_is_reported_as_broken(before):
 def test_invalid_response_fails_and_closes_connection(answer, kind):
     rig = Rig()
     upstream = rig.asked()
-    upstream.says(answer)
+    upstream.respond(answer)
     assert rig.kinds == [kind]
     assert upstream.aborted
 
@@ -336,9 +338,9 @@ def test_invalid_response_fails_and_closes_connection(answer, kind):
 def test_invalid_chunk_aborts_body():
     rig = Rig()
     upstream = rig.asked()
-    upstream.says(CHUNKED + b"3\r\nabc\r\n")
+    upstream.respond(CHUNKED + b"3\r\nabc\r\n")
     collector = rig.take()
-    upstream.says(b"no number\r\n")
+    upstream.respond(b"no number\r\n")
     assert (collector.body, collector.end, upstream.aborted) == (b"abc", "malformed", True)
 
 
@@ -349,7 +351,7 @@ def test_trickling_bytes_do_not_extend_head_deadline():
         rig.pass_s(0.5)
         if rig.kinds:
             break
-        upstream.says(bytes([byte]))
+        upstream.respond(bytes([byte]))
     assert rig.kinds == ["timeout"]
     assert 10.0 <= rig.clock.seconds() <= 11.0
     assert upstream.aborted
@@ -358,13 +360,13 @@ def test_trickling_bytes_do_not_extend_head_deadline():
 def test_chunk_extensions_do_not_reset_body_timeout():
     rig = Rig(timeout_s=5.0)
     upstream = rig.asked()
-    upstream.says(CHUNKED)
+    upstream.respond(CHUNKED)
     collector = rig.take()
-    upstream.says(b"3;")
+    upstream.respond(b"3;")
     for _ in range(80):
         rig.pass_s(0.1)
         if collector.end is None:
-            upstream.says(b"x" * 100)
+            upstream.respond(b"x" * 100)
     assert (collector.end, upstream.aborted) == ("timeout", True)
 
 
@@ -375,26 +377,26 @@ def test_trailers_and_chunk_extensions_are_size_limited(before):
     """I7: framing bytes are not read without limit."""
     rig = Rig()
     upstream = rig.asked()
-    upstream.says(CHUNKED + b"5\r\nhello\r\n")
+    upstream.respond(CHUNKED + b"5\r\nhello\r\n")
     collector = rig.take()
-    upstream.says(before)
+    upstream.respond(before)
     for _ in range(HEAD_BYTES_MAX // 1_000):
         assert collector.end is None
-        upstream.says(b"0" * 1_000)
-    upstream.says(b"0" * 1_000)
+        upstream.respond(b"0" * 1_000)
+    upstream.respond(b"0" * 1_000)
     assert (collector.body, collector.end, upstream.aborted) == (b"hello", "malformed", True)
 
 
 def test_framing_limit_resets_after_each_chunk():
     rig = Rig()
     upstream = rig.asked()
-    upstream.says(CHUNKED)
+    upstream.respond(CHUNKED)
     collector = rig.take()
     for _ in range(3):
-        upstream.says(b"1;" + b"x" * (HEAD_BYTES_MAX - 100) + b"\r\na\r\n")
-    upstream.says(b"0\r\nT: " + b"x" * (HEAD_BYTES_MAX - 100))
+        upstream.respond(b"1;" + b"x" * (HEAD_BYTES_MAX - 100) + b"\r\na\r\n")
+    upstream.respond(b"0\r\nT: " + b"x" * (HEAD_BYTES_MAX - 100))
     assert collector.end is None
-    upstream.says(b"\r\n\r\n")
+    upstream.respond(b"\r\n\r\n")
     assert (collector.body, collector.end, upstream.aborted) == (b"aaa", ResponseDone, False)
 
 
@@ -428,7 +430,7 @@ def test_request_is_sent_only_after_tls_handshake():
     upstream = rig.asked()
     upstream.protocol.handshakeCompleted()
     assert upstream.written == GET.head
-    upstream.says(OK)
+    upstream.respond(OK)
     assert rig.kinds == [200]
 
 
@@ -436,7 +438,7 @@ def test_stale_connection_is_replaced_once():
     """The upstream closed the idle connection, and a read is safe to repeat."""
     rig = Rig()
     first = rig.asked()
-    first.says(OK)
+    first.respond(OK)
     rig.ask()
     first.lose()
     assert rig.kinds == [200]
@@ -450,18 +452,18 @@ def test_request_is_not_resent_after_partial_response():
     """The request may have been expensive for the upstream."""
     rig = Rig()
     first = rig.asked()
-    first.says(OK)
+    first.respond(OK)
     rig.ask()
-    first.says(b"HTTP/1.1 200")
+    first.respond(b"HTTP/1.1 200")
     first.lose()
     assert rig.kinds == [200, "broken"]
-    assert rig.endpoint.asked == []
+    assert rig.endpoint.connecting_to == []
 
 
 def test_idle_connection_is_closed_and_leaves_no_timer():
     rig = Rig()
     upstream = rig.asked()
-    upstream.says(OK)
+    upstream.respond(OK)
     rig.pass_s(IDLE_S + 1)
     assert upstream.aborted
     assert connection_count(rig.pool) == 0
@@ -480,16 +482,19 @@ def test_ntlm_login_uses_dedicated_connection():
     """All steps of the login use one connection, which is neither reused nor shared."""
     rig = Rig()
     shared = rig.asked()
-    shared.says(OK)
+    shared.respond(OK)
     first = rig.asked(login_request("a"))
-    first.says(REFUSED)
+    first.respond(REFUSED)
     other = rig.asked(login_request("b"))
     rig.ask()
-    shared.says(OK)
-    assert (len(shared.taken()), len(other.taken())) == (2 * len(GET.head), len(GET.head))
+    shared.respond(OK)
+    assert (len(shared.pop_written()), len(other.pop_written())) == (
+        2 * len(GET.head),
+        len(GET.head),
+    )
     rig.ask(login_request("a"))
-    assert first.taken() == 2 * GET.head
-    first.says(OK)
+    assert first.pop_written() == 2 * GET.head
+    first.respond(OK)
     assert first.aborted
     assert rig.kinds == [200, 401, 200, 200]
     assert not shared.aborted
@@ -501,7 +506,7 @@ def test_abandoned_login_connections_are_evicted_or_idle_out():
     begun = []
     for number in range(AUTH_CONNECTIONS_MAX + 1):
         begun.append(rig.asked(login_request(number)))
-        begun[-1].says(REFUSED)
+        begun[-1].respond(REFUSED)
     assert [each.aborted for each in begun[:3]] == [True, False, False]
     rig.pass_s(IDLE_S + 1)
     assert all(each.aborted for each in begun)
@@ -514,7 +519,7 @@ def test_concurrent_login_steps_of_one_client_keep_one_connection():
     rig = Rig()
     sides = [rig.asked(login_request("a")) for _ in range(2)]
     for side in sides:
-        side.says(REFUSED)
+        side.respond(REFUSED)
     assert [side.aborted for side in sides] == [False, True]
     rig.pool.abort()
     assert sides[0].aborted
@@ -524,19 +529,19 @@ def test_chunked_http_1_0_response_closes_connection():
     """Its framing is unreliable, so later bytes could belong to its body."""
     rig = Rig()
     upstream = rig.asked()
-    upstream.says(
+    upstream.respond(
         b"HTTP/1.0 200 OK\r\nConnection: keep-alive\r\nTransfer-Encoding: chunked\r\n\r\n"
     )
     rig.take()
-    upstream.says(b"0\r\n\r\n")
+    upstream.respond(b"0\r\n\r\n")
     assert (rig.kinds, upstream.aborted) == ([200], True)
 
 
 def test_unsolicited_response_closes_connection():
     rig = Rig()
     upstream = rig.asked()
-    upstream.says(OK)
-    upstream.says(OK)
+    upstream.respond(OK)
+    upstream.respond(OK)
     assert upstream.aborted
     assert connection_count(rig.pool) == 0
 
@@ -553,7 +558,7 @@ def test_cancelled_request_closes_connection(step):
     if step == "asked":
         asked.cancel()
     else:
-        upstream.says(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n")
+        upstream.respond(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n")
         rig.take().transport.loseConnection()
     assert upstream.aborted
     assert connection_count(rig.pool) == 0
@@ -563,7 +568,7 @@ def test_cancelled_request_closes_connection(step):
 def test_abort_fails_in_flight_and_later_requests():
     rig = Rig()
     first = rig.asked()
-    first.says(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n")
+    first.respond(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n")
     collector = rig.take()
     second = rig.asked()
     rig.ask()
@@ -593,7 +598,7 @@ def test_fragmenting_and_pausing_do_not_change_response(answer, cuts, data):
     while wire:
         size = cuts.pop() if cuts else len(wire)
         piece, wire = wire[:size], wire[size:]
-        upstream.says(piece)
+        upstream.respond(piece)
         if rig.results and collector is None:
             collector = rig.take()
         if collector is not None and collector.end is None and data.draw(st.booleans()):

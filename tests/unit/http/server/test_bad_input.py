@@ -74,21 +74,21 @@ def test_bad_request_gets_problem_response_and_is_not_stored(server, post, case)
     producer = server.connect()
     producer.send(data)
     server.turn()
-    (answer,) = producer.answers
+    (answer,) = producer.responses
     assert answer.status == status
     assert answer.fields[b"connection"] == b"close"
     assert answer.fields[b"content-type"] == b"application/problem+json"
     assert json.loads(answer.body)["type"].startswith("/problems/")
     assert producer.is_ending
-    assert server.message_log.offered == []
+    assert server.message_log.submitted == []
     producer.send(post(b"/leads", b"more"))
-    assert server.message_log.offered == [], "what follows is not looked at"
+    assert server.message_log.submitted == [], "what follows is not looked at"
     server.wait(3)
     assert producer.transport.aborted, "and the producer is let go"
 
     another = server.connect()
     another.send(post(b"/leads", b"x"))
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     assert another.statuses == [200]
 
 
@@ -99,7 +99,7 @@ def test_bad_request_does_not_affect_earlier_pipelined_request(server, post, cas
     producer.send(post(b"/leads", b"good") + data)
     server.turn()
     assert producer.statuses == []
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     server.turn()
     assert producer.statuses == [200, status]
     assert producer.is_ending
@@ -123,13 +123,13 @@ def test_bad_request_does_not_affect_earlier_pipelined_request(server, post, cas
 def test_unrouted_request_gets_404_or_405(server, line, status):
     producer = server.connect()
     producer.send(line + b" HTTP/1.1\r\nHost: a\r\n\r\n")
-    data = producer.taken()
+    data = producer.pop_written()
     assert data.startswith(b"HTTP/1.1 %d " % status)
     assert (b"\r\nAllow: POST, PUT\r\n" in data) == (status == 405)
     if line.startswith(b"HEAD"):
         assert data.endswith(b"\r\n\r\n"), "an answer to HEAD has no body"
     assert not producer.is_ending
-    assert server.message_log.offered == []
+    assert server.message_log.submitted == []
 
 
 @pytest.mark.parametrize(
@@ -150,7 +150,7 @@ def test_error_response_to_head_request_has_no_body(server, data, status):
     producer = server.connect()
     producer.send(data)
     server.turn()
-    taken = producer.taken()
+    taken = producer.pop_written()
     refusal = taken[taken.rindex(b"HTTP/1.1 %d " % status) :]
     assert refusal.endswith(b"\r\nConnection: close\r\n\r\n")
     assert producer.is_ending
@@ -166,14 +166,14 @@ def test_error_response_to_request_after_head_has_body(server):
         producer = server.connect()
         producer.send(b"HEAD /leads HTTP/1.1\r\nHost: a\r\n\r\n")
         producer.send(rest)
-        assert producer.taken().endswith(b"}")
+        assert producer.pop_written().endswith(b"}")
         assert producer.is_ending
 
 
 def test_connect_method_closes_connection(server):
     producer = server.connect()
     producer.send(b"CONNECT a:1 HTTP/1.1\r\nHost: a:1\r\n\r\nPOST /leads HTTP/1.1\r\n")
-    assert producer.answers[0].status in (400, 404, 405)
+    assert producer.responses[0].status in (400, 404, 405)
     assert producer.is_ending
 
 
@@ -215,7 +215,7 @@ def test_arbitrary_bytes_get_valid_responses_or_a_close(make_server, pieces, cut
         if ends:
             producer.channel.readConnectionLost()
         for _ in range(3):
-            server.message_log.answer_all()
+            server.message_log.accept_all()
             server.turn()
         statuses = [status for status in producer.statuses if status != 100]
         outcomes.append((statuses, [message.body for message in server.message_log.messages]))
@@ -231,6 +231,6 @@ def test_random_bytes_after_valid_request_do_not_affect_it(make_server, data):
     server = make_server()
     producer = server.connect()
     producer.send(HEAD + b"Content-Length: 2\r\n\r\nok" + data)
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     server.turn()
     assert producer.statuses[0] == 200

@@ -69,8 +69,8 @@ def test_parser_does_not_retain_body_after_passing_it_on(traced, kind):
 def test_idle_connection_does_not_retain_body(server, traced, kind):
     producer = server.connect()
     producer.send(whole(kind))
-    server.message_log.answer_all()
-    server.message_log.offered.clear()
+    server.message_log.accept_all()
+    server.message_log.submitted.clear()
     assert producer.statuses == [200]
     assert traced() < BODY_BYTES / 4
     assert not producer.is_ending
@@ -85,8 +85,8 @@ def test_closed_connection_is_freed_without_cycle_collection(server, traced, dat
     """Cycle collections are rare by design (`crowd.node.gc_tuning`)."""
     producer = server.connect()
     producer.send(data)
-    server.message_log.answer_all()
-    server.message_log.offered.clear()
+    server.message_log.accept_all()
+    server.message_log.submitted.clear()
     channel = weakref.ref(producer.channel)
     producer.channel.connectionLost(Failure(ConnectionDone()))
     producer.transport.unregisterProducer()
@@ -98,7 +98,7 @@ def test_closed_connection_is_freed_without_cycle_collection(server, traced, dat
 def test_proposed_message_is_in_memory_only_once(server, traced):
     """Only the encoded message is retained, not the received bytes as well."""
     server.connect().send(whole("length"))
-    assert len(server.message_log.offered) == 1
+    assert len(server.message_log.submitted) == 1
     assert traced() < BODY_BYTES * 1.5
 
 
@@ -107,8 +107,8 @@ def test_proxied_request_does_not_retain_forwarded_body(server, traced):
     reader = server.connect()
     reader.send(whole("length").replace(b"POST /leads", b"GET /api/a", 1))
     upstream = server.endpoint.succeed()
-    assert len(upstream.taken()) > BODY_BYTES
-    upstream.says(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\na")
+    assert len(upstream.pop_written()) > BODY_BYTES
+    upstream.respond(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\na")
     assert server.producers.budget.used == 0
     assert traced() < BODY_BYTES / 2
 
@@ -118,9 +118,9 @@ def test_finished_proxied_request_leaves_no_reference_cycle(server, traced, answ
     reader = server.connect()
     reader.send(whole("length").replace(b"POST /leads", b"GET /api/a", 1))
     upstream = server.endpoint.succeed()
-    upstream.taken()
+    upstream.pop_written()
     if answer:
-        upstream.says(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n" + answer)
+        upstream.respond(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n" + answer)
     channel = weakref.ref(reader.channel)
     reader.channel.connectionLost(Failure(ConnectionDone()))
     reader.transport.unregisterProducer()

@@ -27,9 +27,9 @@ def test_reference_request_gets_exact_reference_response(server):
     producer = server.connect()
     producer.send(REFERENCE_REQUEST)
     server.turn()
-    assert producer.taken() == b""
-    server.message_log.answer_all()
-    assert producer.taken() == (
+    assert producer.pop_written() == b""
+    server.message_log.accept_all()
+    assert producer.pop_written() == (
         b"HTTP/1.1 200 OK\r\n"
         b"Content-Type: application/json;charset=UTF-8\r\n"
         b"Vary: Accept-Encoding\r\n"
@@ -47,9 +47,9 @@ def test_response_is_gzipped_if_producer_accepts_gzip(server, post):
     producer = server.connect()
     producer.send(post(b"/leads", b"x", b"Accept-Encoding: br, gzip"))
     producer.send(post(b"/leads", b"x", b"Accept-Encoding: gzip;q=0"))
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     server.turn()
-    compressed, plain = producer.answers
+    compressed, plain = producer.responses
     assert compressed.fields[b"content-encoding"] == b"gzip"
     assert gzip.decompress(compressed.body) == plain.body == b'{"status": "OK"}'
     assert b"content-encoding" not in plain.fields
@@ -60,7 +60,7 @@ def test_fragmented_request_yields_same_message(server):
     whole.send(REFERENCE_REQUEST)
     for place in range(len(REFERENCE_REQUEST)):
         bytewise.send(REFERENCE_REQUEST[place : place + 1])
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     assert whole.statuses == bytewise.statuses == [200]
     first, second = server.message_log.messages
     assert first == second
@@ -70,14 +70,14 @@ def test_pipelined_requests_are_answered_in_order(server, post):
     """Responses that complete out of order are sent in request order, in one write."""
     producer = server.connect()
     producer.send(post(b"/leads", b"1") + post(b"/nowhere") + post(b"/leads", b"2"))
-    server.message_log.answer(1)
+    server.message_log.accept_one(1)
     server.turn()
     assert producer.statuses == []
     before = producer.transport.writes
-    server.message_log.answer(0)
+    server.message_log.accept_one(0)
     server.turn()
     assert producer.statuses == [200, 404, 200]
-    assert [a.fields.get(b"crowd-message-id", b"")[-1:] for a in producer.answers] == [
+    assert [a.fields.get(b"crowd-message-id", b"")[-1:] for a in producer.responses] == [
         b"1", b"", b"2",
     ]  # fmt: skip
     assert producer.transport.writes == before + 1
@@ -86,10 +86,10 @@ def test_pipelined_requests_are_answered_in_order(server, post):
 def test_connection_close_header_is_honoured(server, post):
     producer = server.connect()
     producer.send(post(b"/leads", b"x", b"Connection: close") + post(b"/leads", b"late"))
-    server.message_log.answer_all()
-    assert producer.answers[0].fields[b"connection"] == b"close"
+    server.message_log.accept_all()
+    assert producer.responses[0].fields[b"connection"] == b"close"
     assert producer.transport.disconnecting
-    assert len(server.message_log.offered) == 1
+    assert len(server.message_log.submitted) == 1
 
 
 def test_http_1_0_closes_unless_keep_alive_is_requested(server):
@@ -97,10 +97,10 @@ def test_http_1_0_closes_unless_keep_alive_is_requested(server):
     once, more = server.connect(), server.connect()
     once.send(b"POST /leads HTTP/1.0\r\nContent-Length: 1\r\n\r\nx")
     more.send(b"POST /leads HTTP/1.0\r\nConnection: keep-alive\r\nContent-Length: 1\r\n\r\nx")
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     assert (once.statuses, once.is_ending) == ([200], True)
     assert (more.statuses, more.is_ending) == ([200], False)
-    assert more.answers[0].fields[b"connection"] == b"keep-alive"
+    assert more.responses[0].fields[b"connection"] == b"keep-alive"
 
 
 def test_absolute_target_authority_becomes_host_header(server):
@@ -108,7 +108,7 @@ def test_absolute_target_authority_becomes_host_header(server):
     producer = server.connect()
     server.producers.set_router(KleinRouter(server.producer_api.app, (b"a.test",)))
     producer.send(b"POST http://a.test/leads HTTP/1.0\r\nX-A: b\r\n\r\n")
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     (message,) = server.message_log.messages
     assert message.target == b"/leads"
     assert message.headers == ((b"Host", b"a.test"), (b"X-A", b"b"), HTTP_1_0_MARK)
@@ -121,7 +121,7 @@ def test_chunked_body_is_stored_without_extensions_or_trailers(server):
         b"POST /leads HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\nX-A: b\r\n\r\n"
         b"3;ext=1\r\nabc\r\n4\r\n\x00\xff\r\n\r\n0\r\nX-Trailer: 1\r\n\r\n"
     )
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     (message,) = server.message_log.messages
     assert message.body == b"abc\x00\xff\r\n"
     assert message.headers == ((b"Host", b"a"), (b"X-A", b"b"))
@@ -133,9 +133,9 @@ def test_100_continue_is_sent_only_if_body_will_be_read(server):
     head = b"Host: a\r\nContent-Length: 3\r\nExpect: 100-Continue\r\n\r\n"
     producer = server.connect()
     producer.send(b"POST /leads HTTP/1.1\r\n" + head)
-    assert producer.taken() == b"HTTP/1.1 100 Continue\r\n\r\n"
+    assert producer.pop_written() == b"HTTP/1.1 100 Continue\r\n\r\n"
     producer.send(b"abc")
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     assert producer.statuses == [200]
     assert (b"Expect", b"100-Continue") not in server.message_log.messages[0].headers
 
@@ -152,10 +152,10 @@ def test_100_continue_waits_for_earlier_responses(server, post):
         post(b"/leads", b"1") + b"POST /leads HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n"
         b"Expect: 100-continue\r\n\r\n"
     )
-    assert producer.taken() == b""
-    server.message_log.answer_all()
+    assert producer.pop_written() == b""
+    server.message_log.accept_all()
     server.turn()
-    data = producer.taken()
+    data = producer.pop_written()
     assert data.startswith(b"HTTP/1.1 200 OK\r\n")
     assert data.endswith(b"HTTP/1.1 100 Continue\r\n\r\n")
 
@@ -172,7 +172,7 @@ def test_upgrade_header_is_ignored(server):
     producer.send(upgrade + b"Transfer-Encoding: chunked\r\n\r\n3\r\nab")
     producer.send(b"c\r\n0\r\n\r\n" + next_one)
     producer.send(upgrade + b"\r\n" + next_one)
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     server.turn()
     assert producer.statuses == [200] * 6
     bodies = [message.body for message in server.message_log.messages]
@@ -189,9 +189,9 @@ def test_disconnected_producer_gets_no_response_and_frees_budget(server, post):
     producer.channel.connectionLost(Failure(ConnectionDone()))
     assert server.producers.connection_count == 0
     assert server.producers.budget.used > 0, "the messages are still held"
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     server.turn()
-    assert producer.taken() == b""
+    assert producer.pop_written() == b""
     assert server.producers.budget.used == 0
 
 
@@ -201,7 +201,7 @@ def test_half_closed_connection_closes_once_after_all_responses(server, post):
         producer = server.connect()
         producer.send(post(b"/leads", b"x") + post(b"/leads", b"y") + rest)
         producer.channel.readConnectionLost()
-        server.message_log.answer_all()
+        server.message_log.accept_all()
         assert not producer.is_ending
         server.turn()
         assert producer.statuses == [200, 200]
@@ -215,8 +215,8 @@ def test_half_closed_connection_gets_its_response(server, post):
     idle.channel.readConnectionLost()
     assert idle.transport.disconnecting
     assert not producer.is_ending
-    server.message_log.answer_all()
-    assert producer.answers[0].fields[b"connection"] == b"close"
+    server.message_log.accept_all()
+    assert producer.responses[0].fields[b"connection"] == b"close"
     assert producer.transport.disconnecting
 
 
@@ -228,7 +228,7 @@ def test_idle_connection_is_closed(make_server, post):
     fresh, used = server.connect(), server.connect()
     server.wait(8)
     used.send(post(b"/leads", b"x"))
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     server.wait(4)
     assert fresh.transport.disconnecting
     assert not used.is_ending
@@ -262,7 +262,7 @@ def test_slow_body_gets_408_despite_trickling_bytes(make_server):
         server.clock.advance(0.5)
         producer.send(b"a")
     assert producer.statuses == [408]
-    assert server.message_log.offered == []
+    assert server.message_log.submitted == []
     producer.channel.connectionLost(Failure(ConnectionDone()))
     assert server.producers.budget.used == 0
 
@@ -275,7 +275,7 @@ def test_body_above_minimum_rate_does_not_time_out(make_server):
     for _ in range(120):
         server.clock.advance(0.5)
         producer.send(bytes(500))
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     assert producer.statuses == [200]
     slower = server.connect()
     slower.send(b"POST /leads HTTP/1.1\r\nHost: a\r\nContent-Length: 60000\r\n\r\n")
@@ -303,7 +303,7 @@ def test_date_header_follows_clock(server, post):
     producer = server.connect()
     server.wait(60)
     producer.send(post(b"/nowhere"))
-    assert producer.answers[0].fields[b"date"] == b"Wed, 23 Jul 2025 00:01:00 GMT"
+    assert producer.responses[0].fields[b"date"] == b"Wed, 23 Jul 2025 00:01:00 GMT"
 
 
 # --- Backpressure -------------------------------------------------------------------------------
@@ -316,9 +316,9 @@ def test_reading_pauses_at_pipeline_limit(make_server, post):
     body = bytes(16 * 1024)
     producer.send(post(b"/leads", body) * 10)
     assert producer.is_paused
-    assert len(server.message_log.offered) < 10
+    assert len(server.message_log.submitted) < 10
     for _ in range(10):
-        server.message_log.answer_all()
+        server.message_log.accept_all()
         server.turn()
     assert producer.statuses == [200] * 10
     assert not producer.is_paused
@@ -329,13 +329,13 @@ def test_pipeline_limit_applies_within_one_packet(make_server, post):
     server = make_server(pipeline_max=4)
     producer = server.connect()
     producer.send(b"".join(post(b"/leads", b"%d" % number) for number in range(30)))
-    assert len(server.message_log.offered) == 4
+    assert len(server.message_log.submitted) == 4
     assert producer.is_paused
     for _ in range(30):
-        server.message_log.answer(server.message_log.answered)
-        server.message_log.answered += 1
+        server.message_log.accept_one(server.message_log.accepted_count)
+        server.message_log.accepted_count += 1
         server.turn()
-        unanswered = len(server.message_log.offered) - server.message_log.answered
+        unanswered = len(server.message_log.submitted) - server.message_log.accepted_count
         assert unanswered <= 4
     assert producer.statuses == [200] * 30
     assert [message.body for message in server.message_log.messages] == [
@@ -352,12 +352,12 @@ def test_immediately_answered_requests_do_not_stall_pipeline(make_server, post):
     assert producer.statuses == [404] * 4
     for _ in range(3):
         server.turn()
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     server.turn()
     assert producer.statuses == [404] * 10 + [200]
     assert not producer.is_paused
     producer.send(b"ads HTTP/1.1\r\nHost: a\r\n\r\n")
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     assert producer.statuses == [404] * 10 + [200] * 2
 
 
@@ -369,11 +369,11 @@ def test_requests_beyond_pipeline_limit_are_answered_before_close(make_server, p
     closed.channel.readConnectionLost()
     last.send(post(b"/leads", b"x") * 9 + post(b"/leads", b"x", b"Connection: close") * 2)
     for _ in range(10):
-        server.message_log.answer_all()
+        server.message_log.accept_all()
         server.turn()
     for producer in (closed, last):
         assert producer.statuses == [200] * 10
-        assert producer.answers[-1].fields[b"connection"] == b"close"
+        assert producer.responses[-1].fields[b"connection"] == b"close"
         assert producer.is_ending
 
 
@@ -384,10 +384,10 @@ def test_in_flight_bytes_are_limited_across_connections(make_server, post):
     for producer in producers:
         producer.send(post(b"/leads", bytes(100_000)))
     assert [producer.is_paused for producer in producers] == [False, False, True, True, True]
-    assert len(server.message_log.offered) == 3, "one at a time goes on past the bound"
+    assert len(server.message_log.submitted) == 3, "one at a time goes on past the bound"
     assert server.producers.budget.used <= 300_000 + 5 * 17 * 1024
     for _ in range(5):
-        server.message_log.answer_all()
+        server.message_log.accept_all()
         server.turn()
     assert [producer.statuses for producer in producers] == [[200]] * 5
     assert not any(producer.is_paused for producer in producers)
@@ -403,7 +403,7 @@ def test_request_waiting_too_long_for_budget_gets_503(make_server, post):
     assert second.statuses == [], "it is not slow: it waits"
     server.wait(11)
     assert second.statuses == [503]
-    assert second.answers[0].fields[b"retry-after"] == b"1"
+    assert second.responses[0].fields[b"retry-after"] == b"1"
 
 
 def test_small_request_over_budget_is_accepted_then_connection_pauses(make_server, post):
@@ -411,10 +411,10 @@ def test_small_request_over_budget_is_accepted_then_connection_pauses(make_serve
     first, second = server.connect(), server.connect()
     first.send(post(b"/leads", bytes(3_000)))
     second.send(post(b"/leads", bytes(3_000)))
-    assert len(server.message_log.offered) == 2
+    assert len(server.message_log.submitted) == 2
     assert not first.is_paused
     assert second.is_paused
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     server.turn()
     assert not second.is_paused
     assert second.statuses == [200]
@@ -426,11 +426,11 @@ def test_reading_pauses_while_producer_does_not_read_responses(server, post):
     producer.channel.pauseProducing()
     producer.send(post(b"/leads", b"x"))
     assert producer.is_paused
-    assert server.message_log.offered == []
+    assert server.message_log.submitted == []
     producer.channel.resumeProducing()
     server.turn()
     assert not producer.is_paused
-    assert len(server.message_log.offered) == 1
+    assert len(server.message_log.submitted) == 1
 
 
 # --- Shutdown -----------------------------------------------------------------------------------
@@ -447,12 +447,12 @@ def test_drain_completes_in_flight_requests(server, post):
     assert server.producers.buildProtocol(None) is None
     midway.send(whole[-1:] + whole)
     late.send(whole)
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     server.turn()
-    assert busy.answers[0].fields[b"connection"] == b"close"
-    assert midway.answers[0].fields[b"connection"] == b"close"
-    assert late.answers[0].fields[b"connection"] == b"close"
-    assert len(server.message_log.offered) == 3
+    assert busy.responses[0].fields[b"connection"] == b"close"
+    assert midway.responses[0].fields[b"connection"] == b"close"
+    assert late.responses[0].fields[b"connection"] == b"close"
+    assert len(server.message_log.submitted) == 3
     server.wait(DRAIN_IDLE_S)
     for producer in (idle, late, busy, midway):
         assert producer.transport.disconnecting

@@ -37,17 +37,17 @@ def test_partial_request_times_out_behind_streaming_response(server, half):
     """The request keeps its normal deadline, and the earlier response is not truncated."""
     rest, within_s = half
     reader, upstream = asked(server, GET + rest)
-    upstream.says(ANSWER + b"a")
+    upstream.respond(ANSWER + b"a")
     server.wait(within_s - 2)
-    upstream.says(b"b")
+    upstream.respond(b"b")
     server.wait(1)
-    upstream.says(b"c")
+    upstream.respond(b"c")
     server.wait(2)
     reader.send(b"y")
-    upstream.says(b"def")
+    upstream.respond(b"def")
     server.turn()
     assert reader.statuses == [200, 408]
-    assert reader.answers[0].body == b"abcdef"
+    assert reader.responses[0].body == b"abcdef"
     assert reader.is_ending
 
 
@@ -55,9 +55,9 @@ def test_partial_request_times_out_behind_late_response(server, half):
     rest, within_s = half
     reader, upstream = asked(server, GET + rest)
     server.wait(within_s - 1)
-    upstream.says(ANSWER + b"abcde")
+    upstream.respond(ANSWER + b"abcde")
     server.wait(2)
-    upstream.says(b"f")
+    upstream.respond(b"f")
     server.turn()
     assert reader.statuses == [200, 408]
 
@@ -65,13 +65,13 @@ def test_partial_request_times_out_behind_late_response(server, half):
 def test_write_pauses_do_not_extend_request_deadline(server):
     rest, within_s = PARTIAL_REQUESTS["head"]
     reader, upstream = asked(server, GET + rest)
-    upstream.says(ANSWER + b"abc")
+    upstream.respond(ANSWER + b"abc")
     for _ in range(within_s):
         reader.channel.pauseProducing()
         reader.channel.resumeProducing()
         server.clock.advance(0.9)
     server.wait(2)
-    upstream.says(b"def")
+    upstream.respond(b"def")
     server.turn()
     assert reader.statuses == [200, 408]
 
@@ -80,7 +80,7 @@ def test_client_that_does_not_read_is_aborted_despite_partial_request(server, ha
     """Neither a partial request nor its rejection extends the write deadline."""
     rest, _ = half
     reader, upstream = asked(server, GET + rest)
-    upstream.says(ANSWER + b"abc")
+    upstream.respond(ANSWER + b"abc")
     reader.channel.pauseProducing()
     server.wait(UNREAD_S - 1)
     assert not reader.transport.aborted
@@ -91,7 +91,7 @@ def test_client_that_does_not_read_is_aborted_despite_partial_request(server, ha
 def test_write_deadline_applies_while_request_body_is_pending(server):
     """The body deadline is 60 s, but the write deadline is 30 s."""
     reader, upstream = asked(server, GET)
-    upstream.says(ANSWER + b"abc")
+    upstream.respond(ANSWER + b"abc")
     reader.send(PARTIAL_REQUESTS["body"][0])
     reader.channel.pauseProducing()
     server.wait(UNREAD_S + 1)
@@ -101,18 +101,18 @@ def test_write_deadline_applies_while_request_body_is_pending(server):
 
 def test_long_response_does_not_shorten_next_request_deadline(server):
     reader, upstream = asked(server, GET)
-    upstream.says(ANSWER + b"a")
+    upstream.respond(ANSWER + b"a")
     for piece in (b"b", b"c"):
         server.wait(50)
-        upstream.says(piece)
+        upstream.respond(piece)
     server.wait(15)
     reader.send(PARTIAL_REQUESTS["body"][0])
     server.wait(30)
-    upstream.says(b"d")
+    upstream.respond(b"d")
     server.wait(25)
     reader.send(b"x" * 8)
-    upstream.says(b"ef")
-    server.message_log.answer_all()
+    upstream.respond(b"ef")
+    server.message_log.accept_all()
     server.turn()
     assert reader.statuses == [200, 200]
 
@@ -123,7 +123,7 @@ def test_half_close_within_request_still_answers_earlier_request(server, post):
     producer.channel.readConnectionLost()
     server.wait(30)
     assert not producer.transport.aborted
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     assert producer.statuses == [200]
 
 
@@ -138,7 +138,7 @@ def test_connection_paused_for_budget_gets_503_not_408(make_server, post, rest):
     assert not waiter.is_ending
     server.wait(25)
     holder.channel.connectionLost(Failure(ConnectionDone()))
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     server.turn()
     assert waiter.statuses == [200, 503]
 
@@ -149,13 +149,13 @@ def test_request_deadline_starts_when_reading_resumes(make_server, post):
     holder.send(post(b"/leads", bytes(1_500)))
     waiter.send(post(b"/leads", bytes(1_500)) + PARTIAL_REQUESTS["body"][0])
     waiter.channel.pauseProducing()
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     server.wait(125)
     assert not waiter.transport.aborted
     waiter.channel.resumeProducing()
     server.turn()
     waiter.send(b"x" * 8)
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     assert waiter.statuses == [200, 200]
 
 
@@ -166,7 +166,7 @@ def test_request_gets_full_timeout_after_waiting_for_budget(make_server, post, h
     holder.send(post(b"/leads", bytes(1_500)))
     waiter.send(post(b"/leads", bytes(1_500)) + rest)
     server.wait(50)
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     server.turn()
     assert not waiter.is_paused
     server.wait(within_s - 1)
@@ -213,9 +213,9 @@ def test_slow_client_is_reset_only_after_it_stops_reading(server, full_socket, i
     """The transport reports no progress in either case, not even while it is closing."""
     reader, upstream = asked(server, GET[:-2] + b"Connection: close\r\n\r\n")
     reader.transport.socket = full_socket.sender
-    upstream.says(ANSWER + b"abc")
+    upstream.respond(ANSWER + b"abc")
     if is_last_write:
-        upstream.says(b"def")
+        upstream.respond(b"def")
     else:
         reader.channel.pauseProducing()
     for _ in range(5):

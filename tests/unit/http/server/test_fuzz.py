@@ -35,8 +35,8 @@ def test_every_request_gets_a_response_or_a_close(make_server, data, sizes, step
 
     def settle(how: str) -> None:
         """Resolve the oldest pending proposal with the outcome `how`."""
-        if len(outcomes) < len(server.message_log.offered):
-            accepted = server.message_log.offered[len(outcomes)][2]
+        if len(outcomes) < len(server.message_log.submitted):
+            accepted = server.message_log.submitted[len(outcomes)][2]
             outcomes.append(200 if how == "accept" else 503)
             if how == "accept":
                 accepted.callback(Position(len(outcomes)))
@@ -74,7 +74,7 @@ def test_every_request_gets_a_response_or_a_close(make_server, data, sizes, step
     server.turn()
     statuses = [status for status in producer.statuses if status != 100]
     assert statuses.count(200) == outcomes.count(200)
-    assert len(server.message_log.offered) == len(outcomes)
+    assert len(server.message_log.submitted) == len(outcomes)
     assert statuses.count(503) == outcomes.count(503)
     server.wait(30)
     assert producer.is_ending

@@ -72,18 +72,18 @@ def test_hostile_cases_in_memory(make_server, theme, whole):
         for piece in pieces(case, whole=whole):
             producer.send(piece)
             if not producer.transport.disconnecting:
-                server.message_log.answer_all()
+                server.message_log.accept_all()
                 server.turn()
         if case.closes:
             producer.send(SENTINEL)
-        server.message_log.answer_all()
+        server.message_log.accept_all()
         server.turn()
         statuses = [status for status in producer.statuses if status != 100]
         bodies = [message.body for message in server.message_log.messages]
         assert (statuses, bodies) == expected(case), case.name
         assert producer.is_ending == case.closes, case.name
         if case.closes:
-            assert producer.answers[-1].fields[b"connection"] == b"close", case.name
+            assert producer.responses[-1].fields[b"connection"] == b"close", case.name
 
 
 class HostileMessageLog:

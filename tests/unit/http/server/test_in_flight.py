@@ -39,17 +39,17 @@ class Crowded:
     def __init__(self, server):
         self.server = server
         self.producers = [server.connect() for _ in range(4)]
-        self.answers = []
+        self.responses = []
 
     def close(self, place):
         producer, self.producers[place] = self.producers[place], self.server.connect()
         producer.channel.connectionLost(Failure(ConnectionDone()))
 
     def answer(self, place):
-        offered = self.server.message_log.offered
+        offered = self.server.message_log.submitted
         waiting = [number for number, each in enumerate(offered) if not each[2].called]
         if waiting:
-            self.server.message_log.answer(waiting[place % len(waiting)])
+            self.server.message_log.accept_one(waiting[place % len(waiting)])
 
     def step(self, what, number, more):
         if what == "answer":
@@ -79,7 +79,7 @@ def test_budget_of_pipelined_request_over_limit_is_released(make_server):
     second.send(LONG)
     held = server.producers.budget.used
     both.send(CHUNKED + b"1\r\na\r\n0\r\n\r\n" + SHORT)
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     server.turn()
     both.channel.connectionLost(Failure(ConnectionDone()))
     assert server.producers.budget.used == held
@@ -110,7 +110,7 @@ def test_budget_is_fully_released_after_connections_close(make_server, steps):
         assert not budget.waiting or budget.used, "who waits is admitted by somebody's answer"
     for place in range(len(crowded.producers)):
         crowded.close(place)
-    while [each for each in server.message_log.offered if not each[2].called]:
+    while [each for each in server.message_log.submitted if not each[2].called]:
         crowded.answer(0)
     assert budget.used == 0
     assert not budget.waiting

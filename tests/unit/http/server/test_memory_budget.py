@@ -45,7 +45,7 @@ def begin_upload(server, count, sent_bytes, size=BODY):
 
 def is_stored(server, producer):
     """Accept all pending messages; return whether `producer` got a 200."""
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     server.turn()
     return producer.statuses == [200]
 
@@ -84,8 +84,8 @@ def test_small_body_never_waits_for_budget(server, pieces):
     for piece in pieces:
         assert not other.is_paused
         other.send(piece)
-    server.message_log.answer_all()
-    assert b" 200 OK" in other.taken()
+    server.message_log.accept_all()
+    assert b" 200 OK" in other.pop_written()
 
 
 def test_stalled_uploads_are_evicted_for_waiting_requests(server):
@@ -98,7 +98,7 @@ def test_stalled_uploads_are_evicted_for_waiting_requests(server):
     refused = [each for each in stalled if each.statuses]
     assert refused
     assert {each.statuses[0] for each in refused} == {503}
-    assert refused[0].answers[0].fields[b"retry-after"] == b"1"
+    assert refused[0].responses[0].fields[b"retry-after"] == b"1"
     for _ in range(40):
         server.wait(1)
         if is_stored(server, other):
@@ -130,7 +130,7 @@ def test_slow_but_progressing_uploads_all_succeed(make_server, chunked):
                 left[each] -= 1
         assert server.producers.budget.used <= 10 * BODY + CLOSED
         server.wait(0)
-        server.message_log.answer_all()
+        server.message_log.accept_all()
         server.turn()
     assert [each.statuses for each in producers] == [[200]] * CONNECTIONS
     assert server.producers.budget.used == 0
@@ -144,11 +144,11 @@ def test_slow_log_does_not_exceed_budget(server):
         if not other.is_paused:
             other.channel.connectionLost(Failure(ConnectionDone()))
         assert server.producers.budget.used <= LIMITS["in_flight_bytes_max"] + CLOSED
-    assert len(server.message_log.offered) <= 3
+    assert len(server.message_log.submitted) <= 3
     for _ in range(CONNECTIONS):
-        server.message_log.answer_all()
+        server.message_log.accept_all()
         server.turn()
-    assert len(server.message_log.offered) == CONNECTIONS
+    assert len(server.message_log.submitted) == CONNECTIONS
 
 
 def test_pipeline_over_budget_pauses_until_its_responses_are_sent(server):
@@ -156,11 +156,11 @@ def test_pipeline_over_budget_pauses_until_its_responses_are_sent(server):
     other = server.connect()
     other.send(head(300) + bytes(300) + head(300))
     assert other.is_paused
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     server.turn()
     assert not other.is_paused
     other.send(bytes(300))
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     assert other.statuses == [200, 200]
 
 
@@ -168,11 +168,11 @@ def test_100_continue_for_large_body_waits_for_budget(server):
     stalled = fill(server)
     other = server.connect()
     other.send(head(BODY, b"Expect: 100-continue"))
-    assert other.taken() == b""
+    assert other.pop_written() == b""
     for each in stalled:
         each.channel.connectionLost(Failure(ConnectionDone()))
     server.turn()
-    assert other.taken() == b"HTTP/1.1 100 Continue\r\n\r\n"
+    assert other.pop_written() == b"HTTP/1.1 100 Continue\r\n\r\n"
     other.send(bytes(BODY))
     assert is_stored(server, other)
 

@@ -186,7 +186,7 @@ def test_accepting_pauses_while_reactor_lags(make_server, post):
     server.clock.advance(0.5 + REACTOR_LAG_MAX_S + 0.1)
     assert changes == [False]
     producer.send(post(b"/leads", b"x"))
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     assert producer.statuses == [200]
     server.clock.advance(0.5)
     assert changes == [False, True]

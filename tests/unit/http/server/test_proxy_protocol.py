@@ -133,7 +133,7 @@ def test_message_has_client_address_and_scheme_from_proxy_header(server, size):
         balancer.protocol.dataReceived(data[at : at + size])
     (message,) = server.message_log.messages
     assert (message.client, message.scheme) == (b"198.51.100.9", b"https")
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     assert balancer.statuses == [200]
     assert balancer.factory.pending == 0
 
@@ -155,7 +155,7 @@ def test_missing_late_or_untrusted_proxy_header_is_rejected(server):
     silent.protocol.dataReceived(b"PROXY ")
     server.wait(11)
     assert silent.transport.aborted
-    assert server.message_log.offered == []
+    assert server.message_log.submitted == []
     assert server.producers.connections_refused == 3
     assert Balancer(server, UNIXAddress(b"/run/crowd")).protocol is not None
     assert Balancer(server, IPv4Address("TCP", "::ffff:192.0.2.8", 1)).protocol is not None
@@ -165,7 +165,7 @@ def test_second_proxy_header_gets_400(server):
     balancer = Balancer(server)
     balancer.protocol.dataReceived(LINE + LINE + POST)
     assert balancer.statuses == [400]
-    assert server.message_log.offered == []
+    assert server.message_log.submitted == []
 
 
 def test_connection_close_is_propagated_to_wrapped_protocol(server):
@@ -177,7 +177,7 @@ def test_connection_close_is_propagated_to_wrapped_protocol(server):
     assert before.transport.disconnecting
     behind.protocol.dataReceived(LINE + POST)
     behind.protocol.readConnectionLost()
-    server.message_log.answer_all()
+    server.message_log.accept_all()
     assert behind.transport.disconnecting
     for each in (before, behind):
         each.protocol.connectionLost(Failure(ConnectionDone()))

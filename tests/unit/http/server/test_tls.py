@@ -30,7 +30,7 @@ from crowd.http.server.listener import (
 from crowd.http.server.response import make_reply
 from crowd.http.server.tls import ProducerTLS
 from crowd.model.errors import ConfigurationError
-from tests.integration.door import Authority
+from tests.integration.single_node import Authority
 
 
 def now() -> datetime:

@@ -28,9 +28,9 @@ def send(server, *requests):
     connection = server.connect()
     for request in requests:
         connection.send(request)
-        server.message_log.answer_all()
+        server.message_log.accept_all()
         server.turn()
-    return connection.answers
+    return connection.responses
 
 
 @pytest.mark.parametrize(

@@ -74,7 +74,7 @@ class Node(Proxy):
         for _ in range(times):
             client = Producer(self.server.buildProtocol(None))
             client.send(head(method, target, *headers, length=2) + b"{}")
-            self.log.answer_all()
+            self.log.accept_all()
         return client
 
     def wait(self, seconds):

@@ -36,12 +36,12 @@ def test_stored_request_is_logged_with_its_producer_message_and_duration():
     headers = (AUTHORIZED, b"X-Forwarded-For: 203.0.113.9", b"user-agent: curl")
     client = node.send(head(b"POST", b"/leads?page=2", *headers, length=2) + b"{}")
     node.clock.advance(0.25)
-    node.log.answer_all()
+    node.log.accept_all()
     assert node.entries() == [{
         "time": "2023-11-14T22:13:20Z", "client": "203.0.113.9", "method": "POST",
         "target": "/leads?page=2", "protocol": "HTTP/1.1", "host": "shop.test", "route": "/leads",
         "status": 200, "problem": "", "request_bytes": 2, "response_bytes": 16, "duration_s": 0.25,
-        "producer": "shop", "message_id": client.answers[0].fields[b"crowd-message-id"].decode(),
+        "producer": "shop", "message_id": client.responses[0].fields[b"crowd-message-id"].decode(),
         "upstream": "", "referer": "", "user_agent": "curl",
     }]  # fmt: skip
 

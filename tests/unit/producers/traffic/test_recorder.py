@@ -31,7 +31,7 @@ SIGNED = b"X-Hub-Signature-256: sha256=" + b"0" * 64
 def test_response_is_counted_once_under_its_route_pattern(data, expected):
     node = Node()
     node.send(data)
-    node.log.answer_all()
+    node.log.accept_all()
     assert node.counts() == {expected: 1}
     assert f'route="{expected[0]}"'.encode() in render_metrics(node.monitor.metric_samples())
 

@@ -82,12 +82,12 @@ class FaultyFile:
         if self._inode.bad:  # a partial block write must read the block first
             end = offset + len(data)
             first, last = -(-offset // sectors.BLOCK_BYTES), end // sectors.BLOCK_BYTES
-            whole = set(range(first, last))
+            complete = set(range(first, last))
             if end >= self.size():
-                whole |= {last} if offset <= last * sectors.BLOCK_BYTES else set()
-            if self._inode.bad & (_blocks(offset, len(data)) - whole):
+                complete |= {last} if offset <= last * sectors.BLOCK_BYTES else set()
+            if self._inode.bad & (_blocks(offset, len(data)) - complete):
                 raise OSError(errno.EIO, os.strerror(errno.EIO))
-            self._inode.bad -= whole
+            self._inode.bad -= complete
         self._change("write", offset, data)
 
     def allocate(self, size_bytes: int) -> None:
@@ -277,11 +277,11 @@ class FaultyFileSystem:
         self._name_changes.clear()
 
     def _tear(self, inode: Inode, rng: random.Random) -> None:
-        fate = rng.choice(["none", "all", "some", "some"])
+        outcome = rng.choice(["none", "all", "some", "some"])
         for kind, number, data in inode.changes:
-            if fate == "none" or (fate == "some" and kind != "write" and rng.random() < 0.5):
+            if outcome == "none" or (outcome == "some" and kind != "write" and rng.random() < 0.5):
                 continue
-            if fate == "all" or kind != "write":
+            if outcome == "all" or kind != "write":
                 change(inode.disk, kind, number, data)
                 continue
             start = 0

@@ -1,8 +1,8 @@
 """Coverage-guided fuzzing of the producers' HTTP server with atheris (libFuzzer).
 
     pip install atheris
-    PYTHONPATH=. python tests/fuzz/door.py -max_total_time=300
-    PYTHONPATH=. python tests/fuzz/door.py CORPUS_DIRECTORY        # keeps the corpus
+    PYTHONPATH=. python tests/fuzz/http_server.py -max_total_time=300
+    PYTHONPATH=. python tests/fuzz/http_server.py CORPUS_DIRECTORY        # keeps the corpus
 
 The first byte selects the chunk size. Besides the absence of exceptions, the fuzzer checks that the
 result does not depend on chunking, and that h11 rejects nothing that crowd accepts

@@ -20,6 +20,7 @@ from crowd.node.alerts import (
     backlog_full_alerts,
     config_alerts,
     consumer_alerts,
+    foreign_node_alert,
     idempotency_eviction_alerts,
     local_node_alerts,
     no_leader_alert,
@@ -253,6 +254,8 @@ class ClusterOverview:
         elif engine.raft.leader is None:
             unavailable = self.queries.leader_unavailable_reason
             alerts.append(no_leader_alert(engine, unavailable.why, unavailable.do))
+        foreign = engine.peers.foreign.names
+        alerts += map(foreign_node_alert, foreign)
         for name in names:
             is_connected = membership.is_connected(name)
             received_s, report = self._peer_reports.get(name, (None, None))
@@ -265,7 +268,7 @@ class ClusterOverview:
             away_s = None if left_s is None else self.clock.seconds() - left_s
             if is_connected:
                 alerts += () if report is None else report.alerts
-            elif engine.raft.leader is not None:
+            elif engine.raft.leader is not None and name not in foreign:
                 alerts.append(unreachable_node_alert(name, address, away_s))
             found.append({
                 "name": name,

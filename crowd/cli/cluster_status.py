@@ -21,6 +21,7 @@ from crowd.cli.admin_client import (
     create_connection,
     describe_connection_error,
 )
+from crowd.cli.split_cluster import report_split
 from crowd.model.errors import CrowdError
 
 if TYPE_CHECKING:
@@ -186,10 +187,11 @@ def fetch_cluster_status(
         best = most_up_to_date_node(status | {"nodes": responding})
         endpoint = endpoint_of(best, endpoints)
         try:
-            return _merge_peer_status_reports(status, endpoint.request("GET", "/api/cluster"))
+            status = _merge_peer_status_reports(status, endpoint.request("GET", "/api/cluster"))
+            break
         except AdminClientError:
             responding.remove(best)
-    return status
+    return report_split(status)
 
 
 def _merge_peer_status_reports(status: JsonObject, overview: JsonObject) -> JsonObject:

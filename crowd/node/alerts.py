@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from crowd.model.remedies import SPLIT_CLUSTER_REMEDY
 from crowd.model.units import format_count, format_duration
 from crowd.node.consumer_warnings import DUPLICATE, ORPHANED
 from crowd.raft.membership import MembershipState
@@ -197,6 +198,12 @@ def unreachable_node_alert(name: str, address: str, unreachable_for_s: float | N
         why += f" It has been unreachable for {format_duration(unreachable_for_s, coarse=True)}."
     do = f"Restart the node at {address}; it catches up automatically. If it is already running, check the network, and the nodes' logs for connection errors"
     return Alert("CrowdNodeDown", name, f"Node {name} is unreachable", why, do)
+
+
+def foreign_node_alert(name: str) -> Alert:
+    title = f"Node {name} belongs to another cluster"
+    why = "It is running, but shares no data with this node, so each rejects the other"
+    return Alert("CrowdNodeDown", name, title, why, SPLIT_CLUSTER_REMEDY)
 
 
 def node_not_a_member_alert(name: str) -> Alert:

@@ -98,6 +98,6 @@ def _different_hash_alert(name: str, index: int, intact: list[str]) -> Alert:
 def _replace_data_remedy(name: str, intact: list[str]) -> str:
     return (
         f"Upgrade all members, and keep the data of {', '.join(intact)}. Then stop {name}, move its "
-        "data directory elsewhere and start it again: it copies the state from the leader. Repair "
-        "one node at a time"
+        "data directory elsewhere and start it again, with a file that lists every member: it copies "
+        "the state and the pending messages from the leader. Repair one node at a time"
     )

@@ -86,6 +86,9 @@ class PeerListener(Protocol):
     def on_peer_connected(self, peer: str, hello: Hello) -> None:
         """Handle a peer that has authenticated and sent `hello`. Messages may now flow."""
 
+    def on_peer_incompatible(self, peer: str, hello: Hello) -> None:
+        """Note that an authenticated peer was refused, because its hello conflicts with ours."""
+
     def on_peer_disconnected(self, peer: str, reason: str) -> None:
         """Handle a disconnect. The most recently sent messages may or may not have arrived."""
 
@@ -312,6 +315,7 @@ class PeerTransport(Service):
         mismatch = wire.handshake_mismatch_reason(self.build_hello(), hello, peer)
         if mismatch is not None:
             connection.close(mismatch)
+            self.listener.on_peer_incompatible(peer, hello)
             return
         older = self._active.get(peer)
         if older is not None and self._is_simultaneous_dial(older, connection):

@@ -44,8 +44,8 @@ VoterId = tuple[bytes, int]
 """A voter's identity across clusters: (its data directory's random id, log index of joining)."""
 
 FOREIGN_CLUSTER_ERROR: Final = (
-    "its data belongs to another cluster with the same name, for example from before a restore or "
-    "recovery; stop the outdated node and start it with an empty data directory"
+    "it and this node belong to different clusters with the same name, for example after a restore "
+    "or recovery, or because one of them started empty with a file that lists only itself"
 )
 
 
@@ -301,6 +301,17 @@ class Membership:
         self._newest = theirs
         self.is_switching = switches
         return True
+
+    def is_of_another_cluster(self, peer: str, hello: Hello) -> bool:
+        """Return whether a handshake proves that the peer has the data of another cluster."""
+        if hello.empty or not hello.raft_config or not self._newest.members:
+            return False
+        try:
+            theirs = decode_raft_config(self._cluster, hello.raft_config)
+        except MalformedError:
+            return False
+        identities = theirs.voter_ids_including(peer, hello.journal_id)
+        return not is_same_cluster(self._known_voter_ids, identities)
 
     @property
     def _known_voter_ids(self) -> frozenset[VoterId]:

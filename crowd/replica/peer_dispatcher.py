@@ -21,6 +21,8 @@ from crowd.model.command import (
 )
 from crowd.model.errors import CrowdError, MalformedError, PeerRejectedError
 from crowd.peers import wire
+from crowd.raft.membership import FOREIGN_CLUSTER_ERROR
+from crowd.replica.foreign_peers import ForeignPeers
 from crowd.replica.hooks import call_hooks
 
 if TYPE_CHECKING:
@@ -56,6 +58,7 @@ class PeerDispatcher:
         self.network: PeerTransport | None = None
         """None in a single-node cluster."""
         self.disconnected_at_s: dict[str, float] = {}
+        self.foreign = ForeignPeers(replica.clock.seconds)
         self.await_hooks: list[Callable[[str, DeliveryWaitMessage], None]] = []
         """Called with a peer's message about a consumer response that a producer is waiting for."""
         self.status_hooks: list[Callable[[str, wire.AdminMessage], None]] = []
@@ -115,16 +118,20 @@ class PeerDispatcher:
     def on_peer_connected(self, peer: str, hello: wire.Hello) -> None:
         self._replica.scheduler.call_or_stop_node(self._register_peer, peer, hello)
 
+    def on_peer_incompatible(self, peer: str, hello: wire.Hello) -> None:
+        """Distinguish another cluster from a removed or outdated member, which is refused too."""
+        has_entries = self._replica.journal.last_index > 1
+        if has_entries and self._replica.membership.is_of_another_cluster(peer, hello):
+            self.foreign.on_rejected(peer, FOREIGN_CLUSTER_ERROR)
+
     def _register_peer(self, peer: str, hello: wire.Hello) -> None:
         replica, membership = self._replica, self._replica.membership
         origins = replica.ledger.ids.origins
         fork_index = origins[-1].index if origins else membership.cluster_restored_at_index
         if not hello.empty and hello.config_index < fork_index:
             # Its log is from the predecessor cluster and may have diverged.
-            reason = "its data predates the cluster's restore or recovery; start it with an empty data directory"
-            self._log.warn(
-                "rejected peer {name}: {why} (see `crowd repair`)", name=peer, why=reason
-            )
+            reason = "its data predates the cluster's restore or recovery"
+            self.foreign.on_rejected(peer, reason)
             self._disconnect(peer, reason)
             return
         is_local_log_empty = replica.journal.last_index == 1 and not replica.raft.known_commit
@@ -134,12 +141,13 @@ class PeerDispatcher:
                 peer, hello, is_local_log_empty=is_local_log_empty, awaits_entries=awaits_entries
             )
         except PeerRejectedError as error:
-            self._log.warn("rejected peer {name}: {why}", name=peer, why=str(error))
+            self.foreign.on_rejected(peer, str(error))
             self._disconnect(peer, str(error))
             return
         except MalformedError as error:
             self._disconnect(peer, str(error))
             return
+        self.foreign.on_accepted(peer)
         replica.formats.record_peer_format(peer, hello.format)
         self._send_wall_clock(peer)
         replica.raft.on_peer_connected(peer)

@@ -75,6 +75,7 @@ def build_status_document(engine: RaftEngine) -> dict[str, Any]:
         "backlog_messages": backlog.messages,
         "retry_after_s": engine.proposer.retry_after_s,
         "producers_waiting": engine.proposer.waiting_producer_count,
+        "foreign_peers": engine.peers.foreign.names,
         "peers": {
             name: {
                 "connected": engine.membership.is_connected(name),

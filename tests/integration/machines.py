@@ -57,6 +57,7 @@ COMMANDS = {
             eval "exec $as_crowd $(setting ExecStart)" </dev/null >>{here}/nodes.log 2>&1 &
             echo $! >$number
             until curl -s -o /dev/null http://127.0.0.1:2106/livez; do is_active || exit 1; sleep 0.2; done ;;
+        "restart crowd") systemctl stop crowd && systemctl start crowd ;;
         "reload crowd")
             MAINPID=$(cat $number)
             setting ExecReload | while read -r command; do eval "$as_crowd $command" || exit 1; done ;;

@@ -281,6 +281,7 @@ def test_a_single_node_becomes_three_and_keeps_its_messages(machines, traffic, h
             on_nodes(machines, INSTALL, ["leads", "b", "c"])
         output = machines.type(add_members if has_cluster_table else add_all)
         assert "c is now a voting member" in output
+        assert "[nodes.c]" in machines.type("ssh root@10.0.0.11 cat /etc/crowd/cluster.toml")
         machines.kill("a")
         post_until_accepted(traffic, f"http://{machines.address('c')}:2104", b'{"n": 2}')
     figures = traffic.wait_delivered()

@@ -41,7 +41,8 @@ def run_status(options: argparse.Namespace) -> ExitStatus:
 
     def fetch() -> CommandOutput:
         status = fetch_cluster_status(endpoints, state_hash_at_index=options.at)
-        return CommandOutput(status, format_status(status), int(status["leader"] is None))
+        has_failed = status["leader"] is None or "split" in status
+        return CommandOutput(status, format_status(status), int(has_failed))
 
     return print_output(options, fetch)
 

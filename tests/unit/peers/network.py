@@ -227,6 +227,9 @@ class Recorder:
     def on_peer_connected(self, name, hello):
         self._record("connected", name)
 
+    def on_peer_incompatible(self, name, hello):
+        """Not recorded: these tests read the reason from the log."""
+
     def on_peer_disconnected(self, name, reason):
         self._record("disconnected", name, reason)
 

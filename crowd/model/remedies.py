@@ -1,0 +1,15 @@
+"""Advice that the log, the alerts and the command line must give in the same words."""
+
+from __future__ import annotations
+
+from typing import Final
+
+SPLIT_CLUSTER_REMEDY: Final = (
+    "Delete no data yet: each side may hold acknowledged messages that the other lacks. Keep the "
+    "restored or recovered cluster, or else the one with more members. Take the other side out of "
+    "the load balancer, and drain it: leave it running until `crowd status --admin URL` shows no "
+    "backlog and `crowd dlq list --admin URL` no dead letters there. If it has no leader, it needs "
+    "`crowd recover` first. Only then move its data aside, and start it with a file that lists "
+    'every member. See "A node belongs to another cluster" in docs/operate.md'
+)
+"""A node cannot know which side is the right one: after a restore, it may be the smaller."""

@@ -1,0 +1,50 @@
+"""A real node that bootstraps a second cluster is reported, and the runbook saves its messages."""
+
+from __future__ import annotations
+
+import re
+import shutil
+
+from crowd.cli import main
+from tests.integration.cluster import Nodes, eventually, free_ports
+from tests.integration.test_backup import delivered_ids, membership_states, post
+
+
+def test_node_with_its_own_cluster_is_named_drained_and_rejoins(tmp_path, capsys):
+    port = free_ports(3) + 35
+    nodes = Nodes(
+        tmp_path, extra={"consumer": [{"name": "crm", "url": f"http://127.0.0.1:{port}"}]}
+    )
+    directory, log = tmp_path / "nodes", tmp_path / "sink.log"
+    status, file = ["status", "--directory", str(directory)], directory / "a.toml"
+    complete = file.read_text()
+
+    def restart_empty(text):
+        nodes.term("a")
+        shutil.rmtree(directory / "a")
+        file.write_text(text)
+        nodes.start()
+
+    try:
+        restart_empty(re.sub(r', [bc] = "[^"]*"', "", complete))
+        eventually(
+            "a failed status",
+            lambda: main([*status, "--json"]) and '"split"' in capsys.readouterr().out,
+        )
+        eventually("a is ready", lambda: nodes.status()["nodes"][0].get("ready"))
+        ids = post(nodes, "a", 2, "stray")
+        capsys.readouterr()
+        assert main(status) == 1
+        output = capsys.readouterr().out
+        assert "Node a belongs to another cluster than b, c" in output
+        assert "a has 2 pending messages" in output
+        assert "unreachable for" not in output
+        assert "drain it" in nodes.log("a")
+
+        nodes.sink(port, "--log", str(log))
+        eventually("a is drained", lambda: delivered_ids(log) == set(ids))
+        restart_empty(complete)
+        eventually("a rejoins", lambda: list(membership_states(nodes).values()) == ["voter"] * 3)
+        eventually("a successful status", lambda: main(status) == 0)
+    finally:
+        nodes.close()

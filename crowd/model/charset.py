@@ -8,9 +8,15 @@ guess would change valid text without anybody noticing.
 
 from __future__ import annotations
 
+import codecs
 import re
+from contextlib import suppress
 from encodings.aliases import aliases
-from typing import Final
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 UTF8: Final = "utf-8"
 
@@ -36,7 +42,7 @@ _MULTI_BYTE_LABELS: Final = {
     "cp949": "euc_kr cseuckr csksc56011987 isoir149 ksc56011989 windows949",
     "euc_jp": "xeucjp cseucpkdfmtjapanese",
     "gb18030": "gbk gb2312 csgb2312 xgbk",
-    "iso2022_jp": "",
+    "iso2022_jp_ext": "iso2022_jp",
     # ASCII is a subset of UTF-8. Browsers read other bytes as Windows-1252, which is a guess.
     UTF8: "utf_8 ascii unicode11utf8 unicode20utf8 xunicode20utf8 utf8mb4",
     "utf_16": "unicode csunicode ucs2 iso10646ucs2",
@@ -50,6 +56,37 @@ _MULTI_BYTE_LABELS: Final = {
 
 This is an allowlist, because Python also has codecs that are not character sets, some quadratic.
 """
+
+_JIS_CORRECTIONS: Final = str.maketrans(
+    "\u301c\u2016\u2212\xa2\xa3\xac", "\uff5e\u2225\uff0d\uffe0\uffe1\uffe2"
+)
+_CORRECTIONS: Final = {
+    "big5hkscs": str.maketrans(
+        "\u2022\uff64\u203e\u223c\u2641\u2609\xa5\xa2\xa3",
+        "\u2027\ufe51\xaf\uff5e\u2295\u2299\uffe5\uffe0\uffe1",
+    ),
+    "cp1255": {},
+    "euc_jp": _JIS_CORRECTIONS,
+    "gb18030": str.maketrans(
+        "\ue5e5\ue7c7\u1e3f\ue78d\ue78e\ue78f\ue790\ue791\ue792\ue793\ue794\ue795\ue796"
+        "\ue81e\ue826\ue82b\ue82c\ue832\ue843\ue854\ue864",
+        "\u3000\u1e3f\ue7c7\ufe10\ufe12\ufe11\ufe13\ufe14\ufe15\ufe16\ufe17\ufe18\ufe19"
+        "\u9fb4\u9fb5\u9fb6\u9fb7\u9fb8\u9fb9\u9fba\u9fbb",
+    ),
+    "iso2022_jp_ext": _JIS_CORRECTIONS,
+    "koi8_u": str.maketrans("\u255d\u256c", "\u045e\u040e"),
+}
+"""The codecs that differ from the Encoding Standard's indexes: Python's character to the browser's."""
+
+_ADDITIONS: Final = {
+    "big5hkscs": (b"\xa3\xe1", "\N{EURO SIGN}"),
+    "cp1255": (b"\xca", "\N{HEBREW POINT HOLAM HASER FOR VAV}"),
+    "gb18030": (b"\x80", "\N{EURO SIGN}"),
+}
+"""Characters that browsers send and Python's codec lacks."""
+
+_JIS_FIRST_BYTE: Final = {"euc_jp": 0xA1, "iso2022_jp_ext": 0x21}
+"""The byte of the first row and cell of JIS X 0208, which has 94 of each."""
 
 _PUNCTUATION: Final = re.compile(r"[^a-z0-9]")
 
@@ -71,6 +108,41 @@ def _build_codec_table() -> dict[str, str]:
 
 
 _CODEC_BY_LABEL: Final = _build_codec_table()
+
+
+def _decode_addition(codec: str, error: UnicodeError, *, is_strict: bool) -> tuple[str, int]:
+    """Error handler that decodes what Python's `codec` lacks."""
+    assert isinstance(error, UnicodeDecodeError)
+    pair = error.object[error.start : error.start + 2]
+    if codec in _ADDITIONS and pair.startswith(_ADDITIONS[codec][0]):
+        return _ADDITIONS[codec][1], error.start + len(_ADDITIONS[codec][0])
+    if codec in _JIS_FIRST_BYTE and len(pair) == 2:
+        row, cell = (each - _JIS_FIRST_BYTE[codec] for each in pair)
+        if 0 <= row < 94 and 0 <= cell < 94:
+            # The NEC and IBM rows: Shift_JIS has the same index (Encoding Standard, section 12.3).
+            lead, trail = divmod(row * 94 + cell, 188)
+            lead += 0x81 if lead < 0x1F else 0xC1
+            trail += 0x40 if trail < 0x3F else 0x41
+            with suppress(UnicodeDecodeError):
+                return bytes((lead, trail)).decode("cp932"), error.start + 2
+    if is_strict:
+        raise error
+    return "\N{REPLACEMENT CHARACTER}", error.end
+
+
+for _codec in _CORRECTIONS:
+    codecs.register_error(f"crowd-{_codec}", partial(_decode_addition, _codec, is_strict=True))
+    codecs.register_error(
+        f"crowd-{_codec}-replace", partial(_decode_addition, _codec, is_strict=False)
+    )
+
+
+def lenient_decoder(codec: str) -> Callable[[bytes], str]:
+    """Return a decoder of consecutive chunks that replaces invalid bytes. Only for searching."""
+    if codec not in _CORRECTIONS:
+        return codecs.getincrementaldecoder(codec)("replace").decode
+    decoder = codecs.getincrementaldecoder(codec)(f"crowd-{codec}-replace")
+    return lambda chunk: decoder.decode(chunk).translate(_CORRECTIONS[codec])
 
 
 def find_codec(label: bytes) -> str | None:
@@ -97,6 +169,8 @@ def decode_text(data: bytes, codec: str | None = UTF8) -> str:
             return data.decode()
         raise ValueError("has an unsupported charset")
     try:
+        if codec in _CORRECTIONS:
+            return data.decode(codec, f"crowd-{codec}").translate(_CORRECTIONS[codec])
         return data.decode(codec)
     except UnicodeDecodeError:
         if codec == UTF8:

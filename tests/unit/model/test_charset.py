@@ -111,3 +111,21 @@ def test_fuzz_damaged_utf8_never_changes_the_other_fields():
             assert fields == {"a": "é", "b": noise.decode()}
             converted += 1
     assert 0 < converted < 500
+
+
+@pytest.mark.parametrize(
+    ("label", "encoded", "text"),
+    [
+        ("KOI8-U", b"\xae\xbe", "\u045e\u040e"),
+        ("gb18030", b"\xa8\xbc\xa6\xd9", "\u1e3f\ufe10"),
+        ("GBK", b"\x80a\x80", "€a€"),
+        ("Big5", b"\xa3\xe1\xa1\x45", "€\u2027"),
+        ("EUC-JP", b"\xfc\xe2\xb6\xb6\xad\xa1\xa1\xc1", "髙橋①\uff5e"),
+        ("ISO-2022-JP", b"\x1b$B-!|b\x1b(I1\x1b(B", "①髙\uff71"),
+        ("windows-1255", b"\xe5\xca", "\u05d5\u05ba"),
+    ],
+)
+def test_characters_are_those_of_the_encoding_standard(label, encoded, text):
+    body = f"_charset_={label}&a={quote(encoded)}".encode()
+    view = MessageView(b"/", [(b"content-type", FORM.encode())], body)
+    assert view.select_text(MessageFieldSelector.parse("form:a")) == text

@@ -30,7 +30,7 @@ from crowd.model.command import (
 )
 from crowd.model.errors import ChangeRefusedError, CorruptEntryError, UnknownConsumerError
 from crowd.model.message import Position
-from crowd.model.units import normalize_rate_unit, parse_iso_time_us, parse_rate_per_s
+from crowd.model.units import format_count, normalize_rate_unit, parse_iso_time_us, parse_rate_per_s
 from crowd.raft.interfaces import REGULAR
 
 if TYPE_CHECKING:
@@ -102,7 +102,14 @@ class ReplayAdmin:
         if request.text is None or not found["messages"]:
             return succeed(found)
 
-        def add_text_match_count(matches: list[int] | None) -> dict[str, Any]:
+        def add_text_match_count(result: tuple[list[int] | None, int]) -> dict[str, Any]:
+            matches, undecodable = result
+            if undecodable:
+                found["undecodable"] = undecodable
+                found["warnings"].append(
+                    f"The replay leaves out up to {format_count(undecodable, 'message')} that may "
+                    "contain the text, but cannot be decoded."
+                )
             if matches is None or self.engine.ledger.consumer_id(request.consumer) is None:
                 return found
             sending_s = len(matches) / parse_rate_per_s(found["rate"])
@@ -116,26 +123,27 @@ class ReplayAdmin:
 
     def _find_positions_containing_text(
         self, definition: ConsumerDefinition, text: str
-    ) -> Deferred[list[int] | None]:
-        """Fire with the replay's positions whose messages contain `text`; None on timeout."""
+    ) -> Deferred[tuple[list[int] | None, int]]:
+        """Fire with the positions that contain `text` (None if unsure), and the undecodable count."""
         ledger, routes = self.engine.ledger, definition.routes
         replay = ledger.build_unregistered_consumer(definition)
         after = replay.watermark
         last = options.REPLAY_THROUGH.value_or_default(definition)
         assert last is not None, "a replay has an end"
-        done: Deferred[list[int] | None] = Deferred()
+        done: Deferred[tuple[list[int] | None, int]] = Deferred()
         matches: list[int] = []
-        is_complete = False
+        is_complete, undecodable = False, 0
 
         def on_line(line: bytes | None) -> None:
-            nonlocal is_complete
+            nonlocal is_complete, undecodable
             if line is None:
-                done.callback(matches if is_complete else None)
+                done.callback((matches if is_complete else None, undecodable))
                 return
             record = json.loads(line)
             coverage = record.get("looked")
             if coverage is not None:
                 is_complete = coverage["end"] == "all" and not coverage["unread"]
+                undecodable = coverage.get("undecodable", 0)
             elif record["position"] <= last and record["route"] is not None:  # None: dead letter
                 is_on_route = not routes or record["route"] in routes
                 # It starts with the rejected, erased and unselected messages already settled.
@@ -147,7 +155,7 @@ class ReplayAdmin:
         search = self.searches and self.searches.try_start_search(
             criteria, COUNTED_MAX, COUNT_TIMEOUT_S, on_line
         )
-        return done if search else succeed(None)
+        return done if search else succeed((None, 0))
 
     def start(self, request: ReplayRequest) -> dict[str, Any]:
         """Propose redelivering past messages; return the new replay's name, size and warnings."""

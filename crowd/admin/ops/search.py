@@ -142,6 +142,7 @@ class MessageSearch:
         self._outside_log_through = self._through = criteria.after
         self._last_position: int = max(0, min(ledger.last_position, criteria.before - 1))
         self._log_start = self._log_from_us = self._through_us = self._unreadable_count = 0
+        self._undecodable_count = 0
         self._process: Any = None
         self._kill_process: Callable[[], None] = lambda: None
         self._ending: tuple[str, str] | None = None  # reason and error, if it ended early
@@ -360,6 +361,7 @@ class MessageSearch:
                 if index < journal.first_index:
                     continue  # compacted during the read
                 self._unreadable_count += result.unreadable_count
+            self._undecodable_count += result.undecodable_count
             for hit in result.hits:
                 position = ledger.position_index.first_position_at_or_after(
                     Index(hit.index), hit.offset
@@ -470,6 +472,7 @@ class MessageSearch:
     async def _search_one_message(self, stored: bytes) -> list[MatchingMessage]:
         result = await self._send_to_search_process(SearchRequest(self._criteria, message=stored))
         self._unreadable_count += result.unreadable_count
+        self._undecodable_count += result.undecodable_count
         return result.hits
 
     def _should_search_dead_letter(self, letter: DeadLetterEntry) -> bool:
@@ -551,7 +554,8 @@ class MessageSearch:
                 "through_us": self._through_us or None,
                 "share": 1.0 if end_reason == "all" else round(min(max(share, 0.0), 1.0), 3),
                 "after": ledger.ids.id_for_position(Position(self._through)) if known else None,
-                "unread": self._unreadable_count,
+                "unread": self._unreadable_count + self._undecodable_count,
+                "undecodable": self._undecodable_count,
                 "end": end_reason,
                 "problem": problem or None,
             }

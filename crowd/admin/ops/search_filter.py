@@ -14,6 +14,7 @@ import msgspec
 from crowd.model.body_search import (
     CONTENT_ENCODING_HEADER,
     DECODED_BYTES_MAX,
+    BodySearch,
     escaped_variants_of_text,
     searchable_content,
 )
@@ -53,6 +54,10 @@ def matches_state_filter(dead_letter_state: str, state_filter: State | None) -> 
         dead_letter_state,
         "dead" if dead_letter_state == "dead" else "waiting",
     }
+
+
+class UndecodableBodyError(Exception):
+    """The search text may be in a part of a message's body that crowd cannot decode."""
 
 
 class SearchCriteria(msgspec.Struct, frozen=True, array_like=True):
@@ -103,8 +108,7 @@ class MessageMatcher:
             for each in ((self._header_name,) if name else (), self._header_text, self._path)
             if each
         ]
-        if self._text:
-            self._required_spellings.append((*self._text, CONTENT_ENCODING_HEADER))
+        self._body_search = BodySearch(criteria.text) if criteria.text else None
         if criteria.key:
             is_plain = not {'"', "\\"} & set(criteria.key)  # these two may be stored escaped
             self._required_spellings.append((_KEY,))
@@ -113,35 +117,34 @@ class MessageMatcher:
     @property
     def has_content_criteria(self) -> bool:
         """Whether the search filters by body text, header, path or idempotency key."""
-        return bool(self._required_spellings)
+        return bool(self._required_spellings or self._text)
 
     def may_match(self, lowercase_data: bytes, start: int, end: int) -> bool:
         """Prefilter lowercased log bytes: return False if no message in ``[start:end]`` can match."""
         find = lowercase_data.find
         return all(
             any(find(one, start, end) >= 0 for one in each) for each in self._required_spellings
-        )
+        ) and (self._body_search is None or self._body_search.may_match(lowercase_data, start, end))
 
     def match(self, stored: bytes) -> MessageSummary | None:
         """Return the summary of an encoded message, or None if it does not match.
 
-        Raises MalformedMessageError.
+        Raises MalformedMessageError, or UndecodableBodyError if it cannot tell.
         """
         if is_tombstone(stored):
             return None
-        if self._required_spellings:
+        if self.has_content_criteria:
             lowered = stored.lower()
             if not self.may_match(lowered, 0, len(lowered)):
                 return None
         message = decode_message(stored)
         if not self._matches_path_and_headers(message):
             return None
+        if self._body_search and not _is_in_decoded_body(self._body_search, message):
+            return None
         body = _decoded_body(message)
-        offset = 0
-        if self._text:
-            offset = _find_first_occurrence(body.lower(), self._text)
-            if offset < 0:
-                return None
+        # The excerpt starts at the beginning if the text appears only after further decoding.
+        offset = _find_first_occurrence(body.lower(), self._text) if self._text else 0
         begin = max(0, offset - _EXCERPT_LEAD_BYTES)
         excerpt = body[begin : begin + EXCERPT_BYTES].decode("utf-8", "replace")
         return MessageSummary(
@@ -164,6 +167,17 @@ class MessageMatcher:
             not self._header_text or _find_first_occurrence(value.lower(), self._header_text) >= 0
             for value in values
         )
+
+
+def _is_in_decoded_body(search: BodySearch, message: Message) -> bool:
+    steps = search.search_message(message)
+    try:
+        while True:
+            next(steps)
+    except StopIteration as end:
+        if end.value is None:
+            raise UndecodableBodyError from None
+        return bool(end.value)
 
 
 def _find_first_occurrence(lowercase_data: bytes, spellings: Iterable[bytes]) -> int:

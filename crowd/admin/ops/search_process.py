@@ -16,7 +16,12 @@ from typing import Final
 
 import msgspec
 
-from crowd.admin.ops.search_filter import MessageMatcher, MessageSummary, SearchCriteria
+from crowd.admin.ops.search_filter import (
+    MessageMatcher,
+    MessageSummary,
+    SearchCriteria,
+    UndecodableBodyError,
+)
 from crowd.model.command import AcceptMessages, decode_logged_command, split_timestamp_and_command
 from crowd.model.errors import MalformedError
 from crowd.raft.interfaces import REGULAR
@@ -60,7 +65,7 @@ class SearchResult(msgspec.Struct, array_like=True):
     It continues at message `start_offset` of log entry `index`. ``from_us`` and ``through_us`` are
     the times of the first and last entries with messages, or 0. ``is_past_time_range`` means that
     all later entries are newer than the search asks for. ``unreadable_count`` counts missing or
-    corrupt entries.
+    corrupt entries, and ``undecodable_count`` the bodies that could not be searched completely.
     """
 
     index: int = 0
@@ -71,6 +76,7 @@ class SearchResult(msgspec.Struct, array_like=True):
     is_past_time_range: bool = False
     unreadable_count: int = 0
     internal_error: str = ""
+    undecodable_count: int = 0
 
 
 @lru_cache(maxsize=1)
@@ -87,6 +93,8 @@ def execute_search(request: SearchRequest) -> SearchResult:
         return SearchResult(
             hits=[] if summary is None else [MatchingMessage(0, 0, 0, summary.received_us, summary)]
         )
+    except UndecodableBodyError:
+        return SearchResult(undecodable_count=1)
     except MalformedError:
         return SearchResult(unreadable_count=1)
     except (Exception, MemoryError) as error:  # noqa: BLE001 - the node logs it
@@ -162,7 +170,11 @@ def _add_matches_in_log_entry(
     command = decode_logged_command(body)
     assert isinstance(command, AcceptMessages)
     for offset in range(start_offset, len(command.messages)):
-        summary = matcher.match(command.messages[offset])
+        try:
+            summary = matcher.match(command.messages[offset])
+        except UndecodableBodyError:
+            result.undecodable_count += 1
+            continue
         if summary is not None:
             result.hits.append(
                 MatchingMessage(index, offset, command.routes[offset], accepted_us, summary)

@@ -207,9 +207,13 @@ def format_search_summary(count: int, coverage: JsonObject) -> str:
             f"searched {coverage['share']:.0%}"
             + (f", up to {format_time(through)}" if through else "")
         )
-    if coverage["unread"]:
+    undecodable = coverage.get("undecodable", 0)
+    if unreadable := coverage["unread"] - undecodable:
+        parts.append(f"{unreadable:,} log entries or dead letters are unreadable on this node")
+    if undecodable:
         parts.append(
-            f"{coverage['unread']:,} log entries or dead letters are unreadable on this node"
+            f"{format_count(undecodable, 'message')} may contain the text, but cannot be decoded; "
+            "list candidates with --header Content-Encoding or --header Content-Type"
         )
     if coverage["problem"]:
         parts.append(escape_unprintable(coverage["problem"]))

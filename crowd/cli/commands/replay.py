@@ -144,7 +144,7 @@ def start_replay(
             "the replay covers only part of the time range: the log does not go back far enough"
         )
         return 1
-    if preview.get("forgotten"):
+    if preview.get("forgotten") or preview.get("undecodable"):
         print_error("the replay covers only part of the time range: see the warning above")
         return 1
     return status

@@ -13,7 +13,13 @@ from twisted.logger import capturedLogs, formatEvent
 from crowd.admin.api.replays import ReplayApi
 from crowd.admin.ops.proposals import OperatorCommandProposer
 from crowd.admin.ops.replays import SCANNED_PER_S, ReplayAdmin, ReplayRequest
-from crowd.model.command import NO_FILE_HASH, AllowCompaction, ApplyConfig, MarkMessagesDelivered
+from crowd.model.command import (
+    NO_FILE_HASH,
+    AllowCompaction,
+    ApplyConfig,
+    MarkMessagesDelivered,
+    UpgradeLogFormat,
+)
 from crowd.model.errors import ChangeRefusedError, UnknownConsumerError
 from crowd.model.units import format_utc_time
 from tests.unit.admin.port import AUTH, BEARER, JSON, admin_site, http_client, no_refresh, problem
@@ -295,3 +301,27 @@ def test_replay_can_select_only_filtered_messages_and_reports_forgotten_ones(rep
     (replay,) = replays.describe_replays()["replays"]
     assert (replay["messages"], replay["filtered"], engine.ledger.format) == (3, True, 4)
     assert replays.cancel(replay["name"])["again"]["filtered"]
+
+
+def test_preview_warns_of_bodies_that_cannot_be_searched(replays):
+    searches = Searches(5)
+    searches.end["looked"] |= {"unread": 2, "undecodable": 2}
+    replays = dataclasses.replace(replays, searches=searches)
+    found = preview(replays, ReplayRequest(NAME, text="anna"))
+    assert (found["meant"], found["undecodable"]) == (None, 2)
+    assert "up to 2 messages that may contain the text" in found["warnings"][-1]
+
+
+def test_filtered_replay_warns_if_it_cannot_check_for_resends(replays, cluster):
+    ledger = replays.engine.ledger
+    ledger.consumers[ledger.consumer_id(NAME)].filtered.add_range(5, 7)
+    request = ReplayRequest(NAME, filtered=True)
+    assert "resends" not in "".join(preview(replays, request)["warnings"])
+    cluster.engines["a"].try_propose(UpgradeLogFormat(4))
+    cluster.run(2)
+    ids = (("idempotency", '["json:/id"]'),)
+    define(
+        cluster, routes=(msgspec.structs.replace(ledger.routes["/leads"].definition, options=ids),)
+    )
+    cluster.run(2)
+    assert "cannot check 3 messages for resends" in "".join(preview(replays, request)["warnings"])

@@ -156,3 +156,10 @@ def test_older_leader_is_chosen_only_if_no_upgrade_is_required(monkeypatch):
 
 def test_id_cannot_be_combined_with_search_text(find):
     assert find("x", "--id", FOUND["id"])[0] == 2
+
+
+def test_bodies_that_cannot_be_decoded_are_reported(find, port):
+    port.lines = [{"looked": SUMMARY | {"unread": 2, "undecodable": 2}}]
+    status, _, err = find("x")
+    assert (status, "log entries" in err) == (1, False)
+    assert "2 messages may contain the text, but cannot be decoded" in err

@@ -5,12 +5,15 @@ from __future__ import annotations
 import gzip
 import json
 import zlib
+from contextlib import suppress
+from urllib.parse import urlencode
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.admin.ops.search_filter import MessageMatcher, SearchCriteria
+from crowd.admin.ops.search_filter import MessageMatcher, SearchCriteria, UndecodableBodyError
+from crowd.admin.ops.search_process import SearchRequest, execute_search
 from crowd.model import body_search, content_encoding
 from crowd.model.body_search import BodySearch
 from crowd.model.content_encoding import TooLargeError, decompress, decompress_chunks
@@ -67,7 +70,9 @@ def test_text_is_found_across_chunk_boundaries_in_any_encoding(text, around):
 def test_incremental_search_agrees_with_crowd_find(body, text, named, compress):
     """Valid compressed bodies are searched decoded. Any other body is searched as received."""
     for message in (stored(body), stored(compress(body), (b"content-encoding", named))):
-        found = MessageMatcher(SearchCriteria(text=text)).match(message) is not None
+        found = False
+        with suppress(UndecodableBodyError):
+            found = MessageMatcher(SearchCriteria(text=text)).match(message) is not None
         assert has(text, message) == found
 
 
@@ -115,3 +120,53 @@ def test_chunked_decoding_agrees_with_decode(parts, behind, named, bytes_max):
         return b"".join(decompress_chunks(body, named, bytes_max))
 
     assert outcome(joined) == outcome(lambda: decompress(body, named, bytes_max))
+
+
+def bodies_with(text):
+    document = json.dumps({"name": text})
+    yield urlencode({"payload": document}).encode()
+    yield json.dumps(document).encode()
+    yield urlencode({"payload": json.dumps(json.dumps(document))}).encode()
+    for codec in ("utf-16", "utf-16-be", "utf-32"):
+        yield document.encode(codec)
+        yield json.dumps(text, ensure_ascii=False).encode(codec)
+    yield urlencode({"name": text, "_charset_": "gb18030"}, encoding="gb18030").encode()
+    yield b'name="_charset_"\r\n\r\ngb18030\r\n--b\r\n\r\n' + text.encode("gb18030")
+    yield "".join(f"\\u{ord(each):04X}" for each in text).encode()
+    yield "".join(f"%{each:02X}" for each in text.encode()).encode()
+
+
+@pytest.mark.usefixtures("small_chunks")
+@pytest.mark.parametrize("text", ["Müller", "ana+1@example.com", "山田", 'Jo "A/B" Ng'])
+def test_any_text_that_a_selector_can_read_is_found(text):
+    for body in bodies_with(text):
+        for message in (
+            stored(body),
+            stored(gzip.compress(body), GZIP),
+            stored(gzip.compress(body)),
+        ):
+            assert has(text, message), body
+            assert MessageMatcher(SearchCriteria(text=text)).match(message), body
+            assert not MessageMatcher(SearchCriteria(text=text + "z")).match(message)
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        stored(b"\x8b\x02\x80\xff", (b"Content-Encoding", b"br")),
+        stored(gzip.compress(b"some text", mtime=0)[:-9], GZIP),
+        stored(b"J\x9arg", (b"Content-Type", b"text/plain; charset=cp437")),
+        stored(
+            b"--b\r\nContent-Transfer-Encoding: base64\r\n\r\nSsO2cmc=",
+            (b"Content-Type", b"multipart/form-data; boundary=b"),
+        ),
+    ],
+)
+def test_body_that_cannot_be_decoded_makes_the_search_incomplete(message):
+    result = execute_search(SearchRequest(SearchCriteria(text="Jörg"), message=message))
+    assert (result.hits, result.undecodable_count) == ([], 1)
+
+
+def test_plain_text_with_a_wrong_content_encoding_is_searched_completely():
+    message = stored(b'{"name": "Bert"}', (b"Content-Encoding", b"utf-8"))
+    assert MessageMatcher(SearchCriteria(text="anna")).match(message) is None

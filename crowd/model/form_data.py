@@ -12,27 +12,35 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from crowd.model.charset import UTF8, decode_text, find_codec, is_plain_ascii, is_single_byte
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 Fields = dict[str, list[str]]
 """The values of each field, in their original order."""
 
 
 class ParsedForm(NamedTuple):
-    """A form's text fields. Those named in ``errors`` could not be decoded, and lack their values."""
+    """A form's text fields. Those named in ``errors`` could not be decoded, and lack their values.
+
+    ``file_fields`` names the fields with an uploaded file.
+    """
 
     text_fields: Fields
     errors: dict[str, str]
-    has_files: bool = False
+    file_fields: frozenset[str] = frozenset()
 
     def values_of(self, name: str) -> list[str]:
         """Return the values of one field. Raises ValueError only if that field may be undecodable."""
         error = self.errors.get(name) or (not name.isascii() and self.errors.get(_UNKNOWN_NAME))
         if error:
             raise ValueError(error)
+        if name in self.file_fields:
+            raise ValueError("the field is an uploaded file")
         return self.text_fields.get(name, [])
 
     def all_fields(self) -> Fields:
@@ -46,6 +54,7 @@ class _RawField(NamedTuple):
     name: bytes
     value: bytes
     charset: bytes = b""
+    is_transfer_encoded: bool = False
 
 
 FIELDS_MAX: Final = 10_000
@@ -54,6 +63,9 @@ FIELDS_MAX: Final = 10_000
 _PARAMETER: Final = re.compile(rb';[ \t]*+([\w*-]++)=(?:"((?:[^"\\]|\\.)*+)"|([^;\s]*+))')
 _DISPOSITION: Final = re.compile(rb"\r\ncontent-disposition:([^\r]*)", re.IGNORECASE)
 _PART_TYPE: Final = re.compile(rb"\r\ncontent-type:([^\r]*)", re.IGNORECASE)
+_TRANSFER_ENCODING: Final = re.compile(
+    rb"\r\ncontent-transfer-encoding:[ \t]*+(?![78]bit|binary)", re.IGNORECASE
+)
 _UNKNOWN_NAME: Final = "\N{REPLACEMENT CHARACTER}"
 """Key in `ParsedForm.errors` for the fields whose name is undecodable."""
 
@@ -97,16 +109,20 @@ def find_ascii_values(data: bytes, name: str) -> list[str] | None:
 
 
 def _decode_fields(
-    fields: list[_RawField], charset: bytes, *, has_files: bool = False
+    fields: list[_RawField], charset: bytes, *, file_fields: Sequence[bytes] = ()
 ) -> ParsedForm:
     codec = find_codec(charset) if charset else _codec_named_by_field(fields)
     if codec is not None and codec.startswith(("utf_16", "utf_32")):
         codec = UTF8  # a page in UTF-16 submits UTF-8 (Encoding Standard, section 4.3)
-    form = ParsedForm({}, {}, has_files)
+    files = frozenset(each.decode(codec or UTF8, "replace") for each in file_fields)
+    form = ParsedForm({}, {}, files)
     for field in fields:
         name = _UNKNOWN_NAME
         try:
             name = decode_text(field.name, codec)
+            if field.is_transfer_encoded:  # deprecated by RFC 7578, section 4.7
+                form.errors[name] = "a field has a Content-Transfer-Encoding"
+                continue
             values = form.text_fields.setdefault(name, [])
             values.append(
                 decode_text(field.value, find_codec(field.charset) if field.charset else codec)
@@ -157,7 +173,7 @@ def parse_multipart(data: bytes, content_type: bytes) -> ParsedForm:
     if not parts or not parts.pop().startswith(b"--"):
         raise ValueError(f"it is truncated or has more than {FIELDS_MAX:,} fields")
     fields: list[_RawField] = []
-    has_files = False
+    file_fields: list[bytes] = []
     for part in parts:
         head, separator, content = part.partition(b"\r\n\r\n")
         disposition = _DISPOSITION.search(head)
@@ -166,9 +182,11 @@ def parse_multipart(data: bytes, content_type: bytes) -> ParsedForm:
             raise ValueError("a part has no name or no end of headers")
         if b"filename" in names or b"filename*" in names:
             # Browsers send an empty part for a file input that was left blank.
-            has_files = has_files or bool(content or names.get(b"filename"))
+            if content or names.get(b"filename"):
+                file_fields.append(names[b"name"])
             continue
         part_type = _PART_TYPE.search(head)
         charset = header_parameters(part_type[1]).get(b"charset", b"") if part_type else b""
-        fields.append(_RawField(names[b"name"], content, charset))
-    return _decode_fields(fields, parameters.get(b"charset", b""), has_files=has_files)
+        is_encoded = bool(_TRANSFER_ENCODING.search(head))
+        fields.append(_RawField(names[b"name"], content, charset, is_encoded))
+    return _decode_fields(fields, parameters.get(b"charset", b""), file_fields=file_fields)

@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 PATTERN_LENGTH_MAX: Final = 256
 """Maximum characters of a pattern, which limits the constant in the linear cost of matching."""
 
+ANY_VALUE: Final = ("", "")
+"""The glob ``*``, as the literal parts around its wildcard. It is the only one for an object."""
+
 _WILDCARD: Final = re.compile(r"(?<!\\)\*")
 
 
@@ -161,10 +164,24 @@ def _first_failed_condition(
             if not condition.matches(view.select_values_as_text(condition.selector)):
                 return condition
         except UnreadableBodyError as error:
-            unknown = f"cannot evaluate {condition.selector}: {error}"
+            if not _holds_for_a_readable_item(condition, view):
+                unknown = f"cannot evaluate {condition.selector}: {error}"
     if unknown is not None:
         raise UnreadableBodyError(unknown)
     return None
+
+
+def _holds_for_a_readable_item(condition: FilterCondition, view: MessageView) -> bool:
+    """Return whether one JSON value decides a condition, whatever the unreadable ones are."""
+    if not condition.selector.reads_json:
+        return False
+    try:
+        return any(
+            ANY_VALUE in condition.globs if text is None else condition.matches([text])
+            for text in view.select_readable_items(condition.selector)
+        )
+    except UnreadableBodyError:
+        return False
 
 
 def _matches_glob(text: str, parts: tuple[str, ...]) -> bool:

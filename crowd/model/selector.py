@@ -4,7 +4,8 @@ A `MessageView` decompresses and parses a body only when a selector needs it, an
 is split one level at a time along the pointer (RFC 6901), and values stay in their source form, so
 numbers are exact. A value that does not exist is *absent*. A body that is corrupt, too large or of
 another format is *unreadable*, which raises `UnreadableBodyError`. An empty body has no values.
-A value with bytes that are invalid in its character set is unreadable; the other values are not.
+A value with bytes that are invalid in its character set, or with half of a surrogate pair, is
+unreadable; the other values are not. So is a form field that is an uploaded file.
 
 A pointer that does not fit the body's structure is an error too, never absent: a named key on an
 array, any key on a string that contains JSON, or ``*`` on anything but an array. Otherwise a filter
@@ -34,7 +35,7 @@ from crowd.model.form_data import FIELDS_MAX, Fields, ParsedForm, header_paramet
 from crowd.model.message import Message, producer_name
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
 T = TypeVar("T")
 
@@ -66,14 +67,28 @@ _NAME_SYNTAX: Final = {
 }
 _JSON_SOURCES: Final = frozenset({"json", "form-json"})
 _ANY_ITEM: Final = "*"
-_JSON_IN_STRING: Final = re.compile(rb'\s*"\[?\{')
+_JSON_IN_STRING: Final = re.compile(rb'\s*+"(?:[ \[]|\\++(?:[nrt"]|ufeff)|\xef\xbb\xbf)*+\{')
+_NON_EMPTY_CONTAINER: Final = re.compile(rb"[\[{]\s*+[^\]}]")
 _AUTHORITY: Final = re.compile(rb"[^/?]*://[^/?]*")
 _INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}")
 _PLACEHOLDER: Final = re.compile(r"<(?:(\w+)(?:\(([^()<>]*)\))?:)?(\w+)>")
 _URLENCODED: Final = b"application/x-www-form-urlencoded"
 _UTF8_BOM: Final = b"\xef\xbb\xbf"
-_XML_OR_JSON_OBJECT: Final = re.compile(rb"(?:\xef\xbb\xbf)?\s*+[<{]")
-"""The start of a body that is not a form: no form encoder leaves these characters unescaped."""
+_NOT_A_FORM: Final = re.compile(
+    rb"""(?:\xef\xbb\xbf)?\s*+(?: [<{] | \[\s*+[\[{"]    # XML or JSON
+                               | --[^\n]{0,200}+\n(?i:content-) )  # multipart
+    | \xff\xfe | \xfe\xff | x[\x01\x9c\xda]              # UTF-16 or deflate
+    | [^=\0-\x08\x1f]{0,64}+[\0-\x08\x1f]                # gzip, or other binary data
+    """,
+    re.VERBOSE,
+)
+"""The start of a body that is not a URL-encoded form: no encoder leaves these bytes unescaped."""
+
+_SURROGATE: Final = re.compile(rb"\\u[dD][89a-fA-F][0-9a-fA-F]{2}")
+_UP_TO_LONE_SURROGATE: Final = re.compile(
+    rb"((?:[^\\]++|\\ud[89ab]..\\ud[c-f]..|\\(?!ud[89a-f]).?)*+)(\\u.{0,4})?",
+    re.IGNORECASE | re.DOTALL,
+)
 
 _split_json: Final = msgspec.json.Decoder(
     dict[str, msgspec.Raw] | list[msgspec.Raw] | str | float | bool | None
@@ -201,6 +216,24 @@ class MessageView:
             return (match[name],) if match and name in match.re.groupindex else ()
         return (self.producer,) if self.producer else ()
 
+    def select_readable_items(self, selector: MessageFieldSelector) -> Iterator[str | None]:
+        """Yield the JSON values that can be read although `select_values_as_text` raised.
+
+        None stands for an object or a nested array. Raises UnreadableBodyError for the whole body.
+        """
+        found = self._resolve_pointer(selector, skip_unreadable=True)
+        for raw in found if type(found) is list else [found]:
+            is_array = raw is not None and memoryview(raw)[0] == ord("[")
+            items = _json_children_or_error_text(raw) if is_array else [raw]
+            _check_item_count(len(items))
+            for item in items if type(items) is list else ():
+                if item is not None and _NON_EMPTY_CONTAINER.match(item):
+                    yield None
+                    continue
+                with suppress(UnreadableBodyError):
+                    if (text := _json_to_text(item)) is not None:
+                        yield text
+
     def select_json(self, selector: MessageFieldSelector, *, single: bool = False) -> bytes | None:
         """Return the selected value as JSON, or None if absent. Non-JSON sources give strings.
 
@@ -256,7 +289,7 @@ class MessageView:
         """
         essence = self._content_type().partition(b";")[0].strip().lower()
         if essence == _URLENCODED:
-            return not _XML_OR_JSON_OBJECT.match(self.body())
+            return not _NOT_A_FORM.match(self.body())
         return essence == b"multipart/form-data"
 
     def form_fields(self) -> Fields:
@@ -267,7 +300,7 @@ class MessageView:
             raise UnreadableBodyError(f"the form cannot be read: {error}") from None
 
     def form_has_files(self) -> bool:
-        return self._cached_decode("form", MessageView._parse_form).has_files
+        return bool(self._cached_decode("form", MessageView._parse_form).file_fields)
 
     def _cached_decode(self, cache_key: str, decode: Callable[[MessageView], T]) -> T:
         result: T | str | None = self._cache.get(cache_key)
@@ -308,10 +341,15 @@ class MessageView:
         return texts
 
     def _json_value_or_items(self, cache_key: str, raw: Any) -> Sequence[str]:
-        if raw is None or memoryview(raw)[0] != ord("["):
+        if raw is None or (first_byte := memoryview(raw)[0]) not in b"[{":
             return () if (text := _json_to_text(raw)) is None else (text,)
-        items = self._cached_json_children(cache_key, raw)
+        items = self._cached_json_children(cache_key, raw) if first_byte == ord("[") else [raw]
         _check_item_count(len(items))
+        if any(map(_NON_EMPTY_CONTAINER.match, items)):
+            # A pattern would match its JSON text, including the keys.
+            raise UnreadableBodyError(
+                "the value is an object or a nested array; select a value in it"
+            )
         return [text for text in map(_json_to_text, items) if text is not None]
 
     def _header_texts(self, name: str) -> Sequence[str]:
@@ -325,7 +363,7 @@ class MessageView:
             body = self.body().removeprefix(_UTF8_BOM)
             with suppress(ValueError):
                 values = form_data.find_ascii_values(body, name)
-                if values is not None and not _XML_OR_JSON_OBJECT.match(body):
+                if values is not None and not _NOT_A_FORM.match(body):
                     return values
         return _field_values(self._cached_decode("form", MessageView._parse_form), name, "form")
 
@@ -399,12 +437,22 @@ class MessageView:
         self._add_fields_to_cache_size(form.text_fields, body)
         return form
 
-    def _resolve_pointer(self, selector: MessageFieldSelector) -> Any:
+    def _resolve_pointer(
+        self, selector: MessageFieldSelector, *, skip_unreadable: bool = False
+    ) -> Any:
         """Return the source text of the selected JSON value, or None; after a ``*``, a list of those."""
         if selector.source == "json":
-            return self._follow(self._transcoded_body() or None, _json_pointer_steps(selector.name))
+            return self._follow(
+                self._transcoded_body() or None,
+                _json_pointer_steps(selector.name),
+                skip_unreadable=skip_unreadable,
+            )
         document = self._json_in_form_field(selector.name.partition("/")[0])
-        return self._follow(document, _json_pointer_steps(_pointer_cache_key(selector)))
+        return self._follow(
+            document,
+            _json_pointer_steps(_pointer_cache_key(selector)),
+            skip_unreadable=skip_unreadable,
+        )
 
     def _json_in_form_field(self, name: str) -> bytes | None:
         values = self._form_values(name)
@@ -418,7 +466,9 @@ class MessageView:
             raise UnreadableBodyError("the form field cannot be read as JSON") from None
         return document
 
-    def _follow(self, raw: Any, steps: Sequence[_PointerStep], item_path: str = "") -> Any:
+    def _follow(
+        self, raw: Any, steps: Sequence[_PointerStep], item_path: str = "", *, skip_unreadable: bool
+    ) -> Any:
         """Apply `steps` to a JSON value. `item_path` names the items that earlier ``*`` steps chose."""
         for depth, (parent, key, index) in enumerate(steps):
             if raw is None:
@@ -432,7 +482,9 @@ class MessageView:
             elif not is_container and _JSON_IN_STRING.match(raw):
                 raise UnreadableBodyError(f"{_describe(parent)} is a string that contains JSON")
             elif key == _ANY_ITEM:
-                return self._follow_each_item(raw, members, steps[depth:], item_path)
+                return self._follow_each_item(
+                    raw, members, steps[depth:], item_path, skip_unreadable=skip_unreadable
+                )
             elif index is None and members:
                 raise UnreadableBodyError(
                     f"{_describe(parent)} is an array; add a * step to select from its items"
@@ -442,7 +494,13 @@ class MessageView:
         return raw
 
     def _follow_each_item(
-        self, raw: Any, items: Any, steps: Sequence[_PointerStep], item_path: str
+        self,
+        raw: Any,
+        items: Any,
+        steps: Sequence[_PointerStep],
+        item_path: str,
+        *,
+        skip_unreadable: bool,
     ) -> list[Any] | None:
         """Apply `steps`, of which the first is ``*``, to `raw`, whose members are `items`."""
         first_byte = bytes(raw).lstrip()[:1]
@@ -452,7 +510,13 @@ class MessageView:
             raise UnreadableBodyError(f"{_describe(steps[0].parent_pointer)} is not an array")
         found: list[Any] = []
         for number, item in enumerate(items):
-            value = self._follow(item, steps[1:], f"{item_path}~item{number}")
+            path = f"{item_path}~item{number}"
+            try:
+                value = self._follow(item, steps[1:], path, skip_unreadable=skip_unreadable)
+            except UnreadableBodyError:
+                if not skip_unreadable:
+                    raise
+                value = None
             found += value if type(value) is list else [value]
             _check_item_count(len(found))
         return found
@@ -506,7 +570,25 @@ def _json_array(found: list[Any]) -> bytes | None:
     return b"[%b]" % b",".join(b"null" if raw is None else raw for raw in found)
 
 
-def _json_children_or_error_text(raw: Any) -> dict[str, msgspec.Raw] | list[msgspec.Raw] | str:
+def _replace_lone_surrogates(raw: Any) -> bytes:
+    """Overwrite each half of a surrogate pair with bytes that are not UTF-8.
+
+    JavaScript sends one for a string that was cut inside an emoji. The parser rejects the whole
+    document for it, but leaves invalid bytes to the value that has them.
+    """
+    return _UP_TO_LONE_SURROGATE.sub(
+        lambda match: (
+            match[1]
+            + (b"\xff" * 6 if match[2] and _SURROGATE.fullmatch(match[2]) else match[2] or b"")
+        ),
+        raw,
+        FIELDS_MAX,
+    )
+
+
+def _json_children_or_error_text(
+    raw: Any, *, may_repair: bool = True
+) -> dict[str, msgspec.Raw] | list[msgspec.Raw] | str:
     """Split JSON text into a dict or list of its undecoded members, or return an error text."""
     # Commas at any depth count: an upper bound is enough, and costs no parsing.
     if len(raw) > 2 * JSON_VALUES_MAX and bytes(raw).count(b",") > JSON_VALUES_MAX:
@@ -518,6 +600,8 @@ def _json_children_or_error_text(raw: Any) -> dict[str, msgspec.Raw] | list[msgs
     except UnicodeDecodeError:
         return "the body is not valid UTF-8"
     except ValueError:
+        if may_repair and _SURROGATE.search(raw):
+            return _json_children_or_error_text(_replace_lone_surrogates(raw), may_repair=False)
         return "the body is not valid JSON"
     return members if isinstance(members, (dict, list)) else []
 

@@ -265,7 +265,7 @@ def consumer_alerts(
         why = (
             report.troubles.get("refuses") or "Delivery failed permanently and is no longer retried"
         )
-        do = "Inspect the consumer's responses and fix the cause, then replay the dead letters or purge them"
+        do = "Inspect the dead letters' errors and fix the cause, then replay the dead letters or purge them"
         found.append(Alert("CrowdDeadLetters", name, title, why, do, dead_list))
     return found
 

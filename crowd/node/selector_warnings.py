@@ -6,11 +6,13 @@ others only afterwards.
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Final
 
 from crowd.config import options
 from crowd.config.selector_uses import consumer_selectors
 from crowd.http.server.headers import classify_headers, without_forwarding_headers
+from crowd.model.message_filter import ANY_VALUE
 from crowd.model.selector import MessageFieldSelector
 from crowd.producers.bulk_request import WHOLE_BODY_HEADERS
 
@@ -23,8 +25,7 @@ if TYPE_CHECKING:
 
 _ADDED_ON_ADMISSION: Final = frozenset({"crowd-producer", "crowd-issuer", "crowd-subject"})
 
-_ANY_TEXT: Final = ("", "")
-"""The glob ``*``, as the literal parts around its wildcard."""
+_JSONPATH_INDEX: Final = re.compile(r"\[(?:\*|\d+)\]")
 
 
 def selector_warnings(configuration: Configuration) -> Iterator[str]:
@@ -41,6 +42,7 @@ def selector_warnings(configuration: Configuration) -> Iterator[str]:
             if reason := next(filter(None, reasons), ""):
                 yield f"consumer {consumer.name}: {key} selects {selector}, but {reason}"
         yield from _broad_exclusion_warnings(consumer)
+        yield from _mixed_body_warnings(consumer)
     for policy in configuration.policies:
         for text in policy.idempotency_selectors:
             selector = MessageFieldSelector.parse(text)
@@ -53,6 +55,8 @@ def _is_dropped_on_arrival(header_name: bytes) -> bool:
 
 
 def _reason_on_every_route(selector: MessageFieldSelector, *, has_proxies: bool) -> str:
+    if selector.reads_json and _JSONPATH_INDEX.search(selector.name.partition("/")[2]):
+        return "brackets are part of a key; for an array's items, write /items/*/id or /items/0/id"
     if selector.source != "header" or selector.name in _ADDED_ON_ADMISSION:
         return ""
     name = selector.name.encode()
@@ -92,6 +96,17 @@ def _reason_of_route(selector: MessageFieldSelector, policy: AdmissionPolicy) ->
     return ""
 
 
+def _mixed_body_warnings(consumer: ConsumerDefinition) -> Iterator[str]:
+    for key, option in (("filter", options.ONLY), ("exclude", options.UNLESS)):
+        for table in option.value_or_default(consumer) or ():
+            sources = {each.selector.source for each in table if each.selector.reads_body}
+            if "json" in sources and len(sources) > 1:
+                yield (
+                    f"consumer {consumer.name}: one table of {key} needs the body to be both JSON "
+                    "and a form; to match either, use an array of tables"
+                )
+
+
 def _broad_exclusion_warnings(consumer: ConsumerDefinition) -> Iterator[str]:
     """Warn of ``exclude`` conditions that also drop what their author wants to keep."""
     for table in options.UNLESS.value_or_default(consumer) or ():
@@ -102,7 +117,7 @@ def _broad_exclusion_warnings(consumer: ConsumerDefinition) -> Iterator[str]:
                     "one item matches; list the wanted values in `filter` instead"
                 )
             # The usual mistake in a spam trap: browsers also submit the fields that are empty.
-            elif condition.selector.source == "form" and _ANY_TEXT in condition.globs:
+            elif condition.selector.source == "form" and ANY_VALUE in condition.globs:
                 yield (
                     f"consumer {consumer.name}: exclude {condition.text} also matches an empty field; "
                     f'to require an empty field, use filter = {{ "{condition.selector}" = "" }}'

@@ -77,7 +77,7 @@ KEYED = (
     ),
     Mutation(
         "missing provider ids are equal", "a message without the id is stored", PROVIDER_IDS,
-        "return values if _PLACEHOLDERS.isdisjoint(values) else None", "return values",
+        "return None if any(map(_is_placeholder, values)) else values", "return values",
         profile="ids",
     ),
     Mutation(

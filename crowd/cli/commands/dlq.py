@@ -82,6 +82,7 @@ def add_arguments(command: CommandParser) -> None:
     )
     to_help = "deliver to this consumer instead of the original one"
     replay.add_name_argument("--to", "consumers", help=to_help)
+    replay.add_argument("--yes", action="store_true", help="no effect: there is no prompt")
     purge = add("purge", "delete dead letters permanently", _run_purge, "7 8")
     purge.add_yes_option()
     for subcommand in (replay, purge):

@@ -115,7 +115,9 @@ def _require_selection_from_body(template: BodyTemplate, view: MessageView) -> N
     expected = [each for each in selectors if each.reads_body] or selectors
     if any(view.select_json(each) is not None for each in expected):
         return
-    if not _EMPTY_BODY.fullmatch(view.body()):
+    # A tracking pixel has its content in the query.
+    has_query = bool(view.target.partition(b"?")[2]) and expected[0].source == "query"
+    if has_query or not _EMPTY_BODY.fullmatch(view.body()):
         raise UnreadableBodyError(f"`transform` selects nothing from it, not even {expected[0]}")
 
 

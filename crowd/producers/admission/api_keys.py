@@ -108,19 +108,19 @@ class ApiKeyAuthenticator:
         view = MessageView(
             request.target, request.headers, request.body, bytes_max=self._decoded_bytes_max
         )
-        rejection = self._missing
+        reasons: dict[str, None] = {}
         for selector in self.selectors:
             try:
                 key = view.select_text(selector)
             except UnreadableBodyError as error:
-                rejection = self._unreadable_key_rejection(str(error))
+                reasons[str(error)] = None
                 continue
             if key:
                 name = self._producer_by_digest.get(sha256(key.encode()).digest())
                 if name is None:
                     return self._unknown
                 return AuthenticatedProducer(name, request.headers)
-        return rejection
+        return self._unreadable_key_rejection(" and ".join(reasons)) if reasons else self._missing
 
     def _unreadable_key_rejection(self, reason: str) -> RequestRejection:
         detail = f"The API key cannot be read, because {reason}"

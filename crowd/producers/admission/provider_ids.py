@@ -13,6 +13,7 @@ The digests are stored and compared across nodes and versions, so their input mu
 
 from __future__ import annotations
 
+import re
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
@@ -29,8 +30,13 @@ if TYPE_CHECKING:
 NO_PROVIDER_ID: Final = b""
 """The source in the `EventId` of a message that lacks the id. No CloudEvent has an empty source."""
 
-_PLACEHOLDERS: Final = frozenset({None, "", "null", "undefined", "{}", "[]"})
-"""Values that programs send when they have no id. All such messages would be duplicates of one."""
+_PLACEHOLDER: Final = re.compile(
+    r'\s*+(?:null|undefined|[\[{](?:[\s\[\]{},]|null|"(?:[^"\\]|\\.)*+"\s*+:|"\s*+")*+)?\s*+'
+)
+"""Values that programs send when they have no id. All such messages would be duplicates of one.
+
+They include an array or object with only null and blank values.
+"""
 
 _BOOLEANS: Final = frozenset({"true", "false"})
 """Values that can be part of an id, but not all of it."""
@@ -88,7 +94,11 @@ def _read_selector_values(
         values = [_read_selector_value(view, each) for each in selectors]
     except UnreadableBodyError:
         return None
-    return values if _PLACEHOLDERS.isdisjoint(values) else None
+    return None if any(map(_is_placeholder, values)) else values
+
+
+def _is_placeholder(value: str | None) -> bool:
+    return value is None or _PLACEHOLDER.fullmatch(value) is not None
 
 
 def _read_selector_value(view: MessageView, selector: MessageFieldSelector) -> str | None:
@@ -98,4 +108,4 @@ def _read_selector_value(view: MessageView, selector: MessageFieldSelector) -> s
     values = view.select_values_as_text(selector)
     if len(values) == 1:
         return values[0]
-    return None if _PLACEHOLDERS.issuperset(values) else encode_json(values).decode()
+    return None if all(map(_is_placeholder, values)) else encode_json(values).decode()

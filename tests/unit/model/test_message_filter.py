@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import gzip
+import json
 import random
+import zlib
 from fnmatch import fnmatchcase
 
 import pytest
@@ -88,3 +91,72 @@ def test_fuzz_globs_agree_with_fnmatch():
 
 def test_glob_that_would_backtrack_exponentially_terminates():
     assert not FilterCondition.parse("producer", "*a" * 100 + "*b*").matches(["a" * 1_000_000])
+
+
+def form_exclusion(selector, body, content_type=b"application/x-www-form-urlencoded"):
+    view = MessageView(b"/", [(b"content-type", content_type)], body)
+    return MessageFilter(parse_filter_conditions({selector: ""})).describe_exclusion(view)
+
+
+PART = b'--b\r\nContent-Disposition: form-data; name="a"%b\r\n\r\n%b\r\n--b--\r\n'
+MULTIPART = b"multipart/form-data; boundary=b"
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        PART % (b"", b""), gzip.compress(b"a=", mtime=0), zlib.compress(b"a="), b'[{"a": ""}]',
+        *("a=".encode(codec) for codec in ("utf-16", "utf-16-le", "utf-16-be", "utf-32")),
+    ],
+)  # fmt: skip
+def test_other_content_with_the_type_of_a_form_is_not_absent(body):
+    with pytest.raises(UnreadableBodyError, match="not a form"):
+        form_exclusion("form:a", body)
+
+
+@pytest.mark.parametrize("body", [b"--x=1&a=", b"[x]=1&a=", b"x=\0&a=", b"\r\nx=1&a="])
+def test_unusual_form_is_still_a_form(body):
+    assert not form_exclusion("form:a", body)
+
+
+@pytest.mark.parametrize("selector", ["form:a", "form-json:a/b"])
+@pytest.mark.parametrize("head", [b'; filename="blob"', b"\r\nContent-Transfer-Encoding: base64"])
+def test_file_or_encoded_part_is_not_absent(selector, head):
+    with pytest.raises(UnreadableBodyError, match=r"uploaded file|Transfer-Encoding"):
+        form_exclusion(selector, PART % (head, b"e30="), MULTIPART)
+    assert "absent" in form_exclusion("form:other", PART % (head, b"e30="), MULTIPART)
+
+
+def test_blank_file_input_is_absent_and_an_8bit_part_is_text():
+    assert "absent" in form_exclusion("form:a", PART % (b'; filename=""', b""), MULTIPART)
+    head = b"\r\nContent-Transfer-Encoding: 8bit"
+    assert not form_exclusion("form:a", PART % (head, b""), MULTIPART)
+
+
+@pytest.mark.parametrize("text", [' {"a": 1}', '\n[\n {"a": 1}]', json.dumps('{"a": 1}')])
+def test_json_in_a_string_is_not_absent(text):
+    with pytest.raises(UnreadableBodyError, match="contains JSON"):
+        exclusion({"json:/data/a": 1}, body=json.dumps({"data": text}).encode())
+
+
+@pytest.mark.parametrize("value", [b'{"is_test": false}', b'[{"a": 1}]', b'[["test"]]'])
+def test_only_a_lone_asterisk_matches_an_object(value):
+    body = b'{"user": %b}' % value
+    with pytest.raises(UnreadableBodyError, match="an object or a nested array"):
+        exclusion(unless={"json:/user": "*test*"}, body=body)
+    assert not exclusion({"json:/user": "*"}, body=body)
+
+
+def test_one_matching_item_decides_although_another_is_unreadable():
+    body = b'{"a": [{"b": "{}"}, {"b": {"c": 1}}], "d": [{"e": 1}, "x"]}'
+    assert not exclusion({"json:/a/*/b/c": 1, "json:/d": "x"}, body=body)
+    with pytest.raises(UnreadableBodyError, match="contains JSON"):
+        exclusion({"json:/a/*/b/c": 2}, body=body)
+
+
+@pytest.mark.parametrize("cut", [rb"\ud83d", rb"\uDE00 \ud83d\ud83d\ude00", rb"\\\ud83d"])
+def test_half_of_an_emoji_affects_only_its_own_value(cut):
+    body = rb'{"a": {"cut": "%b", "b": "\\ud83d \ud83d\ude00"}}' % cut
+    assert not exclusion({"json:/a/b": "\\ud83d \N{GRINNING FACE}"}, body=body)
+    with pytest.raises(UnreadableBodyError, match="not valid UTF-8"):
+        exclusion({"json:/a/cut": "x*"}, body=body)

@@ -213,7 +213,8 @@ def test_selector_reaches_into_json_in_a_form_field():
     for form in ((urlencode(fields).encode(), FORM), (encode_multipart(fields, "x")[1], MULTIPART)):
         assert select("form-json:payload/user/name", *form) == (["Zoë"], '"Zoë"'.encode())
         assert select("form-json:payload/actions/*/id", *form) == (["1", "2"], b"[1,2]")
-        assert select("form-json:payload", *form)[1] == payload.encode()
+        complete = view_of(*form).select_json(MessageFieldSelector.parse("form-json:payload"))
+        assert complete == payload.encode()
         assert select("form-json:form/user", *form) == (["1"], b"1")
         assert select("form-json:other/user", *form) == ([], None)
         with pytest.raises(UnreadableBodyError, match="cannot be read as JSON"):

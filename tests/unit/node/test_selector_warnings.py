@@ -34,6 +34,8 @@ url = "http://127.0.0.1:1"
     [
         ('filter = { "header:X-Forwarded-For" = "127.*" }', "", "only on delivery"),
         ('transform = { a = "header:X-Forwarded-Proto" }', "", "only on delivery"),
+        ('filter = { "json:/alerts[*]/sev" = "a" }', "", "brackets are part of a key"),
+        ('filter = { "json:/a" = "a", "form:b" = "b" }', "", "both JSON and a form"),
         ('order = "header:Crowd-Message-Id"', "", "only on delivery"),
         ('filter = { "header:Transfer-Encoding" = "*" }', "", "removes that header"),
         ('filter = { "header:Authorization" = "*" }', KEY, "removes the API key"),
@@ -57,7 +59,7 @@ def test_selector_that_misses_its_value_gets_one_warning(consumer, route, warnin
         ('filter = { "header:Crowd-Producer" = "shop", "header:Host" = "a" }', KEY, ""),
         ('order = "header:Crowd-Subject"', JWT, ""),
         ('routes = ["/b"]\nfilter = { "header:Authorization" = "*" }', KEY, ""),
-        ('filter = { "form:website" = "", "json:/*/a" = 1 }', "", ""),
+        ('filter = [{ "form:website" = "" }, { "json:/*/a" = 1 }]', "", ""),
         ('exclude = { "form:email" = "*@shop.example" }', "", ""),
     ],
 )

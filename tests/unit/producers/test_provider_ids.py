@@ -116,7 +116,20 @@ def test_message_without_the_id_is_stored_and_counted(send):
     assert server.counters.missing_ids == 9
 
 
-@pytest.mark.parametrize("value", [b"false", b"true", b"{}", b"[]", b'"null"', b'"undefined"'])
+@pytest.mark.parametrize(
+    "value",
+    [
+        b"false",
+        b"true",
+        b"{}",
+        b"[]",
+        b'"null"',
+        b'"undefined"',
+        b'" "',
+        b"[null]",
+        b'{"a": null, "b": [""]}',
+    ],
+)
 def test_placeholder_is_not_an_id(send, value):
     server = send(BY_ID, [b'{"id": %b}' % value])
     assert (server.message_log.digests, server.counters.missing_ids) == ([NO_KEY], 1)

@@ -14,6 +14,7 @@ from crowd.delivery.formats.conversion import convert_body
 from crowd.model.body_search import DECODED_BYTES_MAX
 from crowd.model.errors import MalformedMessageError
 from crowd.model.message import Message
+from crowd.model.selector import MessageFieldSelector
 
 FORM, JSON = b"application/x-www-form-urlencoded", b"application/json"
 MULTIPART = b"multipart/form-data; boundary=b"
@@ -147,3 +148,9 @@ def test_template_that_loses_the_whole_body_is_an_error(template, body, reason):
 @pytest.mark.parametrize("body", [b"", b"{}", b" [ ]\n"])
 def test_template_may_select_nothing_from_a_body_without_content(body):
     assert convert({"Item": "json:/item"}, body, JSON).body == b"{}"
+
+
+def test_template_that_loses_the_whole_query_of_a_pixel_is_an_error():
+    pixel = Message(b"GET", b"/pixel?other=1", (), b"", 7, b"192.0.2.1", b"http")
+    with pytest.raises(MalformedMessageError, match="selects nothing"):
+        convert_body(pixel, {"Shop": MessageFieldSelector.parse("query:shop")})

@@ -113,3 +113,10 @@ def test_random_queries_and_bodies_are_refused(server, post):
 def test_unusable_key_source_is_reported(settings):
     with pytest.raises(ConfigurationError, match="key_from: found"):
         from_text(f"[[route]]\npath = '/<key>'\n{settings}", "node.toml")
+
+
+def test_unreadable_key_is_reported_with_every_cause(server, post):
+    cut = rb'{"google_key": "a key", "text": "\ud83d"}'
+    accepted, rejected = send(server, post(b"/leads", cut), post(b"/leads", b'{"a": NaN}'))
+    assert (accepted.status, rejected.status) == (200, 401)
+    assert b"not valid JSON and the body is not a form" in rejected.body

@@ -115,10 +115,14 @@ def _require_selection_from_body(template: BodyTemplate, view: MessageView) -> N
     expected = [each for each in selectors if each.reads_body] or selectors
     if any(view.select_json(each) is not None for each in expected):
         return
-    # A tracking pixel has its content in the query.
-    has_query = bool(view.target.partition(b"?")[2]) and expected[0].source == "query"
-    if has_query or not _EMPTY_BODY.fullmatch(view.body()):
-        raise UnreadableBodyError(f"`transform` selects nothing from it, not even {expected[0]}")
+    if _EMPTY_BODY.fullmatch(view.body()):
+        # A tracking pixel has its content in the query.
+        expected = [each for each in selectors if each.source == "query"]
+        if not (expected and view.target.partition(b"?")[2]):
+            return
+        if any(view.select_json(each) is not None for each in selectors):
+            return
+    raise UnreadableBodyError(f"`transform` selects nothing from it, not even {expected[0]}")
 
 
 def _check_json_size_limit(size_bytes: int) -> None:

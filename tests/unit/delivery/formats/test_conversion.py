@@ -152,5 +152,8 @@ def test_template_may_select_nothing_from_a_body_without_content(body):
 
 def test_template_that_loses_the_whole_query_of_a_pixel_is_an_error():
     pixel = Message(b"GET", b"/pixel?other=1", (), b"", 7, b"192.0.2.1", b"http")
-    with pytest.raises(MalformedMessageError, match="selects nothing"):
-        convert_body(pixel, {"Shop": MessageFieldSelector.parse("query:shop")})
+    item, shop, other = map(MessageFieldSelector.parse, ("json:/item", "query:shop", "query:other"))
+    for template in ({"Shop": shop}, {"Item": item, "Shop": shop}):
+        with pytest.raises(MalformedMessageError, match="selects nothing"):
+            convert_body(pixel, template)
+    assert convert_body(pixel, {"Item": item, "Other": other}).body == b'{"Other":"1"}'

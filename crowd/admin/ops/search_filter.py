@@ -1,8 +1,8 @@
 """Search criteria and matching for `crowd find`. No I/O.
 
 ``crowd.model.body_search`` supplies the encodings in which a text may appear. Most of a log does
-not match, so `MessageMatcher.may_match` first scans the raw bytes at about 1 GB/s, which is a
-hundred times faster than decoding each message.
+not match, so `MessageMatcher.may_match` first scans the raw bytes at about 300 MB/s, which is
+over ten times as fast as decoding each message. It needs an ASCII letter or digit in the text.
 """
 
 from __future__ import annotations

@@ -319,6 +319,7 @@ class Node(Service):
         components = RunningNodeServices(
             self.engine, self.dispatcher, self.ingress, self._waits, self._history, self._config, self._traffic,
             reload_failure=lambda: self._reload.failure,
+            file_warnings=lambda: self._reload.file_warnings(self.engine.ledger.members),
             http_certificate_expiry=None if tls is None else lambda: tls.expires,
             peer_certificate_expiry=None if peer is None else lambda: peer.security.expires,
         )  # fmt: skip

@@ -89,19 +89,28 @@ def pop_data_dir(content: dict[str, Any]) -> str | None:
     return node.pop("data_dir", None) or node.pop("directory", None)
 
 
+def is_drop_in_used() -> bool:
+    """Return False also after a downgrade to 0.3.0, whose unit ignores the leftover drop-in."""
+    return DROP_IN.exists() and (not UNIT.exists() or "$CROWD_ARGS" in UNIT.read_text("utf-8"))
+
+
+def has_node_data(directory: Path) -> bool:
+    """Ignores the token, and subdirectories with data that was moved aside."""
+    return any(path.is_file() and path.name != "token" for path in directory.glob("*"))
+
+
 def installed_node() -> Node | None:
-    if DROP_IN.exists():
+    if is_drop_in_used():
         text = DROP_IN.read_text("utf-8")
         found = re.search(r'--config (\S+?)(?: --node (\S+))?"\nReadWritePaths=(\S+)', text)
         if found is None:
             raise InstallError(f"{DROP_IN} was edited; delete it, and name the file and the node")
         return Node(Path(found[1]), found[2] or "", Path(found[3]))
     if UNIT.exists() and DEFAULT_FILE.exists():  # installed by 0.3.0 or earlier
-        return Node(
-            DEFAULT_FILE,
-            "",
-            CONFIG_DIR / (pop_data_dir(read_toml(DEFAULT_FILE)) or DEFAULT_DATA_DIR),
-        )
+        data_dir = CONFIG_DIR / (pop_data_dir(read_toml(DEFAULT_FILE)) or DEFAULT_DATA_DIR)
+        # Only the file records the directory, and it may have been edited since.
+        is_edited = not has_node_data(data_dir) and has_node_data(DEFAULT_DATA_DIR)
+        return Node(DEFAULT_FILE, "", DEFAULT_DATA_DIR if is_edited else data_dir)
     return None
 
 
@@ -265,6 +274,8 @@ def switch_release(release: Path, undo: ExitStack) -> None:
 def restart_service(release: Path, node: Node, undo: ExitStack) -> None:
     drop_in = (
         "# Written by the installer. Put your own changes in another file: systemctl edit crowd\n"
+        # Without its disk, the node would start empty on the mount point.
+        f"[Unit]\nRequiresMountsFor={node.data_dir}\n"
         f'[Service]\nEnvironment="CROWD_ARGS={" ".join(node.flags)}"\nReadWritePaths={node.data_dir}\n'
     )
     # Reversals run last to first: stop, restore the files, reload the unit, start.
@@ -300,6 +311,30 @@ def prepare_node(file: Path | None, name: str, installed: Node | None, undo: Exi
     return Node(target, name)
 
 
+def check_same_data(installed: Node, node: Node) -> None:
+    """Refuse to start on another directory, unless the data was moved there."""
+    if installed.data_dir.resolve() == node.data_dir.resolve():
+        return
+    if installed.file != node.file or not has_node_data(node.data_dir):
+        raise InstallError(
+            f"{node.file}: found the data directory {node.data_dir}; expected {installed.data_dir}, "
+            "which has the node's data. To move the data, stop the node, move the directory's files, "
+            f"change data_dir in {installed.file}, and run the installer without arguments"
+        )
+
+
+def check_same_name(installed: Node, node: Node, name: str) -> None:
+    """Refuse a name with which the node cannot start, before the running node is stopped."""
+    if not has_node_data(node.data_dir) or not installed.file.exists():
+        return
+    own = installed.name or read_toml(installed.file).get("node", {}).get("name", "single")
+    if name != own and "${" not in own:
+        raise InstallError(
+            f"found the node {name}; expected {own}, whose data is in {node.data_dir}. "
+            f"If you copied the private key of {name} to this machine by mistake, delete it"
+        )
+
+
 def install(file: Path | None, name: str, undo: ExitStack) -> Node:
     installed = installed_node()
     create_user()
@@ -308,16 +343,15 @@ def install(file: Path | None, name: str, undo: ExitStack) -> Node:
     settings = check_configuration(release, node)
     data_dir = locate_data_dir(json.loads(settings["node.data_dir"]), installed, undo)
     node = node._replace(data_dir=data_dir)
-    if installed and installed.file != node.file and installed.data_dir != data_dir:
-        raise InstallError(
-            f"{node.file}: found the data directory {data_dir}; expected {installed.data_dir}, which has the node's data"
-        )
+    if installed:
+        check_same_data(installed, node)
+        check_same_name(installed, node, json.loads(settings["node.name"]))
     for path in (node.file, data_dir):
         if not re.fullmatch(
             r"[\w./+-]+", str(path)
         ):  # a unit file gives other characters a meaning
             raise InstallError(f"{path}: expected a path of letters, digits and ./+-_")
-    if installed and not DROP_IN.exists():
+    if installed and not is_drop_in_used():
         # The operator's original of a file that 0.3.0 installed has the node's name as its data
         # directory. With this link, that original can be copied to the node.
         original = json.loads(settings["node.name"])

@@ -49,6 +49,7 @@ class NodeStatusCallbacks(NamedTuple):
     config_warnings: Callable[[], Iterable[ConfigWarning]] = tuple
     own_routes: Callable[[], Iterable[str]] = tuple
     config_drift: Callable[[], str] = str
+    file_warnings: Callable[[], list[str]] = list
     last_backup_s: Callable[[], float] = float
     traffic_metrics: Callable[[], Mapping[str, float]] = dict
     http_certificate_expiry: Callable[[], datetime] | None = None
@@ -83,6 +84,7 @@ class NodeStatusReporter:
             "workers": self.ingress.worker_statuses(),
             "upstream_addresses": msgspec.to_builtins(self.ingress.upstream_addresses()),
             "unclaimed": "; ".join(each.one_line_text for each in self.sources.config_warnings()),
+            "file_warnings": self.sources.file_warnings(),
             "consumers": [
                 describe_consumer(engine.ledger, consumer, delivering.get(consumer.id))
                 for consumer in engine.ledger.consumers.values()
@@ -120,9 +122,13 @@ class NodeStatusReporter:
             *self._check_certificates(),
             ("accepting", True, self._describe_whether_accepting()),
             ("consumers", True, self._describe_consumer_health()),
-            ("configuration", True, self.sources.config_drift()),
+            ("configuration", True, self._describe_configuration()),
             ("format", True, self._describe_raft_log_format()),
         ]
+
+    def _describe_configuration(self) -> str:
+        warnings = [f"WARNING: {each}" for each in self.sources.file_warnings()]
+        return "; ".join([*warnings, self.sources.config_drift()])
 
     def _describe_raft_log_format(self) -> str:
         """Describe the current and newest log format versions, and changes awaiting an upgrade."""

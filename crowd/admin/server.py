@@ -64,6 +64,7 @@ class RunningNodeServices(NamedTuple):
     config: ConfigFileProposer
     traffic: TrafficMonitor
     reload_failure: Callable[[], type[ConfigurationError] | None]
+    file_warnings: Callable[[], list[str]]
     http_certificate_expiry: Callable[[], datetime] | None
     peer_certificate_expiry: Callable[[], datetime] | None
 
@@ -89,6 +90,7 @@ class AdminServer:
             config_warnings=config.warnings,
             own_routes=config.route_paths_in_file,
             config_drift=lambda: config.describe_config_file_drift(node.reload_failure()),
+            file_warnings=node.file_warnings,
             last_backup_s=last_backup.timestamp_s,
             traffic_metrics=node.traffic.metric_samples,
             http_certificate_expiry=node.http_certificate_expiry,

@@ -25,6 +25,7 @@ COMMANDS: Final = {
     "check": "validate configuration files",
     "test": "show what a configuration would do with a request",
     "run": "run a node in the foreground",
+    "reload": "reload a local node's configuration",
     "schema": "print the JSON Schema of configuration files",
     "key": "generate an API key for a producer",
     "status": "show the status of the cluster",
@@ -61,7 +62,6 @@ _ADVICE_FOR_USUAL_COMMANDS: Final = {
     **dict.fromkeys(("validate", "configtest", "lint"), "did you mean `crowd check FILE`?"),
     **dict.fromkeys(("start", "serve", "server"), "did you mean `crowd run`?"),
     "version": "did you mean `crowd --version`?",
-    "reload": "to reload a node's configuration, send it SIGHUP: `kill -HUP PID`",
     "stop": "to stop a node, send it SIGTERM: `kill PID`",
 }
 """Commands of Caddy, nginx and similar programs, and how to do the same with crowd."""

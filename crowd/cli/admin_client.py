@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import getpass
 import ipaddress
+import itertools
 import os
 import socket
 import ssl
@@ -41,6 +42,11 @@ READ_TIMEOUT_S: Final = 30.0
 CHUNK_BYTES: Final = 1 << 20
 
 RESPONSE_BYTES_MAX: Final = 1 << 22
+
+_VERSIONS_WITHOUT_SHARED_TOKEN: Final = ("0.1.", "0.2.", "0.3.")
+
+_UNENCRYPTED_REQUESTS: Final = itertools.count()
+"""A command warns only of the first. Threads query the nodes, and `next` is atomic."""
 
 JsonObject = dict[str, Any]
 
@@ -88,6 +94,20 @@ class AdminEndpoint(msgspec.Struct, frozen=True):
         own = AdminEndpoint(self.admin, self.token_file).read_token_if_available()
         return None if own == rejected else own
 
+    def _describe_outdated_node(self) -> str:
+        """Return why the node rejects the shared token if its version lacks one, or else ""."""
+        try:
+            # Without the shared token, so that another 401 cannot lead back here.
+            node = AdminEndpoint(self.admin, None, self.cacert).request("GET", "/api/status")
+        except AdminClientError:
+            return ""
+        if not node.get("version", "0.1.").startswith(_VERSIONS_WITHOUT_SHARED_TOKEN):
+            return ""
+        return (
+            f"{self.admin}: {node.get('name')} runs an older version of crowd, which does not accept "
+            "node.admin_token; upgrade it first, or use --admin with an upgraded node"
+        )
+
     def request(
         self, method: str, path: str, value: Any = None, *, token: str | None = None
     ) -> JsonObject:
@@ -129,6 +149,8 @@ class AdminEndpoint(msgspec.Struct, frozen=True):
                 response = connection.getresponse()
             if (status := response.status) not in {200, 202}:
                 detail = _format_error_response(url, status, response.read(RESPONSE_BYTES_MAX))
+                if status == 401 and self.shared_token is not None:
+                    detail = self._describe_outdated_node() or detail
                 raise AdminResponseError(detail, status=status)
             yield response
         except msgspec.MsgspecError as error:
@@ -279,14 +301,13 @@ def auth_headers(address: str, token: str | None) -> dict[str, str]:
     return headers
 
 
-@lru_cache(maxsize=64)  # warn once per address
 def _warn_if_unencrypted(address: str) -> None:
     host = urlsplit(address).hostname or ""
     try:
         is_loopback = ipaddress.ip_address(host).is_loopback
     except ValueError:
         is_loopback = host == "localhost"
-    if not is_loopback:
+    if not is_loopback and next(_UNENCRYPTED_REQUESTS) == 0:
         print_error(f"warning: sending the admin token to {address} unencrypted; use https")
 
 

@@ -157,16 +157,14 @@ def node_selections(path: str | Path) -> list[NodeSelection]:
 def load_node_settings(path: str | Path) -> list[Configuration]:
     """Load each node of a file for its addresses and directories. Raises ConfigurationError.
 
-    Routes, consumers and ``[notify]`` are omitted if they use variables, because an operator's
-    shell rarely has the node's environment.
+    Routes, consumers and ``[notify]`` are omitted: an operator's shell rarely has the node's
+    environment, and a mistake in them must not prevent commands from reaching the nodes.
     """
     content = {
         name: value
         for name, value in read_toml_file(path).items()
-        if name not in {"route", "consumer", "notify"} or "${" not in str(value)
+        if name not in {"route", "consumer", "notify"}
     }
-    if "route" not in content:
-        content.pop("consumer", None)  # may refer to the omitted routes
     return [
         _check(content, selection, _new_report(str(path), Path(path).parent)).configuration
         for selection in node_selections(path)

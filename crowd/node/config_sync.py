@@ -23,7 +23,7 @@ from crowd.node.definition_diff import changed_options
 from crowd.node.definition_log import DefinitionChangeLogger
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Collection, Iterator, Mapping
 
     from crowd.config.loader import Configuration
     from crowd.delivery.dispatcher import Dispatcher
@@ -129,7 +129,10 @@ class ConfigFileProposer:
 
     def warnings_including_config_drift(self) -> list[ConfigWarning]:
         """Return route and consumer warnings, and first one if the nodes' configurations differ."""
-        return config_mismatch_warnings(self.configuration, self._engine.ledger) + self.warnings()
+        membership = self._engine.membership
+        down = [name for name in sorted(membership.followers) if not membership.is_connected(name)]
+        drift = config_mismatch_warnings(self.configuration, self._engine.ledger, down)
+        return drift + self.warnings()
 
     def describe_config_file_drift(self, reload_failure: type[ConfigurationError] | None) -> str:
         """Describe how this node's file differs from the other nodes' and from the replicated state."""
@@ -260,7 +263,9 @@ def describe_config_drift(
     return detail
 
 
-def config_mismatch_warnings(local_config: Configuration, ledger: Ledger) -> list[ConfigWarning]:
+def config_mismatch_warnings(
+    local_config: Configuration, ledger: Ledger, unreachable: Collection[str] = ()
+) -> list[ConfigWarning]:
     """Return a warning that groups the members by configuration, or [] if all agree."""
     own_hash = local_config.file_hash
     if local_config.legacy_file_hash and ledger.format < KEY_FORMAT.since_format:
@@ -272,14 +277,15 @@ def config_mismatch_warnings(local_config: Configuration, ledger: Ledger) -> lis
     if len(alike) == 1:
         return []
     groups = " / ".join(", ".join(names) for names in alike.values())
-    return [
-        ConfigWarning(
-            "The nodes have different configuration files",
-            f"the configuration differs between these groups of nodes: {groups}",
-            "Give all nodes the same routes and consumers, then send each node SIGHUP to reload its file. "
-            "If the files are the same, an environment variable in them differs: correct it and restart that node",
-        )
-    ]
+    why = f"the configuration differs between these groups of nodes: {groups}"
+    do = (
+        "Give all nodes the same routes and consumers, then send each node SIGHUP to reload its file. "
+        "If the files are the same, an environment variable in them differs: correct it and restart that node"
+    )
+    different = sorted(name for name, file in hashes.items() if file != own_hash)
+    if all(name in unreachable for name in different):
+        do = f"The reachable nodes agree. Give {', '.join(different)} the current file before the next start, or remove a lost member with `crowd member remove`"
+    return [ConfigWarning("The nodes have different configuration files", why, do)]
 
 
 def describe_overridden_consumers(

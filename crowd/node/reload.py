@@ -17,9 +17,10 @@ from twisted.logger import Logger
 from crowd.config.loader import load_with_defaults_and_warnings
 from crowd.model.errors import ConfigurationError
 from crowd.node.file_warnings import startup_warnings
+from crowd.node.reload_result import REJECTED, RELOADED, send_reload_result
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
+    from collections.abc import Awaitable, Callable, Collection, Iterator
     from pathlib import Path
 
     from crowd.config.loader import CheckedConfiguration, Configuration
@@ -55,6 +56,21 @@ class ConfigReloader:
         self._is_scheduled = False
         self.failure: type[ConfigurationError] | None = None
         """The type of error that the last reload logged, or None if it succeeded."""
+        self._file = self.loaded.configuration
+        """The file as last accepted, including the sections that apply only after a restart."""
+
+    def file_warnings(self, members: Collection[str]) -> list[str]:
+        """Describe what the file would change at the next start. `members` are the cluster's."""
+        warnings = []
+        if keys := list(changed_keys_needing_restart(self.loaded.configuration, self._file)):
+            warnings.append(f"restart this node to apply the change of {', '.join(keys)}")
+        cluster = self._file.cluster
+        if len(members) > 1 and (cluster is None or len(cluster.peers) == 1):
+            warnings.append(
+                "this node's file lists no other member, so the node would start a second cluster "
+                "if it lost its data; give it a file that lists every member, and restart it"
+            )
+        return warnings
 
     def start(self) -> None:
         """Install the SIGHUP handler. Call from the main thread, even before the reactor runs."""
@@ -74,7 +90,15 @@ class ConfigReloader:
     def reload(self) -> Deferred[None]:
         """Reload the file and apply the changes that need no restart. Reloads are serialized."""
         self._is_scheduled = False
-        return self._reload_lock.run(lambda: Deferred.fromCoroutine(self._reload()))
+        return self._reload_lock.run(lambda: Deferred.fromCoroutine(self._reload_and_report()))
+
+    async def _reload_and_report(self) -> None:
+        result = REJECTED  # also after an unexpected exception
+        try:
+            await self._reload()
+            result = REJECTED if self.failure else RELOADED
+        finally:
+            send_reload_result(result)
 
     async def _reload(self) -> None:
         self.reload_files()
@@ -97,7 +121,12 @@ class ConfigReloader:
             self.failure = type(error)
             for problem in error.problems:
                 self._log.error("configuration reload failed: {problem}", problem=problem)
+            if any("environment variable" in problem for problem in error.problems):
+                self._log.error(
+                    "a node reads its environment at startup; restart it to change that"
+                )
             return
+        self._file = read
         self.loaded, self.failure = checked._replace(configuration=effective), None
         for warning in startup_warnings(checked):
             self._log.warn("configuration warning: {warning}", warning=warning)

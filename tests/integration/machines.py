@@ -51,7 +51,7 @@ COMMANDS = {
         cd /
         case "$*" in
         "is-active --quiet crowd") is_active ;;
-        "stop crowd") ! is_active || {{ kill "$(cat $number)"; tail --pid="$(cat $number)" -s 0.1 -f /dev/null; }} ;;
+        "stop crowd" | "disable --now haproxy") ! is_active || {{ kill "$(cat $number)"; tail --pid="$(cat $number)" -s 0.1 -f /dev/null; }} ;;
         "enable --now crowd" | "start crowd")
             install -d -m 700 -o crowd /var/lib/crowd
             eval "exec $as_crowd $(setting ExecStart)" </dev/null >>{here}/nodes.log 2>&1 &
@@ -61,7 +61,7 @@ COMMANDS = {
         "reload crowd")
             MAINPID=$(cat $number)
             setting ExecReload | while read -r command; do eval "$as_crowd $command" || exit 1; done ;;
-        "reload haproxy")
+        "reload haproxy" | "enable --now haproxy")
             mkdir -p /etc/haproxy
             haproxy -D -f /etc/haproxy/haproxy.cfg -p $number -sf $(cat $number 2>/dev/null) ;;
         daemon-reload | "enable --quiet crowd" | show*) ;;

@@ -246,9 +246,13 @@ def test_failed_installation_leaves_the_node_as_it_was(machines):
     assert "cannot load the token" in fails("/etc/crowd/x", other)
     other = r"echo node.data_dir=\"/srv/empty\" >/etc/crowd/x;"
     assert "expected /var/lib/crowd" in fails("/etc/crowd/x", other)
+    in_place = r'cp /etc/crowd/node.toml saved; sed -i "/^name = .leads/a data_dir = \"/opt/empty\"" /etc/crowd/node.toml;'
+    assert "expected /var/lib/crowd" in fails("", in_place)
+    other = r"cat saved >/etc/crowd/node.toml; echo node.data_dir=\"/var/lib/crowd\" >/etc/crowd/x;"
+    assert "found the node single; expected leads" in fails("/etc/crowd/x", other)
     assert on_nodes(machines, PID, "a") == pid
-    # Only a start reveals that the data belongs to a node of another name.
-    other = r"echo node.data_dir=\"/var/lib/crowd\" >/etc/crowd/x;"
+    # Only a start reveals that the node may not open a privileged port.
+    other = r"echo node.name=\"leads\" >>/etc/crowd/x; echo node.listen=\":80\" >>/etc/crowd/x;"
     assert "did not start" in fails("/etc/crowd/x", other)
     machines.type("ssh root@10.0.0.11 rm /etc/crowd/x")
     assert machines.type(state) == before
@@ -259,6 +263,35 @@ def test_failed_installation_leaves_the_node_as_it_was(machines):
     assert machines.type("ssh root@10.0.0.11 cat /etc/crowd/node.toml").strip() in machines.type(
         "cat leads.toml"
     )
+
+
+def test_reload_fails_if_the_node_rejects_the_file_and_data_can_be_moved(machines):
+    machines.type(SINGLE)
+
+    def on_node(commands):
+        return machines.type(f"ssh root@10.0.0.11 '{commands}'")
+
+    on_node(r'(echo "[limits]"; echo backlog = \"30 GiB\") >>/etc/crowd/node.toml')
+    assert "reloaded" in on_node("systemctl reload crowd")
+    assert "restart this node to apply the change of limits.backlog" in machines.type(READY)
+    assert "warning: restart this node" in machines.type(
+        "crowd status --admin http://10.0.0.11:2106"
+    )
+    on_node("echo API=10.0.0.20 >/etc/crowd/environment")
+    on_node(r'sed -i "s|//.*:8080|//\${API}:8080|" /etc/crowd/node.toml')
+    assert "the node rejected the file" in on_node("! systemctl reload crowd")
+
+    on_node("systemctl stop crowd && mv /var/lib/crowd /opt/moved")
+    on_node(r'sed -i "/^name = .leads/a data_dir = \"/opt/moved\"" /etc/crowd/node.toml')
+    on_node("cluster/systemd/install")
+    assert "restart this node" not in machines.type(READY)
+    drop_in = on_node("cat /etc/systemd/system/crowd.service.d/*")
+    assert "[Unit]\nRequiresMountsFor=/opt/moved\n" in drop_in
+
+    # The installer of 0.3.0 writes a unit that ignores the drop-in.
+    on_node("sed -i s/node.toml/leftover.toml/ /etc/systemd/system/crowd.service.d/*")
+    on_node("sed -i s/.CROWD_ARGS$// /etc/systemd/system/crowd.service")
+    assert "--config /etc/crowd/node.toml" in on_node("cluster/systemd/install")
 
 
 @pytest.mark.parametrize("has_cluster_table", [True, False])
@@ -321,7 +354,7 @@ def test_cluster_is_restored_and_then_recovered_with_all_its_messages(machines, 
         machines.type(
             "curl --retry 99 --retry-delay 1 --retry-all-errors -fsS http://10.0.0.12:2106/readyz"
         )
-        assert traffic.post(url, b'{"n": 0}')[0] == 503, "the empty cluster gets no requests"
+        assert "(7)" in machines.type(f"! curl -sS -d 0 {url}/leads"), "the connection is refused"
         assert "Nothing was written" in machines.type(f"! {back_up}")
         assert "1 message for upstream" in "".join(map(machines.type, others))
         post(2)

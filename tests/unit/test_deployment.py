@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from crowd import __version__
 from crowd.cli import main
 from crowd.config.loader import load_file
 from crowd.config.shared_file import NodeSelection
@@ -115,3 +116,9 @@ def test_files_copied_into_the_image_exist_and_are_not_ignored():
     assert all((ROOT / path).exists() for path in kept)
     assert copied
     assert set(copied) <= set(kept)
+
+
+def test_image_tags_are_the_current_version():
+    for file in ("cluster/containers/kustomization.yaml", "docs/how-to/containers.md"):
+        tags = re.findall(r"(?:newTag: |--tag crowd:)(\S+)", (ROOT / file).read_text("utf-8"))
+        assert set(tags) == {__version__}

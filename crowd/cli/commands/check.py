@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
+import re
 import sys
 from itertools import combinations
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
+from crowd.admin.shared_token import read_shared_token
 from crowd.cli.terminal import ExitStatus, SeverityColor, colorize, print_error, print_line
 from crowd.config import options as config_options
 from crowd.config.loader import load_with_defaults_and_warnings, node_selections
@@ -26,6 +29,9 @@ if TYPE_CHECKING:
 
     from crowd.cli.arguments import CommandParser
     from crowd.config.loader import CheckedConfiguration, Configuration
+
+_ASSIGNMENT: Final = re.compile(r"""^[ \t]*(\w+)=(["']?)(.*?)\2[ \t]*$""", re.MULTILINE)
+"""A line of an environment file, as the systemd installer reads it."""
 
 
 class FileVerdict(NamedTuple):
@@ -64,6 +70,11 @@ def add_arguments(command: CommandParser) -> None:
         action="store_true",
         help="also load the keys, certificates and secrets that the node needs; run it on the node, as its user",
     )
+    add(
+        "--env-file",
+        metavar="FILE",
+        help="set the variables in this file of NAME=value lines first",
+    )
     command.add_json_option("one JSON object per file, with every effective setting")
     command.set_defaults(run=run_check)
 
@@ -72,6 +83,8 @@ def run_check(options: argparse.Namespace) -> ExitStatus:
     files = [*options.config, *options.files]
     if not files:
         raise UsageError("found no file to check; expected `crowd check FILE`")
+    if options.env_file is not None:
+        _load_environment(options.env_file)
     problems: list[str] = []
     warning_count = 0
     for file in files:
@@ -108,12 +121,29 @@ def check_file(file: str, node: str | None = None, *, loads_secrets: bool = Fals
             nodes.append(load_with_defaults_and_warnings(file, selection, warning_of))
             if loads_secrets:
                 _load_credentials(nodes[-1].configuration)
+            else:
+                _check_token_file_if_readable(nodes[-1].configuration.node.admin_token or "")
         except ConfigurationError as error:
             problems += error.problems
     if problems:
         return FileVerdict([], list(dict.fromkeys(problems)), [])
     warnings = dict.fromkeys(warning for each in nodes for warning in all_warnings(each))
     return FileVerdict(nodes, [], [*warnings, *_shared_data_dir_warnings(nodes)])
+
+
+def _load_environment(file: str) -> None:
+    try:
+        text = Path(file).read_text("utf-8", "surrogateescape")
+        os.environ.update({name: value for name, _, value in _ASSIGNMENT.findall(text)})
+    except (OSError, ValueError) as error:
+        reason = getattr(error, "strerror", error)
+        raise UsageError(f"{file}: cannot load the environment: {reason}") from None
+
+
+def _check_token_file_if_readable(reference: str) -> None:
+    """Raise ConfigurationError for an invalid token. Its file may exist only on the nodes."""
+    if reference.startswith("file:") and os.access(reference.removeprefix("file:"), os.R_OK):
+        read_shared_token(reference)
 
 
 def _load_credentials(configuration: Configuration) -> None:

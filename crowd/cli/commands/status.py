@@ -62,9 +62,13 @@ def format_status(status: JsonObject) -> list[str]:
         digest = node["digest"]
         digest_text = f"{digest['sha256'][:16]} at {digest['index']}" if digest else "none yet"
         lines.append(
-            f"{node['name']}: {node['role']}, {format_readiness(node)}, commit {node['commit']}, "
+            f"{node['name']}: {_format_role(node)}, {format_readiness(node)}, commit {node['commit']}, "
             f"applied {node['applied']}, digest {digest_text}"
         )
+        lines += [
+            f"  {colorize('warning', SeverityColor.WARNING)}: {each}"
+            for each in node.get("file_warnings", ())
+        ]
         lines += _format_corruption(node) + _format_addresses(
             node.get("upstream_addresses"), "  upstream "
         )
@@ -89,6 +93,11 @@ def format_status(status: JsonObject) -> list[str]:
         *_format_versions([*status["nodes"], *reported]),
         *(line for alert in status.get("alerts", []) for line in _format_alert(alert)),
     ]
+
+
+def _format_role(node: JsonObject) -> str:
+    role: str = node["role"]
+    return "not in a cluster yet" if role == "unborn" else role
 
 
 def format_readiness(node: JsonObject) -> str:
@@ -141,7 +150,7 @@ def _format_node_known_only_via_peers(node: JsonObject) -> str:
         return (
             f"{node['name']}: connected, but not reporting its status (busy, or an older version)"
         )
-    return f"{node['name']}: {reported['role']}, {format_readiness(reported)}, applied {reported['applied_index']}"
+    return f"{node['name']}: {_format_role(reported)}, {format_readiness(reported)}, applied {reported['applied_index']}"
 
 
 def _format_alert(alert: JsonObject) -> list[str]:

@@ -108,3 +108,21 @@ def test_command_falls_back_to_the_own_token_of_a_node_that_rejects_the_shared_o
         Path("own").write_text(OWN)
         assert endpoint.request("POST", "/", {"n": 1}, token=endpoint.read_token()) == {"n": 1}
         server.shutdown()
+
+
+@pytest.mark.parametrize(
+    ("version", "error"), [("0.2.0", "c runs an older version of crowd"), ("0.4.0", ": 401$")]
+)
+def test_rejection_of_the_shared_token_names_an_outdated_node(version, error):
+    class Node(OlderNode):
+        def do_GET(self):
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(b'{"name": "c", "version": "%s"}' % version.encode())
+
+    with HTTPServer(("127.0.0.1", 0), Node) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        endpoint = AdminEndpoint(f"http://127.0.0.1:{server.server_port}", None, None, "env:T")
+        with pytest.raises(AdminResponseError, match=error):
+            endpoint.request("POST", "/", {"n": 1}, token=SHARED)
+        server.shutdown()

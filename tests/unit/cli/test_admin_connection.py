@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ssl
+import subprocess
+import sys
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
@@ -84,12 +86,16 @@ def test_missing_or_invalid_ca_file_is_reported(content, tmp_path, capsys):
         ("http://127.0.0.1:2106", False), ("http://[::1]:2106", False), ("http://localhost", False),
     ],
 )  # fmt: skip
-def test_sending_a_token_unencrypted_warns_once(address, should_warn, capsys):
-    """Only the headers are built. No request is sent."""
-    for _ in range(2):
-        assert auth_headers(address, "x")["Authorization"] == "Bearer x"
+def test_sending_a_token_unencrypted_warns_once(address, should_warn):
+    """Once per process, whatever the number of nodes. Only headers are built; nothing is sent."""
+    script = (
+        "import sys; from crowd.cli.admin_client import auth_headers\n"
+        "for each in sys.argv[1:]: assert auth_headers(each, 'x')['Authorization'] == 'Bearer x'"
+    )
+    command = [sys.executable, "-c", script, address, address, f"{address}/"]
+    printed = subprocess.run(command, capture_output=True, text=True, check=True).stderr
     warning = f"warning: sending the admin token to {address} unencrypted; use https\n"
-    assert capsys.readouterr().err == (warning if should_warn else "")
+    assert printed == (warning if should_warn else "")
     assert "Authorization" not in auth_headers(address, None)
 
 

@@ -182,7 +182,7 @@ def test_file_may_be_given_as_for_run(check, capsys):
     [
         ("validate", "`crowd check FILE`"),
         ("version", "`crowd --version`"),
-        ("reload", "SIGHUP"),
+        ("stop", "SIGTERM"),
         ("stauts", "`crowd status`"),
         ("xyzzy", "`crowd --help`"),
     ],
@@ -218,3 +218,20 @@ def test_secrets_flag_warns_of_a_consumers_missing_secret(check):
     status, _, err = check(CONSUMER + 'auth.bearer = "file:/nonexistent"', "--secrets")
     assert status == 0
     assert "refers to file:/nonexistent, which cannot be loaded" in err
+
+
+def test_env_file_sets_variables_without_running_a_shell(check, monkeypatch):
+    monkeypatch.setenv("API", "")  # so that it is restored
+    monkeypatch.delenv("API")
+    text = '[[consumer]]\nname = "x"\nurl = "http://${API}/"'
+    assert check(text)[0] == 1
+    Path("environment").write_text('# API=no\nAPI="api.example"\n')
+    status, out, _ = check(text, "--env-file", "environment")
+    assert (status, "http://api.example" in out) == (0, True)
+
+
+def test_empty_token_file_is_an_error_even_without_the_secrets_flag(check):
+    assert main(["init", ".", "--single-file"]) == 0
+    Path("admin.token").write_text("")
+    status, _, err = check(Path("cluster.toml").read_text())
+    assert (status, "cannot load the token" in err) == (1, True)

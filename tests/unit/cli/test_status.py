@@ -319,3 +319,14 @@ def test_filter_that_excludes_everything_is_pointed_out():
     consumer = {"name": "crm", "all_filtered": {"since_us": 0, "messages": 1_200}}
     lines = format_status(status_of(node("a", "leader", consumers=[consumer])))
     assert any("crm: its filter has excluded all 1,200 messages since" in each for each in lines)
+
+
+def test_mistake_in_a_consumer_does_not_prevent_reaching_the_nodes(tmp_path):
+    (file,) = write_cluster_files(tmp_path, NewClusterSettings(nodes=1))
+    file.write_text(file.read_text() + '\n[[consumer]]\nname = "x"\nulr = "http://h"\n')
+    assert len(endpoints_from_config_directory(tmp_path)) == 1
+
+
+def test_node_without_a_cluster_is_described_in_plain_words():
+    lines = format_status(status_of(node("a", "unborn")))
+    assert lines[1].startswith("a: not in a cluster yet, ")

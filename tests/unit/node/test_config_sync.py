@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from crowd.config.loader import from_text
 from crowd.model.command import NO_FILE_HASH, ApplyConfig, RemoveConsumer, UpgradeLogFormat
-from crowd.node.config_sync import describe_config_drift, describe_overridden_consumers
+from crowd.node.config_sync import (
+    config_mismatch_warnings,
+    describe_config_drift,
+    describe_overridden_consumers,
+)
 from tests.unit.ledger.history import History
 
 FILE = """
@@ -82,3 +86,11 @@ def test_new_default_key_format_is_not_drift_during_an_upgrade():
     assert "groups of nodes: a / b, c." in describe_config_drift(changed, history.ledger)
     history.apply(UpgradeLogFormat(3))
     assert "groups of nodes: a / b, c." in describe_config_drift(upgraded, history.ledger)
+
+
+def test_reload_is_not_advised_if_only_an_unreachable_node_differs():
+    history = History()
+    own = read(history, FILE, "ab")
+    read(history, FILE + "concurrency = 1", "c")
+    assert "SIGHUP" in config_mismatch_warnings(own, history.ledger, ["b"])[0].do
+    assert "Give c the current file" in config_mismatch_warnings(own, history.ledger, ["c"])[0].do

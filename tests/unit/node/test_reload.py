@@ -10,6 +10,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import capturedLogs
 
 from crowd import service
+from crowd.cli.commands.init import NewClusterSettings, write_cluster_files
 from crowd.config.loader import load_file, load_with_defaults_and_warnings
 from crowd.model.errors import ConfigurationError
 from crowd.node.reload import ConfigReloader
@@ -356,3 +357,28 @@ def test_node_without_a_file_reloads_its_credentials(node):
     node.reload.path, node.reload.reload_files = None, lambda: reloads.append(1)
     assert [level for level, _ in node.reload_and_log()] == ["info"]
     assert (reloads, node.used) == ([1], [])
+
+
+def test_pending_restart_is_reported_until_the_change_is_reverted(node, file):
+    file.write_text(FILE + '[limits]\nbacklog = "30 GiB"')
+    for _ in range(2):
+        node.reload_and_log()
+        assert node.reload.file_warnings("a") == [
+            "restart this node to apply the change of limits.backlog"
+        ]
+    file.write_text(FILE)
+    node.reload_and_log()
+    assert node.reload.file_warnings("a") == []
+
+
+@pytest.mark.parametrize(("listed", "members", "count"), [(1, "a", 0), (1, "ab", 1), (3, "abc", 0)])
+def test_member_whose_file_lists_only_itself_warns(tmp_path, listed, members, count):
+    node = Node(write_cluster_files(tmp_path, NewClusterSettings(nodes=listed))[0])
+    assert ["second cluster" in each for each in node.reload.file_warnings(members)] == [
+        True
+    ] * count
+
+
+def test_new_environment_variable_is_said_to_need_a_restart(node, file):
+    file.write_text(FILE.replace("//h", "//${CROWD_TEST_UNSET}"))
+    assert "restart it" in node.reload_and_log()[-1][1]

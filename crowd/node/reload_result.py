@@ -1,0 +1,27 @@
+"""Reporting of a reload's result to `crowd reload`, since a signal cannot return one.
+
+The command listens on an abstract UNIX socket that is named after the node's PID, and the node
+sends one datagram there after every reload. Any local user can listen, so the datagram has no
+error text. Abstract sockets exist only on Linux.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from contextlib import suppress
+from typing import Final
+
+RELOADED: Final = b"reloaded"
+REJECTED: Final = b"rejected"
+
+
+def result_address(pid: int) -> str:
+    return f"\0crowd-reload-{pid}"
+
+
+def send_reload_result(result: bytes) -> None:
+    """Never blocks or raises: after a plain SIGHUP, nothing is listening."""
+    with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as client:
+        client.setblocking(False)
+        client.sendto(result, result_address(os.getpid()))

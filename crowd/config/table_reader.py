@@ -20,7 +20,7 @@ import msgspec
 from crowd.config import environment
 from crowd.config.suggestions import suggest_key
 from crowd.config.toml_values import format_key, format_value
-from crowd.config.value_type import Interpolation, InvalidArrayElementError
+from crowd.config.value_type import ExplainedValueError, Interpolation, InvalidArrayElementError
 from crowd.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -337,6 +337,8 @@ def _is_interpolated(text: str, where: Interpolation) -> bool:
 
 
 def _describe_invalid(type_: ValueType[Any], value: Any, error: Exception) -> str:
+    if isinstance(error, ExplainedValueError):
+        return f"{(type_.format_invalid or format_for_error)(value)}, {error}"
     if type_.format_invalid:
         return type_.format_invalid(value)
     if isinstance(error, InvalidArrayElementError) and isinstance(value, list) and len(value) > 1:

@@ -28,6 +28,17 @@ class InvalidArrayElementError(ValueError):
     """An array in the configuration has an invalid element, which is the error's argument."""
 
 
+class ExplainedValueError(ValueError):
+    """A value is invalid for a reason that is hard to see. The reason never quotes the value.
+
+    The error message reads "found VALUE, `subject` `predicate`".
+    """
+
+    def __init__(self, predicate: str, subject: str = "which") -> None:
+        super().__init__(f"{subject} {predicate}")
+        self.predicate = predicate
+
+
 class Interpolation(enum.Enum):
     """Where in a value ``${NAME}`` is replaced by an environment variable."""
 

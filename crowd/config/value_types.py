@@ -19,9 +19,9 @@ from crowd.config.table_reader import (
 from crowd.config.value_type import (
     STRING_TABLE_SCHEMA,
     STRINGS_SCHEMA,
+    ExplainedValueError,
     Interpolation,
     ValueType,
-    array_parser,
     array_type,
     as_array,
     duration_us_type,
@@ -241,28 +241,48 @@ def _parse_service_url(value: Any) -> str:
     """Parse an HTTP URL, or one that names a UNIX socket."""
     text = _parse_visible_ascii(value)
     socket_path = unix_socket_path(text)
+    if "://" not in text:
+        raise ExplainedValueError("does not start with http:// or https://")
     if socket_path is None:
         return _parse_http_url(text)
+    if len(socket_path) > _SOCKET_PATH_MAX:
+        raise ExplainedValueError(f"has a socket path longer than {_SOCKET_PATH_MAX} bytes")
     origin = url_origin(text)
     path = text.removeprefix(origin).removeprefix(":").rstrip("/")
     _parse_http_url(f"http://localhost{path}")
-    if len(_parse_absolute_path(socket_path)) > _SOCKET_PATH_MAX or path[:1] not in {"", "/"}:
-        raise ValueError
+    _parse_absolute_path(socket_path)
+    if path[:1] not in {"", "/"}:
+        raise ExplainedValueError('has no "/" after the colon that ends the socket')
     return f"{origin}:{path}" if path else origin
 
 
-_parse_service_urls: Final = array_parser(_parse_service_url, 1, URLS_MAX)
+def _parse_next_url(value: Any, earlier: list[str]) -> str:
+    """Parse a URL of an array, and compare it with the `earlier` ones."""
+    url = _parse_service_url(value)
+    first = earlier[0] if earlier else url
+    if url in earlier:
+        raise ExplainedValueError("repeats an earlier one")
+    if url.partition(":")[0].lower() != first.partition(":")[0].lower():
+        raise ExplainedValueError("has a different scheme from the first")
+    if len({each.removeprefix(url_origin(each)).removeprefix(":") for each in (url, first)}) > 1:
+        raise ExplainedValueError("has a different path from the first")
+    return url
 
 
 def _parse_url_or_urls(value: Any) -> str | tuple[str, ...]:
     if not isinstance(value, list):
         return _parse_service_url(value)
-    urls = _parse_service_urls(value)
-    schemes = {url.partition(":")[0].lower() for url in urls}
-    paths = {url.removeprefix(url_origin(url)).removeprefix(":") for url in urls}
-    if len(schemes) > 1 or len(paths) > 1:
-        raise ValueError
-    return urls
+    if not 1 <= len(value) <= URLS_MAX:
+        raise ExplainedValueError(f"has {len(value)} entries")
+    urls: list[str] = []
+    for number, item in enumerate(value, 1):
+        try:
+            urls.append(_parse_next_url(item, urls))
+        except (ValueError, TypeError) as error:
+            # An entry is identified by its number, because it may be a misplaced secret.
+            predicate = error.predicate if isinstance(error, ExplainedValueError) else "is invalid"
+            raise ExplainedValueError(predicate, f"whose entry {number}") from None
+    return tuple(urls)
 
 
 def _unwrap_lone_url(value: Any) -> Any:

@@ -93,3 +93,24 @@ def test_server_name_needs_https_and_format_4(table):
     assert format_needed(table, read(table, '"https://10.0.0.1"', line)) == 4
     with pytest.raises(ConfigurationError, match="applies only to https"):
         read(table, '"http://10.0.0.1"', line)
+
+
+@TABLES
+@pytest.mark.parametrize(
+    ("value", "found"),
+    [
+        (["a:1"], "an array, whose entry 1 does not start with http"),
+        (["http://a", "https://b"], "an array, whose entry 2 has a different scheme"),
+        (["http://a/x", "http://b/token"], "an array, whose entry 2 has a different path"),
+        (["http://a", "http://a/"], "an array, whose entry 2 repeats an earlier one"),
+        (["http://a", "http://u:token@b"], "an array, whose entry 2 is invalid;"),
+        (
+            f'"http://unix:/{"a" * 107}"',
+            '"http://unix:/…", which has a socket path longer than 107',
+        ),
+    ],
+)
+def test_problem_names_the_entry_and_the_reason_but_no_secret(table, value, found):
+    with pytest.raises(ConfigurationError) as raised:
+        read(table, value)
+    assert f"found {found}" in raised.value.problems[0]

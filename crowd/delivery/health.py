@@ -132,7 +132,7 @@ class ConsumerHealth:
         if problem_name == "refuses":
             return (
                 f"{burst.count:,} messages became dead letters in {now_s - burst.since_s:,.0f} s "
-                f"({burst.last_error}). See `crowd dlq list --consumer {name}`"
+                f"({burst.main_cause}). See `crowd dlq list --consumer {name}`"
             )
         if problem_name == "no_room":
             return (

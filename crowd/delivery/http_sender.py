@@ -246,7 +246,9 @@ class HTTPSender:
 
     # --- Results ---
 
-    def _result_from_response(self, response: Any, message: Message | None) -> ConsumerResponse:
+    def _result_from_response(
+        self, response: Any, message: Message | None, *, is_relayed: bool = False
+    ) -> ConsumerResponse:
         """Convert an HTTP response to an attempt's result; `message` is None for a batch."""
         original = response.original  # treq's wrapper exposes only IResponse's attributes
         headers, status = original.headers, original.code
@@ -271,12 +273,13 @@ class HTTPSender:
         )
         if status in _UNAUTHORIZED and self._tokens is not None:
             return replace(result, token_error=self._tokens.last_error)
-        if 300 <= status <= 399:
+        if 300 <= status <= 399 and status != 304:  # Not Modified is no redirect
             return self._mark_redirect_success_or_failure(
                 result,
                 headers.getRawHeaders(b"location", []),
                 message,
                 self._destinations[original.instance.server_index],
+                is_relayed=is_relayed,
             )
         return result
 
@@ -287,7 +290,7 @@ class HTTPSender:
         """
         original = response.original
         is_too_large = len(original.body) >= BODY_BYTES_MAX  # before redaction changes its length
-        result = self._result_from_response(response, message)
+        result = self._result_from_response(response, message, is_relayed=True)
         if self._has_credentials and result.status == 401:
             return result
         if original.is_complete:
@@ -301,6 +304,8 @@ class HTTPSender:
         locations: list[bytes],
         message: Message | None,
         destination: HTTPAddress,
+        *,
+        is_relayed: bool,
     ) -> ConsumerResponse:
         """Add a redirect's target to the result, and whether it counts as success."""
         target = self._encoder.request_target(message)
@@ -311,7 +316,8 @@ class HTTPSender:
         leads_to = redact_text(leads_to, self._recent_secrets(), is_truncated=is_truncated)
         result = replace(result, redirect_target=leads_to, is_successful_redirect=not reason)
         is_delivered = outcome_of(result, self._overrides) is Outcome.DELIVERED
-        if is_delivered not in self._redirects_logged:
+        # A waiting client gets the redirect instead. If it has gone, the next attempt is logged.
+        if (is_delivered or not is_relayed) and is_delivered not in self._redirects_logged:
             self._redirects_logged.add(is_delivered)
             # The Location may repeat a form's fields or a one-time link, so it is not logged.
             text = "consumer {consumer} responded {status} with a redirect to {leads_to}: "

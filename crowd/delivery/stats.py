@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import Counter, deque
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -28,6 +28,9 @@ BURST_MIN: Final = 10
 BURST_WINDOW_S: Final = 60.0
 """The window for detecting a burst of dead letters, and the quiet time that ends one."""
 
+BURST_CAUSES_MAX: Final = 64
+"""Distinct errors counted per burst. An error's text may vary, and the main one appears early."""
+
 
 class DeliveryCounters(msgspec.Struct):
     """One consumer's delivery attempts, by outcome. ``unknown`` ones may have caused duplicates."""
@@ -45,16 +48,27 @@ class DeadLetterSpikeDetector:
     def __init__(self) -> None:
         self.count = 0
         self.since_s = 0.0
-        self.last_error = ""
         self._times_s: deque[float] = deque(maxlen=BURST_MIN)
+        self._recent_errors: deque[str] = deque(maxlen=BURST_MIN)
+        self._causes: Counter[str] = Counter()
 
-    def record_dead_letters(self, count: int, now_s: float, last_error: str) -> None:
+    @property
+    def main_cause(self) -> str:
+        """The most frequent error of the current burst."""
+        ((error, _),) = self._causes.most_common(1)
+        return error if len(self._causes) == 1 else f"most often {error}"
+
+    def record_dead_letters(self, count: int, now_s: float, error: str) -> None:
         self._times_s.extend([now_s] * min(count, BURST_MIN))
-        self.last_error = last_error
+        self._recent_errors.extend([error] * min(count, BURST_MIN))
         if self.count:
             self.count += count
+            if error in self._causes or len(self._causes) < BURST_CAUSES_MAX:
+                self._causes[error] += count
         elif len(self._times_s) == BURST_MIN and self._times_s[0] >= now_s - BURST_WINDOW_S:
             self.count, self.since_s = max(count, BURST_MIN), self._times_s[0]
+            self._causes = Counter(self._recent_errors)
+            self._causes[error] += self.count - BURST_MIN
 
     def ends_at_s(self) -> float | None:
         """Return when the burst ends unless another dead letter follows; None outside a burst."""

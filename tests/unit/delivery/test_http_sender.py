@@ -11,7 +11,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from twisted.internet.protocol import Factory, Protocol
-from twisted.logger import formatEvent, globalLogPublisher
+from twisted.logger import capturedLogs, formatEvent, globalLogPublisher
 
 from crowd.delivery.http_sender import HTTPSender
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
@@ -337,6 +337,19 @@ def test_redirect_classification_is_logged_once_per_kind(reactor, consumer):
         f"warn: consumer shop responded 303 with a redirect to {hidden}: "
         "not counted as delivered because the redirect leads to another host"
     )
+
+
+def test_304_is_not_logged_as_a_redirect(reactor, consumer):
+    assert redirects(reactor, consumer, b"/a", status=304)[1] == []
+
+
+def test_redirect_for_a_waiting_client_is_not_logged_as_a_failure(reactor, consumer):
+    with capturedLogs() as events:
+        result = awaited(
+            reactor, consumer, b"HTTP/1.1 302 x\r\nLocation: /a\r\nContent-Length: 0\r\n\r\n"
+        )
+    assert result.status == 302
+    assert [each for each in events if "leads_to" in each] == []
 
 
 def test_configured_status_overrides_redirect_classification(reactor, consumer):

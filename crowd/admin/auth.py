@@ -111,12 +111,14 @@ class AdminAuth:
 def _redact_consumer(consumer: dict[str, Any]) -> dict[str, Any]:
     """Return a consumer's JSON description without secrets and private text.
 
-    The URL is reduced to its origin, and the token URL loses its query. ``path``, ``auth.user``,
+    URLs are reduced to their origin, and the token URL loses its query. ``path``, ``auth.user``,
     ``replay.text`` and constant header values are replaced, and ``delivery.last_error`` is emptied.
     """
     redacted = dict(consumer)
     if "url" in redacted:
         redacted["url"] = url_origin(redacted["url"])
+    if "urls" in redacted:
+        redacted["urls"] = list(map(url_origin, redacted["urls"]))
     if (redacted.get("delivery") or {}).get("last_error"):
         redacted["delivery"] = redacted["delivery"] | {"last_error": ""}
     if "definition" in redacted:

@@ -9,6 +9,7 @@ import msgspec
 
 from crowd.admin.ops.proposals import require_cluster_bootstrapped
 from crowd.config.loader import read_consumer
+from crowd.config.url_lists import urls_of
 from crowd.ledger.route_warnings import count_messages_no_consumer_will_get
 from crowd.model.command import (
     NO_FILE_HASH,
@@ -141,6 +142,7 @@ def describe_consumer(
     return {
         "name": consumer.definition.name,
         "url": consumer.definition.url,
+        "urls": urls_of(consumer.definition),
         "watermark": consumer.watermark,
         "backlog": consumer.backlog,
         "paused": consumer.paused,

@@ -321,7 +321,8 @@ def format_consumer_table(consumers: Sequence[JsonObject]) -> list[str]:
         if state != label:
             details.append(f"{colorize(consumer['name'], severity)}: {state}")
         row = [consumer["name"], colorize(label, severity), consumer["backlog"], *counts]
-        rows.append([*row, consumer["url"]])
+        urls = consumer.get("urls") or [consumer["url"]]  # release 0.3 reports only `url`
+        rows.append([*row, ", ".join(urls)])
     return format_table(headings, rows) + details
 
 

@@ -79,6 +79,7 @@ def test_url_paths_users_and_header_values_are_redacted_without_a_token(send, co
     full = {
         "name": "hook",
         "url": "https://hooks.example:8443/T0/hush",
+        "urls": ["https://hooks.example:8443/T0/hush", "http://unix:/run/a.sock:/T0/hush"],
         "definition": {
             "url": "https://hooks.example:8443/T0/hush",
             "path": "/in?hush",

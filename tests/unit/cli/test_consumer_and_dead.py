@@ -153,6 +153,11 @@ def test_consumers_are_listed_as_text_and_json(run, port):
     assert "existing consumers: audit" in run("consumer", "show", "other", status=1)
 
 
+def test_list_shows_every_url():
+    _, line = format_consumer_table([consumer(urls=["http://a", "http://b"])])
+    assert line.endswith("http://a, http://b")
+
+
 def test_consumer_state_is_summarized_in_the_list():
     states = (
         consumer(paused=True),

@@ -43,6 +43,13 @@ def test_each_change_is_logged_with_its_source():
     ]
 
 
+def test_added_consumer_is_logged_with_every_url():
+    cluster = ConfiguredCluster(1).start().sync()
+    more = '[[consumer]]\nname = "api"\nurl = ["http://a/token", "http://b/token"]\n'
+    (line,) = logged(lambda: cluster.reload("a", file(more=more)).sync())
+    assert line.endswith('url "http://a/…", "http://b/…"')
+
+
 def test_restart_logs_only_the_changes_that_the_node_missed():
     cluster = ConfiguredCluster().start().sync().apply(file(crm=9))
     name = cluster.followers[0]

@@ -96,11 +96,13 @@ class OutcomeUnknownError(CrowdError):
 class AttemptFailedError(CrowdError):
     """A request got no response, or an incomplete one. ``kind`` is a `FailureKind` value.
 
-    ``detail`` may contain internal addresses, so it is for operators only.
+    ``detail`` may contain internal addresses, so it is for operators only. ``address`` is the
+    instance on which the request failed, if it was tried on any.
     """
 
-    def __init__(self, kind: str, detail: str) -> None:
+    def __init__(self, kind: str, detail: str, address: str = "") -> None:
         super().__init__(detail)
+        self.address = address
         self.kind = kind
         self.detail = detail
 

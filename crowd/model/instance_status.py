@@ -21,6 +21,8 @@ class InstanceState(StrEnum):
 
     UNUSED = "unused"
     """Never reachable, but the same name works over the other IP version, as ``localhost`` may."""
+    UNKNOWN = "unknown"
+    """No request to it has ended yet."""
     UP = "up"
     RECOVERING = "recovering"
     DOWN = "down"

@@ -43,11 +43,12 @@ class _ResolvedName:
         self.is_resolving = False
         self.error = ""
 
-    def set_endpoints(self, endpoints: Sequence[ClientEndpoint]) -> None:
+    def set_endpoints(self, endpoints: Sequence[ClientEndpoint], pool_name: str) -> None:
         """Replace the addresses. Those that remain keep their health and connections."""
         known = {each.endpoint.authority: each for each in self.instances}
         self.instances = [
-            known.get(each.authority) or Instance(each, self.server_index) for each in endpoints
+            known.get(each.authority) or Instance(each, self.server_index, pool_name)
+            for each in endpoints
         ]
         is_dual_stack = len({"[" in each.authority for each in endpoints}) > 1
         for instance in self.instances:
@@ -57,9 +58,12 @@ class _ResolvedName:
 class Balancer:
     """Chooses an instance for each request, and keeps the set of instances current."""
 
-    def __init__(self, clock: Clock, servers: Sequence[Server], probe_timeout_s: float) -> None:
+    def __init__(
+        self, clock: Clock, servers: Sequence[Server], probe_timeout_s: float, pool_name: str
+    ) -> None:
         """`probe_timeout_s` is how long the result of a probe is awaited before the next one."""
         self._clock = clock
+        self._pool_name = pool_name
         self._probe_timeout_s = min(probe_timeout_s, FAILING_AVOID_S[1])
         self._fixed: list[Instance] = []
         self._names: list[_ResolvedName] = []
@@ -67,7 +71,7 @@ class Balancer:
             if isinstance(server, NamedServer):
                 self._names.append(_ResolvedName(server, index))
             else:
-                self._fixed.append(Instance(server, index))
+                self._fixed.append(Instance(server, index, pool_name))
         self._instances: list[Instance] = []
         self.only_instance: Instance | None = None
         """The instance, if there is exactly one and it never changes. Saves calling `choose`."""
@@ -92,8 +96,7 @@ class Balancer:
             load = (instance.in_flight + 1) / instance.weight(now_s)
             if now_s >= instance.avoided_until_s:
                 return 0, load, instance.last_turn
-            # Trying an unreachable instance is harmless, unlike trying one that may hang.
-            return (1 if instance.is_unreachable else 2), load, instance.last_turn
+            return instance.fault, load, instance.last_turn
 
         chosen = min((each for each in instances if each not in excluded), key=rank, default=None)
         if chosen is None:
@@ -108,6 +111,9 @@ class Balancer:
 
     def has_healthy_instance(self, besides: Instance) -> bool:
         return any(each.is_healthy and each is not besides for each in self._instances)
+
+    def has_responsive_instance(self, besides: Instance) -> bool:
+        return any(each is not besides and each.is_responsive for each in self._instances)
 
     def is_failure_isolated(self, instance: Instance) -> bool:
         """Return whether `instance` is down while another is healthy, so that the service is up."""
@@ -146,7 +152,7 @@ class Balancer:
             self._lookup_waiters.remove(callback)
 
     def _on_resolved(self, endpoints: list[ClientEndpoint], name: _ResolvedName) -> None:
-        name.set_endpoints(endpoints)
+        name.set_endpoints(endpoints, self._pool_name)
         name.error, name.expires_s = "", self._clock.seconds() + DNS_EXPIRY_S
         self._finish_lookup(name)
 

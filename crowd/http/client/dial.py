@@ -159,6 +159,8 @@ class Dial:
 
     def _fail(self, error: AttemptFailedError) -> None:
         self.cancel()
+        if self._exchange.errors and not error.address:
+            error.address = list(self._exchange.errors)[-1].endpoint.authority
         self._owner.on_dial_failed(self._exchange, error)
 
     def _combined_error(self) -> AttemptFailedError | None:

@@ -16,6 +16,7 @@ up. If a stopping instance refuses request 2 and then completes request 1, it st
 from __future__ import annotations
 
 import math
+from enum import IntEnum
 from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
@@ -46,13 +47,26 @@ LOG_EVERY_S: Final = 60.0
 """Minimum interval between log lines about one instance going down, in case it flaps."""
 
 
+class Fault(IntEnum):
+    """Why an instance is down. If all are, those with the lowest value are tried first."""
+
+    NONE = 0
+    UNREACHABLE = 1
+    """Trying it is harmless: the request moves on unsent."""
+    SERVER_ERRORS = 2
+    """It responds, and the errors may concern only one endpoint."""
+    NO_RESPONSE = 3
+    """A request would probably be lost, with an unknown outcome."""
+
+
 class Instance:
     """One address of a service, with its connections and its health."""
 
     _log = Logger()
 
-    def __init__(self, endpoint: ClientEndpoint, server_index: int) -> None:
-        """`server_index` identifies the configured URL that the address belongs to."""
+    def __init__(self, endpoint: ClientEndpoint, server_index: int, pool_name: str) -> None:
+        """`server_index` identifies the configured URL of the address. `pool_name` is for the log."""
+        self._pool_name = pool_name
         self.endpoint = endpoint
         self.server_index = server_index
         self.connections: set[ClientConnection] = set()
@@ -65,7 +79,8 @@ class Instance:
         """Whether its host name has both IPv4 and IPv6 addresses."""
         self.needs_successes = True
         """Whether `record_response` has to see successes. A lone healthy instance saves the call."""
-        self.has_responded = self.is_down = self.is_unreachable = False
+        self.has_responded = self.is_down = False
+        self.fault = Fault.NONE
         self.server_errors = self.failures = 0
         self.last_error = ""
         self.avoided_until_s = -math.inf
@@ -83,6 +98,11 @@ class Instance:
         """Whether its latest result, if it has any, was a success."""
         return not (self.is_down or self.server_errors)
 
+    @property
+    def is_responsive(self) -> bool:
+        """Whether its latest result, if it has any, was a response with any status."""
+        return self.fault in {Fault.NONE, Fault.SERVER_ERRORS}
+
     def weight(self, now_s: float) -> float:
         """Return its share of the load relative to other instances: below 1 during slow start."""
         if self.is_down:
@@ -92,6 +112,8 @@ class Instance:
     def state(self, now_s: float) -> InstanceState:
         if self.is_down:
             return InstanceState.DOWN
+        if not self.has_responded:
+            return InstanceState.UNKNOWN
         return InstanceState.RECOVERING if self.weight(now_s) < 1 else InstanceState.UP
 
     def record_response(self, status: int, started_s: float, now_s: float) -> None:
@@ -101,44 +123,52 @@ class Instance:
             self.needs_successes = True
             self.server_errors += 1
             if self.is_down or self.server_errors >= SERVER_ERRORS_MAX:
-                self.record_failure(f"responded {status}", started_s, now_s)
+                self.record_failure(f"responded {status}", started_s, now_s, Fault.SERVER_ERRORS)
             return
         self.server_errors = 0
         self._success_started_s = max(self._success_started_s, started_s)
         if self.is_down and started_s >= self._failed_s:
-            self.is_down = self.is_unreachable = False
+            self.is_down, self.fault = False, Fault.NONE
             self.avoided_until_s, self._recovered_s, self.last_error = -math.inf, now_s, ""
             if self._is_logged_as_down:
                 self._is_logged_as_down = False
-                self._log.info("{address} responds again", address=self.endpoint.authority)
+                self._log.info(
+                    "{pool}: {address} responds again",
+                    pool=self._pool_name,
+                    address=self.endpoint.authority,
+                )
         self.needs_successes = self.has_peers or self.is_down
 
-    def record_failure(self, reason: str, started_s: float, now_s: float) -> None:
+    def record_failure(
+        self, reason: str, started_s: float, now_s: float, fault: Fault = Fault.NO_RESPONSE
+    ) -> None:
         """Record that a request was sent and failed. Ignored if a later request has succeeded."""
         if started_s >= self._success_started_s:
-            self._mark_down(reason, now_s, is_unreachable=False)
+            self._mark_down(reason, now_s, fault)
 
     def record_connect_failure(self, reason: str, now_s: float) -> None:
-        self._mark_down(reason, now_s, is_unreachable=True)
+        self._mark_down(reason, now_s, Fault.UNREACHABLE)
 
-    def _mark_down(self, reason: str, now_s: float, *, is_unreachable: bool) -> None:
+    def _mark_down(self, reason: str, now_s: float, fault: Fault) -> None:
         if not self.is_down:
             self._down_since_s = now_s
         self.is_down = self.needs_successes = True
-        self.is_unreachable, self.last_error, self._failed_s = is_unreachable, reason, now_s
+        self.fault, self.last_error, self._failed_s = fault, reason, now_s
         self.failures += 1
-        shortest_s, longest_s = UNREACHABLE_AVOID_S if is_unreachable else FAILING_AVOID_S
+        shortest_s, longest_s = (
+            UNREACHABLE_AVOID_S if fault is Fault.UNREACHABLE else FAILING_AVOID_S
+        )
         self.avoided_until_s = now_s + max(shortest_s, min(longest_s, now_s - self._down_since_s))
         # The pool's user logs the failures of a lone instance.
         is_news = self.has_peers and not (self._is_logged_as_down or self.may_be_unused)
         if is_news and now_s >= self._next_log_s:
             self._is_logged_as_down, self._next_log_s = True, now_s + LOG_EVERY_S
             self._log.warn(
-                "{address} is down, so the service's other addresses are preferred: {reason}",
-                address=self.endpoint.authority, reason=reason,
+                "{pool}: {address} is down, so the other addresses are preferred: {reason}",
+                pool=self._pool_name, address=self.endpoint.authority, reason=reason,
             )  # fmt: skip
 
     @property
     def may_be_unused(self) -> bool:
         """Whether the service may simply not listen on this IP version."""
-        return self.is_dual_stack and self.is_unreachable and not self.has_responded
+        return self.is_dual_stack and self.fault is Fault.UNREACHABLE and not self.has_responded

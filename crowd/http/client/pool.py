@@ -8,7 +8,7 @@ A server may close an idle connection just as a request is written to it, and th
 whether that request was processed (RFC 9112, 9.3.1). One flag, `is_repeatable`, decides:
 
 - A repeatable request reuses a connection. If no byte of a response arrives, it is resent once: on
-  a new connection if the old one was reused, or else to another healthy instance.
+  a new connection if the old one was reused, or else to another instance that responds.
 - Any other request gets a new connection, and is written at most once.
 - A request of either kind that has not been written moves on to the next instance.
 
@@ -73,13 +73,14 @@ _INSTANCE_FAULTS: Final = frozenset(
 class Pool:
     """HTTP/1.1 connection pool for one service, which runs `HTTPExchange`s and times them out."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  independent options, passed by keyword
         self,
         clock: Clock,
         servers: Server | list[Server],
         timeout_s: float,
         *,
         secure: bool,
+        name: str = "HTTP client",
         host_headers: Sequence[bytes] = (),
         may_send: Callable[[], bool] | None = None,
         record_time: Callable[[float], None] | None = None,
@@ -91,11 +92,12 @@ class Pool:
         a streamed response it applies to the head and then to each chunk. `may_send` checks the
         leader lease just before writing. `record_time` receives the time spent processing
         responses. Exchanges beyond `concurrency_max` are queued; the caller must limit their
-        number. `host_headers`, if any, has the Host header to send to each of `servers`.
+        number. `host_headers`, if any, has the Host header to send to each of `servers`. `name`
+        identifies the pool in the log.
         """
         self.clock = clock
         self._servers = servers if isinstance(servers, list) else [servers]
-        self.balancer = Balancer(clock, self._servers, timeout_s)
+        self.balancer = Balancer(clock, self._servers, timeout_s, name)
         self._host_headers = host_headers
         self.timeout_s = timeout_s
         self.secure = secure
@@ -326,6 +328,7 @@ class Pool:
         self, connection: ClientConnection, exchange: HTTPExchange, error: AttemptFailedError
     ) -> AttemptFailedError:
         """Charge an error to the connection's instance, if it is at fault. Return what to report."""
+        error.address = connection.instance.endpoint.authority
         if (
             error.kind not in _INSTANCE_FAULTS
             or connection.head_complete
@@ -338,7 +341,7 @@ class Pool:
         else:
             instance.record_failure(error.detail, exchange.started_s, now_s)
         if self.balancer.is_failure_isolated(instance):
-            return InstanceDownError(error.kind, error.detail)
+            return InstanceDownError(error.kind, error.detail, error.address)
         return error
 
     def _continue_on_new_connection(
@@ -352,8 +355,8 @@ class Pool:
             return False
         instance, now_s = connection.instance, self.clock.seconds()
         was_closing = _was_closing(connection, exchange, error)
-        has_other = self.balancer.has_healthy_instance(besides=instance)
-        # Instances that are down are offered only requests that have not been written.
+        has_other = self.balancer.has_responsive_instance(besides=instance)
+        # Instances that do not respond are offered only requests that have not been written.
         if not (was_closing or has_other or (instance.has_peers and not is_written)):
             return False
         is_late = now_s >= exchange.deadline_s

@@ -51,11 +51,16 @@ def make_pool(
     """Return a `Pool` over `destinations`; raise ValueError if a host or network is invalid."""
     first = destinations[0]
     has_own_hosts = len(destinations) > 1 and not first.preserves_host_header
+    # An upstream has no name of its own, and several routes may share it.
+    name = (
+        f"consumer {definition.name}" if isinstance(definition, ConsumerDefinition) else "upstream"
+    )
     return Pool(
         reactor,
         [endpoint_for(reactor, each, definition) for each in destinations],
         definition.timeout_us / 1e6,
         secure=first.scheme == "https",
+        name=name,
         host_headers=[each.authority for each in destinations] if has_own_hosts else (),
         **pool_options,
     )

@@ -10,6 +10,7 @@ import pytest
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.error import ConnectError
 from twisted.internet.task import Clock, deferLater
+from twisted.logger import capturedLogs, formatEvent
 from twisted.python.failure import Failure
 
 from crowd.http.client.balancer import DNS_EXPIRY_S, DNS_REFRESH_S
@@ -276,7 +277,7 @@ def test_cancelling_stops_every_connection_attempt():
     service.wait(TIMEOUT_S)
     assert [server.dials for server in service.servers] == [1, 1, 0]
     assert [each.in_flight for each in service.pool.balancer.statuses()] == [0, 0, 0]
-    assert service.states == ["up"] * 3
+    assert service.states == ["unknown"] * 3
 
 
 # --- Deploys ---
@@ -345,6 +346,44 @@ def test_instance_that_responds_only_with_server_errors_is_avoided():
     service.servers[0].mode = 503
     assert Counter(service.call() for _ in range(30))[503] == SERVER_ERRORS_MAX
     assert service.pool.balancer.statuses()[0].last_error == "responded 503"
+
+
+@pytest.mark.parametrize("mode", ["hang", "crash"])
+def test_instance_with_server_errors_is_preferred_to_one_that_does_not_respond(mode):
+    service = Service(2)
+    silent, working = service.servers
+    silent.mode, working.mode = mode, 500
+    service.call(b"POST")
+    assert [service.call(b"POST") for _ in range(10)] == [500] * 10
+    assert service.states == ["down", "down"]
+    working.mode = 200
+    assert service.call(b"POST") == 200
+    assert service.counts == [1, 11]
+
+
+def test_safe_request_is_resent_to_an_instance_with_server_errors():
+    service = Service(2)
+    service.servers[0].mode = 500
+    assert service.call() == 500
+    service.servers[0].mode, service.servers[1].mode = 200, "hang"
+    assert service.call() == 200
+
+
+@pytest.mark.parametrize("mode", ["hang", "crash"])
+def test_error_and_log_name_the_instance_that_failed(mode):
+    service = Service(name="consumer api")
+    service.call()
+    service.servers[1].mode = mode
+    with capturedLogs() as events:
+        service.call(b"POST")
+    assert service.results[-1].value.address == "10.0.0.2:80"
+    assert formatEvent(events[0]).startswith("consumer api: 10.0.0.2:80 is down")
+
+
+def test_state_is_unknown_until_an_instance_has_been_used():
+    service = Service(2)
+    service.call()
+    assert service.states == ["up", "unknown"]
 
 
 def test_one_slow_request_does_not_mark_a_responsive_instance_as_down():

@@ -35,7 +35,7 @@ _REMEDIES: Final = {
     "unknown-route": "If this is one of your senders, correct its URL or add a route; `crowd rejected` shows the path",
     "method-not-allowed": "If this is one of your senders, add its method to the route's `methods`",
     "too-many-reads": "Speed up the upstream, or raise `limits.max_reads`",
-    "pass-through-full": "Speed up the upstream, or raise `limits.max_proxy_requests` or `limits.max_streams`",
+    "pass-through-full": "If a request body could not be kept, free disk space on the node. Otherwise speed up the upstream, or raise `limits.max_proxy_requests` or `limits.max_streams`",
     "internal-error": "This is a bug in crowd; report it with the traceback in the node's log",
 }  # fmt: skip
 

@@ -16,6 +16,8 @@ from crowd.http.client.failure import FailureKind
 from crowd.http.client.streaming_exchange import StreamedResponseExchange
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from crowd.http.client.connection import ClientConnection
     from crowd.http.client.streaming_exchange import StreamedResponse
     from crowd.model.errors import AttemptFailedError
@@ -73,16 +75,20 @@ class UnstoredRequestExchange(StreamedResponseExchange):
 
 
 class FullDuplexExchange(UnstoredRequestExchange):
-    """A proxied request whose body, or WebSocket frames, are streamed from the client `source`."""
+    """A proxied request whose body, or WebSocket frames, are streamed from the client `source`.
+
+    `on_early_success` gets the status of a 2xx response that ends before a chunked body has.
+    """
 
     is_duplex = _streams_request = True
 
     def __init__(
         self, head: bytes, body: bytes, ntlm_client_key: object = None,
-        *, source: RequestBodySource, is_websocket: bool,
+        *, source: RequestBodySource, is_websocket: bool, on_early_success: Callable[[int], None],
     ) -> None:  # fmt: skip
         super().__init__(head, body, ntlm_client_key)
         self.is_websocket = is_websocket
+        self._on_early_success = on_early_success
         # A body can be read from `source` only once. WebSocket frames follow only the response.
         self.is_repeatable = is_websocket
         self._source: RequestBodySource | None = source  # until the body has ended
@@ -189,6 +195,8 @@ class FullDuplexExchange(UnstoredRequestExchange):
         super().on_response_bytes_received(connection, data)
 
     def on_connection_error(self, connection: ClientConnection, error: AttemptFailedError) -> None:
+        if connection.is_complete and not self._response_complete:  # delimited by the close
+            self._report_if_early_success(connection)
         self._detach_body_source()
         # A tunnel has no HTTP framing; its endpoints detect a clean end by the Close frames.
         closed_tunnel = connection.is_upgraded and error.kind == FailureKind.BROKEN
@@ -200,6 +208,7 @@ class FullDuplexExchange(UnstoredRequestExchange):
     def _on_response_complete(
         self, connection: ClientConnection, response: StreamedResponse
     ) -> None:
+        self._report_if_early_success(connection)
         source = self._source
         if source is None or self.is_websocket:
             self._detach_body_source()
@@ -216,6 +225,10 @@ class FullDuplexExchange(UnstoredRequestExchange):
             self._detach_body_source()
             connection.abort()
             response.on_body_end(None)
+
+    def _report_if_early_success(self, connection: ClientConnection) -> None:
+        if self._chunked and self._source is not None and 200 <= connection.status <= 299:
+            self._on_early_success(connection.status)
 
     def _abandon_response(self, connection: ClientConnection) -> None:
         self._detach_body_source()

@@ -91,7 +91,9 @@ NO_QUORUM: Final = Problem(503, "no-quorum", "Not stored: quorum lost")
 BACKLOG_FULL: Final = Problem(503, "backlog-full", "Not stored: the backlog is full")
 DRAINING: Final = Problem(503, "draining", "Not stored: this node is shutting down")
 TOO_MANY_READS: Final = Problem(503, "too-many-reads", "Too many proxied requests in flight")
-PASS_THROUGH_FULL: Final = Problem(503, "pass-through-full", "Too many pass-through connections")
+PASS_THROUGH_FULL: Final = Problem(
+    503, "pass-through-full", "No capacity for a pass-through request"
+)
 UPSTREAM_UNREACHABLE: Final = Problem(502, "upstream-unreachable", "The upstream is unreachable")
 UPSTREAM_BROKEN: Final = Problem(502, "upstream-broken", "The upstream closed the connection")
 UPSTREAM_MALFORMED: Final = Problem(502, "upstream-malformed", "Invalid response from the upstream")

@@ -15,6 +15,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+from twisted.logger import Logger
 
 from crowd.config import options
 from crowd.config.policy import ANY_METHOD
@@ -38,6 +39,7 @@ from crowd.http.server.stream import ResponseStream, StreamPhase
 from crowd.model.errors import AttemptFailedError
 from crowd.producers.admission.verdict import RequestRejection
 from crowd.producers.proxy.buffered_upload import BufferedUpload, should_buffer
+from crowd.producers.proxy.location import make_location_rewriter
 from crowd.producers.proxy.pass_through_slots import ConnectionLimitKind
 from crowd.producers.proxy.reverse_proxy import READ_METHODS, ProxiedRequest, ReverseProxyRoute
 from crowd.producers.replies import allowed_methods_reply
@@ -118,6 +120,8 @@ class PassThroughRoute(ReverseProxyRoute):
     limits requests first.
     """
 
+    _log = Logger()
+
     def __init__(
         self, route_config: RouteAndPolicy, upstreams: UpstreamRegistry,
         admissions: AdmissionChecksByRoute, limiter: PassThroughConnectionLimiter,
@@ -129,6 +133,27 @@ class PassThroughRoute(ReverseProxyRoute):
         self.request_storage = upstreams.spool_storage
         self.request_buffering = options.REQUEST_BUFFERING.value_or_default(route_config[0])
         self._options_reply = allowed_methods_reply(USUAL_METHODS)
+        methods = pass_through_methods(route_config[0])
+        proxies_get = methods is None or "GET" in methods
+        self.locations = make_location_rewriter(route_config[0]) if proxies_get else None
+        self._is_early_success_logged = False
+
+    def report_early_success(self, status: int) -> None:
+        """Log, once, that the upstream accepted a chunked upload that it cannot have read."""
+        if self._is_early_success_logged:
+            return
+        self._is_early_success_logged = True
+        remedy = "set `request_buffering = true` on the route"
+        if self.request_buffering:  # so this body overflowed its buffer
+            remedy = (
+                "raise `limits.proxy_buffer_disk` or free disk space, so that uploads are buffered"
+            )
+        self._log.warn(
+            "route {route}: the upstream responded {status} before a chunked upload had ended, so it "
+            "may have processed an empty or partial body. If it cannot read chunked bodies, like "
+            "Django under WSGI, {remedy}",
+            route=self.route_config[0].path, status=status, remedy=remedy,
+        )  # fmt: skip
 
     def handle_request(self, request: Request) -> None:
         admission, forwarded = self._admission, request.fields.forwarded
@@ -200,6 +225,7 @@ class PassThroughRequest(ProxiedRequest):
         """Take over the request's streamed body. Call it from the request's handler."""
         super().__init__(route, cors)
         self._route = route
+        self._locations = route.locations
         self.route_config = route.route_config
         self._clock = route.clock
         self._limiter = route.limiter
@@ -268,7 +294,12 @@ class PassThroughRequest(ProxiedRequest):
         headers = tuple(each for each in message.headers if each[0].lower() != b"content-length")
         message = msgspec.structs.replace(message, headers=headers)
         hop = build_hop_by_hop_header_lines(source, is_websocket=self._upgrades)
-        exchange = partial(FullDuplexExchange, source=source, is_websocket=self._upgrades)
+        exchange = partial(
+            FullDuplexExchange,
+            source=source,
+            is_websocket=self._upgrades,
+            on_early_success=self._route.report_early_success,
+        )
         return self._upstream.send_request(
             message, visited_node_ids, client_connection, hop, exchange, adds_via=False
         )

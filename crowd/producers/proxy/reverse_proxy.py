@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from crowd.http.server.request import Request
     from crowd.http.server.response import Reply
     from crowd.model.definition import RouteDefinition
+    from crowd.producers.proxy.location import LocationRewriter
     from crowd.producers.proxy.spool_storage import SpoolStorage
     from crowd.producers.proxy.upstream import Upstream, UpstreamRegistry
     from crowd.producers.route_admission import AdmissionChecksByRoute
@@ -149,6 +150,7 @@ class ProxiedRequest:
     _pending: Deferred[Any] | None = None
     _response: Any = None  # a StreamedResponse or BufferedDownload, once its head has arrived
     _failure_reported = False
+    _locations: LocationRewriter | None = None
 
     def __init__(self, route: ReverseProxyRoute, cors_headers: tuple[Header, ...] = ()) -> None:
         self._upstream: Upstream = route.upstream
@@ -192,6 +194,7 @@ class ProxiedRequest:
         """Report `error` and send the corresponding error response."""
         self._failure_reported = True
         self._upstream.report_failure(error, self._log_subject)
+        stream.request.upstream = error.address
         kind = _PROBLEMS[error.kind]
         self.respond_without_upstream(
             stream, problem_reply(kind, retry_after_s=1 if kind.status == 503 else None)
@@ -213,6 +216,8 @@ class ProxiedRequest:
         )
         counters.count_response(head.status)
         stream.request.upstream = response.instance.endpoint.authority
+        if head.status != 200 and self._locations is not None:
+            head = self._locations.rewrite(head)
         if self._cors and _ALLOW_ORIGIN not in b"\n" + head.lines.lower():
             head = msgspec.structs.replace(head, lines=head.lines + serialize_headers(self._cors))
         if type(response) is CompleteResponse:

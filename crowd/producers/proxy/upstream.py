@@ -170,9 +170,11 @@ class Upstream:
         now_s = self._clock.seconds()
         if now_s >= self._next_log_s:
             self._next_log_s = now_s + LOG_EVERY_S
+            is_named_by_url = self.pool.balancer.only_instance or not error.address
+            upstream = self.name if is_named_by_url else error.address
             self._log.warn(
                 "{what} {upstream} failed: {why}: {words} ({count} since the last report)",
-                what=log_prefix, upstream=self.name, why=_FAILURE_LABELS[error.kind],
+                what=log_prefix, upstream=upstream, why=_FAILURE_LABELS[error.kind],
                 words=error.detail, count=self._unlogged,
             )  # fmt: skip
             self._unlogged = 0

@@ -6,6 +6,7 @@ import random
 from collections import deque
 
 import pytest
+from twisted.logger import capturedLogs, formatEvent
 
 from crowd.producers.proxy.spool import CHUNK_BYTES, Spool
 from crowd.producers.proxy.spool_storage import SpoolStorage
@@ -295,6 +296,35 @@ class TestDiskLimits:
         proxy.wait(1)
         assert (proxy.is_idle, uploader.statuses, reader.transport.aborted) == (True, [503], True)
         assert proxy.endpoint.connecting_to == []
+        assert b"disk" in uploader.responses[0].body
+        assert b"Too many" not in uploader.responses[0].body
+
+
+class TestUnreadChunkedUpload:
+    @staticmethod
+    def warnings(proxy, response, *headers, is_complete=False):
+        with capturedLogs() as events:
+            client = proxy.send(head(b"POST", b"/a", CHUNKED, *headers))
+            proxy.wait(1)
+            api = proxy.accept()
+            if is_complete:
+                client.send(chunk(b"x") + chunk(b""))
+                proxy.turn()
+            api.respond(response)
+            api.lose()
+        return [formatEvent(each) for each in events if "remedy" in each]
+
+    @pytest.mark.parametrize("headers", [(), (EXPECT,)])
+    @pytest.mark.parametrize("response", [OK, b"HTTP/1.0 200 OK\r\n\r\nok"])
+    def test_success_before_its_end_is_logged_once_with_the_fix(self, proxy, response, headers):
+        (line,) = self.warnings(proxy, response, *headers)
+        assert line.startswith("route /<path:rest>: the upstream responded 200 before")
+        assert "`request_buffering = true`" in line
+        assert self.warnings(proxy, response, *headers) == []
+
+    def test_rejection_or_success_after_its_end_is_not_logged(self, proxy):
+        assert self.warnings(proxy, OK.replace(b"200", b"413")) == []
+        assert self.warnings(proxy, OK, is_complete=True) == []
 
 
 class IdleOwner:

@@ -108,3 +108,22 @@ def test_goaccess_reads_every_combined_line(tmp_path):
     subprocess.run(command, cwd=tmp_path, check=True, capture_output=True, timeout=60)
     report = (tmp_path / "out.json").read_bytes()
     assert re.search(rb'"valid_requests": ?300,\s*"failed_requests": ?0', report), report[:400]
+
+
+@pytest.mark.parametrize(
+    ("event", "status"), [("ok", 200), ("refuse", 502), ("close", 502), ("hang", 504)]
+)
+def test_proxied_request_is_logged_with_its_upstream_even_if_it_fails(event, status):
+    node = Node(JSON)
+    node.send(head(b"POST", b"/app/x", length=0))
+    if event == "refuse":
+        node.endpoint.fail()
+    elif event == "ok":
+        node.accept().respond(OK)
+    elif event == "close":
+        node.accept().lose()
+    else:
+        node.accept()
+        node.wait(61)
+    (entry,) = node.entries()
+    assert (entry["status"], entry["upstream"]) == (status, "api.example:8080")

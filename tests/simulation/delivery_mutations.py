@@ -68,6 +68,11 @@ DELIVERY = (
         "crowd/http/client/balancer.py", "each.is_healthy and each is not besides", "each is not besides",
         test=OF_BALANCING + "test_failure_is_not_isolated_once_every_instance_has_failed",
     ),
+    Mutation(
+        "a hung instance ranks with one that responds", "writes avoid an instance that is known to hang",
+        "crowd/http/client/balancer.py", "return instance.fault, load", "return min(instance.fault, 2), load",
+        test=OF_BALANCING + "test_instance_with_server_errors_is_preferred_to_one_that_does_not_respond",
+    ),
     # --- Response classification ------------------------------------------------------------------
     Mutation(
         "treat a 503 as delivered", "only a 2xx counts as delivered",

@@ -62,6 +62,9 @@ LEASE_POLL_S: Final = 0.05
 DRAIN_S: Final = 3.0
 """How long shutdown waits for attempts in flight. Attempts that take longer are repeated."""
 
+DRAIN_COMMIT_S: Final = 1.0
+"""How long shutdown then waits for the commit of results that clients wait for."""
+
 DRAIN_POLL_S: Final = 0.02
 
 EXPIRE_EVERY_S: Final = 60.0
@@ -282,6 +285,14 @@ class Dispatcher(Service):
             self._clock.callLater(DRAIN_POLL_S, self._drain_in_flight, until_s, drained)
             return
         self.propose_pending_progress()
+        self._drain_commits(now_s + DRAIN_COMMIT_S, drained)
+
+    def _drain_commits(self, until_s: float, drained: Deferred[None]) -> None:
+        """Let clients get the results of aborted attempts, which the next leader does not have."""
+        if self._clock.seconds() < until_s and self.awaited.has_response_awaiting_commit:
+            self._clock.callLater(DRAIN_POLL_S, self._drain_commits, until_s, drained)
+            return
+        self.awaited.leave_waiters_to_next_leader()
         self._is_leader = False
         self._close_pipelines(abort_in_flight=True)
         drained.callback(None)

@@ -133,6 +133,9 @@ class Waiters(Protocol):
     def remove_consumer(self, consumer: ConsumerId) -> None:
         """End the waits for a consumer that no longer exists."""
 
+    def leave_waiters_to_next_leader(self) -> None:
+        """Drop all waiters without a result, because this leader is about to hand over."""
+
     def clear(self) -> None:
         """End all waits, because this node no longer delivers."""
 

@@ -262,8 +262,9 @@ def consumer_alerts(
         found.append(Alert("CrowdMessagesWait", name, title, why, do, show))
     if dead_letter_count:
         title = f"{name} has {format_count(dead_letter_count, 'dead letter')}"
-        why = (
-            report.troubles.get("refuses") or "Delivery failed permanently and is no longer retried"
+        why = report.troubles.get("refuses") or (
+            "Delivery is no longer retried. After a timeout, a broken connection or a 5xx, "
+            "the consumer may have processed the message"
         )
         do = "Inspect the dead letters' errors and fix the cause, then replay the dead letters or purge them"
         found.append(Alert("CrowdDeadLetters", name, title, why, do, dead_list))

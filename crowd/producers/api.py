@@ -583,7 +583,9 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
                 reply = _UNCONFIRMED
             request.reply(reply, (*status_headers, *headers))
 
-        wait.start(self.request, position, message_id, headers, acknowledge)
+        wait.start(
+            self.request, position, message_id, headers, acknowledge, is_duplicate=bool(replayed)
+        )
 
     def send_error(self, failure: Failure) -> None:
         error = failure_value(failure)

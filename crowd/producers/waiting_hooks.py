@@ -23,7 +23,7 @@ class RequestWait(Protocol):
 
     def start(
         self, request: Request, position: Position, message_id: bytes,
-        headers: tuple[Header, ...], acknowledge: Acknowledge,
+        headers: tuple[Header, ...], acknowledge: Acknowledge, *, is_duplicate: bool,
     ) -> None:  # fmt: skip
         """Wait for a stored message's delivery, then respond to `request` or call `acknowledge`.
 

@@ -18,7 +18,10 @@ follows a write through these modules.
 | upstream    | 422, the write had got a 200       | API's 422        | dead        | dead, key freed    |
 | upstream    | 422, another consumer has it       | API's 422        | dead        | dead, key freed    |
 | upstream    | 422, a member is too old           | API's 422        | dead        | dead               |
-| upstream    | 422, the client has left           | nothing          |             | pending            |
+| upstream    | 422, the client has left           | nothing          |             | dead, key freed    |
+| upstream    | 429, the client has left           | nothing          |             | pending            |
+| upstream    | 422, after a 200                   | crowd's 200      | accepted    | pending            |
+| upstream    | 422, after a 504                   | crowd's 504      | accepted    | dead, key freed    |
 | upstream    | 429                                | crowd's 200      | accepted    | pending            |
 | upstream    | 500                                | crowd's 200      | accepted    | pending            |
 | upstream    | no connection                      | crowd's 200      | accepted    | pending            |
@@ -29,6 +32,12 @@ follows a write through these modules.
 | upstream    | none in time, not idempotent       | crowd's 504      | accepted    | pending            |
 | upstream    | none, the filter excludes it       | crowd's 200      | filtered    | filtered           |
 | upstream    | cannot be sent                     | crowd's 502      | dead        | dead               |
+| upstream    | 201, while the node stops          | API's 201        | delivered   | delivered          |
+| upstream    | 201, stored while the node stops   | API's 201        | delivered   | delivered          |
+| upstream    | 201, from the next leader          | API's 201        | delivered   | delivered          |
+| upstream    | none, node stops                   | crowd's 200      | accepted    | pending            |
+| upstream    | none, node stops, not idempotent   | crowd's 504      | accepted    | pending            |
+| upstream    | none, leader stops, not idempotent | crowd's 504      | dead        | dead               |
 | prefer      | 201                                | API's 201        | delivered   | delivered          |
 | prefer      | 201, to a batch                    | crowd's 200      | delivered   | delivered          |
 | prefer      | 422                                | API's 422        | dead        | dead, key freed    |

@@ -22,8 +22,10 @@ from crowd.http.server.problems import DEAD_LETTER, problem_reply
 from crowd.http.server.response import make_reply
 from crowd.model.message import RESPONSE_MARK, ConsumerId, make_waiting_client_header
 from crowd.producers.status_api import STATUS_PATH_PREFIX
+from crowd.waiting.duplicates import client_fingerprint
 from crowd.waiting.large_response import CHUNK_BYTES, LargeResponseWriter
 from crowd.waiting.results import (
+    KEY_OF_ANOTHER_CLIENT,
     LOST,
     NO_MEMORY,
     REJECTION_UNKNOWN,
@@ -46,6 +48,8 @@ if TYPE_CHECKING:
 _STATE: Final = b"Crowd-State"
 _CORS: Final = b"access-control-"
 """Prefix of the consumer's CORS headers, which are dropped if the route has its own CORS policy."""
+
+_OF_MESSAGE: Final = frozenset({b"crowd-message-id", b"idempotent-replayed"})
 
 HALF_CLOSED_S: Final = 3.0
 """How long a wait continues after the client half-closes, as for proxied requests."""
@@ -78,9 +82,12 @@ class DeliveryResultSource(Protocol):
         """Return the consumer whose responses are relayed to the producers of `route`, if any."""
 
     def wait_for_delivery_result(
-        self, position: Position, consumer: ConsumerId, within_s: float
+        self, position: Position, consumer: ConsumerId, within_s: float, fingerprint: bytes, /
     ) -> Deferred[WaitingClientResult | None]:
-        """Wait for a message's delivery to `consumer`. Fires with None on timeout; never fails."""
+        """Wait for a message's delivery to `consumer`. Fires with None on timeout; never fails.
+
+        `fingerprint` is the `client_fingerprint` of a duplicate, and empty for the original.
+        """
 
     def cancel_delivery_wait(
         self,
@@ -140,6 +147,7 @@ class ConsumerResponseRelay:
             fields.conditional,
             is_upstream_route,
             has_cors,
+            rest,
         )
         # The client may leave while its message is being stored, before the wait starts.
         request.on_lost, request.on_half_close = (
@@ -167,12 +175,13 @@ class ConsumerResponseWait(msgspec.Struct, eq=False):
     is_conditional: bool
     is_upstream_route: bool
     has_cors: bool
+    request_headers: Sequence[Header]
     _is_disconnected: bool = False
     _started: tuple[Position, ConsumerId, Deferred[WaitingClientResult | None]] | None = None
 
     def start(
         self, request: Request, position: Position, message_id: bytes,
-        headers: tuple[Header, ...], acknowledge: Acknowledge,
+        headers: tuple[Header, ...], acknowledge: Acknowledge, *, is_duplicate: bool,
     ) -> None:  # fmt: skip
         """Wait for the stored message's delivery result, and free the request's body meanwhile.
 
@@ -188,8 +197,9 @@ class ConsumerResponseWait(msgspec.Struct, eq=False):
             respond(None)
             return
         request.connection.release_request_body(request)
+        fingerprint = client_fingerprint(self.request_headers) if is_duplicate else b""
         pending = self.relay.results.wait_for_delivery_result(
-            position, self.consumer, self.within_s
+            position, self.consumer, self.within_s, fingerprint
         )
         self._started = (position, self.consumer, pending)
         pending.addCallback(respond)
@@ -231,6 +241,10 @@ class ConsumerResponseWait(msgspec.Struct, eq=False):
         self, request: Request, result: WaitingClientResult, extra_headers: tuple[Header, ...]
     ) -> bool:
         """Send the producer the consumer's response or an error; False if there is neither."""
+        if result == KEY_OF_ANOTHER_CLIENT:  # the id of the other client's message is private too
+            cors = tuple(each for each in extra_headers if each[0].lower() not in _OF_MESSAGE)
+            request.reply(make_reply(result.status, result.headers, result.body), cors)
+            return True
         if not result.status and result.state == "dead" and self.is_upstream_route:
             request.reply(problem_reply(DEAD_LETTER), ((_STATE, b"dead"), *extra_headers))
             return True

@@ -6,7 +6,9 @@ The API is often faster than the node that has the client's connection:
 2. The API responds 422. No waiter has registered yet, so it is held for up to `REGISTER_WAIT_S`.
 3. Node b applies the message and registers. The rejection is logged, and then returned to b.
 
-If the client has disconnected, no waiter registers, and the 422 is retried like any other failure.
+If no waiter registers, the client may have got a 200, so the 422 is retried like any other failure.
+If its client is known to have left without a 200, the write becomes a dead letter at once: a retry
+could succeed long after the client gave up.
 
 A client can wait again later, with its key or through a new leader. If the write may have got a 200
 or reached another consumer by then, a rejection makes it a dead letter, so the client gets the
@@ -94,6 +96,7 @@ class WaitPolicy:
         self._modes: dict[Position, WaitMode] = {}  # of the marked messages in flight
         self._at_deadline: dict[Position, WaitingClientResult] = {}
         """In-flight requests whose client gets this error, not a 200, when its wait ends."""
+        waiters.track_errors_in_flight(pipeline.consumer, self._at_deadline)
 
     # --- When polling ---
 
@@ -105,7 +108,7 @@ class WaitPolicy:
         self._early_ack.poll(now_s)
         for position, error in self._at_deadline.items():
             if waiters.is_waiting(consumer, position) and not self._has_time_left(position):
-                waiters.end_waits(consumer, position, error)
+                waiters.fail_waits(consumer, position, error)
 
     def count_loadable(self, pending: Sequence[Position], now_s: float) -> int:
         if not pending:
@@ -252,7 +255,8 @@ class WaitPolicy:
         return outcome
 
     def _upstream_verdict(self, position: Position, result: AttemptResult) -> Verdict:
-        if not self._has_time_left(position):
+        is_abandoned = self._is_abandoned_rejection(position, result)
+        if not (is_abandoned or self._has_time_left(position)):
             is_recent = position > self._window.closed_through
             may_wait = is_recent or self._waiters.is_waiting(self._consumer, position)
             return Verdict.CANNOT_RELAY if may_wait else Verdict.NO_CLIENT
@@ -264,7 +268,17 @@ class WaitPolicy:
         # to no other consumer. If that cannot be promised, it becomes a dead letter instead.
         if not self._pipeline.reporter.ensure_log_can_store_rejections():
             return Verdict.REPORT
+        if is_abandoned:
+            return Verdict.KEEP_REJECTED
         return Verdict.DROP_REJECTED if self._can_drop(position) else Verdict.KEEP_REJECTED
+
+    def _is_abandoned_rejection(self, position: Position, result: AttemptResult) -> bool:
+        """Return whether the API rejected a write whose client has left without a 200."""
+        return (
+            self._waiters.is_abandoned(self._consumer, position)
+            and position > self._inherited_through
+            and is_write_rejected_by_consumer(result, self._scheduler.settings.overrides)
+        )
 
     def _prefer_verdict(self, position: Position, result: AttemptResult, mode: WaitMode) -> Verdict:
         """Return the verdict in any mode but `UPSTREAM`. Such a write is never dropped."""

@@ -17,14 +17,17 @@ a response the client gets 503.
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 from twisted.internet.defer import Deferred, succeed
 
+from crowd.config.options import KEEP_HOST
 from crowd.delivery.waiting_hooks import consumer_gets_unmodified_request
-from crowd.model.message import ConsumerId, Position
+from crowd.model.errors import CorruptEntryError, MalformedMessageError
+from crowd.model.message import ConsumerId, Position, decode_message
 from crowd.peers.wire import (
     INLINE_BODY_BYTES_MAX,
     LEGACY_BODY_BYTES_MAX,
@@ -33,8 +36,10 @@ from crowd.peers.wire import (
     ResponseBodyChunkAck,
     SubscribeToDelivery,
 )
+from crowd.waiting.duplicates import is_same_client
 from crowd.waiting.results import (
     DEAD_WITHOUT_RESPONSE,
+    KEY_OF_ANOTHER_CLIENT,
     LOST,
     NO_MEMORY,
     REJECTION_UNKNOWN,
@@ -61,8 +66,10 @@ if TYPE_CHECKING:
 WAITS_MAX: Final = 1_024
 """Maximum concurrent waits per node. Each holds a connection but no body: about 1 KiB."""
 
-DRAIN_S: Final = 2.0
-"""How long a stopping node still waits for responses: less than it gives its requests in flight."""
+DRAIN_S: Final = 7.5
+"""How long a stopping node still waits for responses. With `RELEASE_TIMEOUT_S`, that is just within
+the time that it gives its requests in flight (`crowd.producers.ingress.DRAIN_S`).
+"""
 
 RELEASE_TIMEOUT_S: Final = 2.0
 """How long an expired wait awaits its release: enough for an election."""
@@ -126,6 +133,7 @@ class WaitingClientRegistry:
         self.in_flight = 0
         self._resend_scheduled = False
         self._closed = False
+        self._drain_ends_s = math.inf
         engine.peers.await_hooks.append(self._on_peer_message)
         engine.leader_hooks.append(self._on_leader_changed)
 
@@ -148,14 +156,21 @@ class WaitingClientRegistry:
         return None
 
     def wait_for_delivery_result(
-        self, position: Position, consumer: ConsumerId, within_s: float
+        self, position: Position, consumer: ConsumerId, within_s: float, fingerprint: bytes = b""
     ) -> Deferred[WaitingClientResult | None]:
         """Fire with the message's outcome for `consumer`, or None if a plain 200 is due."""
+        if fingerprint and (result := self._check_duplicate((position, consumer), fingerprint)):
+            self.counters.unknown += 1
+            return succeed(None if result == UNKNOWN else result)
         if self._closed or self.in_flight >= WAITS_MAX:
             self.counters.unknown += 1
             return succeed(None)
         pending: Deferred[WaitingClientResult | None] = Deferred()
         key = (position, consumer)
+        if self._drain_ends_s != math.inf:
+            within_s = max(
+                _NO_TIME_LEFT_S, min(within_s, self._drain_ends_s - self._clock.seconds())
+            )
         timer = self._clock.callLater(within_s, self._on_wait_timeout, key, pending)
         known = self._subscriptions.get(key)
         subscription = self._subscriptions[key] = known or _Subscription()
@@ -168,6 +183,24 @@ class WaitingClientRegistry:
         else:
             self._respond_to_clients(key, UNKNOWN)
         return pending
+
+    def _check_duplicate(self, key: _WaitKey, fingerprint: bytes) -> WaitingClientResult | None:
+        """Return a duplicate's result if it must not get the response to the original, else None."""
+        if not self._is_response_relayed(key):
+            return None
+        (position, consumer), engine = key, self._engine
+        try:
+            location = engine.ledger.locate_message(position)
+            original = decode_message(engine.reader.read_message(location.index, location.offset))
+        except (LookupError, CorruptEntryError, MalformedMessageError):
+            # Compacted, erased or corrupt: the client is unknown, so it gets only the state.
+            state = engine.ledger.final_outcome(consumer, position)
+            if state is None:
+                return REJECTION_UNKNOWN if self._may_be_rejected(key) else UNKNOWN
+            return DEAD_WITHOUT_RESPONSE if state == "dead" else WaitingClientResult(state)
+        keeps_host = KEEP_HOST.value_or_default(engine.ledger.consumers[consumer].definition)
+        is_same = is_same_client(fingerprint, original.headers, keeps_host=keeps_host)
+        return None if is_same else KEY_OF_ANOTHER_CLIENT
 
     def _try_subscribe_to_delivery(self, key: _WaitKey, within_s: float) -> bool:
         """Ask the leader to forward a consumer's response; return False if it is unreachable."""
@@ -205,13 +238,13 @@ class WaitingClientRegistry:
         _cancel_if_active(self._subscriptions.pop(key).release_retry)
         leader = self._engine.raft.leader
         if self._engine.raft.is_leader:
-            self._waiters.remove_waiter(consumer, position, _LOCAL_NODE)
+            self._waiters.abandon_wait(consumer, position, _LOCAL_NODE)
         elif leader is not None:
             self._engine.peers.send(leader, SubscribeToDelivery(position, consumer, 0))
 
     def start_graceful_shutdown(self) -> None:
-        """Let no more clients wait, and end the active waits after `DRAIN_S`."""
-        self._closed = True
+        """End all waits within `DRAIN_S`, including those of requests that are still being stored."""
+        self._drain_ends_s = self._clock.seconds() + DRAIN_S
         if self._subscriptions:
             self._clock.callLater(DRAIN_S, self._end_all_waits)
 
@@ -263,7 +296,9 @@ class WaitingClientRegistry:
             self._subscribe_to_delivery_as_leader(
                 position, consumer, message.within_ms / 1000, peer, on_result
             )
-        else:
+        elif self._engine.formats.peer_supports_format(peer, RELEASE_SINCE):
+            self._waiters.abandon_wait(consumer, position, peer)
+        else:  # an older peer also cancels a wait that it ends with a 200
             self._waiters.remove_waiter(consumer, position, peer)
 
     def _send_response_to_peer(

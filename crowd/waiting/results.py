@@ -15,6 +15,7 @@ from crowd.delivery.scheduling.outcome import ConsumerResponse, Outcome, describ
 from crowd.http.client.header_templates import HeaderTemplateCache
 from crowd.http.server.problems import (
     DEAD_LETTER,
+    KEY_REUSED,
     NO_RESPONSE,
     OUTCOME_UNKNOWN,
     RESPONSE_UNAVAILABLE,
@@ -159,3 +160,13 @@ REJECTION_UNKNOWN: Final = WaitingClientResult(
 _DEAD: Final = problem_reply(DEAD_LETTER)
 DEAD_WITHOUT_RESPONSE: Final = WaitingClientResult("dead", _DEAD.status, _DEAD.headers, _DEAD.body)
 """The 502 for a dead letter whose client expects the API's response, when there is none."""
+
+_REUSED: Final = problem_reply(
+    KEY_REUSED,
+    "a request with this key was stored with another Host, token or user header; this one was not "
+    "stored. To retry that request, send its headers. For a new request, use a new key",
+)
+KEY_OF_ANOTHER_CLIENT: Final = WaitingClientResult(
+    "unknown", _REUSED.status, _REUSED.headers, _REUSED.body
+)
+"""The 422 for a duplicate that may come from another user (``crowd.waiting.duplicates``)."""

@@ -71,7 +71,7 @@ class Verdict(Enum):
     REPORT = (4, ClientErrorAction.DEAD_LETTER, False)
     """The client learns the result and may act on it, so a client error is not retried."""
     KEEP_REJECTED = (5, ClientErrorAction.DEAD_LETTER, True)
-    """The client gets a rejection, but the write may have got a 200 or reached another consumer."""
+    """A rejection whose client has left, or whose write may have got a 200 or reached others."""
     RELAY = (6, ClientErrorAction.SETTLE, False)
     """The client of an upstream route gets a response that is not a rejection."""
     DROP_REJECTED = (7, ClientErrorAction.SETTLE, True)

@@ -130,6 +130,10 @@ class _ConsumerWaiters(msgspec.Struct):
     """Recent messages whose waits ended without a result, so their clients got crowd's own 200."""
     forgotten_through: int = 0
     """Any message up to here may have been in `acknowledged`."""
+    abandoned: dict[Position, None] = {}
+    """Recent messages whose client disconnected or got an error before the result, oldest first."""
+    errors_in_flight: dict[Position, WaitingClientResult] = {}
+    """Requests in flight whose clients get this error, not a 200, if their wait ends."""
     poll_s: float = -math.inf
     is_poll_deferred: bool = False
 
@@ -174,6 +178,19 @@ class WaiterTable:
         return table is not None and (
             position <= table.forgotten_through or position in table.acknowledged
         )
+
+    def is_abandoned(self, consumer: ConsumerId, position: Position) -> bool:
+        """Return whether a message's wait ended without a result and without crowd's own 200."""
+        table = self._by_consumer.get(consumer)
+        if table is None or position not in table.abandoned:
+            return False
+        return position not in table.waiters and not self.may_be_acknowledged(consumer, position)
+
+    def _record_abandonment(self, consumer: ConsumerId, position: Position) -> None:
+        abandoned = self._by_consumer[consumer].abandoned
+        abandoned[position] = None
+        if len(abandoned) > WAITERS_MAX:  # a forgotten message is retried like any other
+            del abandoned[next(iter(abandoned))]
 
     def _record_acknowledgement(self, consumer: ConsumerId, position: Position) -> None:
         table = self._by_consumer[consumer]
@@ -259,15 +276,41 @@ class WaiterTable:
                 del table.waiters[position]
 
     def release_waiter(self, consumer: ConsumerId, position: Position, client_node: str) -> None:
-        """Report ``unknown`` to a waiter whose time is up, unless a rejection awaits commit."""
+        """End a wait whose time is up, unless a rejection or a dead letter awaits commit."""
         table = self._by_consumer.get(consumer)
         waiter = None if table is None else table.waiters.get(position, {}).get(client_node)
+        cached = self._cached_result(consumer, position)
+        if cached is not None and cached.result.state == "dead":
+            return
         if table is not None and waiter is not None and position not in table.rejected:
+            result = table.errors_in_flight.get(position, UNKNOWN)
+            if result is UNKNOWN:
+                self.remove_waiter(consumer, position, client_node)
+                self._record_acknowledgement(consumer, position)
+            else:
+                self.abandon_wait(consumer, position, client_node)
+            waiter.callback(result)
+
+    def abandon_wait(self, consumer: ConsumerId, position: Position, client_node: str) -> None:
+        """Remove a waiter whose clients have left without crowd's own 200."""
+        if self.is_waiting(consumer, position):
+            self._record_abandonment(consumer, position)
             self.remove_waiter(consumer, position, client_node)
-            self._record_acknowledgement(consumer, position)
-            waiter.callback(UNKNOWN)
 
     # --- Calls from pipelines ---
+
+    def track_errors_in_flight(
+        self, consumer: ConsumerId, errors: dict[Position, WaitingClientResult]
+    ) -> None:
+        """Use `errors`, which the caller keeps current, for waits that end during an attempt."""
+        self._by_consumer[consumer].errors_in_flight = errors
+
+    def fail_waits(
+        self, consumer: ConsumerId, position: Position, error: WaitingClientResult
+    ) -> None:
+        """End the waits for a message that is still in flight with `error`."""
+        self._record_abandonment(consumer, position)
+        self.end_waits(consumer, position, error)
 
     def notify_waiters_without_commit(
         self, consumer: ConsumerId, position: Position, result: WaitingClientResult, now_s: float
@@ -349,7 +392,14 @@ class WaiterTable:
         table = self._by_consumer.pop(consumer, None)
         if table is not None:
             for position in list(table.waiters):
-                self._notify_each_node(table.waiters.pop(position, {}), UNKNOWN)
+                result = table.errors_in_flight.get(position, UNKNOWN)
+                self._notify_each_node(table.waiters.pop(position, {}), result)
+
+    def leave_waiters_to_next_leader(self) -> None:
+        """Drop all waiters without a result. Their nodes subscribe again when the leader changes."""
+        for table in self._by_consumer.values():
+            table.waiters.clear()
+        self.waiter_count = 0
 
     def clear(self) -> None:
         """Drop all waiting clients and cached responses, when this node loses leadership.

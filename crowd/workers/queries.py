@@ -77,7 +77,7 @@ class DeliveryQueryClient:
         return self._consumers.get(route)
 
     def wait_for_delivery_result(
-        self, position: Position, consumer: ConsumerId, within_s: float
+        self, position: Position, consumer: ConsumerId, within_s: float, fingerprint: bytes = b""
     ) -> Deferred[WaitingClientResult | None]:
         """Fire with the message's result for `consumer`, or None if it is not known in time.
 
@@ -89,7 +89,10 @@ class DeliveryQueryClient:
         self._last_query_id += 1
         query_id = self._query_id_by_waiter[waiter] = self._last_query_id
         self._waits[query_id] = waiter
-        self._link.write([AwaitDeliveryResult(query_id, position, consumer, int(within_s * 1000))])
+        within_ms = int(within_s * 1000)
+        self._link.write(
+            [AwaitDeliveryResult(query_id, position, consumer, within_ms, fingerprint)]
+        )
         return waiter
 
     def cancel_delivery_wait(

@@ -112,6 +112,7 @@ class AwaitDeliveryResult(CborStruct, frozen=True, tag=4):
     position: _Position
     consumer: Annotated[ConsumerId, Meta(ge=1, le=INTEGER_MAX)]
     within_ms: Annotated[int, Meta(ge=0, le=WITHIN_MS_MAX)]
+    fingerprint: bytes = b""
 
 
 class CancelDeliveryWait(CborStruct, frozen=True, tag=5):

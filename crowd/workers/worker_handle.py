@@ -277,7 +277,7 @@ class WorkerHandle:
             )
 
         waited = self._services.waits.wait_for_delivery_result(
-            wait.position, wait.consumer, wait.within_ms / 1000
+            wait.position, wait.consumer, wait.within_ms / 1000, wait.fingerprint
         )
         self._waits[wait.query_id] = (wait.position, wait.consumer, waited)
         waited.addCallback(respond)

@@ -198,4 +198,34 @@ FRONT = (
         "crowd/waiting/registry.py", 'elif not result.status and result.state == "dead":', "elif False:",
         test="tests/unit/waiting/test_results_table.py::test_client_and_log_get_what_the_table_says[prefer: 422, before this duplicate came]",
     ),
+    Mutation(
+        "acknowledge an unrepeatable write in flight", "a stopping node gives no 200 for a write that would not be retried",
+        "crowd/waiting/table.py", "if result is UNKNOWN:", "if result := UNKNOWN:",
+        test="tests/unit/waiting/test_results_table.py::test_client_and_log_get_what_the_table_says[upstream: none, node stops, not idempotent]",
+    ),
+    Mutation(
+        "release a wait during its dead letter", "a wait outlasts the commit of its dead letter",
+        "crowd/waiting/table.py", 'cached.result.state == "dead":', "False:",
+        test="tests/unit/waiting/test_registry.py::test_wait_that_expires_while_its_dead_letter_commits_gets_no_200",
+    ),
+    Mutation(
+        "acknowledge at a handover", "a wait continues when the leader stops",
+        "crowd/delivery/dispatcher.py", "self.awaited.leave_waiters_to_next_leader()", "pass",
+        test="tests/unit/waiting/test_results_table.py::test_client_and_log_get_what_the_table_says[upstream: 201, from the next leader]",
+    ),
+    Mutation(
+        "retry an abandoned rejection", "a rejection whose client left without a 200 is not retried",
+        "crowd/waiting/policy.py", "is_abandoned = self._is_abandoned_rejection(position, result)", "is_abandoned = False",
+        test="tests/unit/waiting/test_results_table.py::test_client_and_log_get_what_the_table_says[upstream: 422, the client has left]",
+    ),
+    Mutation(
+        "drop an abandoned rejection", "a rejection that no client receives is kept",
+        "crowd/waiting/policy.py", "        if is_abandoned:", "        if False:",
+        test="tests/unit/waiting/test_results_table.py::test_client_and_log_get_what_the_table_says[upstream: 422, after a 504]",
+    ),
+    Mutation(
+        "share a response between users", "a duplicate gets only its own client's response",
+        "crowd/waiting/registry.py", "None if is_same else KEY_OF_ANOTHER_CLIENT", "None",
+        test="tests/unit/waiting/test_duplicates.py::test_another_user_gets_neither_the_response_nor_the_id",
+    ),
 )  # fmt: skip

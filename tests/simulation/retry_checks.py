@@ -97,7 +97,7 @@ class RetriesBounded(Check):
         self._began = {}
         """The value of `_delivered` at the start of each request in flight."""
         self._is_awaited = False
-        """Whether a producer waits for the response being processed."""
+        """Whether a producer waits for the response being processed, or left without a 200."""
         self._head_evictions = {}
         """By pipeline: its delivery count when it last dead-lettered a blocking message."""
         self._exempt = set()
@@ -205,8 +205,9 @@ class RetriesBounded(Check):
         """Record the breaker's state and waiting producers before the response is processed."""
         request.breaker_open = request.pipeline.scheduler.breaker.is_open
         awaited = request.process.dispatcher.awaited
-        self._is_awaited = len(request.items) == 1 and awaited.is_waiting(
-            request.consumer, request.position
+        self._is_awaited = len(request.items) == 1 and (
+            awaited.is_waiting(request.consumer, request.position)
+            or awaited.is_abandoned(request.consumer, request.position)
         )
 
     def retried_now(self, pipeline, position):

@@ -33,6 +33,7 @@ RETRY_AFTER_DIGITS_MAX: Final = 9
 """A Retry-After of ten digits is more than thirty years, and is ignored."""
 
 DETAILS_WITHHELD: Final = "for details, run `crowd status` or `crowd why` with the admin token"
+_MAY_BE_PROCESSED: Final = "; the write may have been processed, so check before you replay it"
 
 
 class Outcome(Enum):
@@ -341,11 +342,12 @@ def describe_stored_failure(error_text: str) -> str:
     return error_text and (f"{kind}: {DETAILS_WITHHELD}" if kind else DETAILS_WITHHELD)
 
 
-def dead_letter_error_text(result: AttemptResult) -> str:
+def dead_letter_error_text(result: AttemptResult, *, may_repeat: bool = True) -> str:
     """Return the start of the response body or the failure reason, to store with a dead letter."""
     if isinstance(result, ConsumerResponse):
         return to_printable_line(result.body_excerpt.decode("utf-8", "replace"))
-    return describe_result_in_full(result)
+    warning = "" if may_repeat else _MAY_BE_PROCESSED
+    return describe_result_in_full(result)[: DETAIL_LENGTH_MAX - len(warning)] + warning
 
 
 def to_printable_line(text: str) -> str:

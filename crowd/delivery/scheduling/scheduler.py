@@ -633,7 +633,7 @@ class DeliveryScheduler:
         number = dead_letter_number(message.position)
         if not number or number in self.queue.loaded_dead_letters:
             status = result.status if isinstance(result, ConsumerResponse) else 0
-            text = dead_letter_error_text(result)
+            text = dead_letter_error_text(result, may_repeat=may_repeat)
             dead = MessageToDeadLetter(message, reason, status, text, now_s, may_repeat)
             self.uncommitted.add_dead_letter(dead)
         else:

@@ -127,7 +127,7 @@ class FakeWaits:
         return self.consumer
 
     def wait_for_delivery_result(
-        self, position: Position, consumer: ConsumerId, within_s: float
+        self, position: Position, consumer: ConsumerId, within_s: float, _fingerprint: bytes
     ) -> Deferred[Any]:
         ended: Deferred[Any] = Deferred()
         self.requests.append((position, consumer, within_s, ended))

@@ -21,7 +21,8 @@ from crowd.peers.wire import (
     ResponseBodyChunk,
     SubscribeToDelivery,
 )
-from crowd.waiting.registry import WAITS_MAX, WaitingClientRegistry
+from crowd.producers import ingress
+from crowd.waiting.registry import DRAIN_S, WAITS_MAX, WaitingClientRegistry
 from crowd.waiting.table import WaiterTable, WaitingClientResult
 from crowd.waiting.transfer import ConsumerResponseReassembler
 from tests.unit.replica.cluster import LEADS, REST_API, Cluster
@@ -257,7 +258,7 @@ def test_stopping_node_still_returns_responses_that_arrive_soon(cluster):
     results = [wait(cluster, cluster.leader, position, within_s=60.0) for position in (1, 2)]
     cluster.waits[cluster.leader].start_graceful_shutdown()
     end(cluster, 1)
-    cluster.run(2.1)
+    cluster.run(DRAIN_S + 0.1)
     assert results == [[DONE], [None]]
 
 
@@ -347,9 +348,30 @@ def test_node_that_cannot_reach_a_leader_does_not_acknowledge_a_rejectable_write
     upstream.crash(other)
     if stops:
         upstream.waits[name].start_graceful_shutdown()
-    upstream.run(5)
+    upstream.run(ingress.DRAIN_S - 0.1 if stops else 5)  # before the connection is dropped
     assert [(each.state, each.status) for each in results] == [("unknown", 503)]
     assert upstream.waits[name].in_flight == 0
+
+
+def test_wait_that_expires_while_its_dead_letter_commits_gets_no_200(upstream):
+    results = wait(upstream, upstream.followers[0], 1, within_s=1.0)
+    failed = WaitingClientResult("dead", 500, (), b"failed")
+    upstream.awaited[upstream.leader].notify_waiters_after_commit(
+        FIRST, Position(1), failed, upstream.clock.seconds()
+    )
+    upstream.run(1.5)
+    end(upstream, 1, failed)
+    upstream.run(0.1)
+    assert results == [failed]
+
+
+def test_duplicate_of_an_unreadable_message_does_not_get_its_response(upstream):
+    """The messages of this cluster cannot be decoded, like erased ones."""
+    end(upstream, 1)
+    results = []
+    waits = upstream.waits[upstream.leader]
+    waits.wait_for_delivery_result(Position(1), FIRST, 1.0, bytes(32)).addCallback(results.append)
+    assert [(each.state, each.status) for each in results] == [("unknown", 503)]
 
 
 def test_older_leader_is_not_asked_for_a_release(upstream):

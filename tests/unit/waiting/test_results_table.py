@@ -26,7 +26,7 @@ from crowd.producers.ingress import RequestHandlerDependencies, RouterBuilder, p
 from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.waiting.client import ConsumerResponseRelay
 from crowd.waiting.policy import waiting_hooks
-from crowd.waiting.registry import RELEASE_TIMEOUT_S, WaitingClientRegistry
+from crowd.waiting.registry import DRAIN_S, RELEASE_TIMEOUT_S, WaitingClientRegistry
 from crowd.waiting.table import WaiterTable
 from tests.unit.producers.conftest import Producer
 from tests.unit.replica.cluster import Cluster
@@ -84,15 +84,17 @@ class FakeSender:
         pass
 
     def abort(self):
-        pass
+        for result in self._results:
+            if isinstance(result, Deferred) and not result.called:
+                result.callback(AttemptFailure(FailureKind.STOPPED, "stopping"))
 
 
 class Site:
     """A cluster in front of an API that returns `results`. Clients connect to a follower."""
 
-    def __init__(self, wait, *results, consumer=""):
+    def __init__(self, wait, *results, consumer="", wait_s=WAIT_S):
         route = 'response_from = "upstream"' if wait == "upstream" else ""
-        text = CONFIGURATION.format(wait_s=WAIT_S, route=route, consumer=consumer)
+        text = CONFIGURATION.format(wait_s=wait_s, route=route, consumer=consumer)
         self._configuration = configuration = from_text(text, "/")
         self._headers = HEADERS[wait]
         self._senders = {"api": FakeSender(results), "audit": FakeSender([ConsumerResponse(200)])}
@@ -100,10 +102,13 @@ class Site:
         cluster.definitions = configuration.routes, configuration.consumers
         cluster.start().run(4)
         self.leader, self.follower = cluster.engines[cluster.leader], cluster.followers[0]
-        self._servers = {name: self._serve(engine) for name, engine in cluster.engines.items()}
+        self.registries, self.dispatchers = {}, {}
+        self._servers = {
+            name: self._serve(name, engine) for name, engine in cluster.engines.items()
+        }
         cluster.run(1)
 
-    def _serve(self, engine):
+    def _serve(self, name, engine):
         clock, waiters, configuration = self.cluster.clock, WaiterTable(), self._configuration
         dispatcher = Dispatcher(
             clock, self.cluster.rng, engine.ledger, engine, lambda each: self._senders[each.name],
@@ -114,18 +119,19 @@ class Site:
             dispatcher.start_delivering()
         registry = WaitingClientRegistry(clock, engine, waiters)
         registry.configure(configuration)
+        self.registries[name], self.dispatchers[name] = registry, dispatcher
         log = LocalMessageLog(engine)
         backend = RequestHandlerDependencies(log, log, partial(ConsumerResponseRelay, registry))
         routes = RouterBuilder(backend, UpstreamRegistry(clock, 1, b"node"))
         router = routes.build_router(configuration)
         return HTTPChannelFactory(clock, router, per_process_limits(configuration), lambda: 0)
 
-    def post(self, run_s=0.3, node=None, *, waits=True):
+    def post(self, run_s=0.3, node=None, *, waits=True, headers=b"Host: shop.test"):
         """Send the write from a new client. A second call is a retry with the same key."""
         self.client = Producer(self._servers[node or self.follower].buildProtocol(None))
         self.client.send(
-            b"POST /orders HTTP/1.1\r\nHost: shop.test\r\nIdempotency-Key: 1\r\n%b"
-            b"Content-Length: 3\r\n\r\npen" % (self._headers if waits else b"")
+            b"POST /orders HTTP/1.1\r\n%b\r\nIdempotency-Key: 1\r\n%b"
+            b"Content-Length: 3\r\n\r\npen" % (headers, self._headers if waits else b"")
         )
         self.cluster.run(run_s)
         return self
@@ -194,10 +200,66 @@ def rejected_with_an_old_member(wait):
     return site.post()
 
 
-def rejected_after_the_client_left(wait):
-    site = Site(wait, attempt := Deferred(), response(422)).post()
-    site.disconnect()
-    attempt.callback(response(422))
+def after_the_client_left(status):
+    def run(wait):
+        site = Site(wait, attempt := Deferred(), response(status)).post()
+        site.disconnect()
+        attempt.callback(response(status))
+        return site
+
+    return run
+
+
+def rejected_after_the_wait(consumer=""):
+    def run(wait):
+        site = Site(wait, attempt := Deferred(), response(422), consumer=consumer)
+        site.post(WAIT_S + 0.5)
+        attempt.callback(response(422))
+        return site
+
+    return run
+
+
+def responds_while_the_node_stops(wait):
+    site = Site(wait, attempt := Deferred(), wait_s=30).post()
+    site.registries[site.follower].start_graceful_shutdown()
+    site.cluster.run(DRAIN_S - 1)
+    attempt.callback(response(201))
+    return site
+
+
+def stored_while_the_node_stops(wait):
+    site = Site(wait, response(201))
+    site.registries[site.follower].start_graceful_shutdown()
+    return site.post()
+
+
+def node_stops(consumer=""):
+    def run(wait):
+        site = Site(wait, Deferred(), consumer=consumer, wait_s=30).post()
+        site.registries[site.follower].start_graceful_shutdown()
+        site.cluster.run(DRAIN_S)
+        return site
+
+    return run
+
+
+def leader_stops(wait):
+    site = Site(wait, Deferred(), consumer=NOT_IDEMPOTENT, wait_s=30).post()
+    site.dispatchers[site.cluster.leader].stopService()
+    return site
+
+
+def next_leader_responds(wait):
+    site = Site(wait, Deferred(), response(201), wait_s=30).post()
+    cluster, old = site.cluster, site.cluster.leader
+    stopped = site.dispatchers[old].stopService()
+    cluster.run_until(lambda: stopped.called)
+    cluster.run(0.1)
+    cluster.crash(old)
+    cluster.run(4)
+    site.leader = cluster.engines[cluster.leader]
+    site.dispatchers[cluster.leader].start_delivering()
     return site
 
 
@@ -224,7 +286,16 @@ SCENARIOS = {
     "422, the write had got a 200": rejected_after_a_200,
     "422, another consumer has it": rejected_after_another_delivery,
     "422, a member is too old": rejected_with_an_old_member,
-    "422, the client has left": rejected_after_the_client_left,
+    "422, the client has left": after_the_client_left(422),
+    "429, the client has left": after_the_client_left(429),
+    "422, after a 200": rejected_after_the_wait(),
+    "422, after a 504": rejected_after_the_wait(NOT_IDEMPOTENT),
+    "201, while the node stops": responds_while_the_node_stops,
+    "201, stored while the node stops": stored_while_the_node_stops,
+    "201, from the next leader": next_leader_responds,
+    "none, node stops": node_stops(),
+    "none, node stops, not idempotent": node_stops(NOT_IDEMPOTENT),
+    "none, leader stops, not idempotent": leader_stops,
     "500, and 201 to a retry": plain(response(500), response(201)),
     "500, not idempotent": plain(response(500), consumer=NOT_IDEMPOTENT),
     "timeout, not idempotent": plain(
@@ -244,6 +315,15 @@ SCENARIOS = {
 def test_client_and_log_get_what_the_table_says(row):
     site = SCENARIOS[row.result](row.wait)
     assert site.observe() == (row.client_gets, row.state, row.log_records)
+
+
+@pytest.mark.parametrize("reason", ["slow", "s" * 5000], ids=["short", "long"])
+def test_dead_letter_says_that_the_write_may_have_been_processed(reason):
+    site = Site("upstream", AttemptFailure(FailureKind.TIMEOUT, reason), consumer=NOT_IDEMPOTENT)
+    site.post(1.0)
+    (letter,) = site.leader.ledger.dead_letters.values()
+    assert letter.detail.startswith("timeout: s")
+    assert "may have been processed" in letter.detail
 
 
 def test_every_scenario_has_a_row():

@@ -150,7 +150,8 @@ class Waits:
     def consumer_to_wait_for(self, route):
         return route
 
-    def wait_for_delivery_result(self, position, consumer, within_s):
+    def wait_for_delivery_result(self, position, consumer, within_s, fingerprint):
+        self.last_fingerprint = fingerprint
         self.requests.append((position, consumer, within_s, Deferred()))
         return self.requests[-1][3]
 

@@ -276,6 +276,11 @@ def test_status_query_gets_reply(harness):
     ]  # fmt: skip
 
 
+def test_wait_query_passes_on_the_fingerprint_of_a_duplicate(harness):
+    harness.send(AwaitDeliveryResult(7, 5, 2, 1500, b"client"))
+    assert harness.waits.last_fingerprint == b"client"
+
+
 def test_wait_query_gets_consumer_response(harness):
     harness.send(AwaitDeliveryResult(7, 5, 2, 1500), AwaitDeliveryResult(8, 6, 2, 1000))
     (first, second) = harness.waits.requests

@@ -104,7 +104,7 @@ class Waits:
         return ConsumerId(3)
 
     def wait_for_delivery_result(
-        self, _: Position, __: ConsumerId, ___: float
+        self, _: Position, __: ConsumerId, ___: float, ____: bytes
     ) -> defer.Deferred[WaitingClientResult | None]:
         ended: defer.Deferred[WaitingClientResult | None] = defer.Deferred()
         self.late = not self.late

@@ -42,6 +42,7 @@ from crowd.http.client.buffered_exchange import (
 from crowd.http.client.client import TreqClient
 from crowd.http.client.failure import FailureKind, InstanceDownError
 from crowd.http.client.pool_factory import make_pool, parse_destinations
+from crowd.http.client.server_queue import ServerQueue
 from crowd.model.definition import url_origin
 from crowd.model.disclosure import own_text
 from crowd.model.errors import AttemptFailedError, MessageProcessingError, SecretUnreadableError
@@ -106,6 +107,9 @@ class HTTPSender:
         self._slots = LargeResponseSemaphore()
         self._redirects_logged: set[bool] = set()
         self._is_closed = False
+        self._seconds = reactor.seconds
+        self._burst_count = 0
+        self._server_queue: ServerQueue | None = None  # while a burst is in flight
 
     def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[AttemptResult]:
         if metadata.is_burst:
@@ -131,9 +135,14 @@ class HTTPSender:
     ) -> Deferred[AttemptResult]:
         def restore_limit(result: Any) -> Any:
             self._pool.concurrency_max -= 1
+            self._burst_count -= 1
+            if not self._burst_count:
+                self._server_queue = None
             return result
 
         self._pool.concurrency_max += 1
+        self._burst_count += 1
+        self._server_queue = self._server_queue or ServerQueue()
         regular = msgspec.structs.replace(metadata, is_burst=False)
         return maybeDeferred(self.attempt, message, regular).addBoth(restore_limit)
 
@@ -164,7 +173,7 @@ class HTTPSender:
 
     def _send(self, request: EncodedRequest, metadata: DeliveryMetadata) -> Deferred[Any]:
         exchange = BufferedExchange(request.head, request.body, request.response_bytes_max)
-        exchange.is_repeatable = metadata.repeatable
+        exchange.is_repeatable, exchange.server_queue = metadata.repeatable, self._server_queue
         return self._client.send_request(exchange)
 
     def _send_and_buffer_full_response(
@@ -173,7 +182,7 @@ class HTTPSender:
         """Send a request whose complete response is kept for a waiting client."""
         exchange = BufferedExchange(request.head, request.body, BODY_BYTES_MAX, awaited=True)
         exchange.slots, exchange.on_slow_body = self._slots, metadata.on_slow_body
-        exchange.is_repeatable = metadata.repeatable
+        exchange.is_repeatable, exchange.server_queue = metadata.repeatable, self._server_queue
         return self._client.send_request(exchange)
 
     def instance_statuses(self) -> list[InstanceStatus]:
@@ -252,6 +261,8 @@ class HTTPSender:
         """Convert an HTTP response to an attempt's result; `message` is None for a batch."""
         original = response.original  # treq's wrapper exposes only IResponse's attributes
         headers, status = original.headers, original.code
+        if self._server_queue is not None:
+            self._server_queue.record_response(original.instance, self._seconds())
         if original.is_plain:
             return ConsumerResponse(status)
         excerpt = b""

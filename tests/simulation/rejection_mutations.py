@@ -228,4 +228,9 @@ FRONT = (
         "crowd/waiting/registry.py", "None if is_same else KEY_OF_ANOTHER_CLIENT", "None",
         test="tests/unit/waiting/test_duplicates.py::test_another_user_gets_neither_the_response_nor_the_id",
     ),
+    Mutation(
+        "time out a queued burst", "a burst does not time out while its server responds",
+        "crowd/http/client/server_queue.py", "if response_s is None or not connection.is_ready:", "if True:",
+        test="tests/unit/delivery/test_server_queue.py::test_burst_does_not_time_out_while_the_server_works_through_its_queue",
+    ),
 )  # fmt: skip

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.http.client.connection import ClientConnection
+    from crowd.http.client.server_queue import ServerQueue
     from crowd.model.errors import AttemptFailedError
 
 RESPONSE_BYTES_MAX: Final = 64 << 10
@@ -101,6 +102,8 @@ class BufferedExchange(HTTPExchange):
     slots: LargeResponseSemaphore | None = None
     on_slow_body: Callable[[], None] | None = None
     """Called periodically while the body of an awaited 2xx response is still arriving."""
+    server_queue: ServerQueue | None = None
+    """Set if the request is sent during a burst."""
     _body: list[bytes] | None = None
     _body_bytes = 0
     _is_truncated = False
@@ -183,6 +186,8 @@ class BufferedExchange(HTTPExchange):
 
         If the caller does need the body of a 2xx, `on_slow_body` is called instead.
         """
+        if self.server_queue is not None and not connection.head_complete:
+            self.server_queue.extend_deadline(connection, self.deadline_s)
         if (
             connection.status < 400
             and not self.awaited

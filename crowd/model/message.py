@@ -56,7 +56,15 @@ Messages stored by 0.1.0 lack it and are wrapped in a new event, as they may hav
 attempts.
 """
 
-INTERNAL_HEADER_NAMES: Final = frozenset({WAIT_HEADER, VERSION_HEADER, EVENT_MARK[0]})
+KEY_SCOPE_HEADER: Final = b"Crowd-Key-Scope"
+"""Internal header: the owner of the request's idempotency key (`crowd.model.key_scope`).
+
+Versions up to 0.3.0 deliver it as an ordinary header, with the client's key.
+"""
+
+INTERNAL_HEADER_NAMES: Final = frozenset(
+    {WAIT_HEADER, VERSION_HEADER, EVENT_MARK[0], KEY_SCOPE_HEADER}
+)
 """Names of the internal headers. Producers cannot set them, and consumers never receive them."""
 
 PRODUCER_HEADER: Final = b"Crowd-Producer"

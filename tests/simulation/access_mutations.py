@@ -23,6 +23,11 @@ ACCESS = (
         test=JWT_TESTS + "test_idempotency_key_belongs_to_the_user_not_the_token",
     ),
     Mutation(
+        "access forwards a shared key", "two clients' keys differ at the API",
+        "crowd/producers/admission/verdict.py", "(shares_keys or self.user) and", "False and",
+        test="tests/unit/producers/test_key_scope.py::test_users_keys_differ_at_the_api",
+    ),
+    Mutation(
         "access rejects a new key", "an unknown key gets 401 only after a fetch", JWT,
         "_UNKNOWN_KEY if is_final else KEYS_UNAVAILABLE", "_UNKNOWN_KEY",
         test=KEY_TESTS + "test_new_key_is_accepted_even_right_after_a_fetch",

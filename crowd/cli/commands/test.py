@@ -20,6 +20,7 @@ from crowd.cli.terminal import ExitStatus, print_error
 from crowd.config.loader import load_with_defaults_and_warnings, node_selections
 from crowd.config.shared_file import NodeSelection
 from crowd.model.errors import CrowdError, UsageError
+from crowd.model.key_scope import has_idempotency_key, key_scope_header
 from crowd.model.message import (
     ISSUER_HEADER,
     PRODUCER_HEADER,
@@ -30,7 +31,8 @@ from crowd.model.message import (
 )
 from crowd.node.dry_run import DryRunRequest, dry_run_request, without_authentication
 from crowd.node.file_warnings import all_warnings
-from crowd.producers.admission.jwt import PRODUCER_NAME
+from crowd.producers.admission.jwt import PRODUCER_NAME, user_id
+from crowd.producers.shared_keys import routes_sharing_keys
 
 if TYPE_CHECKING:
     import argparse
@@ -158,11 +160,15 @@ def _run_as_producer(
     result = dry_run_request(without_authentication(configuration), request)
     jwt = next((each.jwt for each in configuration.policies if each.path == result.route), None)
     added: list[Header] = []
+    key_owner = producer if result.route in routes_sharing_keys(configuration) else ""
     if subject and jwt is not None:
+        key_owner = user_id(jwt.issuer, os.fsdecode(subject))
         added += (ISSUER_HEADER, jwt.issuer.encode()), (SUBJECT_HEADER, subject)
         producer = producer or PRODUCER_NAME
     if producer:
         added.append((PRODUCER_HEADER, producer.encode()))
+    if key_owner and has_idempotency_key(request.headers):
+        added.append(key_scope_header(key_owner))
     messages = [
         each._replace(message=replace(each.message, headers=(*each.message.headers, *added)))
         for each in result.messages

@@ -2,7 +2,8 @@
 
 The method, target, body and end-to-end headers are preserved, including header order and case
 (invariant I9). Host and Content-Length are set for the consumer; Via (RFC 9110, 7.6.3), Forwarded
-(RFC 7239) and the other headers listed in docs/internals/delivery.md are appended.
+(RFC 7239) and the other headers listed in docs/internals/delivery.md are appended. An idempotency
+key that has a scope is replaced (`crowd.model.key_scope`).
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ import msgspec
 
 from crowd.http.client.header_templates import OMITTED, HeaderTemplateCache, header_line_template
 from crowd.model.definition import unix_socket_path, url_origin
-from crowd.model.message import INTERNAL_HEADER_NAMES, VERSION_HEADER
+from crowd.model.key_scope import KEY_HEADER_SUFFIX, scoped_key
+from crowd.model.message import INTERNAL_HEADER_NAMES, KEY_SCOPE_HEADER, VERSION_HEADER
 from crowd.model.units import format_timestamp
 
 if TYPE_CHECKING:
@@ -179,6 +181,7 @@ class _RequestHeaderTemplate(msgspec.Struct, frozen=True):
       element of each of the `_LIST_HEADERS`, the X-Forwarded-Host line and the scheme.
     - `appended`: for each of the `_LIST_HEADERS` that the request has, its index in the request's
       headers and in `_LIST_HEADERS`.
+    - `scoped_keys`: for each idempotency key that has a scope, its index and that of the scope.
 
     The other indexes locate headers in the request's header list.
     """
@@ -190,6 +193,7 @@ class _RequestHeaderTemplate(msgspec.Struct, frozen=True):
     length_index: int | None
     version_index: int | None
     authorization_indexes: tuple[int, ...]
+    scoped_keys: tuple[tuple[int, int], ...]
 
 
 def _build_request_header_template(
@@ -215,6 +219,8 @@ def _build_request_header_template(
     # which saw the producer's own request.
     added.append(OMITTED if b"x-forwarded-host" in last else b"%b")
     added.append(OMITTED if b"x-forwarded-proto" in last else b"X-Forwarded-Proto: %b\r\n")
+    keys = [index for index, name in enumerate(lowered) if name.endswith(KEY_HEADER_SUFFIX)]
+    scope = last[KEY_SCOPE_HEADER.lower()] if KEY_SCOPE_HEADER in names else None
     return _RequestHeaderTemplate(
         b"".join(lines),
         b"".join(added),
@@ -223,6 +229,7 @@ def _build_request_header_template(
         length,
         last[VERSION_HEADER.lower()] if VERSION_HEADER in names else None,
         tuple(index for index, name in enumerate(lowered) if name == b"authorization"),
+        () if scope is None else tuple((index, scope) for index in keys),
     )
 
 
@@ -264,6 +271,8 @@ def serialize_proxied_request_head(
     for index, element in template.appended:
         earlier = values[index]
         rewritten[index] = earlier + b", " + elements[element] if earlier else elements[element]
+    for index, scope_index in template.scoped_keys:
+        rewritten[index] = scoped_key(values[scope_index], values[index])
     head = b"%b %b HTTP/1.1\r\nHost: %b\r\n%b%b%b" % (
         message.method,
         rewrite_target(destination, message.target),

@@ -64,8 +64,11 @@ class RouteAdmissionChecker:
         policy: AdmissionPolicy,
         secrets: SecretKeyring[SignatureVerifier] | None = None,
         signing_keys: Callable[[], Sequence[PublicKey]] = tuple,
+        *,
+        shares_keys: bool = False,
     ) -> None:
         self.path = policy.path
+        self._shares_keys = shares_keys
         self.allowlist = (
             ClientAllowlist(policy.allow_from, policy.path) if policy.allow_from else None
         )
@@ -123,7 +126,8 @@ class RouteAdmissionChecker:
         """Fast path for routes that check only an API key header; None if full checks must run."""
         identity = None if self._only_keys is None else self._only_keys.verify_header_key(headers)
         if isinstance(identity, AuthenticatedProducer):
-            return AdmittedRequest(identity.name, identity.headers_to_forward())
+            headers = identity.headers_to_forward(shares_keys=self._shares_keys)
+            return AdmittedRequest(identity.name, headers)
         return None
 
     def check_message_status_query(self, request: RequestToCheck) -> AdmissionResult:
@@ -149,8 +153,9 @@ class RouteAdmissionChecker:
             return producer
         if self._rate is not None and not self._rate.by_address:
             rejection = self._rate.check_rate(producer.user or producer.name, request.now_s)
+        headers = producer.headers_to_forward(shares_keys=self._shares_keys)
         return rejection or AdmittedRequest(
-            producer.name, producer.headers_to_forward(), cors_headers, user=producer.user
+            producer.name, headers, cors_headers, user=producer.user
         )
 
     def preflight_headers(self, headers: Sequence[Header]) -> tuple[Header, ...] | RequestRejection:

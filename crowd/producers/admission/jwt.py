@@ -145,6 +145,11 @@ def _import_public_key(jwk: dict[str, Any]) -> PublicKey:
     return key
 
 
+def user_id(issuer: str, subject: str) -> str:
+    """Return the text that identifies a user among all issuers."""
+    return f"{issuer}\0{subject}"
+
+
 class JwtAuthenticator:
     """Verifier of one route's tokens. `current_keys` returns the issuer's keys, if any are known."""
 
@@ -168,7 +173,7 @@ class JwtAuthenticator:
             each for each in request.headers if keeps_token or each[0].lower() != b"authorization"
         ]
         headers += (ISSUER_HEADER, issuer.encode()), (SUBJECT_HEADER, subject.encode())
-        return AuthenticatedProducer(PRODUCER_NAME, headers, f"{issuer}\0{subject}")
+        return AuthenticatedProducer(PRODUCER_NAME, headers, user_id(issuer, subject))
 
     def _verify_token(self, token: bytes, request: RequestToCheck) -> str | RequestRejection:
         """Return the subject of a valid token."""

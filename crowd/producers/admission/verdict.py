@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from crowd.model.key_scope import has_idempotency_key, key_scope_header
 from crowd.model.message import PRODUCER_HEADER
 
 if TYPE_CHECKING:
@@ -97,9 +98,17 @@ class AuthenticatedProducer(msgspec.Struct, frozen=True, gc=False):
     headers: list[Header]
     user: str = ""
 
-    def headers_to_forward(self) -> list[Header]:
-        """Return `headers` plus ``Crowd-Producer``, which names the producer, unless anonymous."""
-        return [*self.headers, (PRODUCER_HEADER, self.name.encode())] if self.name else self.headers
+    def headers_to_forward(self, *, shares_keys: bool) -> list[Header]:
+        """Return `headers` plus ``Crowd-Producer``, which names the producer, unless anonymous.
+
+        An idempotency key gets a scope if it is a user's, or if other producers reach the same API.
+        """
+        if not self.name:
+            return self.headers
+        headers = [*self.headers, (PRODUCER_HEADER, self.name.encode())]
+        if (shares_keys or self.user) and has_idempotency_key(headers):
+            headers.append(key_scope_header(self.user or self.name))
+        return headers
 
 
 class BulkMessageBodies(msgspec.Struct, frozen=True, gc=False):

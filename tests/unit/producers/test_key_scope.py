@@ -1,62 +1,107 @@
-"""An idempotency key belongs to one client."""
+"""Two clients that use the same idempotency key never look like one client to the API."""
 
 from __future__ import annotations
 
+import re
 from hashlib import sha256
 
 import pytest
 
-from crowd.config.policy import AdmissionPolicy, ApiKeyPolicy
+from crowd.config.loader import from_text
+from crowd.http.client.request import DeliveryMetadata
+from crowd.model.key_scope import key_scope_header, scoped_key
+from crowd.model.message import RESPONSE_MARK, Position
+from crowd.producers.shared_keys import routes_sharing_keys
+from tests.unit.delivery.formats.test_encoder import form, message
+from tests.unit.producers.access_control import JWT, Node, bearer
+from tests.unit.producers.test_jwt import PASS_THROUGH
 
-ADA, BOB = b"Authorization: Bearer ada", b"Authorization: Bearer bob"
-PRODUCER = (ApiKeyPolicy("shop", (sha256(b"secret").hexdigest(),)),)
-AS_PRODUCER = b"X-Producer: secret"
-POLICIES = {
-    "acknowledges": AdmissionPolicy("/leads"),
-    "may wait": AdmissionPolicy("/leads", wait_s=10.0),
-    "responds": AdmissionPolicy("/leads", wait_s=10.0, answer="upstream"),
-    "many": AdmissionPolicy("/leads", many=True),
-}
-
-
-def keys(server, post, *requests):
-    """Return the number of distinct digests for one `Idempotency-Key` with these header sets."""
-    for headers in requests:
-        server.connect().send(post(b"/leads", b"{}", b"Idempotency-Key: k", *headers))
-    assert len(server.message_log.digests) == len(requests)
-    return len(set(server.message_log.digests))
+ORDER = "Idempotency-Key: order-1"
+OWN_TOKEN = ((b"Authorization", b"Bearer crowd"),)
 
 
-@pytest.mark.parametrize("policy", POLICIES.values(), ids=POLICIES)
-def test_clients_with_other_credentials_have_other_keys(make_server, post, policy):
-    server = make_server(policies=[policy])
-    assert keys(server, post, [ADA], [BOB], [], [b"X-Api-Key: ada"], [b"X-Api-Key: bob"]) == 5
+def api_keys(*names):
+    keys = [f'{{ name = "{n}", sha256 = "{sha256(n.encode()).hexdigest()}" }}' for n in names]
+    return f"key = [{', '.join(keys)}]\n"
 
 
-@pytest.mark.parametrize("policy", POLICIES.values(), ids=POLICIES)
-def test_retry_with_the_same_credentials_has_the_same_key(make_server, post, policy):
-    first = [ADA, b"Cookie: s=1", b"X-Request-Id: 1"]
-    retry = [b"cookie: s=1", b"X-Request-Id: 2", b"authorization: Bearer ada", b"Prefer: wait=1"]
-    assert keys(make_server(policies=[policy]), post, first, retry) == 1
+def key_in(head):
+    assert b"Crowd-Key-Scope" not in head
+    (key,) = re.findall(rb"Idempotency-Key: ([^\r]*)", head)
+    return key
 
 
-@pytest.mark.parametrize(("name", "count"), [("acknowledges", 1), ("may wait", 3), ("responds", 3)])
-def test_cookies_count_where_the_response_is_returned(make_server, post, name, count):
-    server = make_server(policies=[POLICIES[name]])
-    assert keys(server, post, [b"Cookie: s=ada"], [b"Cookie: s=bob"], []) == count
+def delivered_key(stored, position=1, attempt=1, credentials=(), encoder=None):
+    metadata = DeliveryMetadata(f"0123abcd-{position:016x}", Position(position), attempt)
+    encoded = (encoder or form()).encode_message(stored, metadata, credential_headers=credentials)
+    return key_in(encoded.head)
 
 
-def test_cookies_count_for_a_conditional_write(server, post):
-    requests = [[b'If-Match: "1"', cookie] for cookie in (b"Cookie: s=ada", b"Cookie: s=bob")]
-    assert keys(server, post, *requests) == 2
+def key_at_api(node, *headers):
+    node.send(*headers, body=b"")
+    if node.upstream.connecting_to:
+        return key_in(node.proxied_request())
+    return delivered_key(node.log.messages[-1], len(node.log.messages), credentials=OWN_TOKEN)
 
 
-@pytest.mark.parametrize(("wait_s", "count"), [(None, 1), (10.0, 2)])
-def test_authenticated_producer_shares_its_keys_unless_responses_are_returned(
-    make_server, post, wait_s, count
-):
-    policy = AdmissionPolicy(
-        "/leads", keys=PRODUCER, key_from=("header:x-producer",), wait_s=wait_s
+@pytest.mark.parametrize("settings", ["", PASS_THROUGH, "jwt.forward_token = true\n"])
+@pytest.mark.parametrize("header", [ORDER, f"X-{ORDER}"])
+def test_users_keys_differ_at_the_api(tmp_path, settings, header):
+    node = Node(tmp_path, JWT + settings)
+    alice = key_at_api(node, bearer(), header)
+    assert key_at_api(node, bearer(jti="refreshed"), header) == alice
+    assert key_at_api(node, bearer(sub="bob"), header) != alice
+    assert key_at_api(node, bearer(), header + "0") != alice
+
+
+@pytest.mark.parametrize("settings", ["", PASS_THROUGH, 'rate = "99/s"\n'])
+def test_producers_keys_differ_at_the_api(tmp_path, settings):
+    node = Node(tmp_path, api_keys("a", "b") + settings)
+    first, retry, other = (key_at_api(node, f"Authorization: Bearer {n}", ORDER) for n in "aab")
+    assert first == retry != other
+
+
+@pytest.mark.parametrize("settings", ["", api_keys("a")])
+def test_only_producer_keeps_its_key_and_cannot_choose_a_scope(tmp_path, settings):
+    node = Node(tmp_path, settings)
+    node.request("Authorization: Bearer a", ORDER, "Crowd-Key-Scope: 1")
+    assert delivered_key(node.log.messages[0]) == b"order-1"
+
+
+@pytest.mark.parametrize(("second_url", "shared"), [("a", {"/a", "/b"}), ("b", set())])
+def test_routes_share_keys_if_they_lead_to_one_api(second_url, shared):
+    text = "".join(
+        f'[[route]]\npath = "/{name}"\n{api_keys(name)}'
+        f'[[consumer]]\nname = "{name}"\nroutes = ["/{name}"]\nurl = "http://{url}.test"\n'
+        for name, url in (("a", "a"), ("b", second_url))
     )
-    server = make_server(policies=[policy])
-    assert keys(server, post, [AS_PRODUCER, ADA], [AS_PRODUCER, BOB]) == count
+    assert routes_sharing_keys(from_text(text, "test")) == shared
+
+
+@pytest.mark.parametrize(
+    ("headers", "settings", "credentials", "is_scoped"),
+    [
+        ([(b"Authorization", b"alice")], "", OWN_TOKEN, True),
+        ([(b"X-Api-Key", b"alice")], 'forward_headers = ["Idempotency-Key"]', (), True),
+        ([(b"Cookie", b"alice"), RESPONSE_MARK], 'forward_headers = ["Idempotency-Key"]', (), True),
+        ([(b"Cookie", b"alice")], 'forward_headers = ["Idempotency-Key"]', (), False),
+        ([(b"Authorization", b"alice")], "", (), False),
+        ([], "", OWN_TOKEN, False),
+    ],
+)
+def test_key_is_scoped_if_its_credential_does_not_arrive(headers, settings, credentials, is_scoped):
+    text = f'[[consumer]]\nname = "c"\nurl = "http://api.test"\n{settings}'
+    encoder = form(options=from_text(text, "test").consumers[0].options)
+    stored = message(b"{}", (b"Idempotency-Key", b"order-1"), *headers)
+    first, retry, other = (
+        delivered_key(stored, *each, credentials, encoder) for each in ((1, 1), (1, 2), (2, 1))
+    )
+    assert first == retry
+    assert (first != other, first != b"order-1") == (is_scoped, is_scoped)
+
+
+def test_derived_key_is_the_same_in_every_version():
+    _, scope = key_scope_header("shop")
+    assert scoped_key(scope, b"order-1") == b"c0dd0682-34eb-492f-a8a0-8dcc1989ba44"
+    assert scoped_key(scope, b'"order-1"') == b'"c0dd0682-34eb-492f-a8a0-8dcc1989ba44"'
+    assert [scoped_key(scope, each) for each in (b"", b'""')] == [b"", b'""']

@@ -1,0 +1,47 @@
+"""Scoping of the ``Idempotency-Key`` that is sent to an API. No I/O.
+
+An API tells its clients' keys apart by their credentials. Once crowd has removed those, two clients
+that both send ``order-1`` look like one client that retries: the API drops the second order, or
+returns the first client's response. Such a request therefore carries `KEY_SCOPE_HEADER`, and its
+key is replaced when the request is serialized. The stored message keeps the client's key.
+
+Invariant: the derivation never changes, because attempts by different versions need the same key.
+"""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import TYPE_CHECKING, Final
+from uuid import UUID
+
+from crowd.model.message import KEY_SCOPE_HEADER
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+KEY_HEADER_SUFFIX: Final = b"idempotency-key"
+"""End of a key header's lowercase name. Some APIs use ``X-Idempotency-Key``."""
+
+
+def has_idempotency_key(headers: Iterable[tuple[bytes, bytes]]) -> bool:
+    return any(name.lower().endswith(KEY_HEADER_SUFFIX) for name, _ in headers)
+
+
+def key_scope_header(owner: str) -> tuple[bytes, bytes]:
+    """Return the internal header that scopes a request's key to `owner`, which is not a secret."""
+    return KEY_SCOPE_HEADER, sha256(owner.encode(errors="surrogateescape")).hexdigest()[:32].encode(
+        "ascii"
+    )
+
+
+def scoped_key(scope: bytes, value: bytes) -> bytes:
+    """Return the value to send for a key header, quoted if `value` is. An empty key stays empty.
+
+    It has the form of a random UUID, because some APIs accept nothing else.
+    """
+    quote = b'"' if len(value) > 1 and value[:1] == value[-1:] == b'"' else b""
+    key = value[1:-1] if quote else value
+    if not key:
+        return value
+    derived = UUID(bytes=sha256(scope + key).digest()[:16], version=4)
+    return quote + str(derived).encode("ascii") + quote

@@ -6,9 +6,10 @@ joserfc parses tokens, verifies signatures and validates claims. The policy foll
 - Keys come only from the issuer's key set. ``jwk``, ``jku``, ``x5c`` and ``x5u`` are ignored.
 - ``iss``, ``aud``, ``exp`` and ``sub`` are required.
 
-Invariant: a token gets 401 only if it is known to be invalid. An unknown key may be a new one, so
-that token is `KEYS_UNAVAILABLE` until the key set has been fetched again. The claims are checked
-first, so that an expired or foreign token causes no fetch.
+Invariant: a token gets 401 only if it is known to be invalid. The issuer may have a new key,
+even under the same key id, so a token that no cached key verifies is `KEYS_UNAVAILABLE` until the
+key set has been fetched again. The claims are checked first, so that an expired or foreign token
+causes no fetch.
 
 Invariant: a rejection quotes nothing from the token.
 """
@@ -221,6 +222,6 @@ class JwtAuthenticator:
             with suppress(*_MALFORMED_INPUT):  # also raised if the key is for another algorithm
                 if jws.validate_compact(signed, key, registry=_REGISTRY):
                     return None
-        if candidates and key_id is not None:
+        if is_final and candidates and key_id is not None:
             return _BAD_SIGNATURE
         return _UNKNOWN_KEY if is_final else KEYS_UNAVAILABLE

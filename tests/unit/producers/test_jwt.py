@@ -16,6 +16,7 @@ from joserfc.jwk import ECKey, OKPKey, RSAKey
 from crowd.model.idempotency import KEY_ID_BYTES
 from crowd.model.message import producer_name, verified_user
 from crowd.producers.admission.jwt import parse_key_set
+from crowd.producers.jwks.cache import INTERVAL_MIN_S
 from tests.unit.producers.access_control import (
     AUDIENCE,
     ISSUER,
@@ -139,7 +140,9 @@ def test_audience_list_leeway_and_extra_header_parameters_are_accepted(node):
     ids=range(12),
 )  # fmt: skip
 def test_forged_or_malformed_token_gets_401(node, header):
-    assert problem_of(node.request(header)) == INVALID
+    client = node.send(header)
+    node.serve_issuer(INTERVAL_MIN_S)
+    assert problem_of(node.response_to(client)) == INVALID
     assert not node.log.submitted
 
 

@@ -6,6 +6,7 @@ import json
 import time
 
 import pytest
+from joserfc.jwk import RSAKey
 from twisted.logger import capturedLogs, formatEvent
 
 from crowd.producers.jwks.cache import (
@@ -54,6 +55,15 @@ def test_new_key_is_accepted_even_right_after_a_fetch(node):
     client = node.send(bearer(NEXT_KEY))
     node.serve_issuer(INTERVAL_MIN_S)
     assert node.response_to(client).status == 200
+
+
+def test_new_key_with_the_old_key_id_is_fetched(node):
+    replacement = RSAKey.import_key(NEXT_KEY.as_dict(private=True) | {"kid": KEY.kid})
+    node.publish(replacement)
+    clients = [node.send(bearer(replacement)) for _ in range(3)]
+    node.serve_issuer(INTERVAL_MIN_S)
+    assert [node.response_to(each).status for each in clients] == [200] * 3
+    assert node.fetched == [DISCOVERY, KEYS] * 2
 
 
 @pytest.mark.parametrize(("remaining", "status"), [([NEXT_KEY], 401), ([], 503)])

@@ -130,7 +130,7 @@ class AdminServer:
             DashboardApi(),
             NodeApi(self.status, auth, refresh, run_in_thread),
             ClusterApi(overview, auth),
-            RejectedRequestsApi(engine, queries, rejected, auth),
+            RejectedRequestsApi(engine, queries, rejected, node.traffic.route_traffic, auth),
             MemberApi(MemberAdmin(engine), auth),
             ConsumerApi(
                 ConsumerAdmin(commands, name, progress, config.route_paths_in_file), auth, refresh

@@ -11,7 +11,7 @@ from twisted.internet.defer import gatherResults
 
 from crowd.admin.api.query_string import QueryParams
 from crowd.admin.api.routing import json_response, route
-from crowd.http.server.problems import BAD_QUERY
+from crowd.http.server.problems import BAD_QUERY, PROBLEMS, problem_reply
 from crowd.model.traffic import RejectedRequest
 from crowd.node.route_alerts import route_alerts
 
@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 LIMIT_DEFAULT: Final = 100
 LIMIT_MAX: Final = 1000
+
+PROBLEM_NAMES: Final = tuple(sorted({each.name for each in PROBLEMS}))
 
 _OUTCOMES: Final = ("accepted", "rejected", "proxied")
 
@@ -69,13 +71,14 @@ class RejectedRequestsApi:
     engine: RaftEngine
     queries: StatusQueryClient
     local_rejections: Callable[[], list[RejectedRequest]]
+    local_routes: Callable[[], Iterable[RouteTraffic]]
     auth: AdminAuth
 
     @route("GET", "/api/rejected", BAD_QUERY)
     def list_rejected_requests(self, request: Any) -> Deferred[Reply]:
         self.auth.require_token(request)
         query = QueryParams(request.args)
-        path, problem = query.get_text("route"), query.get_text("problem")
+        path, problem = query.get_text("route"), query.get_choice("problem", PROBLEM_NAMES)
         limit = query.get_int("limit", LIMIT_DEFAULT, 1, LIMIT_MAX)
         query.reject_unknown_keys()
         node = self.engine.member.node
@@ -84,6 +87,11 @@ class RejectedRequestsApi:
         def render(documents: list[bytes]) -> Reply:
             by_node = dict(zip(peers, map(_decode_rejections, documents), strict=True))
             by_node[node] = self.local_rejections()
+            known = {each.route for each in self.local_routes()}
+            known.update(each.route for listed in by_node.values() for each in listed or ())
+            if path and path not in known:  # an empty list would look healthy
+                detail = f"route: node {node} has no such route; expected a route's `path`, as `crowd check` prints it"
+                return problem_reply(BAD_QUERY, detail)
             found = [
                 msgspec.structs.asdict(each) | {"node": name}
                 for name, rejections in by_node.items()

@@ -176,7 +176,7 @@ TRUSTED_PROXIES: Final = array_type(
     length_max=NETWORKS_MAX,
 )
 CLIENT_NETWORKS: Final = array_type(
-    'addresses or networks such as ["192.0.2.7", "10.0.0.0/8"], optionally including "unix"',
+    'addresses, or networks without host bits, such as ["192.0.2.7", "10.0.0.0/8"], optionally including "unix"',
     _parse_client_network,
     1,
     CLIENT_NETWORKS_MAX,

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.destinations import error_text_if_library_missing, sqs_over_http_warning
@@ -30,6 +31,7 @@ def startup_warnings(checked: CheckedConfiguration) -> Iterator[str]:
     yield from checked.warnings
     configuration = checked.configuration
     yield from selector_warnings(configuration)
+    yield from _access_log_warnings(configuration.node.access_log)
     for consumer in configuration.consumers:
         if error := error_text_if_library_missing(consumer):
             yield f"consumer {consumer.name}: {error}"
@@ -44,6 +46,17 @@ def startup_warnings(checked: CheckedConfiguration) -> Iterator[str]:
                 f'route "{route.path}": a path segment begins or ends with whitespace, which '
                 "requests must contain too; remove it"
             )
+
+
+def _access_log_warnings(setting: str | None) -> Iterator[str]:
+    """Yield warnings rather than errors, because files are often checked on another machine."""
+    if setting is None:
+        return
+    # Unlike those of Path, these functions do not raise PermissionError.
+    if os.path.isdir(setting):  # noqa: PTH112
+        yield f"node.access_log: {setting} is a directory, so every line is dropped; name a file"
+    elif not os.path.isdir(directory := Path(setting).parent):  # noqa: PTH112
+        yield f"node.access_log: the directory {directory} does not exist, so every line is dropped; create it"
 
 
 def all_warnings(checked: CheckedConfiguration) -> Iterator[str]:

@@ -206,6 +206,7 @@ def _summary(nodes: list[CheckedConfiguration]) -> Iterator[str]:
 
 def _route_summaries(configuration: Configuration) -> Iterator[str]:
     protected = {each.path for each in configuration.policies if each.requires_auth}
+    networks = {each.path: each.allow_from for each in configuration.policies}
     for route in (*configuration.routes, *configuration.pass_through):
         upstream = ", ".join(origins_of(route))
         if route in configuration.pass_through:
@@ -214,4 +215,6 @@ def _route_summaries(configuration: Configuration) -> Iterator[str]:
             actions = [f"stores {', '.join(route.methods)}"] if route.methods else []
             actions += [f"proxies reads to {upstream}"] if route.reads == "proxy" else []
         actions += ["requires authentication"] if route.path in protected else []
+        if allowed := networks.get(route.path):
+            actions.append(f"allows only {', '.join(allowed)}")
         yield f"route {route.path}: {'; '.join(actions)}"

@@ -20,6 +20,9 @@ if TYPE_CHECKING:
     from crowd.cli.arguments import CommandParser
     from crowd.cli.terminal import ExitStatus
 
+REQUEST_WIDTH_MAX = 48
+"""A longer request would push every row's reason off the screen. ``--json`` has more of it."""
+
 _HEADINGS = ("time", "node", "client", "route", "request", "status", "reason")
 
 
@@ -82,14 +85,16 @@ def format_rejections(found: JsonObject) -> list[str]:
 
 
 def _format_row(rejected: JsonObject) -> list[object]:
-    request = f"{rejected['method']} {rejected['path']}".strip()
+    request = escape_unprintable(f"{rejected['method']} {rejected['path']}".strip())
+    if len(request) > REQUEST_WIDTH_MAX:
+        request = request[: REQUEST_WIDTH_MAX - 3] + "..."
     reason = f"{rejected['problem']}: {rejected['detail'] or rejected['title']}"
     return [
         format_time(rejected["at_us"]),
         rejected["node"],
         rejected["client"] or None,
         rejected["route"] or None,
-        escape_unprintable(request) or None,
+        request or None,
         rejected["status"],
         escape_unprintable(reason),
     ]

@@ -65,7 +65,9 @@ def test_rejections_of_all_members_are_merged_and_a_missing_list_is_named(cluste
     cluster.members[old].rejected = {"state": "unknown"}  # as an older leader replies
     member = cluster.members[cluster.leader]
     own = [rejected(1), rejected(2, path="/\x1b[2J")]
-    api = RejectedRequestsApi(cluster.engines[cluster.leader], member.queries, lambda: own, AUTH)
+    api = RejectedRequestsApi(
+        cluster.engines[cluster.leader], member.queries, lambda: own, tuple, AUTH
+    )
     assert problem(http_client(admin_site(api))("/api/rejected"))[:2] == (401, "no-token")
     replies = []
     api.list_rejected_requests(Request(route=b"/hooks", limit=b"2")).addCallback(replies.append)
@@ -79,6 +81,21 @@ def test_rejections_of_all_members_are_merged_and_a_missing_list_is_named(cluste
     assert "\x1b[2J" not in text
     assert "and 1 more" in text
     assert f"incomplete: no list from {old}" in text
+
+
+def test_mistyped_filter_is_an_error_and_a_long_path_is_shortened(cluster):
+    own = [rejected(1, "/other", "/" + "x" * 199)]
+    engine, queries = cluster.engines[cluster.leader], cluster.members[cluster.leader].queries
+    api, replies = RejectedRequestsApi(engine, queries, lambda: own, traffic(), AUTH), []
+    for route in (b"/hoks", b"/hooks", b"/other"):
+        api.list_rejected_requests(Request(route=route)).addCallback(replies.append)
+        cluster.run(1.5)
+    assert [each.status for each in replies] == [400, 200, 200]
+    assert len(format_rejections(json.loads(replies[2].body))[1]) < 160
+    refused = http_client(admin_site(api))(
+        "/api/rejected?problem=wrong_signature", headers=[BEARER]
+    )
+    assert problem(refused)[0] == 400
 
 
 class Request(DummyRequest):

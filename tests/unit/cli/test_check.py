@@ -235,3 +235,16 @@ def test_empty_token_file_is_an_error_even_without_the_secrets_flag(check):
     Path("admin.token").write_text("")
     status, _, err = check(Path("cluster.toml").read_text())
     assert (status, "cannot load the token" in err) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("path", "status"), [(".", 1), ("missing/a.log", 1), ("a.log", 0), ("stdout", 0)]
+)
+def test_access_log_that_cannot_be_opened_gets_a_warning(check, path, status):
+    found, _, err = check(f'[node]\naccess_log = "{path}"\n{ROUTE}{CONSUMER}', "--strict")
+    assert (found, "every line is dropped" in err) == (status, bool(status))
+
+
+def test_allow_from_is_summarized_and_host_bits_are_explained(check):
+    assert "; allows only 10.0.0.0/8" in check(f'{ROUTE}allow_from = ["10.0.0.0/8"]')[1]
+    assert "without host bits" in check(f'{ROUTE}allow_from = ["10.0.0.1/8"]')[2]

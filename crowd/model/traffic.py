@@ -30,7 +30,8 @@ Outcome: TypeAlias = Literal["accepted", "rejected", "proxied", "other"]
 class ResponseCount(CborStruct, frozen=True):
     """A number of alike responses. ``problem`` is empty unless they are crowd's own errors.
 
-    ``is_noise`` marks rejections that scanners cause all the time, and that raise no alert.
+    ``is_noise`` marks rejections that scanners cause all the time. They raise no alert, unless
+    `crowd.node.known_senders` attributes them to a sender.
     """
 
     route: str
@@ -58,10 +59,15 @@ class RejectedRequest(msgspec.Struct, frozen=True, gc=False):
     title: str
     detail: str
     is_noise: bool
+    lacks_credential: bool = False
 
 
 class TrafficReport(msgspec.Struct, frozen=True):
-    """One process's responses since its previous report, and a sample of the rejections."""
+    """One process's responses since its previous report, and a sample of the rejections.
+
+    ``senders`` is a sample of the other responses: route, outcome and client address.
+    """
 
     counts: tuple[ResponseCount, ...]
     rejected: tuple[RejectedRequest, ...]
+    senders: tuple[tuple[str, Outcome, str], ...] = ()

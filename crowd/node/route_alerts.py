@@ -20,10 +20,10 @@ _REMEDIES: Final = {
     "invalid-token": "Compare the tokens with the route's `jwt.issuer` and `jwt.audience`; `crowd rejected` names the failed check",
     "expired-token": "Have clients refresh their tokens sooner, and check the nodes' clocks",
     "signing-keys-unavailable": "Make the issuer reachable from the nodes, or correct the route's `jwt.issuer` or `jwt.jwks_url`; the node's log has the error",
-    "address-not-allowed": "If `crowd rejected` shows one of your senders, add its address to the route's `allow_from`; if it shows your proxy, add that to `node.trusted_proxies`",
+    "address-not-allowed": "If `crowd rejected` shows one of your senders, add its address to the route's `allow_from`; if it shows your proxy, add that to `node.trusted_proxies` and restart the nodes",
     "wrong-certificate": "Renew the sender's client certificate, or add its name to the route's `certificate.names`",
     "foreign-page": "If the page is yours, add its origin to the route's `cors.origins`",
-    "body-too-large": "Raise `limits.max_body_size` or the route's `content.max_body_size`, or have the sender split its requests",
+    "body-too-large": "Raise `limits.max_body_size` and restart the nodes, raise the route's `content.max_body_size`, or have the sender split its requests",
     "head-too-large": "Have the sender send fewer or shorter headers; cookies are the usual cause",
     "unsupported-type": "Fix the sender's Content-Type, or add it to the route's `content.types`",
     "unsupported-coding": "Have the sender use gzip, deflate or no compression",
@@ -34,9 +34,14 @@ _REMEDIES: Final = {
     "unchecked": "The node cannot load what it needs to verify the sender; its log has the error",
     "unknown-route": "If this is one of your senders, correct its URL or add a route; `crowd rejected` shows the path",
     "method-not-allowed": "If this is one of your senders, add its method to the route's `methods`",
-    "too-many-reads": "Speed up the upstream, or raise `limits.max_reads`",
-    "pass-through-full": "If a request body could not be kept, free disk space on the node. Otherwise speed up the upstream, or raise `limits.max_proxy_requests` or `limits.max_streams`",
+    "too-many-reads": "Speed up the upstream, or raise `limits.max_reads` and restart the nodes",
+    "pass-through-full": "If a request body could not be kept, free disk space on the node. Otherwise speed up the upstream, or raise `limits.max_proxy_requests` or `limits.max_streams` and restart the nodes",
     "internal-error": "This is a bug in crowd; report it with the traceback in the node's log",
+}  # fmt: skip
+
+_REMEDIES_WITHOUT_CREDENTIAL: Final = {
+    "wrong-signature": "The request has no signature. If this is one of your senders, configure it to sign with the route's secret",
+    "wrong-certificate": "The request has no client certificate. If this is one of your senders, configure it to present one",
 }  # fmt: skip
 
 _GENERAL_REMEDY: Final = (
@@ -56,9 +61,12 @@ class RouteProblem(msgspec.Struct, frozen=True):
     count: int
     for_s: float
     has_accepted: bool
+    lacks_credential: bool = False
 
 
-def remedy_for(problem: str) -> str:
+def remedy_for(problem: str, *, lacks_credential: bool = False) -> str:
+    if lacks_credential and problem in _REMEDIES_WITHOUT_CREDENTIAL:
+        return _REMEDIES_WITHOUT_CREDENTIAL[problem]
     return _REMEDIES.get(problem, _GENERAL_REMEDY)
 
 
@@ -85,4 +93,5 @@ def _route_alert(route: str, by_node: dict[str, RouteProblem]) -> Alert:
     if not any(each.has_accepted for each in problems):
         name, title = ROUTE_NEVER_ACCEPTED, f"Route {route} has not accepted a request yet: {cause}"
     command = f"crowd rejected --route {shlex.quote(route)}"
-    return Alert(name, route, title, why, remedy_for(worst.problem), command)
+    remedy = remedy_for(worst.problem, lacks_credential=worst.lacks_credential)
+    return Alert(name, route, title, why, remedy, command)

@@ -16,6 +16,7 @@ from twisted.logger import Logger, LogLevel
 
 from crowd.http.server import problems
 from crowd.model.traffic import NO_ROUTE, SAMPLES_PER_CAUSE
+from crowd.node.known_senders import KnownSenders
 from crowd.node.route_alerts import RouteProblem, remedy_for
 from crowd.node.route_health import WINDOW_S, RouteHealth
 
@@ -91,6 +92,7 @@ class TrafficMonitor:
         self._recent: dict[_Cause, deque[RejectedRequest]] = {}  # least recently seen first
         self._logged_s: dict[_Cause, float] = {}
         self._unlogged: Counter[_Cause] = Counter()
+        self._senders = KnownSenders(self._has_accepted)
         self._timer = LoopingCall(self._end_window)
         self._timer.clock = clock
 
@@ -104,6 +106,7 @@ class TrafficMonitor:
         for route in successes:
             self._routes.setdefault(route, _RouteState())
         self._success_by_route = successes
+        self._senders.configure(configuration)
 
     def start(self) -> None:
         self._timer.start(WINDOW_S, now=False)
@@ -122,15 +125,33 @@ class TrafficMonitor:
         by_route: defaultdict[str, list[ResponseCount]] = defaultdict(list)
         for each in report.counts:
             by_route[each.route].append(each)
-        for route, counts in by_route.items():
-            self._add_counts(route, counts)
-        for rejected in report.rejected:
+        for route, outcome, client in report.senders:
+            if outcome == self._success_by_route.get(route):
+                self._senders.record_success(route, client, self._clock.seconds())
+        attributed: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        samples = [self._attribute_to_sender(each, attributed) for each in report.rejected]
+        for route in [*by_route, *attributed.keys() - by_route.keys()]:
+            self._add_counts(route, by_route[route], attributed[route])
+        for rejected in samples:
             self._add_rejected_request(rejected)
 
-    def _add_counts(self, route: str, counts: list[ResponseCount]) -> None:
+    def _attribute_to_sender(
+        self, rejected: RejectedRequest, attributed: defaultdict[str, Counter[str]]
+    ) -> RejectedRequest:
+        """If apparent noise came from a route's sender, count and return it as that route's."""
+        if not rejected.is_noise:
+            return rejected
+        route = self._senders.attribute(rejected, self._clock.seconds())
+        if route is None:
+            return rejected
+        attributed[route][rejected.problem] += 1
+        self._unlogged[rejected.route, rejected.problem, True] -= 1
+        self._unlogged[route, rejected.problem, False] += 1
+        return msgspec.structs.replace(rejected, route=route, is_noise=False)
+
+    def _add_counts(self, route: str, counts: list[ResponseCount], relevant: Counter[str]) -> None:
         state, success = self._routes[route], self._success_by_route.get(route)
         successes = 0
-        relevant: Counter[str] = Counter()
         for each in counts:
             self._responses[route, each.status, each.outcome, each.problem] += each.count
             state.totals[each.outcome] += each.count
@@ -169,7 +190,8 @@ class TrafficMonitor:
             client=rejected.client or "a UNIX socket",
             where="that matches no route" if rejected.route == NO_ROUTE else f"to route {rejected.route}",
             route=rejected.route, status=rejected.status, problem=rejected.problem,
-            title=rejected.title, remedy=remedy_for(rejected.problem),
+            title=rejected.title,
+            remedy=remedy_for(rejected.problem, lacks_credential=rejected.lacks_credential),
             others=f" (and {count - 1:,} more like it)" if count > 1 else "",
         )  # fmt: skip
 
@@ -216,11 +238,14 @@ class TrafficMonitor:
         if not health.cause:
             return None
         last = state.last_by_problem[health.cause]
-        successes = state.totals[self._success_by_route[route]] or self._accepted_on_route(route)
         return RouteProblem(
             health.cause, last.title, last.status, health.rejections, now_s - health.since_s,
-            has_accepted=successes > 0,
+            has_accepted=self._has_accepted(route), lacks_credential=last.lacks_credential,
         )  # fmt: skip
+
+    def _has_accepted(self, route: str) -> bool:
+        successes = self._routes[route].totals[self._success_by_route[route]]
+        return bool(successes or self._accepted_on_route(route))
 
 
 def route_label(route: str) -> str:

@@ -42,8 +42,8 @@ class ClientAllowlist:
             return _UNKNOWN
         if self._is_listed(client_ip):
             return None
-        # A write to a specific path probably comes from a sender whose address has changed, and
-        # should raise an alert. Scanners send reads and guess paths.
+        # A write to a specific path may come from a sender whose address has changed, and
+        # may raise an alert. Scanners send reads and guess paths.
         return _SCANNER if self._matches_any_path or method in _READ_METHODS else _NOT_LISTED
 
     def _search_networks(self, client_ip: bytes) -> bool:

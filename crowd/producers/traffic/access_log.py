@@ -41,15 +41,27 @@ TIME_RESOLUTION_S: Final = 0.001
 """Responses within this time share a timestamp. Under load, that is a whole committed batch."""
 
 FIELD_LENGTH_MAX: Final = 1024
-"""Maximum logged length of a request target, Referer or User-Agent."""
+"""Maximum logged length of a request target, Referer or User-Agent.
+
+In the combined format it applies after escaping, because GoAccess splits lines above 4 KiB.
+"""
+
+METHOD_LENGTH_MAX: Final = 64
 
 REDACTED: Final = "REDACTED"
 
-_SECRET_WORDS: Final = ("auth", "code", "cred", "jwt", "key", "pass", "secret", "session", "sig", "token")  # fmt: skip
+_SECRET_WORDS: Final = ("auth", "code", "cred", "jwt", "key", "pass", "pwd", "secret", "session", "sig", "token")  # fmt: skip
 """A query parameter with one of these in its name may be a credential for the API behind crowd."""
 
-_QUESTION_MARK, _AT_SIGN = b"?@"  # searching bytes for an integer is several times as fast
-_NAME: Final = re.compile(r"(?:^|;)([^;=]*)=")  # some servers also split a query at ";"
+_PERCENT, _EQUALS, _AT_SIGN = b"%=@"  # searching bytes for an integer is several times as fast
+_NAME: Final = re.compile(r"(?:[?&;#]|%3F|%26|%23)((?:(?!%3[DF]|%2[36])[^?&;#=])*)(?:=|%3D)", re.IGNORECASE)  # fmt: skip
+"""A parameter's name, also in a mistyped URL or in a URL that is another parameter's value."""
+
+_PARAMETER_START: Final = re.compile(r"(?=&)")
+_REFERER: Final = re.compile(rb"([^/?#@]*//)?(?:[^/?#]*@)?([^?#&;]*)")
+"""Captures what precedes the user and password, and what follows them up to any parameters."""
+
+_PARTIAL_ESCAPE: Final = re.compile(r"\\x?.?\Z")
 _UNSAFE: Final = re.compile(r'[^ -~]|["\\]')
 _SAFE: Final = bytes(each for each in range(128) if not _UNSAFE.match(chr(each)))
 _UNSAFE_UNQUOTED: Final = re.compile(r'[^!-~]|["\\\[\]]')
@@ -148,7 +160,7 @@ class AccessLogger:
         if self._proxies is not None:
             client = self._proxies.client_address(client, request.raw_headers)
         target = request.uri
-        if _QUESTION_MARK in target or _AT_SIGN in target:
+        if _EQUALS in target or _PERCENT in target or _AT_SIGN in target:
             target = self._without_credentials(target)
         # Much faster than a loop over the headers, and clients use no other spellings.
         headers = dict(request.raw_headers)
@@ -166,7 +178,7 @@ class AccessLogger:
             AccessLogEntry(
                 self._time,
                 client.decode("latin-1"),
-                request.method[:FIELD_LENGTH_MAX].decode("latin-1") if target else "",
+                request.method[:METHOD_LENGTH_MAX].decode("latin-1") if target else "",
                 target[:FIELD_LENGTH_MAX].decode("latin-1"),
                 "HTTP/1.0" if request.is_http_10 else "HTTP/1.1",
                 fields.host[:FIELD_LENGTH_MAX].decode("latin-1"),
@@ -179,7 +191,7 @@ class AccessLogger:
                 request.producer,
                 request.message_id.decode(),
                 request.upstream,
-                referer.partition(b"?")[0][:FIELD_LENGTH_MAX].decode("latin-1") if referer else "",
+                _referer_without_credentials(referer) if referer else "",
                 agent[:FIELD_LENGTH_MAX].decode("latin-1"),
             )
         )
@@ -187,17 +199,23 @@ class AccessLogger:
             self.flush()
 
     def _without_credentials(self, target: bytes) -> bytes:
-        path, mark, query = target[:FIELD_LENGTH_MAX].partition(b"?")
-        text = query.decode("latin-1")
+        path, mark, query = target.partition(b"?")
+        text = (without_userinfo(path) + mark + query)[:FIELD_LENGTH_MAX].decode("latin-1")
         if self._secret_name.search(unquote_plus(text)):
-            query = "&".join(map(self._redact_if_secret, text.split("&"))).encode("latin-1")
-        return without_userinfo(path) + mark + query
+            text = "".join(map(self._redact_if_secret, _PARAMETER_START.split(text)))
+        return text.encode("latin-1")
 
     def _redact_if_secret(self, parameter: str) -> str:
         for name in _NAME.finditer(parameter):
             if self._secret_name.search(unquote_plus(name[1])):
                 return parameter[: name.end()] + REDACTED
         return parameter
+
+
+def _referer_without_credentials(referer: bytes) -> str:
+    match = _REFERER.match(referer)
+    assert match is not None, "every part is optional"
+    return b"".join(match.groups(b""))[:FIELD_LENGTH_MAX].decode("latin-1")
 
 
 def _fields_of_undispatched(request: Request) -> ParsedRequestHeaders:
@@ -222,9 +240,10 @@ def format_combined_lines(entries: Sequence[AccessLogEntry]) -> bytes:
         agent = each.user_agent or "-"
         # Checking is ten times as fast as substituting, and nearly all requests need no escapes.
         if f"{request}{referer}{agent}".encode().translate(None, _SAFE):
-            request, referer, agent = (
-                _UNSAFE.sub(_escape, text) for text in (request, referer, agent)
+            method, target, referer, agent = map(
+                _escape_field, (each.method, each.target, referer, agent)
             )
+            request = f"{method} {target} {each.protocol}" if target else "-"
         user = _UNSAFE_UNQUOTED.sub(_escape, each.producer) if each.producer else "-"
         if each.time is not time:
             time, time_text = each.time, _format_time(each.time.timestamp() // 1)
@@ -233,6 +252,10 @@ def format_combined_lines(entries: Sequence[AccessLogEntry]) -> bytes:
             f'{each.response_bytes} "{referer}" "{agent}"\n'
         )
     return "".join(lines).encode("ascii")
+
+
+def _escape_field(text: str) -> str:
+    return _PARTIAL_ESCAPE.sub("", _UNSAFE.sub(_escape, text)[:FIELD_LENGTH_MAX])
 
 
 def _escape(character: re.Match[str]) -> str:

@@ -6,6 +6,7 @@ own problem type. A new admission check is therefore counted and reported withou
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -40,13 +41,22 @@ _NOISE: Final = frozenset(
         problems.NOT_FOUND, problems.NOT_ALLOWED, problems.UNKNOWN_HOST, problems.BAD_REQUEST,
         problems.BAD_TARGET, problems.VERSION, problems.CODING, problems.TOO_SLOW,
         problems.NO_CREDENTIAL, problems.WRONG_HANDSHAKE, problems.TOO_MANY,
-        problems.UNKNOWN_MESSAGE, problems.MESSAGE_GONE,
+        problems.UNKNOWN_MESSAGE, problems.MESSAGE_GONE, problems.EXPIRED_TOKEN,
     )
 )  # fmt: skip
-"""Problem types that a client causes without knowing anything about the route."""
+"""Problem types that a client causes without knowing anything about the route, or routinely."""
 
 _JUNK_STATUSES: Final = frozenset({400, 415})
 """Errors for a body of the wrong type or syntax. Scanners get them on an open catch-all route."""
+
+_JUNK_PROBLEMS: Final = frozenset({"unsupported-type", "unsupported-coding", "malformed-body"})
+"""The subset that scanners and spam also get on an open route with a specific path."""
+
+_CREDENTIAL_WORDS: Final = (b"auth", b"hmac", b"key", b"sig", b"token")
+_FORWARDING_HEADERS: Final = frozenset({b"x-forwarded-for", b"forwarded", b"x-real-ip"})
+
+_END_OF_PATH: Final = re.compile(rb"[?#]|[&;](?=[^&;/]*=)")
+"""Also a parameter that lacks its question mark, because it may be a key."""
 
 _UPSTREAM_STATUSES: Final = frozenset({502, 504})
 
@@ -74,30 +84,37 @@ class ResponseCounter:
         self.find_endpoint: Callable[[bytes, bytes], str] = lambda _method, _target: ""
         self._wall_us = wall_us
         self._proxies = proxies
-        self._open_catch_alls: frozenset[str] = frozenset()
+        self._open_routes: frozenset[str] = frozenset()
         # Successes have a shorter key, because they are the hot path.
-        self._successes: defaultdict[tuple[str, int, Outcome], int] = defaultdict(int)
+        self._successes: dict[tuple[str, int, Outcome], int] = {}
+        self._senders: list[tuple[str, Outcome, str]] = []
         self._errors: defaultdict[tuple[str, int, Outcome, str, bool], int] = defaultdict(int)
         self._samples: list[RejectedRequest] = []
 
     def configure(self, configuration: Configuration) -> None:
-        self._open_catch_alls = frozenset(
+        self._open_routes = frozenset(
             each.path
             for each in configuration.policies
-            if each.path.startswith("/<") and not each.requires_auth
+            if not each.requires_auth and not each.allow_from
         )
 
     def record_reply(self, request: Request) -> None:
         reply = request.sent_reply
         if reply.error is None:
             outcome: Outcome = "accepted" if request.message_id else "other"
-            self._successes[request.endpoint, reply.status, outcome] += 1
+            try:
+                self._successes[request.endpoint, reply.status, outcome] += 1
+            except KeyError:
+                self._record_first_success(request, reply.status, outcome)
         else:
             self._record_error(request, reply.status, reply.error)
 
     def record_stream(self, request: Request, status: int, body_bytes: int) -> None:  # noqa: ARG002  the interface
         outcome: Outcome = "accepted" if request.message_id else "proxied"
-        self._successes[request.endpoint, status, outcome] += 1
+        try:
+            self._successes[request.endpoint, status, outcome] += 1
+        except KeyError:
+            self._record_first_success(request, status, outcome)
 
     def take_report(self) -> TrafficReport:
         """Return what was recorded since the previous call."""
@@ -106,11 +123,41 @@ class ResponseCounter:
             for (endpoint, status, outcome), count in self._successes.items()
         ]
         counts += [ResponseCount(*key, count) for key, count in self._errors.items()]
-        report = TrafficReport(tuple(counts), tuple(self._samples))
+        report = TrafficReport(tuple(counts), tuple(self._samples), tuple(self._senders))
+        self._senders.clear()
         self._successes.clear()
         self._errors.clear()
         self._samples.clear()
         return report
+
+    def _record_first_success(self, request: Request, status: int, outcome: Outcome) -> None:
+        """Sample the client. One per report finds a route's main senders, at no cost to the rest."""
+        self._successes[request.endpoint, status, outcome] = 1
+        client = self._client_address(request)
+        # The address of a proxy that is not trusted stands for all its clients, scanners included.
+        if client == request.connection.client and any(
+            name.lower() in _FORWARDING_HEADERS for name, _ in request.raw_headers
+        ):
+            return
+        route = route_of_endpoint(request.endpoint)
+        self._senders.append((route, outcome, client.decode("latin-1")))
+
+    def _client_address(self, request: Request) -> bytes:
+        peer, proxies = request.connection.client, self._proxies
+        return peer if proxies is None else proxies.client_address(peer, request.raw_headers)
+
+    def _is_noise(self, request: Request, route: str, error: ErrorSummary) -> bool:
+        """Return whether a scanner could have caused the rejection."""
+        if route == NO_ROUTE or error.lacks_credential or error.problem in _NOISE:
+            return True
+        if error.problem == problems.ADDRESS_NOT_ALLOWED.name:
+            # With a credential, it is probably a sender whose address has changed.
+            names = b" ".join(name for name, _ in request.raw_headers).lower()
+            return not any(word in names for word in _CREDENTIAL_WORDS)
+        return route in self._open_routes and (
+            error.problem in _JUNK_PROBLEMS
+            or (error.status in _JUNK_STATUSES and route.startswith("/<"))
+        )
 
     def _record_error(self, request: Request, status: int, error: ErrorSummary) -> None:
         if not request.endpoint and error.problem != problems.NOT_FOUND.name:
@@ -120,12 +167,7 @@ class ResponseCounter:
             outcome: Outcome = "accepted" if request.message_id else "proxied"
             self._errors[route, status, outcome, error.problem, False] += 1
             return
-        is_noise = (
-            route == NO_ROUTE
-            or error.lacks_credential
-            or error.problem in _NOISE
-            or (error.status in _JUNK_STATUSES and route in self._open_catch_alls)
-        )
+        is_noise = self._is_noise(request, route, error)
         key = route, status, "rejected", error.problem, is_noise
         count = self._errors[key] = self._errors[key] + 1  # type: ignore[index]  # a literal
         # The first of a cause is always kept, because the node logs it.
@@ -135,14 +177,11 @@ class ResponseCounter:
     def _describe(
         self, request: Request, route: str, status: int, error: ErrorSummary, *, is_noise: bool
     ) -> RejectedRequest:
-        client = request.connection.client
-        if self._proxies is not None:
-            client = self._proxies.client_address(client, request.raw_headers)
-        path = without_userinfo(request.uri.partition(b"?")[0])
+        path = without_userinfo(_END_OF_PATH.split(request.uri, 1)[0])
         return RejectedRequest(
             at_us=self._wall_us(),
             route=route,
-            client=client.decode("latin-1"),
+            client=self._client_address(request).decode("latin-1"),
             method=request.method[:TEXT_LENGTH_MAX].decode("latin-1") if path else "",
             path=path[:TEXT_LENGTH_MAX].decode("utf-8", "backslashreplace"),
             status=status,
@@ -150,6 +189,7 @@ class ResponseCounter:
             title=error.title,
             detail="" if error.status in _STATUSES_QUOTING_BODY else _shorten(error.detail),
             is_noise=is_noise,
+            lacks_credential=error.lacks_credential,
         )
 
 

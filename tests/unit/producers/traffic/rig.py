@@ -10,6 +10,7 @@ from twisted.internet.task import Clock
 from crowd.config.loader import from_text
 from crowd.http.server.limits import HTTPServerLimits
 from crowd.http.server.listener import HTTPChannelFactory
+from crowd.model.command import FORMAT
 from crowd.node.traffic_monitor import TrafficMonitor
 from crowd.producers.ingress import RequestHandlerDependencies, RouterBuilder
 from crowd.producers.proxy.upstream import UpstreamRegistry
@@ -39,6 +40,12 @@ path = "/hooks/<name>"
 type = "github"
 secrets = ["env:PATH"]
 [[route]]
+path = "/office"
+allow_from = ["203.0.113.1/32"]
+[[route]]
+path = "/contact"
+content.types = ["application/json"]
+[[route]]
 path = "/app/<path:rest>"
 store = false
 upstream = "http://127.0.0.1:8080"
@@ -51,7 +58,8 @@ class Node(Proxy):
         configuration = from_text(CONFIGURATION.format(node=node), "test")
         self.clock, self.log, self.access_log = Clock(), FakeMessageLog(), b""
         self.clock.advance(1)
-        self.log.routes = {"/leads": 1, "/hooks/<name>": 2}
+        self.log.routes = {"/leads": 1, "/hooks/<name>": 2, "/office": 3, "/contact": 4}
+        self.log.log_format_version = FORMAT
         upstreams = UpstreamRegistry(self.clock, 1, b"node", lambda *_: self.endpoint)
         dependencies = RequestHandlerDependencies(self.log, None, lambda *_: None)
         router = RouterBuilder(dependencies, upstreams, self.slots).build_router(configuration)

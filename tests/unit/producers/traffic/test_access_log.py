@@ -69,7 +69,9 @@ def test_proxied_request_is_logged_with_the_size_of_its_response():
 @pytest.mark.parametrize("settings", [JSON, COMBINED])
 @pytest.mark.parametrize(
     "target",
-    [b"/leads?k=%b", b"/typo?n=1&%%6b=%b", b"/typo?API_Key=%b&n=1", b"/x?n=1;token=%b", b"ftp://u:%b@h/"],
+    [b"/leads?k=%b", b"/typo?n=1&%%6b=%b", b"/typo?API_Key=%b&n=1", b"/x?n=1;token=%b", b"ftp://u:%b@h/",
+     b"/leads?a=1?k=%b", b"/leads&k=%b", b"/leads;k=%b", b"/x?next=/a?token=%b", b"/x?pwd=%b",
+     b"/x?next=%%2Fa%%3Ftoken%%3D%b", b"/x#access_token=%b"],
 )  # fmt: skip
 def test_credentials_are_never_logged(settings, target):
     node = Node(settings)
@@ -78,6 +80,27 @@ def test_credentials_are_never_logged(settings, target):
     node.wait(1)
     assert node.access_log.count(b"\n") == 2
     assert b"kkkk" not in node.access_log
+    assert "kkkk" not in repr(node.monitor.recent_rejections())
+
+
+@pytest.mark.parametrize(
+    "referer", [b"https://u:%b@h/a@b", b"https://h/a@b#access_token=%b", b"https://h/a@b&k=%b"]
+)
+def test_referer_is_logged_without_credentials(referer):
+    node = Node(JSON)
+    node.post(b"/keys/a=1?b=2&k=3&c=4", b"Referer: " + referer % KEY)
+    (entry,) = node.entries()
+    assert (entry["referer"], entry["target"]) == ("https://h/a@b", "/keys/a=1?b=2&k=REDACTED&c=4")
+
+
+@pytest.mark.parametrize("prefix", [b"", b"a", b"aa", b"aaa"])
+def test_escaped_combined_line_fits_goaccess(prefix):
+    node, text = Node(COMBINED), prefix + b'"' * 1100
+    node.post(b"/" + text, b"Referer: " + text, b"User-Agent: " + text)
+    node.wait(1)
+    assert len(node.access_log) < 4096
+    assert b'\\x22 HTTP/1.1"' in node.access_log
+    assert node.access_log.endswith(b'\\x22"\n')
 
 
 def log_odd_requests(settings, count=300):

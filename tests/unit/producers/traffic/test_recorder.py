@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from twisted.logger import capturedLogs, formatEvent
 
 from crowd.admin.prometheus import render_metrics
+from crowd.admin.traffic import PROBLEM_NAMES
 from crowd.model.traffic import SAMPLES_PER_CAUSE
+from crowd.node.reload import RESTART_ONLY_SECTIONS
+from crowd.node.route_alerts import remedy_for
 from crowd.node.route_health import EXPIRY_S, STREAK_MIN_S, WINDOW_S
 from tests.unit.producers.test_pass_through import OK, head
 from tests.unit.producers.traffic.rig import AUTHORIZED, KEY, WRONG_KEY, Node
@@ -122,3 +127,11 @@ def test_scanner_raises_no_alert():
         node.wait(1)
     assert sum(node.counts().values()) == 7 * 2 * WINDOW_S
     assert not node.rejecting()
+
+
+def test_remedy_mentions_the_restart_that_its_option_needs():
+    restart_only = re.compile(rf"`({'|'.join(RESTART_ONLY_SECTIONS)})\.")
+    remedies = [remedy_for(name) for name in PROBLEM_NAMES]
+    needing_restart = [each for each in remedies if restart_only.search(each)]
+    assert needing_restart
+    assert [each for each in needing_restart if "restart" not in each] == []

@@ -46,7 +46,10 @@ class OrdersApi(BaseHTTPRequestHandler):
             status = 401
         else:
             user = self.headers.get_all("Crowd-Issuer"), self.headers.get_all("Crowd-Subject")
-            self.server.orders[self.headers["Crowd-Message-Id"]] = order["item"], *user
+            # Like most APIs, it treats a key that a token has already used as a retry.
+            if (key := self.headers["Idempotency-Key"]) not in self.server.keys:
+                self.server.keys.add(key)
+                self.server.orders[self.headers["Crowd-Message-Id"]] = order["item"], *user
         self.send_response(status)
         self.send_header("Content-Length", "0")
         self.end_headers()
@@ -140,7 +143,7 @@ def run_scenario(directory, token_s, outage_s):
         assert not (alice.problems + bob.problems)["invalid-token"]
 
         api = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", port + 5), OrdersApi))
-        api.provider, api.orders = provider, {}
+        api.provider, api.orders, api.keys = provider, {}, set()
         threading.Thread(target=api.serve_forever, daemon=True).start()
         stack.callback(api.shutdown)
         expected = alice.orders | bob.orders

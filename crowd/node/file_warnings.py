@@ -31,7 +31,6 @@ def startup_warnings(checked: CheckedConfiguration) -> Iterator[str]:
     yield from checked.warnings
     configuration = checked.configuration
     yield from selector_warnings(configuration)
-    yield from _access_log_warnings(configuration.node.access_log)
     for consumer in configuration.consumers:
         if error := error_text_if_library_missing(consumer):
             yield f"consumer {consumer.name}: {error}"
@@ -48,14 +47,14 @@ def startup_warnings(checked: CheckedConfiguration) -> Iterator[str]:
             )
 
 
-def _access_log_warnings(setting: str | None) -> Iterator[str]:
-    """Yield warnings rather than errors, because files are often checked on another machine."""
+def access_log_warnings(setting: str | None, *, is_on_node: bool) -> Iterator[str]:
+    """Warn of an access log that cannot be opened. Its directory may exist only on the node."""
     if setting is None:
         return
     # Unlike those of Path, these functions do not raise PermissionError.
     if os.path.isdir(setting):  # noqa: PTH112
         yield f"node.access_log: {setting} is a directory, so every line is dropped; name a file"
-    elif not os.path.isdir(directory := Path(setting).parent):  # noqa: PTH112
+    elif is_on_node and not os.path.isdir(directory := Path(setting).parent):  # noqa: PTH112
         yield f"node.access_log: the directory {directory} does not exist, so every line is dropped; create it"
 
 

@@ -21,7 +21,12 @@ from crowd.config.url_lists import origins_of
 from crowd.config.value_types import split_address
 from crowd.model.errors import ConfigurationError, UsageError
 from crowd.model.units import format_count
-from crowd.node.file_warnings import all_warnings, secret_warning, unreadable_secret_warning
+from crowd.node.file_warnings import (
+    access_log_warnings,
+    all_warnings,
+    secret_warning,
+    unreadable_secret_warning,
+)
 
 if TYPE_CHECKING:
     import argparse
@@ -128,6 +133,9 @@ def check_file(file: str, node: str | None = None, *, loads_secrets: bool = Fals
     if problems:
         return FileVerdict([], list(dict.fromkeys(problems)), [])
     warnings = dict.fromkeys(warning for each in nodes for warning in all_warnings(each))
+    for each in nodes:
+        setting = each.configuration.node.access_log
+        warnings |= dict.fromkeys(access_log_warnings(setting, is_on_node=loads_secrets))
     return FileVerdict(nodes, [], [*warnings, *_shared_data_dir_warnings(nodes)])
 
 

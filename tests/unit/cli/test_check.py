@@ -241,7 +241,9 @@ def test_empty_token_file_is_an_error_even_without_the_secrets_flag(check):
     ("path", "status"), [(".", 1), ("missing/a.log", 1), ("a.log", 0), ("stdout", 0)]
 )
 def test_access_log_that_cannot_be_opened_gets_a_warning(check, path, status):
-    found, _, err = check(f'[node]\naccess_log = "{path}"\n{ROUTE}{CONSUMER}', "--strict")
+    found, _, err = check(
+        f'[node]\naccess_log = "{path}"\n{ROUTE}{CONSUMER}', "--strict", "--secrets"
+    )
     assert (found, "every line is dropped" in err) == (status, bool(status))
 
 

@@ -36,6 +36,10 @@ URGENT: Final = (
 )  # fmt: skip
 """Alerts that should page an operator, most severe first."""
 
+RELOAD_FAILED: Final = (
+    "the configuration file is invalid or was refused, so the node keeps its previous configuration "
+    "and may fail to restart: the node's log has the reason"
+)
 RELOAD_NEEDS_UPGRADE: Final = (
     "the configuration file is valid, but at the last reload a member was unreachable or too old to "
     "support it, so the node keeps its previous configuration"
@@ -170,9 +174,12 @@ def local_node_alerts(engine: RaftEngine, checks: Mapping[str, tuple[bool, str]]
         title = f"Node {name} failed to reload its configuration file"
         why = file.removeprefix("WARNING: ")
         do, command = "Fix the file, then send the node SIGHUP to reload it", "crowd check FILE"
-        if why.startswith(RELOAD_NEEDS_UPGRADE):
+        if RELOAD_NEEDS_UPGRADE in why:
             do = "Once every member is upgraded and connected, send the node SIGHUP to reload the file"
             command = "crowd status"
+        elif RELOAD_FAILED not in why:  # the file was reloaded, but not all of it applies yet
+            title = f"Node {name} needs a restart for its configuration file"
+            do = "Check the file, then restart the node. Restart one node at a time"
         found.append(Alert(UNCLAIMED, name, title, why, do, command))
     if engine.repairs.corrupt_entry_count or engine.store.corruption_reports:
         title, detail = f"Corrupt data on the disk of node {name}", checks["damage"][1]

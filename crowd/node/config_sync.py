@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from crowd.config.options import CONSUMER, IDEMPOTENCY_LIMITS, KEY_FORMAT
 from crowd.ledger.route_warnings import ConfigWarning, abbreviate_names, config_warnings
 from crowd.model.errors import ConfigurationError, UpgradeRequiredError
-from crowd.node.alerts import RELOAD_NEEDS_UPGRADE
+from crowd.node.alerts import RELOAD_FAILED, RELOAD_NEEDS_UPGRADE
 from crowd.node.config_edits import (
     build_command,
     consumers_in_force,
@@ -40,11 +40,6 @@ CONFIG_SYNC_TIMEOUT_S: Final = 2.0
 """How long a new leader delays delivery until its configuration, proposed twice a second, commits."""
 
 _PROPOSAL: Final = "configuration"
-
-_RELOAD_FAILED: Final = (
-    "the configuration file is invalid or was refused, so the node keeps its previous configuration "
-    "and may fail to restart: the node's log has the reason"
-)
 
 
 class ConfigFileProposer:
@@ -139,7 +134,7 @@ class ConfigFileProposer:
         detail = describe_config_drift(self.configuration, self._engine.ledger, self.lost_variables)
         if reload_failure is UpgradeRequiredError:
             return f"WARNING: {RELOAD_NEEDS_UPGRADE}; {detail}"
-        return f"WARNING: {_RELOAD_FAILED}; {detail}" if reload_failure else detail
+        return f"WARNING: {RELOAD_FAILED}; {detail}" if reload_failure else detail
 
     def describe_overridden_consumers(self) -> str:
         return describe_overridden_consumers(

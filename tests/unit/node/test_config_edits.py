@@ -11,7 +11,7 @@ from twisted.logger import capturedLogs, formatEvent
 from crowd.config.key_format import unquotes_json_ordering_keys
 from crowd.model.command import NO_FILE_HASH, ApplyConfig, UpgradeLogFormat
 from crowd.model.errors import UpgradeRequiredError
-from crowd.node.alerts import local_node_alerts
+from crowd.node.alerts import RELOAD_FAILED, local_node_alerts
 from crowd.node.config_edits import build_command, consumers_in_force
 from crowd.node.config_record import FILE_NAME, FILES_MAX, ConfigRecord
 from tests.unit.ledger.history import History
@@ -321,6 +321,16 @@ def test_valid_file_that_a_member_cannot_support_is_not_reported_as_invalid():
     (alert,) = local_node_alerts(cluster.engines[name], checks)
     assert alert.why.startswith("the configuration file is valid")
     assert alert.do.startswith("Once every member is upgraded and connected, send the node SIGHUP")
+
+
+def test_pending_restart_is_not_reported_as_a_failed_reload():
+    engine = next(iter(ConfiguredCluster().start().sync().engines.values()))
+    pending = "WARNING: restart this node to apply the change of limits.max_body_size"
+    (alert,) = local_node_alerts(engine, {"configuration": (True, pending)})
+    assert "needs a restart" in alert.title
+    both = f"{pending}; WARNING: {RELOAD_FAILED}"
+    (alert,) = local_node_alerts(engine, {"configuration": (True, both)})
+    assert "failed to reload" in alert.title
 
 
 @pytest.mark.parametrize("seed", range(4))

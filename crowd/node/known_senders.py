@@ -14,6 +14,8 @@ Times are monotonic seconds.
 
 from __future__ import annotations
 
+from difflib import get_close_matches
+from itertools import islice
 from math import inf
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -39,6 +41,9 @@ VISIT_S: Final = 60.0
 VISITS_MIN: Final = 3
 """From this visit on, an excluded address is a sender. Visits are at most `EXPIRY_S` apart."""
 
+_COMPARED_MAX: Final = 32
+"""Routes that an unknown path is compared with, in the reactor thread."""
+
 _READ_METHODS: Final = frozenset({"", "GET", "HEAD", "OPTIONS"})
 _WRONG_TARGET: Final = frozenset({problems.NOT_FOUND.name, problems.NOT_ALLOWED.name})
 _WRONG_BODY: Final = frozenset({"unsupported-type", "unsupported-coding", "malformed-body"})
@@ -56,7 +61,6 @@ class KnownSenders:
         self._routes: set[str] = set()
         self._restricted: set[str] = set()
         self._accepted_s: dict[tuple[str, str], float] = {}  # by route and address
-        self._last_restricted_route: dict[str, str] = {}  # by address
         self._probed_s: dict[str, float] = {}  # by address
         self._visits: dict[tuple[str, str], tuple[int, float]] = {}  # count, start of the last
 
@@ -69,8 +73,6 @@ class KnownSenders:
 
     def record_success(self, route: str, client: str, now_s: float) -> None:
         _remember(self._accepted_s, (route, client), now_s)
-        if route in self._restricted:
-            _remember(self._last_restricted_route, client, route)
 
     def attribute(self, noise: RejectedRequest, now_s: float) -> str | None:
         """Record a rejection that looks like noise; return the route whose sender it hit, if any."""
@@ -82,8 +84,17 @@ class KnownSenders:
                 _remember(self._probed_s, client, now_s)
             return None
         if route == NO_ROUTE and problem in _WRONG_TARGET:
-            route = self._last_restricted_route.get(client, NO_ROUTE)
+            route = self._intended_route(noise)
         return route if route in self._routes and self._is_sender(route, noise, now_s) else None
+
+    def _intended_route(self, noise: RejectedRequest) -> str:
+        """Return the client's route that is most like the unknown path, or `NO_ROUTE`.
+
+        Open routes do not count, because spam that they accept comes from scanners too.
+        """
+        used = (each for each in self._restricted if (each, noise.client) in self._accepted_s)
+        closest = get_close_matches(noise.path, list(islice(used, _COMPARED_MAX)), 1, cutoff=0)
+        return closest[0] if closest else NO_ROUTE
 
     def _is_sender(self, route: str, noise: RejectedRequest, now_s: float) -> bool:
         client, problem = noise.client, noise.problem

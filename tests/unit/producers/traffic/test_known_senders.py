@@ -34,6 +34,7 @@ def problems_after(node, target, *headers, **options):
     [
         (b"/leads", b"POST", {"/leads": "no-credential"}),
         (b"/laeds", b"POST", {"/leads": "unknown-route"}),
+        (b"/v2/office", b"POST", {"/office": "unknown-route"}),
         (b"/leads", b"PROPFIND", {"/leads": "method-not-allowed"}),
         (b"/contact", b"POST", {"/contact": "unsupported-type"}),
     ],

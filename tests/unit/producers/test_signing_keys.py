@@ -95,7 +95,9 @@ def test_cached_keys_survive_a_restart_during_an_outage(tmp_path):
 
 
 @pytest.mark.usefixtures("node")
-@pytest.mark.parametrize("first_line", [b"%d" % (time.time() - STALE_MAX_S), b"damaged"])
+@pytest.mark.parametrize(
+    "first_line", [b"%d" % (time.time() - STALE_MAX_S), b"damaged"], ids=["stale", "damaged"]
+)
 def test_stale_or_damaged_file_is_not_used(tmp_path, first_line):
     (file,) = (tmp_path / "jwks").iterdir()
     file.write_bytes(first_line + b"\n" + json.dumps(key_set(KEY)).encode())

@@ -209,6 +209,8 @@ class DeliveryPipeline:
         old = self.definition
         is_same = (definition.batch is None) == (old.batch is None)
         is_same = is_same and definition.order == old.order
+        # The keys of queued messages also depend on `key_format` and the type of destination.
+        is_same = is_same and _scheduler_settings(definition).order == self.scheduler.settings.order
         is_same = is_same and message_filter_of(definition) == message_filter_of(old)
         starts_blocking = definition.on_dead == "hold" and old.on_dead != "hold"
         return is_same and not (starts_blocking and self.scheduler.settings.order.is_ordered)

@@ -71,12 +71,15 @@ def preview_delivery(
 
 
 def _order_note(consumer: ConsumerDefinition, message: Message) -> str:
-    order = OrderingKeyExtractor.from_text(consumer.order)
+    order = OrderingKeyExtractor.from_definition(consumer)
     try:
         is_absent = order.key_depends_on_content and order.read_key(message) is None
     except UnreadableBodyError as error:
         return f"cannot evaluate {consumer.order}: {error}"
-    return f"{consumer.order} is absent" if is_absent else ""
+    if not is_absent:
+        return ""
+    is_null = replace(order, key_format=None).read_key(message) is not None
+    return f"{consumer.order} is {'null' if is_null else 'absent'}"
 
 
 def _encode_record(

@@ -11,7 +11,6 @@ from urllib.parse import unquote_to_bytes
 import msgspec
 
 from crowd.config import options
-from crowd.config.key_format import unquotes_json_ordering_keys
 from crowd.delivery.formats.cloudevents import EVENT_CONVERTER_BY_FORM
 from crowd.delivery.scheduling.order import ALL, OrderingKeyExtractor
 from crowd.http.client.request import to_origin_form
@@ -68,8 +67,7 @@ def combine_repeated_headers(headers: Iterable[tuple[str, str]]) -> dict[str, st
 class QueueRecordEncoder:
     def __init__(self, definition: ConsumerDefinition) -> None:
         """Set up a consumer's record encoding; raise ValueError if its ``order`` is invalid."""
-        self._order = OrderingKeyExtractor.from_text(definition.order)
-        self._has_text_keys = unquotes_json_ordering_keys(definition)
+        self._order = OrderingKeyExtractor.from_definition(definition)
         self._passed_headers = {
             name.lower().encode() for name in options.PASS_HEADERS.value_or_default(definition)
         } - _HEADERS_SENT_AS_ATTRIBUTES
@@ -77,8 +75,6 @@ class QueueRecordEncoder:
 
     def encode(self, message: Message, metadata: DeliveryMetadata) -> QueueRecord:
         key = ALL if self._order.by == "all" else self._order.unhashed_ordering_key(message)
-        if self._has_text_keys and key and key.startswith(b'"'):
-            key = msgspec.json.decode(key, type=str).encode()
         attributes = _request_metadata_headers(message)
         passed = self._passed_headers
         if self._to_event is not None:

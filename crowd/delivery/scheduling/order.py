@@ -9,10 +9,12 @@ from __future__ import annotations
 from collections import deque
 from hashlib import blake2b
 from heapq import heapify, heappop, heappush
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 
+from crowd.config.destinations import destination_of
+from crowd.config.key_format import unquotes_json_ordering_keys
 from crowd.delivery.scheduling.retry_state import dead_letter_number
 from crowd.model.selector import MessageFieldSelector, MessageView, UnreadableBodyError
 
@@ -20,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Container, Iterator
 
     from crowd.delivery.scheduling.retry_state import PendingMessage
+    from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import Message, Position, SkippedOrErasedMessages
 
 KEY_BYTES: Final = 16
@@ -41,10 +44,27 @@ class OrderingKeyExtractor(msgspec.Struct, frozen=True):
 
     `by` is ``none``, ``all`` (one key for all messages), ``path``, or the part of the request that
     has the key, such as ``header``. `argument` is then the name in that part, such as ``x-user``.
+
+    `key_format` is set if a JSON value becomes the key of a record in a queue or table. The ordering
+    key is then the record's key, because a compacted topic keeps only the last record of each key:
+    ``1`` and ``"1"`` must be ordered if they share a key, and unrelated messages must not share
+    ``null``.
     """
 
     by: str = "none"
     argument: str = ""
+    key_format: Literal["text", "json"] | None = None
+
+    @classmethod
+    def from_definition(cls, definition: ConsumerDefinition) -> OrderingKeyExtractor:
+        """Return a consumer's extractor; raise ValueError if its `order` is invalid."""
+        order = cls.from_text(definition.order)
+        if unquotes_json_ordering_keys(definition):
+            return cls(order.by, order.argument, "text")
+        reads_json = MessageFieldSelector(order.by, order.argument).reads_json
+        if reads_json and destination_of(definition.url) is not None:
+            return cls(order.by, order.argument, "json")
+        return order
 
     @classmethod
     def from_text(cls, text: str) -> OrderingKeyExtractor:
@@ -111,8 +131,16 @@ class OrderingKeyExtractor(msgspec.Struct, frozen=True):
             raw = _select_from_undecoded_body(message, selector)
             if raw is None:
                 raise
+        return self._key_from_json(raw) if raw else None
+
+    def _key_from_json(self, raw: bytes) -> bytes | None:
         try:
-            return raw and msgspec.json.encode(msgspec.json.decode(raw), order="deterministic")
+            value = msgspec.json.decode(raw)
+            if value is None and self.key_format is not None:
+                return None
+            if type(value) is str and self.key_format == "text":
+                return value.encode()
+            return msgspec.json.encode(value, order="deterministic")
         except (ValueError, RecursionError):
             raise UnreadableBodyError("the value is out of range, or nested too deeply") from None
 

@@ -43,7 +43,7 @@ class SchedulerSettings(msgspec.Struct, frozen=True):
     @classmethod
     def from_definition(cls, definition: ConsumerDefinition) -> SchedulerSettings:
         """Return a definition's settings; raise ValueError if its order is invalid."""
-        order, batch = OrderingKeyExtractor.from_text(definition.order), definition.batch
+        order, batch = OrderingKeyExtractor.from_definition(definition), definition.batch
         if batch is not None and order.by == "all":
             batch = replace(batch, count=1)
         return cls(

@@ -130,3 +130,28 @@ def test_content_error_in_a_partly_accepted_batch_is_final(error, count):
     table.cluster.accept(b"good", b"bad")
     table.node.pass_s(0.5)
     assert len(table.dead_letters) == count
+
+
+def test_messages_that_share_a_record_key_after_a_change_of_key_format_keep_their_order():
+    old, new, other = b'{"k": 1}', b'{"k": "1"}', b'{"k": 2}'
+    definition = consumer("c", retry=RETRY, answers=ResponseStatusRules(), order="json:/k")
+    cluster, rejected, stored = Cluster(definition), {old}, []
+
+    def produce(_name, message, _metadata):
+        if message.body in rejected:
+            return REFUSED
+        stored.append(message.body)
+        return OK
+
+    node = Node(cluster, respond=produce)
+    node.dispatcher.start_delivering()
+    cluster.accept(old)
+    node.pass_s(2)
+    cluster.define(replace(definition, options=(("key_format", '"text"'),)))
+    cluster.accept(new, other)
+    node.pass_s(0.1)
+    assert not node.dispatcher.failures
+    node.pass_s(10)
+    rejected.clear()
+    node.pass_s(60, 0.1)
+    assert stored == [other, old, new]

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from crowd.config.loader import from_text
 from crowd.delivery.destinations.record import QueueRecordEncoder
 from crowd.delivery.scheduling.outcome import CONFIRMED, Outcome, describe_result, outcome_of
+from crowd.delivery.scheduling.settings import SchedulerSettings
 from crowd.delivery.sender_factory import create_sender
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.command import ApplyConfig
@@ -143,3 +144,36 @@ def test_event_attributes_are_not_percent_encoded():
     found = dict(encoder.encode(message, DeliveryMetadata("a-7", 7, 1)).headers)
     for name in ("source", "subject"):
         assert found[f"ce-{name}"].encode("latin-1").decode() == event[name]
+
+
+def record_and_ordering_keys(definition, value):
+    message = replace(MESSAGE, body=b'{"k": %b}' % value)
+    record = QueueRecordEncoder(definition).encode(message, DeliveryMetadata("a-7", 7, 1))
+    return record.key, SchedulerSettings.from_definition(definition).order.ordering_key_of(message)
+
+
+each_key_format = pytest.mark.parametrize("key_format", ["text", "json"])
+
+
+@each_key_format
+@pytest.mark.parametrize("url", ["kafka://k1", "amqp://r1", "postgresql://p1/db"])
+def test_json_null_is_no_key(url, key_format):
+    definition = replace(consumer(f"order = 'json:/k'\nkey_format = '{key_format}'"), url=url)
+    assert record_and_ordering_keys(definition, b"null") == (None, None)
+    assert record_and_ordering_keys(definition, b'"null"')[0].strip(b'"') == b"null"
+
+
+@each_key_format
+def test_messages_are_ordered_exactly_if_their_records_share_a_key(key_format):
+    definition = consumer(f"order = 'json:/k'\nkey_format = '{key_format}'")
+    values = [b"1", b'"1"', b"true", b'"true"', b"[1]", b'"[1]"', b'""', b'"a"', rb'"\"a\""']
+    pairs = {record_and_ordering_keys(definition, value) for value in values}
+    record_keys, ordering_keys = map(set, zip(*pairs, strict=True))
+    assert len(pairs) == len(record_keys) == len(ordering_keys)
+    assert len(pairs) == (6 if key_format == "text" else 9)
+
+
+def test_http_consumer_orders_by_the_json_value_including_null():
+    definition = consumer("order = 'json:/k'", "url = 'http://127.0.0.1:1'")
+    keys = {record_and_ordering_keys(definition, each)[1] for each in (b"1", b'"1"', b"null")}
+    assert len(keys - {None}) == 3

@@ -153,10 +153,13 @@ class Consumer:
             retry_after_s = 0.3 + 2.0 * rng.random() if rng.random() < 0.15 else None
             return [ConsumerResponse(503, retry_after_s)] * count, took_s
         status = self._status_for_all(mode)
-        if status:
-            return [ConsumerResponse(status, is_isolated=mode == "degraded")] * count, took_s
-        responses = [self._response_for(position, mode) for position in request.positions]
         batch = request.definition.batch
+        if status:
+            responses = [ConsumerResponse(status, is_isolated=mode == "degraded")] * count
+            if mode == "alike" and batch is not None and batch.form == "bulk":
+                responses = [ConsumerResponse(status) for _ in range(count)]  # one for each item
+            return responses, took_s
+        responses = [self._response_for(position, mode) for position in request.positions]
         if batch is None or batch.form != "bulk":
             worst = next((response for response in responses if response is not OK), OK)
             responses = [worst] * count

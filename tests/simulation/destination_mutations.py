@@ -6,6 +6,10 @@ from tests.simulation.mutation import Mutation
 
 OUTCOME = "crowd/delivery/scheduling/outcome.py"
 TESTS = "tests/unit/delivery/test_destination_errors.py"
+ORDER = "crowd/delivery/scheduling/order.py"
+FEEDBACK = "crowd/delivery/scheduling/feedback.py"
+RECORD_TESTS = "tests/unit/delivery/destinations/test_record.py"
+BATCH_TESTS = "tests/unit/delivery/scheduling/test_batch_scheduler.py"
 
 DESTINATIONS = (
     Mutation(
@@ -35,5 +39,32 @@ DESTINATIONS = (
         "destination batch is not split", "a rejected row does not delay its batch", OUTCOME,
         "        return result.kind in _EQUIVALENT_STATUS\n", "        return False\n",
         test=f"{TESTS}::test_batch_is_split_until_the_rejected_row_is_alone",
+    ),
+    Mutation(
+        "record key is null", "unrelated messages do not share the key null", ORDER,
+        "if value is None and self.key_format is not None:", "if False:",
+        test=f"{RECORD_TESTS}::test_json_null_is_no_key",
+    ),
+    Mutation(
+        "record key is not the ordering key", "records with the same key are in order",
+        "crowd/delivery/scheduling/settings.py",
+        "OrderingKeyExtractor.from_definition(definition)", "OrderingKeyExtractor.from_text(definition.order)",
+        test=f"{RECORD_TESTS}::test_messages_are_ordered_exactly_if_their_records_share_a_key",
+    ),
+    Mutation(
+        "record key format changes in place", "a new key format applies to queued messages",
+        "crowd/delivery/pipeline.py",
+        "_scheduler_settings(definition).order == self.scheduler.settings.order", "True",
+        test=f"{TESTS}::test_messages_that_share_a_record_key_after_a_change_of_key_format_keep_their_order",
+    ),
+    Mutation(
+        "batch items count as one", "ten rejected messages of one batch open the breaker", FEEDBACK,
+        "(rejected, len(rejected))", "(rejected, 0)",
+        test=f"{BATCH_TESTS}::test_ten_rejected_items_of_one_batch_open_the_breaker",
+    ),
+    Mutation(
+        "batch retries count as one", "a batch that keeps failing opens the breaker", FEEDBACK,
+        "(list(failed), 1)", "(list(failed), 0)",
+        test=f"{BATCH_TESTS}::test_unsplit_batch_opens_the_breaker_at_its_tenth_failure",
     ),
 )  # fmt: skip

@@ -8,7 +8,12 @@ from __future__ import annotations
 
 from collections import deque
 
-from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
+from crowd.delivery.scheduling.outcome import (
+    AttemptFailure,
+    ConsumerResponse,
+    has_one_response_for_whole_batch,
+    is_response_from_consumer_itself,
+)
 from crowd.http.client.failure import FailureKind
 from crowd.model.units import parse_rate_per_s
 from tests.simulation.check import Check
@@ -323,6 +328,8 @@ class BreakerIsCorrect(Check):
             if is_new_evidence or counts_every_failure(pipeline.definition):
                 history.new.add(request.position)
             history.failed[request.position] = history.failed.get(request.position, 0) + 1
+            if not counts_every_failure(pipeline.definition):
+                self._count_rejected_items(history, request, responses)
             history.together.update(request.positions)
             if request.started_s < history.delivered_s:  # it failed while another was delivered
                 history.poison_positions.update(request.positions)
@@ -338,6 +345,17 @@ class BreakerIsCorrect(Check):
                 False,
                 False,
             )
+
+    def _count_rejected_items(self, history, request, responses):
+        """Count the other messages of a batch that each got their own error."""
+        if has_one_response_for_whole_batch(responses):
+            return
+        for (_, metadata), response in zip(request.items[1:], responses[1:], strict=True):
+            if is_response_from_consumer_itself(response):
+                position = metadata.position
+                history.failed[position] = history.failed.get(position, 0) + 1
+                if metadata.attempt == 1 and is_response_from_consumer_itself(responses[0]):
+                    history.new.add(position)
 
     def _pause(self, history):
         history.pauses += 1

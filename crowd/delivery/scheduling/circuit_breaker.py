@@ -26,6 +26,8 @@ from collections import deque
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from crowd.model.definition import BreakerSettings
     from crowd.model.message import Position
 
@@ -160,6 +162,20 @@ class CircuitBreaker:
             self.since_s = self._closed_s = now_s
             self._delivered_at_close = self.delivered
         return was_open
+
+    def record_failed_batch_members(self, positions: Sequence[Position], count_max: int) -> None:
+        """Count up to `count_max` more messages of a failed batch, before `record_failure`.
+
+        A configured threshold counts requests instead.
+        """
+        if self.is_open or self.has_custom_threshold:
+            return
+        new = [position for position in positions if position not in self._failed][:count_max]
+        self._failed.update(new)
+        self._streak += len(new)
+
+    def has_failed_since_delivery(self, position: Position) -> bool:
+        return position in self._failed
 
     def record_failure(
         self, position: Position, now_s: float, reason: str, retry_after_s: float | None = None,

@@ -10,12 +10,14 @@ from crowd.delivery.scheduling.outcome import (
     AttemptFailure,
     Outcome,
     describe_result,
+    has_one_response_for_whole_batch,
     http_status_or_equivalent,
     is_consumer_wide_failure,
     is_overload,
     is_response_from_consumer_itself,
     is_sender_side_failure,
     is_throttling,
+    may_be_caused_by_one_message,
 )
 from crowd.delivery.scheduling.retry_state import is_pseudo_position
 from crowd.http.client.failure import FailureKind
@@ -141,13 +143,15 @@ class AttemptFeedback:
         self, results: Sequence[AttemptResult], outcomes: Sequence[Outcome],
         flight: InFlightAttempt, now_s: float, others_in_flight: int,
     ) -> None:  # fmt: skip
-        """Report the batch request `flight` as one result, given those of its messages.
+        """Report the batch request `flight`, given the results of its messages.
 
         Any delivery makes it a success. Otherwise a result that opens the breaker takes precedence.
         `others_in_flight` is the number of requests that are still running.
         """
         if Outcome.DELIVERED not in outcomes:
             index = outcomes.index(Outcome.HOLD) if Outcome.HOLD in outcomes else 0
+            if all(outcome is Outcome.RETRY for outcome in outcomes):
+                self._count_other_batch_members(results, flight)
             self.record_failure(results[index], outcomes[index], flight, now_s)
             return
         self.record_success(now_s)
@@ -158,6 +162,32 @@ class AttemptFeedback:
             self.limiter.record_overload(now_s, flight.started_s, throttled=throttled)
         else:
             self.limiter.record_success(now_s, flight.started_s, others_in_flight)
+
+    def _count_other_batch_members(
+        self, results: Sequence[AttemptResult], flight: InFlightAttempt
+    ) -> None:
+        """Count a failed batch's messages after the first, which `record_failure` counts.
+
+        Otherwise a batch that is retried unchanged would count as one message forever. Each message
+        with its own error from the consumer counts at once. A shared result, such as 503, counts for
+        one more message per retry, unless bisection is about to separate the messages.
+        """
+        first, breaker = results[0], self.breaker
+        if is_sender_side_failure(first) or first.is_isolated or is_consumer_wide_failure(first):
+            return
+        failed = {
+            message.position: result
+            for message, result in zip(flight.other_messages, results[1:], strict=True)
+            if not (message.own_failures or is_sender_side_failure(result))
+        }
+        if not has_one_response_for_whole_batch(results):
+            rejected = [p for p, each in failed.items() if is_response_from_consumer_itself(each)]
+            breaker.record_failed_batch_members(rejected, len(rejected))
+        elif may_be_caused_by_one_message(first):
+            return
+        is_repeat = breaker.has_failed_since_delivery(flight.message.position)
+        if is_repeat and not self._queue.is_head_of_line_blocked:  # else the first message counts
+            breaker.record_failed_batch_members(list(failed), 1)
 
     def _classify_failed_probe(self, result: AttemptResult) -> ProbeFailureCause:
         if is_consumer_wide_failure(result):

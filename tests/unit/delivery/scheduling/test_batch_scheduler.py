@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, rule
@@ -363,3 +364,43 @@ class BatchMachine(PlanMachine):
 
 TestBatchPlan = BatchMachine.TestCase
 TestBatchPlan.settings = settings(max_examples=100, stateful_step_count=60, deadline=None)
+
+
+def failed_requests_until_open(count, respond, **options):
+    """Fail one batch of `count` messages up to 20 times; return when the breaker opened, or None."""
+    batch = BatchLimits("bulk", 100, 1_000, 0)
+    scheduler = make_scheduler(batch=batch, overrides=OutcomesByStatus(), **options)
+    scheduler.enqueue_messages(positions(1, count))
+    for number in range(1, 21):
+        now_s = number * 1_000.0
+        gathered(scheduler, now_s)
+        members = sent(scheduler, now_s)
+        assert len(members) == count
+        scheduler.complete_batch(members[0], respond(count), now_s, 0.5)
+        assert not scheduler.uncommitted.dead
+        if scheduler.breaker.is_open:
+            return number
+    return None
+
+
+def each_item(status):
+    return lambda count: [ConsumerResponse(status) for _ in range(count)]
+
+
+@pytest.mark.parametrize(("count", "requests"), [(9, None), (10, 1), (30, 1)])
+@pytest.mark.parametrize("status", [400, 403, 500])
+def test_ten_rejected_items_of_one_batch_open_the_breaker(status, count, requests):
+    assert failed_requests_until_open(count, each_item(status)) == requests
+
+
+@pytest.mark.parametrize(("count", "requests"), [(9, None), (30, 10)])
+@pytest.mark.parametrize(
+    "respond",
+    [each_item(429), lambda n: [ConsumerResponse(503)] * n, lambda n: [ConsumerResponse(401)] * n],
+)
+def test_unsplit_batch_opens_the_breaker_at_its_tenth_failure(respond, count, requests):
+    assert failed_requests_until_open(count, respond) == requests
+
+
+def test_configured_breaker_threshold_counts_requests_rather_than_items():
+    assert failed_requests_until_open(30, each_item(400), breaker=BreakerDefinition(3)) == 3

@@ -88,12 +88,12 @@ class KnownSenders:
         return route if route in self._routes and self._is_sender(route, noise, now_s) else None
 
     def _intended_route(self, noise: RejectedRequest) -> str:
-        """Return the client's route that is most like the unknown path, or `NO_ROUTE`.
+        """Return the client's route that resembles the unknown path, or `NO_ROUTE` if none does.
 
         Open routes do not count, because spam that they accept comes from scanners too.
         """
         used = (each for each in self._restricted if (each, noise.client) in self._accepted_s)
-        closest = get_close_matches(noise.path, list(islice(used, _COMPARED_MAX)), 1, cutoff=0)
+        closest = get_close_matches(noise.path, list(islice(used, _COMPARED_MAX)), 1)
         return closest[0] if closest else NO_ROUTE
 
     def _is_sender(self, route: str, noise: RejectedRequest, now_s: float) -> bool:

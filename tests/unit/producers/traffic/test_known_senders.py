@@ -35,6 +35,7 @@ def problems_after(node, target, *headers, **options):
         (b"/leads", b"POST", {"/leads": "no-credential"}),
         (b"/laeds", b"POST", {"/leads": "unknown-route"}),
         (b"/v2/office", b"POST", {"/office": "unknown-route"}),
+        (b"/wp-login.php", b"POST", {}),
         (b"/leads", b"PROPFIND", {"/leads": "method-not-allowed"}),
         (b"/contact", b"POST", {"/contact": "unsupported-type"}),
     ],

@@ -145,7 +145,7 @@ def _redacting_decoder(policy: AdmissionPolicy, view: MessageView) -> Callable[[
 
 def _is_credential(header_name: bytes) -> bool:
     name = header_name.decode("latin-1").lower()
-    return name != "idempotency-key" and is_credential_header(name)
+    return name not in {"idempotency-key", "crowd-key"} and is_credential_header(name)
 
 
 def _describe_preview(preview: DeliveryPreview, to_text: Callable[[bytes], str]) -> JsonObject:
@@ -159,6 +159,7 @@ def _describe_preview(preview: DeliveryPreview, to_text: Callable[[bytes], str])
         "ordering_key": None if preview.ordering_key is None else to_text(preview.ordering_key),
         "unordered_because": preview.order_note or None,
         "request_line": to_text(preview.request_line) or None,
+        "properties": {name.decode(): to_text(value) for name, value in preview.properties},
         "headers": [
             [name.decode("latin-1"), to_text(REDACTED if _is_credential(name) else value)]
             for name, value in preview.headers
@@ -204,6 +205,8 @@ def _format_consumer(consumer: JsonObject) -> Iterator[str]:
         yield f"{heading}: {consumer['reason']}"
         return
     yield f"{heading} this {'request' if consumer['request_line'] else 'record'} at {consumer['url']}"
+    for name, value in consumer["properties"].items():
+        yield f"  {name}: {value}"
     if consumer["ordering_key"] is not None:
         yield f"  ordering key: {consumer['ordering_key']}"
     if consumer["unordered_because"]:

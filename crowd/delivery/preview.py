@@ -16,6 +16,7 @@ from crowd.config.destinations import destination_of
 from crowd.config.value_types import is_secret_reference
 from crowd.credentials.signing import Secret, SymmetricKey
 from crowd.delivery.destinations.record import QueueRecordEncoder
+from crowd.delivery.destinations.record_preview import preview_record
 from crowd.delivery.formats.conversion import convert_body
 from crowd.delivery.formats.encoder import RequestEncoder
 from crowd.delivery.scheduling.order import OrderingKeyExtractor
@@ -35,8 +36,8 @@ REDACTED: Final = b"[redacted]"
 class DeliveryPreview(msgspec.Struct, frozen=True):
     """What a consumer would receive, or the `reason` why it would receive nothing.
 
-    `request_line` is empty for a record of a queue or table. `order_note` says why an ordered
-    consumer has no `ordering_key` for the message.
+    `request_line` is empty for a record of a queue or table, and only a record has `properties`, such
+    as its topic. `order_note` says why an ordered consumer has no `ordering_key` for the message.
     """
 
     result: Literal["delivered", "filtered", "dead"]
@@ -44,6 +45,7 @@ class DeliveryPreview(msgspec.Struct, frozen=True):
     ordering_key: bytes | None = None
     order_note: str = ""
     request_line: bytes = b""
+    properties: Headers = ()
     headers: Headers = ()
     body: bytes = b""
 
@@ -86,11 +88,14 @@ def _encode_record(
     consumer: ConsumerDefinition, message: Message, metadata: DeliveryMetadata
 ) -> DeliveryPreview:
     record = QueueRecordEncoder(consumer).encode(message, metadata)
-    headers = (
-        *((name.encode("latin-1"), value.encode("latin-1")) for name, value in record.headers),
-        *((name.encode(), value.encode()) for name, value in record.attributes),
+    properties, headers = preview_record(consumer, record)
+    return DeliveryPreview(
+        "delivered",
+        ordering_key=record.key,
+        properties=properties,
+        headers=headers,
+        body=record.body,
     )
-    return DeliveryPreview("delivered", ordering_key=record.key, headers=headers, body=record.body)
 
 
 def _encode_request(

@@ -173,3 +173,48 @@ def test_subject_and_client_stand_in_for_a_token_and_an_address(tmp_path, capsys
     assert "The token is missing" in capsys.readouterr().out
     assert main([*command, "--client", "10.0.0.1", "--subject", "alice"]) == 0
     assert "Crowd-Subject: alice" in capsys.readouterr().out
+
+
+RECORD_FILE = """
+[node]
+directory = "data"
+
+[[route]]
+path = "/leads"
+
+[[consumer]]
+name = "records"
+order = "json:/shop"
+"""
+KAFKA = "url = 'kafka://127.0.0.1:1'\nkafka.topic = 'leads'\nformat = 'cloudevents-binary'"
+
+
+def preview_record(tmp_path, capsys, destination, body):
+    file = tmp_path / "node.toml"
+    file.write_text(RECORD_FILE + destination)
+    assert main(["test", str(file), "/leads", *JSON, "-d", body]) == 0
+    return capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("destination", "lines"),
+    [
+        (KAFKA, ["topic: leads", "> ce_id: ", "> crowd-message-id: ", "> crowd-position: 1",
+                 "> content-type: application/json"]),
+        ("url = 'amqp://127.0.0.1:1'\namqp.queue = 'leads'\nformat = 'cloudevents-binary'\nauth = { user = 'a', password = 'env:P' }",
+         ["queue: leads", "message_id: ", "content_type: application/json", "> cloudEvents_id: ",
+          "> crowd-key: berlin"]),
+        ("url = 'sqs://eu-central-1/123456789012/leads.fifo'",
+         ["queue: leads.fifo", "MessageGroupId: berlin", "> crowd-message-id: "]),
+        ("url = 'postgresql://127.0.0.1:1/db'\npostgresql.table = 'leads'\nauth = { user = 'a', password = 'env:P' }",
+         ["table: leads", "position: 1", "> content-type: application/json"]),
+    ],
+)  # fmt: skip
+def test_record_is_shown_as_its_destination_receives_it(tmp_path, capsys, destination, lines):
+    output = preview_record(tmp_path, capsys, destination, '{"shop": "berlin"}')
+    assert [line for line in lines if f"\n  {line}" not in output] == []
+
+
+def test_null_is_reported_as_no_key(tmp_path, capsys):
+    output = preview_record(tmp_path, capsys, KAFKA, '{"shop": null}')
+    assert "  no ordering key: json:/shop is null\n" in output

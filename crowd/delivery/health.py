@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
 
+from crowd.delivery.formats.elasticsearch import NEEDS_CREATE, is_index_unwritable
 from crowd.delivery.scheduling.outcome import ConsumerResponse, is_auth_or_routing_error
 from crowd.http.client.failure import FailureKind
 
@@ -36,6 +37,14 @@ _LOOP: Final = "misplaced", "Check that the `url` of {name} does not point to cr
 _THROTTLED: Final = (
     "asked_to_wait",
     "No action is needed unless the throttling persists; then scale up {name} or lower its `rate`",
+)
+_DATA_STREAM: Final = (
+    "misplaced",
+    'Set `elasticsearch.action = "create"` for {name}. If the option is not set, crowd switches automatically',
+)
+_UNWRITABLE_INDEX: Final = (
+    "misplaced",
+    "Open the index of {name} or remove its write block, which a full disk can cause" + _AUTO_RETRY,
 )
 _REJECTED: Final = (
     "refused",
@@ -71,14 +80,21 @@ _FAILURE_CAUSES: Final = {
         "Check the permissions, partitions or bindings of {name}" + _AUTO_RETRY,
     ),
     FailureKind.REFUSED: _REJECTED,
-    FailureKind.BUSY: _THROTTLED,
+    FailureKind.BUSY: (
+        "asked_to_wait",
+        "If this persists, check the quotas, replicas, memory and disk space of {name}, or lower its `rate`",
+    ),
 }
 
 
 def failure_cause_and_advice(result: AttemptResult, consumer_name: str) -> tuple[str, str]:
     """Return a failed attempt's cause, such as "unreachable", and advice for the operator."""
-    if not isinstance(result, ConsumerResponse):
+    if result == NEEDS_CREATE:
+        cause, advice = _DATA_STREAM
+    elif not isinstance(result, ConsumerResponse):
         cause, advice = _FAILURE_CAUSES.get(result.kind, FAILING)
+    elif is_index_unwritable(result):
+        cause, advice = _UNWRITABLE_INDEX
     elif result.status == 508:
         cause, advice = _LOOP
     elif result.status in {401, 403, 407}:

@@ -54,12 +54,27 @@ def explain_why_pending(
         why = f"{name} {pipeline.stats.last_problem}"
         return WaitReason("definition", why, f"Correct {name} in the configuration file")
     if scheduler.is_in_flight(message.queue_position):
-        return WaitReason("under_way", f"in flight; {name} has not responded yet", NO_ACTION, 0.0)
+        return _in_flight_wait_reason(pipeline, message, now_s)
     if scheduler.breaker.is_open:
         return _open_breaker_wait_reason(pipeline, now_s)
     return _message_specific_wait_reason(
         pipeline, message, message_ids, now_s
     ) or _backlog_wait_reason(pipeline, consumer, message.position, now_s)
+
+
+def _in_flight_wait_reason(
+    pipeline: DeliveryPipeline, message: MessageWithAttempts, now_s: float
+) -> WaitReason:
+    """Include the earlier failure: a probe or retry that is slow to fail is usually in flight."""
+    name = pipeline.definition.name
+    why = f"in flight; {name} has not responded yet"
+    if pipeline.scheduler.breaker.is_open:
+        earlier = _open_breaker_wait_reason(pipeline, now_s)
+        return WaitReason("under_way", f"{why}, and {earlier.why}", earlier.do, 0.0)
+    if message.attempts and not message.attempts[-1].is_delivered:
+        earlier = _retry_wait_reason(name, message, 0.0)
+        return WaitReason("under_way", f"{why}, and the previous {earlier.why}", earlier.do, 0.0)
+    return WaitReason("under_way", why, NO_ACTION, 0.0)
 
 
 def _open_breaker_wait_reason(pipeline: DeliveryPipeline, now_s: float) -> WaitReason:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from crowd.admin.api.routing import json_response, route
+from crowd.delivery.scheduling.outcome import DETAILS_WITHHELD
 from crowd.http.server.problems import MESSAGE_GONE, UNKNOWN_MESSAGE, problem_reply
 
 if TYPE_CHECKING:
@@ -50,6 +51,8 @@ def _with_full_error_texts(consumer: dict[str, Any]) -> dict[str, Any]:
         attempts.append(
             attempt | {"answer": attempt["said"], "said": ""} if is_failure else attempt
         )
+    # An open circuit breaker may cite the failure of another message.
+    why = why.replace(DETAILS_WITHHELD, "`crowd status` shows the full error")
     return consumer | {"why": why, "last": attempts[::-1]}
 
 

@@ -198,6 +198,7 @@ def watch_replay_progress(endpoints: Sequence[AdminEndpoint], name: str, count: 
     """Show the progress of a replay of `count` messages across leader changes; return 0 on success."""
     can_overwrite, printed_s, seen_s = can_redraw(sys.stderr), 0.0, time.monotonic()
     endpoint: AdminEndpoint | None = None
+    started_s = seen_s
     while True:
         replay, problem = None, "the replay was not found; check that the cluster has a leader"
         try:
@@ -221,9 +222,14 @@ def watch_replay_progress(endpoints: Sequence[AdminEndpoint], name: str, count: 
             seen_s = now_s
             if replay["state"] == "done" and replay["dead"]:
                 return _report_replay_result(name, dead_letters=replay["dead"])
+            # A line that stays in the output must not make a short replay look as if it sent nothing.
+            has_progress = replay["left"] < replay["messages"]
             if can_overwrite:
                 print(CLEAR_LINE + format_progress(replay), end="", file=sys.stderr, flush=True)
-            elif now_s - printed_s >= PROGRESS_INTERVAL_S:
+            elif (
+                now_s - (printed_s if has_progress else max(printed_s, started_s))
+                >= PROGRESS_INTERVAL_S
+            ):
                 printed_s = now_s
                 print_error(format_progress(replay))
         elif now_s - seen_s > UNREACHABLE_S:

@@ -77,8 +77,10 @@ def _format_accepted_time_and_route(explanation: JsonObject) -> str:
     route = "an unknown route" if explanation["route"] is None else f"route {explanation['route']}"
     if accepted is None:
         return f"accepted on {route} at an unknown time"
-    by = accepted["by"] or "an unknown node"
-    text = f"accepted {format_time(accepted['at_us'])} by {by}, on {route}"
+    by = (
+        f" by {accepted['by']}" if accepted["by"] else ""
+    )  # not kept for old sessions or relocations
+    text = f"accepted {format_time(accepted['at_us'])}{by}, on {route}"
     if "target" not in accepted:
         return text
     request = to_printable_line(f"{accepted['method']} {accepted['target']}")

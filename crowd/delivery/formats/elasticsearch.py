@@ -35,6 +35,12 @@ NEEDS_CREATE: Final = AttemptFailure(
 )
 """The result of an ``index`` action for a data stream. The message is not at fault."""
 
+_UNWRITABLE_INDEX_ERRORS: Final = (
+    b"index_closed_exception",
+    b"cluster_block_exception",
+    b"] blocked by: [",  # the reason of a block, in case ``filter_path`` omits the type
+)
+
 _RESPONSE_BASE_BYTES: Final = 64 << 10
 _RESPONSE_ITEM_BYTES: Final = 2 << 10  # a success takes 200 bytes, an error rarely 1,000
 _RESPONSE_BYTES_MAX: Final = 16 << 20
@@ -105,6 +111,13 @@ def parse_bulk_response(
         else:
             per_message.append(ConsumerResponse(result.status, response.retry_after_s, excerpt))
     return per_message
+
+
+def is_index_unwritable(response: ConsumerResponse) -> bool:
+    """Return whether an error says that the index is closed or has a write block."""
+    return response.status in {400, 403, 429} and any(
+        text in response.body_excerpt for text in _UNWRITABLE_INDEX_ERRORS
+    )
 
 
 def _is_data_stream_error(error: bytes) -> bool:

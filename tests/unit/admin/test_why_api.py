@@ -9,6 +9,7 @@ from twisted.internet.defer import Deferred, succeed
 
 from crowd.admin.api.consumers import ConsumerApi
 from crowd.admin.api.why import MessageExplanationApi
+from crowd.delivery.scheduling.outcome import DETAILS_WITHHELD
 from tests.unit.admin.port import AUTH, BEARER, admin_site, http_client, problem
 
 MESSAGE = {
@@ -88,3 +89,10 @@ def test_consumer_list_waits_for_the_leaders_response():
     with pytest.raises(IndexError):
         client("/api/consumers")  # no response has been written yet
     assert json.loads(client("/api/consumers")[2]) == {"consumers": []}
+
+
+def test_client_with_the_token_is_not_asked_for_it(send, known):
+    consumer = {"why": f"the breaker is open (misplaced: {DETAILS_WITHHELD})", "last": []}
+    known.answer = succeed(MESSAGE | {"consumers": [consumer]})
+    (shown,) = json.loads(send("/api/why/x", headers=(BEARER,))[2])["consumers"]
+    assert shown["why"] == "the breaker is open (misplaced: `crowd status` shows the full error)"

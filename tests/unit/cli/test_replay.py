@@ -240,3 +240,11 @@ def test_messages_that_the_filter_excluded_are_reported(node, capsys, excluded, 
     node.responses += [listing(ended=[ended() | {"excluded": excluded}])] * 2
     assert main(["replay", "crm", "--filtered", "--yes"]) == status
     assert expected in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize(("polls", "is_printed"), [(2, False), (200, True)])
+def test_lack_of_progress_is_printed_only_if_it_lasts(node, capsys, polls, is_printed):
+    waiting = listing(RUNNING_REPLAY | {"left": RUNNING_REPLAY["messages"]})
+    node.responses += [*[waiting] * polls, listing(ended=[ended()])]
+    assert main(["replay", "crm", "--yes"]) == 0
+    assert ("0 of 6,120" in capsys.readouterr().err) is is_printed

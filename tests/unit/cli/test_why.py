@@ -37,4 +37,4 @@ def test_unavailable_details_are_marked_as_such():
     assert lines[1] == "  accepted on an unknown route at an unknown time"
     assert "and 3 more consumers" in lines
     lines = format_explanation(FOUND | {"accepted": {"at_us": 0, "by": None}})
-    assert lines[1].endswith("by an unknown node, on route /leads")
+    assert lines[1] == "  accepted 1970-01-01T00:00:00Z, on route /leads"

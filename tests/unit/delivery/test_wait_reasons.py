@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from crowd.delivery.formats.elasticsearch import NEEDS_CREATE
 from crowd.delivery.health import failure_cause_and_advice
 from crowd.delivery.pipeline import TAKEOVER_DELAY_S
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
@@ -156,3 +157,35 @@ def test_each_failure_has_a_remedy_that_names_the_consumer(answer, kind):
     found, do = failure_cause_and_advice(answer, "crm")
     assert found == kind
     assert "crm" in do
+
+
+@pytest.mark.parametrize(
+    ("failure", "cause", "advice"),
+    [
+        (AttemptFailure(FailureKind.MISPLACED, "no topic"), "circuit breaker", "credentials"),
+        (ConsumerResponse(401), "previous delivery to c failed: answered 401", "`auth`"),
+    ],
+)
+def test_probe_or_retry_in_flight_reports_the_earlier_failure(failure, cause, advice):
+    node = lead(b"one")
+    node.end(failure)
+    node.pass_s(5)
+    found = reason(node, 1)
+    assert found.kind == "under_way"
+    assert cause in found.why
+    assert advice in found.do
+
+
+@pytest.mark.parametrize(
+    ("result", "advice"),
+    [
+        (NEEDS_CREATE, 'elasticsearch.action = "create"'),
+        (ConsumerResponse(403, None, b'{"type":"cluster_block_exception"}'), "write block"),
+        (ConsumerResponse(429, None, b'{"reason":"index [a] blocked by: [TOO_MANY'), "full disk"),
+        (ConsumerResponse(400, None, b'{"type":"index_closed_exception"}'), "Open the index"),
+        (ConsumerResponse(403, None, b'{"type":"security_exception"}'), "`auth`"),
+        (AttemptFailure(FailureKind.BUSY, "NOT_ENOUGH_REPLICAS"), "replicas"),
+    ],
+)
+def test_error_that_needs_an_operator_has_specific_advice(result, advice):
+    assert advice in failure_cause_and_advice(result, "crm")[1]

@@ -29,9 +29,9 @@ def test_a_retry_reads_the_copy_and_keeps_the_order(batch):
     cluster.append(AllowCompaction(floor))
     del cluster.log[floor]
     node.attempts.clear()
-    cluster.reads.clear()
+    reads = cluster.reads
     is_up = True
     node.pass_s(120, step=0.1)
     assert not node.fatal
-    assert floor not in cluster.reads
+    assert cluster.reads == reads + 1, "only the entry with the copies is read"
     assert node.bodies("mailer") == [b"1", b"2"]

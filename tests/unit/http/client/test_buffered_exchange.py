@@ -75,6 +75,8 @@ class Eager(Transport):
 class Endpoint:
     """Endpoint whose connection attempts the test completes manually."""
 
+    authority = "api.example:8080"
+
     def __init__(self, make=Transport):
         self.make = make
         self.asked = []

@@ -37,6 +37,7 @@ UNVERSIONED = RELEASES / "unversioned"
 CONFIG_DIR = Path("/etc/crowd")
 DEFAULT_FILE = CONFIG_DIR / "node.toml"
 DEFAULT_DATA_DIR = Path("/var/lib/crowd")
+LOG_DIR = Path("/var/log/crowd")
 UNIT = Path("/etc/systemd/system/crowd.service")
 DROP_IN = Path(f"{UNIT}.d/10-node.conf")
 
@@ -340,6 +341,8 @@ def install(file: Path | None, name: str, undo: ExitStack) -> Node:
     create_user()
     node = prepare_node(file, name, installed, undo)
     release = build_release(undo)
+    # The check warns of an access log without a directory. systemd sets its owner and mode.
+    create_directory(LOG_DIR, undo)
     settings = check_configuration(release, node)
     data_dir = locate_data_dir(json.loads(settings["node.data_dir"]), installed, undo)
     node = node._replace(data_dir=data_dir)
@@ -358,6 +361,11 @@ def install(file: Path | None, name: str, undo: ExitStack) -> Node:
         if not (CONFIG_DIR / original).exists():
             locate_data_dir(original, installed, undo)
     if data_dir != DEFAULT_DATA_DIR and not data_dir.exists():  # systemd creates the default
+        if installed:  # the node would start without its data
+            raise InstallError(
+                f"the data directory {data_dir} does not exist; mount its disk. If the data is "
+                f"lost, create the directory with the owner {USER}"
+            )
         run("install", "--directory", "--mode=700", f"--owner={USER}", f"--group={USER}", data_dir)
     # A dropped SSH connection must not leave the node stopped.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)

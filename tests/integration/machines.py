@@ -19,7 +19,7 @@ from tests.faults import networks
 from tests.faults.nodes import ROOT, end, spawn
 from tests.integration.cluster import eventually
 
-PRIVATE_DIRECTORIES = ("etc", "opt", "root", "var/lib")
+PRIVATE_DIRECTORIES = ("etc", "opt", "root", "var/lib", "var/log")
 """Each machine has its own overlay of these directories and shares the rest with the host."""
 
 COMMAND_TIMEOUT_S = 300.0

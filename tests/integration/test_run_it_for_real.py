@@ -271,6 +271,7 @@ def test_reload_fails_if_the_node_rejects_the_file_and_data_can_be_moved(machine
     def on_node(commands):
         return machines.type(f"ssh root@10.0.0.11 '{commands}'")
 
+    on_node("test -d /var/log/crowd")
     on_node(r'(echo "[limits]"; echo backlog = \"30 GiB\") >>/etc/crowd/node.toml')
     assert "reloaded" in on_node("systemctl reload crowd")
     assert "restart this node to apply the change of limits.backlog" in machines.type(READY)
@@ -287,6 +288,11 @@ def test_reload_fails_if_the_node_rejects_the_file_and_data_can_be_moved(machine
     assert "restart this node" not in machines.type(READY)
     drop_in = on_node("cat /etc/systemd/system/crowd.service.d/*")
     assert "[Unit]\nRequiresMountsFor=/opt/moved\n" in drop_in
+
+    # An upgrade while the disk is not mounted must not start the node on an empty directory.
+    on_node("systemctl stop crowd && mv /opt/moved /opt/unmounted")
+    assert "/opt/moved does not exist" in on_node("! cluster/systemd/install")
+    on_node("test ! -e /opt/moved && mv /opt/unmounted /opt/moved")
 
     # The installer of 0.3.0 writes a unit that ignores the drop-in.
     on_node("sed -i s/node.toml/leftover.toml/ /etc/systemd/system/crowd.service.d/*")

@@ -47,6 +47,14 @@ def test_systemd_unit_is_valid(tmp_path):
     assert run("systemd-analyze", "verify", str(file)) == ""
 
 
+def test_systemd_sandbox_can_write_the_manuals_access_log():
+    """`ProtectSystem=strict` makes every directory read-only unless the unit names it."""
+    unit = (ROOT / "cluster/systemd/crowd.service").read_text()
+    writable = {Path("/var/log", name) for name in re.findall(r"(?m)^LogsDirectory=(.+)", unit)}
+    manual = "".join(page.read_text() for page in (ROOT / "docs").rglob("*.md"))
+    assert {Path(file).parent for file in re.findall(r'access_log = "(/.+?)"', manual)} == writable
+
+
 def test_compose_file_is_valid():
     command = compose()
     if command is None:

@@ -52,7 +52,7 @@ DEFINITIONS = (
     Mutation(
         "file is compared with the baseline only", "an edit that is undone may still be committed",
         EDITS, "for each in earlier)", "for each in earlier[:1])",
-        test=TESTS + "edit_that_is_undone_before_it_commits_is_overwritten",
+        test=TESTS + "table_counts_as_edited_if_any_earlier_version_differs",
     ),
     Mutation(
         "file is proposed from a stale ledger", "a node catches up before it decides what is new",

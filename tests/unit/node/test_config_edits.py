@@ -12,8 +12,8 @@ from crowd.config.key_format import unquotes_json_ordering_keys
 from crowd.model.command import NO_FILE_HASH, ApplyConfig, UpgradeLogFormat
 from crowd.model.errors import UpgradeRequiredError
 from crowd.node.alerts import RELOAD_FAILED, local_node_alerts
-from crowd.node.config_edits import build_command, consumers_in_force
-from crowd.node.config_record import FILE_NAME, FILES_MAX, ConfigRecord
+from crowd.node.config_edits import build_command, consumers_in_force, edited_tables
+from crowd.node.config_record import FILE_NAME, FILES_MAX, ConfigRecord, FileDigests
 from tests.unit.ledger.history import History
 from tests.unit.node.configured_cluster import ConfiguredCluster, file, parse
 
@@ -214,6 +214,12 @@ def test_edit_that_is_undone_before_it_commits_is_overwritten(cluster):
     cluster.reload(leader, file(audit=2)).run(0.6).reload(leader, file(reply=204)).run(0.6)
     cluster.slow.clear()
     assert cluster.sync().in_force() == {"crm": 9, "audit": 1}
+
+
+def test_table_counts_as_edited_if_any_earlier_version_differs():
+    original = FileDigests(b"1", {"crm": b"a", "audit": b"a"})
+    edited = FileDigests(b"2", {"crm": b"a", "audit": b"b"})
+    assert edited_tables([original, edited, original]) == {"audit"}
 
 
 @pytest.mark.parametrize("steps", range(8))

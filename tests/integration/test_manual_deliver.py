@@ -157,6 +157,11 @@ def listens(port):
     return True
 
 
+def spam_trap():
+    (table,) = (text for text in examples("toml") if "form:website" in text)
+    return table
+
+
 @pytest.fixture(scope="module")
 def consumers(tmp_path_factory):
     """Post the page's order and return the page's consumers once each has received it."""
@@ -170,6 +175,7 @@ def consumers(tmp_path_factory):
         (directory / f"{name}.py").write_text(code)
     store = '[[consumer]]\nname = "store"\nurl = "http://127.0.0.1:1"\n'
     tables = [text for text in examples("toml") if "https://" not in text] + [store]
+    tables.remove(spam_trap())  # it takes forms, not the order
     names = [table["name"] for table in tomllib.loads("\n".join(tables))["consumer"]]
     with ExitStack() as stack:
         flask = free_ports(2) + 4
@@ -194,6 +200,19 @@ def consumers(tmp_path_factory):
             )
         eventually("both are done", lambda: all(found[name].done == 2 for name in behind))
         yield SimpleNamespace(**found, directory=directory, node=node)
+
+
+def test_spam_trap_drops_only_the_form_that_fills_it_in(tmp_path):
+    with ExitStack() as stack:
+        leads = serve(stack)
+        tables = ['[node]\ndata_dir = "data"\n', '[[route]]\npath = "/leads"\n', spam_trap()]
+        node = PageNode(tmp_path, {"leads": leads}, [*tables, 'order = "all"\n'])
+        stack.callback(node.close)
+        for form in ("name=bot&website=spam.example", "name=Ada&website="):
+            command = ["curl", "-s", "-d", form, f"http://127.0.0.1:{node.port}/leads"]
+            assert subprocess.check_output(command) == b'{"status": "OK"}'
+        eventually("the lead arrives", lambda: leads.got)
+        assert [request.body for request in leads.got] == [b"name=Ada&website="]
 
 
 def test_delivered_request_matches_documented_example(consumers):

@@ -162,7 +162,12 @@ def test_deleted_topic_is_not_created_and_works_once_it_exists_again(kafka, writ
     assert leads.send_one() is CONFIRMED
     kafka.admin().delete_topics(["deleted"])["deleted"].result(WITHIN_S)
     eventually("the topic is deleted", lambda: not kafka.partitions("deleted"))
-    failure = eventually("a failure", lambda: (got := leads.send_one()) is not CONFIRMED and got)
+
+    def final_failure():
+        result = leads.send_one()  # one that is in flight as the brokers drop the topic is BROKEN
+        return result is not CONFIRMED and result.kind is not FailureKind.BROKEN and result
+
+    failure = eventually("a failure", final_failure)
     assert failure.kind is FailureKind.MISPLACED
     assert "Unknown topic" in failure.reason
     assert not kafka.partitions("deleted")

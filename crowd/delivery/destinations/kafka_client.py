@@ -90,6 +90,14 @@ def describe_kafka_error(error: KafkaError) -> ErrorText:
     return ErrorText(f"{tls[1]} {tls[2]}" if tls else reason, public=public)
 
 
+def is_login_interrupted(text: str) -> bool:
+    """Return whether a connection broke during a login, which says nothing about the credentials.
+
+    A broker closes a connection whose session expires, even while the client is renewing it.
+    """
+    return "SASL" in text and "Broker transport failure" in text
+
+
 class KafkaRecord(NamedTuple):
     value: bytes
     key: bytes | None
@@ -219,7 +227,7 @@ class KafkaClient:
             self._on_fatal_error(error)
         elif name == "_ALL_BROKERS_DOWN":
             self._stop_and_fail_records(self._connect_failure)
-        elif _KIND_BY_ERROR.get(name) is FailureKind.MISPLACED:
+        elif _KIND_BY_ERROR.get(name) is FailureKind.MISPLACED and not is_login_interrupted(text):
             self._stop_and_fail_records(
                 AttemptFailure(FailureKind.MISPLACED, describe_kafka_error(error))
             )

@@ -341,6 +341,24 @@ def test_scram_login_needs_the_right_password(reactor, sender, proxy, monkeypatc
     assert attempt(reactor, sender(address, options=options)) is CONFIRMED
 
 
+@pytest.mark.parametrize(
+    ("text", "is_kept"),
+    [
+        ("SASL PLAIN mechanism handshake failed: Local: Broker transport failure", True),
+        ("SASL authentication error: Authentication failed: Invalid username or password", False),
+    ],
+)
+def test_connection_lost_during_a_login_does_not_blame_the_password(
+    reactor, brokers, sender, text, is_kept
+):
+    """The mock cannot drop one of several connections, so the test reports librdkafka's error."""
+    sent = sender(brokers.address)
+    assert attempt(reactor, sent) is CONFIRMED
+    (client,) = sent._running
+    client._on_client_error(KafkaError(KafkaError._AUTHENTICATION, text))
+    assert client.is_closing is not is_kept
+
+
 def test_client_is_replaced_after_its_maximum_age(reactor, brokers, sender, proxy, monkeypatch):
     """Otherwise it would miss new certificates and DNS changes while any broker responds."""
     monkeypatch.setattr("crowd.delivery.destinations.kafka.CONNECTION_AGE_MAX_S", 0.0)

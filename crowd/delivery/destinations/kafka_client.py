@@ -295,7 +295,8 @@ class KafkaClient:
             if reports or errors or self._in_flight:
                 self._reactor.callFromThread(self._on_poll_results, reports, errors)
         warm_up.join()
-        producer.close()
+        with suppress(KafkaException):  # a fatal error again; every record has its result
+            producer.close()
 
     def _warm_up(self, producer: Producer) -> None:
         """Make librdkafka request its producer ID now, not up to a second later from a timer.

@@ -300,7 +300,7 @@ def test_poison_message_does_not_block_its_key_forever(order, status, failures, 
 
 @settings(max_examples=40, deadline=None)
 @given(
-    respond=st.sampled_from([*NOBODY[:-1], ConsumerResponse(500), ConsumerResponse(404)]),
+    answer=st.sampled_from([*NOBODY[:-1], ConsumerResponse(500), ConsumerResponse(404)]),
     behind=st.integers(0, 3),
     failures=st.integers(1, 12),
 )

@@ -20,9 +20,6 @@ from crowd.delivery.formats.cloudevents import EVENT_CONVERTER_BY_FORM
 from crowd.delivery.formats.compression import gzip_if_smaller, gzip_message
 from crowd.delivery.scheduling.outcome import ConsumerResponse, Outcome, outcome_of
 from crowd.http.client.request import build_request_head, rewrite_target
-from crowd.model.client_identity import hash_client_credentials
-from crowd.model.key_scope import has_idempotency_key, key_scope_header
-from crowd.model.message import WAIT_HEADER, producer_name, verified_user
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -95,7 +92,6 @@ class RequestEncoder:
         signature_time_s: int = 0, credential_headers: Headers = (),
     ) -> EncodedRequest:  # fmt: skip
         """Return the HTTP request for one message, signed with each key at the given Unix time."""
-        original = message
         if self._to_event is not None:
             message = self._to_event(message, metadata)
         elif self._has_body_template and message.method == b"GET":
@@ -111,8 +107,6 @@ class RequestEncoder:
             )
         if credential_headers:
             message = replace_headers(message, credential_headers)
-        if credential_headers or self._passed_headers is not None:
-            message = _scope_key_if_credential_removed(original, message, metadata.id)
         head = build_request_head(message, self._destination, metadata)
         return EncodedRequest(head, message.body)
 
@@ -172,20 +166,3 @@ class RequestEncoder:
             self._is_data_stream |= any(each is elasticsearch.NEEDS_CREATE for each in results)
             return results
         return [result] * len(items)
-
-
-def _scope_key_if_credential_removed(original: Message, sent: Message, message_id: str) -> Message:
-    """Scope the idempotency key if `sent` lacks a credential by which crowd told clients apart.
-
-    The scope is the message, whose retries crowd has already merged. A hash of the credential would
-    let the consumer guess a password that was withheld from it.
-    """
-    if not has_idempotency_key(sent.headers) or verified_user(original):
-        return sent
-    is_awaited = any(name == WAIT_HEADER for name, _ in original.headers)
-    if producer_name(original) and not is_awaited:
-        return sent  # the producer alone owns the key
-    removed = set(original.headers).difference(sent.headers)
-    if not hash_client_credentials(removed, with_cookies=is_awaited):
-        return sent
-    return msgspec.structs.replace(sent, headers=(*sent.headers, key_scope_header(message_id)))

@@ -10,7 +10,7 @@ import pytest
 from crowd.config.loader import from_text
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.key_scope import key_scope_header, scoped_key
-from crowd.model.message import RESPONSE_MARK, Position
+from crowd.model.message import Position
 from crowd.producers.shared_keys import routes_sharing_keys
 from tests.unit.delivery.formats.test_encoder import form, message
 from tests.unit.producers.access_control import JWT, Node, bearer
@@ -78,26 +78,12 @@ def test_routes_share_keys_if_they_lead_to_one_api(second_url, shared):
     assert routes_sharing_keys(from_text(text, "test")) == shared
 
 
-@pytest.mark.parametrize(
-    ("headers", "settings", "credentials", "is_scoped"),
-    [
-        ([(b"Authorization", b"alice")], "", OWN_TOKEN, True),
-        ([(b"X-Api-Key", b"alice")], 'forward_headers = ["Idempotency-Key"]', (), True),
-        ([(b"Cookie", b"alice"), RESPONSE_MARK], 'forward_headers = ["Idempotency-Key"]', (), True),
-        ([(b"Cookie", b"alice")], 'forward_headers = ["Idempotency-Key"]', (), False),
-        ([(b"Authorization", b"alice")], "", (), False),
-        ([], "", OWN_TOKEN, False),
-    ],
-)
-def test_key_is_scoped_if_its_credential_does_not_arrive(headers, settings, credentials, is_scoped):
-    text = f'[[consumer]]\nname = "c"\nurl = "http://api.test"\n{settings}'
+def test_message_stored_without_a_scope_keeps_its_key_under_the_consumers_own_credential():
+    """An earlier version may have attempted it with that key."""
+    text = '[[consumer]]\nname = "c"\nurl = "http://api.test"'
     encoder = form(options=from_text(text, "test").consumers[0].options)
-    stored = message(b"{}", (b"Idempotency-Key", b"order-1"), *headers)
-    first, retry, other = (
-        delivered_key(stored, *each, credentials, encoder) for each in ((1, 1), (1, 2), (2, 1))
-    )
-    assert first == retry
-    assert (first != other, first != b"order-1") == (is_scoped, is_scoped)
+    stored = message(b"{}", (b"Idempotency-Key", b"order-1"), (b"Authorization", b"alice"))
+    assert delivered_key(stored, 1, 1, OWN_TOKEN, encoder) == b"order-1"
 
 
 def test_derived_key_is_the_same_in_every_version():

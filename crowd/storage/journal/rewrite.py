@@ -126,13 +126,16 @@ class SegmentOverwrite(msgspec.Struct, frozen=True):
         """Durably save this overwrite, to be replayed after a crash; False if the disk is full."""
         path, name = f"{directory}/{REDO_FILE_NAME}", self.name.encode()
         rest = _REDO_HEAD.pack(_REDO_MAGIC, 0, len(name), self.start)[_CRC_END:] + name + self.data
+        is_syncing = False
         try:
             with closing(filesystem.open(path + TEMP_SUFFIX, create=True)) as file:
                 file.write(_REDO_MAGIC + crc32c(0, rest).to_bytes(4, "little") + rest, 0)
+                is_syncing = True  # a failed sync is fatal, even with ENOSPC (invariant I8)
                 file.sync()
+                is_syncing = False
             filesystem.rename(path + TEMP_SUFFIX, path)
         except OSError as error:
-            if error.errno not in NO_SPACE:
+            if is_syncing or error.errno not in NO_SPACE:
                 raise
             remove_if_exists(filesystem, path + TEMP_SUFFIX)
             return False

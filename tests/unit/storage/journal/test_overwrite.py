@@ -108,6 +108,14 @@ def test_crash_at_any_step_leaves_old_or_new_entry(power):
     assert found == {SECRET * 2, bytes(30)}
 
 
+def test_failed_sync_of_the_redo_file_is_fatal_even_on_a_full_disk():
+    rig = filled()
+    index = index_of_secret(rig)
+    rig.system.fail("sync", errno.ENOSPC)
+    assert erase(rig, index) != [True]
+    assert rig.fatal
+
+
 @pytest.mark.parametrize("step", ["create", "write", "rename"])
 def test_entry_is_erased_without_redo_file_on_full_disk(step):
     """The data being erased may be what keeps the disk full."""

@@ -108,9 +108,14 @@ def find_resent(ledger: LedgerQueries, replay: Consumer) -> ResentMessages:
 def has_abandoned_original(
     ledger: LedgerQueries, route: RouteId, duplicates: Sequence[DuplicateMessageRange]
 ) -> bool:
-    """Return whether one of a request's events was omitted as the duplicate of an abandoned one."""
+    """Return whether one of a request's events was omitted as the duplicate of an abandoned one.
+
+    A key that was evicted since may have been an event id. Without it, a retry is stored anyway.
+    """
+    table = ledger.idempotency
     return any(
-        ledger.idempotency.has_event_id(position) and is_abandoned(ledger, route, position)
+        (table.has_event_id(position) or table.key_id_of(position) is None)
+        and is_abandoned(ledger, route, position)
         for _, _, position in duplicates
     )
 

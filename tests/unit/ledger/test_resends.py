@@ -188,6 +188,14 @@ def test_consumer_that_cannot_deduplicate_never_gets_a_purged_event_again():
     assert not events.is_stored()
 
 
+def test_duplicate_of_an_abandoned_event_is_detected_after_its_id_was_evicted():
+    events = Events()
+    events.filter()
+    events.bound(1, 0)
+    assert events.ledger.idempotency.key_count == 0
+    assert events.ledger.has_abandoned_original(1, [(0, 1, 1)])
+
+
 def test_idempotency_key_keeps_its_first_result():
     events = Events(key=b"k" * 32)
     events.filter()

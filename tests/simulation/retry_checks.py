@@ -373,6 +373,7 @@ class RetriesBounded(Check):
         is_responding = bool(status) and status not in UNAVAILABLE
         state.refused = state.refused or is_responding
         if is_dead_letter_status(request.definition, response):
+            state.total += 1  # the message is retried while its dead letter lacks capacity
             if not state.shared:
                 state.exhausted = request.pipeline, seen, f"status {status}"
             return

@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from crowd.model.idempotency import (
     EVENT_REQUEST_DIGEST,
     KEY_ID_BYTES,
+    MISMATCH,
     pack_idempotency_key,
     unpack_idempotency_keys,
 )
@@ -117,6 +118,7 @@ def has_abandoned_original(
         (table.has_event_id(position) or table.key_id_of(position) is None)
         and is_abandoned(ledger, route, position)
         for _, _, position in duplicates
+        if position != MISMATCH
     )
 
 

@@ -22,7 +22,7 @@ from crowd.model.command import (
     SkipMessages,
     UpgradeLogFormat,
 )
-from crowd.model.idempotency import EVENT_REQUEST_DIGEST, pack_idempotency_key
+from crowd.model.idempotency import EVENT_REQUEST_DIGEST, MISMATCH, pack_idempotency_key
 from tests.unit.ledger.history import History, consumer, route
 
 CRM = consumer("crm", "/x", dead_for_us=1)
@@ -194,6 +194,7 @@ def test_duplicate_of_an_abandoned_event_is_detected_after_its_id_was_evicted():
     events.bound(1, 0)
     assert events.ledger.idempotency.key_count == 0
     assert events.ledger.has_abandoned_original(1, [(0, 1, 1)])
+    assert not events.ledger.has_abandoned_original(1, [(0, 1, MISMATCH)])
 
 
 def test_idempotency_key_keeps_its_first_result():

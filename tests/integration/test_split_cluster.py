@@ -32,7 +32,7 @@ def test_node_with_its_own_cluster_is_named_drained_and_rejoins(tmp_path, capsys
             lambda: main([*status, "--json"]) and '"split"' in capsys.readouterr().out,
         )
         eventually("a is ready", lambda: nodes.status()["nodes"][0].get("ready"))
-        ids = post(nodes, "a", 2, "stray")
+        ids = post(nodes, "a", 2, "split")
         capsys.readouterr()
         assert main(status) == 1
         output = capsys.readouterr().out

@@ -5,7 +5,7 @@
 Each `[table]` heading on the page is followed by that table's keys. Text before the first heading,
 and before the first key of a table, is handwritten and preserved.
 `tests/unit/config/test_reference.py` checks that the page is current. The tables of keys and values
-in renamed.md come from `crowd.config.aliases`.
+in older-names.md come from `crowd.config.aliases`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from crowd.config.schema import SubtableSchema
 from crowd.config.table_reader import REQUIRED
 
 PAGE = Path(__file__).parents[1] / "docs/reference/configuration.md"
-RENAMED_PAGE = PAGE.with_name("renamed.md")
+RENAMED_PAGE = PAGE.with_name("older-names.md")
 
 TABLES = {
     "node": [options.NODE],
@@ -125,7 +125,7 @@ def regenerate(page):
 
 
 def regenerate_renamed(page):
-    """Return renamed.md with its tables of keys and values regenerated."""
+    """Return older-names.md with its tables of keys and values regenerated."""
     for head, renamed in (("in table", aliases.RENAMED_KEYS), ("of key", aliases.RENAMED_VALUES)):
         quote = '"' if renamed is aliases.RENAMED_VALUES else ""
         rows = "".join(

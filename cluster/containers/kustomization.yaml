@@ -1,4 +1,4 @@
-# Three nodes in Kubernetes. Build the image and create the certificates first: docs/how-to/containers.md
+# Three nodes in Kubernetes. Build the image and create the certificates first: docs/operate/containers.md
 #   kubectl apply --kustomize cluster/containers
 resources: [kubernetes.yaml]
 configMapGenerator: # the name changes with the file, which triggers a rolling restart

@@ -4,7 +4,7 @@
 same definitions and file hash. The log and the admin API keep the old names: see `Option.name` in
 `crowd.config.schema`, and `ValueType.canonical`.
 
-docs/reference/renamed.md lists these tables.
+docs/reference/older-names.md lists these tables.
 """
 
 from __future__ import annotations

@@ -39,14 +39,14 @@ class OutboundAuthConfigKeys:
     def __init__(self, table: TableSchema, prefix: str = "") -> None:
         self.auth = prefix + "auth"
         self.user = table.add_option(f"{self.auth}.user", value_types.USER, None, """
-            User name for [HTTP Basic authentication](../deliver.md#authenticate-to-your-service). Use a secret reference if the
+            User name for [HTTP Basic authentication](../deliver/authentication.md#authenticate-to-your-service). Use a secret reference if the
             name itself is confidential, such as an API key.""", since_format=2)
         self.password = table.add_option(f"{self.auth}.password", SECRET, None, """
             Reference to the password, which must be a single line of text.""", since_format=2)
         self.bearer = table.add_option(f"{self.auth}.bearer", SECRET, None, """
             Reference to a token that is sent as `Authorization: Bearer`, instead of `user` and `password`.""", since_format=2)
         self.headers = table.add_option(prefix + "headers", value_types.CUSTOM_HEADERS, {}, """
-            Headers to send, each with a constant value or a [reference to a secret](../deliver.md#authenticate-to-your-service).
+            Headers to send, each with a constant value or a [reference to a secret](../deliver/authentication.md#authenticate-to-your-service).
             Constants are stored in the log and need log format 4. A header whose name contains `auth`, `cookie`, `credential`, `key`,
             `passw`, `secret`, `signature` or `token` must have a reference. Without TLS, these headers are sent in clear text.""", since_format=2)
 
@@ -56,7 +56,7 @@ class OAuth2Options:
 
     def __init__(self, table: TableSchema) -> None:
         self.token_url = table.add_option("auth.oauth2.token_url", value_types.WEBHOOK_URL, None, """
-            Token endpoint for the [OAuth 2.0 client credentials grant](../deliver.md#oauth-20). The consumer's `tls` and
+            Token endpoint for the [OAuth 2.0 client credentials grant](../deliver/authentication.md#oauth-20). The consumer's `tls` and
             `egress` also apply to it.""", since_format=3)
         self.client_id = table.add_option("auth.oauth2.client_id", value_types.TEXT, None, """
             Client identifier. Required with `token_url`.""", since_format=3)
@@ -81,20 +81,20 @@ class OAuth2Options:
 
 def _add_signing_secrets(table: TableSchema) -> None:
     table.add_field("signing_secrets", value_types.SECRETS, [], """
-        References to the secrets that [sign](forms.md#signatures) requests. Each secret adds one signature.""", "secrets")
+        References to the secrets that [sign](message-formats.md#signatures) requests. Each secret adds one signature.""", "secrets")
 
 
 def _add_tls_and_egress_keys(table: TableSchema) -> None:
     tls = table.add_table("tls", definition.TlsFiles, struct_field="proof")
     tls.add_field("ca_file", value_types.SHARED_PATH, None, """
-        CA bundle (PEM) that verifies the server, [instead of the system's](../deliver.md#tls-and-mtls).""", "authority")
+        CA bundle (PEM) that verifies the server, [instead of the system's](../deliver/authentication.md#tls-and-mtls).""", "authority")
     tls.add_field("certificate", value_types.SHARED_PATH, None, """
         Client certificate (PEM) that crowd presents for mutual TLS. Requires `tls.private_key`.""")
     tls.add_field("private_key", value_types.SHARED_PATH, None, """
         Private key (PEM, unencrypted) of the client certificate. Requires `tls.certificate`.""")
     egress = table.add_table("egress", definition.EgressRules, struct_field="reach")
     egress.add_field("allow", value_types.NETWORKS, [], """
-        [Egress allowlist](../deliver.md#restrict-outbound-connections): crowd connects only to these networks.
+        [Egress allowlist](../deliver/authentication.md#restrict-outbound-connections): crowd connects only to these networks.
         `[]` allows every network that is not in `deny`.""")
     egress.add_field("deny", value_types.NETWORKS, list(definition.EgressRules().deny), """
         Egress denylist: crowd never connects to these networks. Ignored if `allow` is set.""")
@@ -124,7 +124,7 @@ NODE.add_field("listen", value_types.LISTENERS, ["tcp:2104"], """
     | `"127.0.0.1:2104"` | plain HTTP on loopback |
     | `"[::]:2104"` | IPv6 and IPv4 on one port |
     | `"tls:0.0.0.0:2443"` | TLS, configured in [`node.tls`](#nodetls) |
-    | `"haproxy:0.0.0.0:2110"` | behind a [load balancer](../how-to/behind-a-balancer.md) that terminates TLS |
+    | `"haproxy:0.0.0.0:2110"` | behind a [load balancer](../operate/load-balancers.md) that terminates TLS |
     | `"haproxy:tls:0.0.0.0:2443"` | behind a load balancer with TLS passthrough |
     | `"unix:/run/crowd/http:mode=660"` | a UNIX socket |
 
@@ -156,7 +156,7 @@ NODE.add_field("balancers", value_types.NETWORKS, [], """
 
 _LISTENER_TLS: Final = NODE.add_table("tls", dict, """
     TLS settings (versions 1.2 and 1.3) for the `tls:` listeners in `node.listen`.
-    [SIGHUP](../operate.md#rotate-certificates-and-tokens) reloads certificates and keys.""", is_optional=True)
+    [SIGHUP](../operate/certificates.md#rotate-certificates-and-tokens) reloads certificates and keys.""", is_optional=True)
 _LISTENER_TLS.add_field("certificate", LOCAL_PATH, REQUIRED, """
     Server certificate (PEM), followed by any intermediate certificates.""")
 _LISTENER_TLS.add_field("private_key", LOCAL_PATH, REQUIRED, """
@@ -174,7 +174,7 @@ NODE.add_field("workers", value_types.WORKERS, 0, """
 LOG_LEVEL: Final = NODE.add_option("log_level", value_types.LOG_LEVEL, "info", """
     Minimum level of log messages. Changing it requires a restart.""")
 NODE.add_field("access_log", value_types.LOG_OUTPUT, None, """
-    File to which the node appends its [access log](../operate.md#access-log), or `"stdout"`. By default there is no access log.""")
+    File to which the node appends its [access log](../operate/logging.md#access-log), or `"stdout"`. By default there is no access log.""")
 NODE.add_field("access_log_format", enum_type("json", "combined"), "json", """
     Format of the access log: JSON lines, or the combined format of Apache and nginx.""")
 RETAIN: Final = NODE.add_option("retain", SIZE, None, """
@@ -195,7 +195,7 @@ CLUSTER.add_field("peers", value_types.PEERS, REQUIRED, """
     [`crowd member`](commands.md#crowd-member); configuration files need no update. If a member's address changes, update
     it here: this setting overrides the address stored in the cluster.""")
 CLUSTER.add_field("certificate", LOCAL_PATH, REQUIRED, """
-    This node's certificate (PEM), as generated by `crowd init`. [SIGHUP](../operate.md#rotate-certificates-and-tokens)
+    This node's certificate (PEM), as generated by `crowd init`. [SIGHUP](../operate/certificates.md#rotate-certificates-and-tokens)
     reloads the certificate, the private key and the cluster CA.""")
 CLUSTER.add_field("private_key", LOCAL_PATH, REQUIRED, """
     This node's private key (PEM, unencrypted). Other users must not have read access.""")
@@ -221,20 +221,20 @@ LIMITS.add_field("in_flight", SIZE, "64 MiB", """
     "in_flight_bytes")
 LIMITS.add_field("backlog", SIZE, "20 GiB", """
     Maximum total size of pending messages across all consumers; delivered messages do not count. Above this limit, producers
-    get [503](../guarantees.md#backpressure). The on-disk log can grow
+    get [503](../start/guarantees.md#backpressure). The on-disk log can grow
     [larger](../internals/relocation.md#when-the-leader-relocates).""", "backlog_bytes")
 LIMITS.add_field("backlog_messages", value_types.MESSAGE_COUNT, 50_000_000, """
     Maximum number of pending messages across all consumers.""")
 LIMITS.add_field("retention", duration_us_type("0 s", "365 d"),
                  lambda context: "24 h" if context["has_retain"] else "0 s", """
-    How long a message is [retained](../guarantees.md#retention), counted from its acceptance, for
-    `crowd find`, [`crowd replay`](../how-to/replay.md) and `from = "earliest"`. Retained messages use disk space in
+    How long a message is [retained](../start/guarantees.md#retention), counted from its acceptance, for
+    `crowd find`, [`crowd replay`](../operate/replay.md) and `from = "earliest"`. Retained messages use disk space in
     addition to `limits.backlog`. The default is `"0 s"`, or `"24 h"` if [`node.retain`](#noderetain) is
     set.""", "retention_us")
 # An election takes about a second, so under 100 ms every election would fail requests.
 LIMITS.add_field("ack_timeout", duration_s_type("100 ms", "10 min"), "5 s", """
     How long crowd waits for a quorum to store a request before responding
-    [503](../guarantees.md#backpressure).""", "acknowledge_within_s")
+    [503](../start/guarantees.md#backpressure).""", "acknowledge_within_s")
 LIMITS.add_field("max_reads", value_types.CONCURRENCY, 256, """
     Maximum number of proxied reads in flight from this node to one upstream. Further reads get 503. Each read uses
     one upstream connection and under 1 MiB of memory.""", "reads")
@@ -246,24 +246,24 @@ DELIVERY_MEMORY: Final = LIMITS.add_option("delivery_memory", SIZE, "64 MiB", ""
     consumer can always have one request in flight.""")
 # The two maxima leave at least 5,000 of a node's 20,000 connections to stored routes.
 PASS_THROUGH: Final = LIMITS.add_option("max_proxy_requests", integer_type(1, 5_000), 1_024, """
-    Maximum number of requests in flight on this node's [pass-through routes](../how-to/reverse-proxy.md#limits).
+    Maximum number of requests in flight on this node's [pass-through routes](../receive/reverse-proxy.md#limits).
     Further requests get 503. WebSockets and event streams count against `limits.max_streams` instead.""")
 STREAMS: Final = LIMITS.add_option("max_streams", integer_type(1, 10_000), 1_024, """
     Maximum number of open WebSockets and event streams on this node's
-    [pass-through routes](../how-to/reverse-proxy.md#limits). Further requests get 503.""")
+    [pass-through routes](../receive/reverse-proxy.md#limits). Further requests get 503.""")
 PROXY_BUFFER_DISK: Final = LIMITS.add_option("proxy_buffer_disk", SIZE, "2 GiB", """
-    Maximum total size of the temporary files in which this node [buffers proxied bodies](../how-to/reverse-proxy.md#buffering).
+    Maximum total size of the temporary files in which this node [buffers proxied bodies](../receive/reverse-proxy.md#buffering).
     It is divided among the workers, and one body can use half of a share. Beyond that, bodies are streamed.""")
 
 IDEMPOTENCY_LIMITS: Final = TableSchema()
 """The keys of ``[limits]`` that are replicated."""
 # Under a second, a producer has no time to retry. Over a month, the key count is the real limit.
 IDEMPOTENCY_LIMITS.add_field("idempotency_window", duration_us_type("1 s", "30 d"), "24 h", """
-    How long an [`Idempotency-Key`](../post.md#deduplication-with-idempotency-keys) is remembered for deduplication. This option
+    How long an [`Idempotency-Key`](../receive/deduplication.md#deduplication-with-idempotency-keys) is remembered for deduplication. This option
     and `idempotency_keys` are cluster-wide: the most recently applied configuration file wins.""", "window_us")
 IDEMPOTENCY_LIMITS.add_field("idempotency_keys", value_types.IDEMPOTENCY_KEY_COUNT, 500_000, """
     Maximum number of remembered idempotency keys. Each key uses about 50 bytes of memory on every node. Above the limit,
-    [the oldest keys expire early](../guarantees.md#retention). `0` disables deduplication, making
+    [the oldest keys expire early](../start/guarantees.md#retention). `0` disables deduplication, making
     `Idempotency-Key` an ordinary header.""", "count_max")
 
 # --- [notify]: modelled as a consumer, but never replicated ---
@@ -282,28 +282,28 @@ ROUTE: Final = TableSchema()
 ROUTE.add_field("path", value_types.ROUTE_PATTERN, REQUIRED, """
     Path pattern, such as `"/shops/<shop>/leads"`, or `"/<path:rest>"` to match every path. Must be unique.""")
 ROUTE.add_field("store", FLAG, True, """
-    Whether requests are stored. With `false`, the route is a [reverse proxy](../how-to/reverse-proxy.md) to `upstream`
+    Whether requests are stored. With `false`, the route is a [reverse proxy](../receive/reverse-proxy.md) to `upstream`
     for all methods, unless restricted by `methods` or `reads`.""")
 ROUTE.add_field("methods", value_types.METHODS,
                 lambda context: METHODS_DEFAULT if context["store"] else [policy.ANY_METHOD], """
     HTTP methods that are stored as messages, by default `["POST", "PUT", "PATCH", "DELETE"]`. For a read-only route,
-    use `[]` with `reads = "proxy"`. Add `"GET"` for a [tracking pixel](../post.md#tracking-pixels-and-beacons).""")
+    use `[]` with `reads = "proxy"`. Add `"GET"` for a [tracking pixel](../receive/browsers.md#tracking-pixels-and-beacons).""")
 ROUTE.add_field("reads", enum_type("proxy", "refuse", if_invalid="refuse"),
                 lambda context: "refuse" if context["store"] else "proxy", """
-    How GET, HEAD and OPTIONS are handled: `"proxy"` [forwards them](../post.md#proxy-reads) to
+    How GET, HEAD and OPTIONS are handled: `"proxy"` [forwards them](../receive/reverse-proxy.md#proxy-reads) to
     `upstream`, and `"refuse"` responds with 405. The default is `"refuse"`, or `"proxy"` with `store = false`.""")
 ROUTE.add_field("upstream", value_types.URL_OR_URLS, None, """
     URL to which reads and pass-through requests are forwarded. This URL's path is prepended to each request's path. If crowd
     authenticates to the upstream, every client gets crowd's permissions. An array lists
-    [several instances](../how-to/reverse-proxy.md#several-instances).""")
+    [several instances](../receive/reverse-proxy.md#several-instances).""")
 ROUTE.add_field("timeout", value_types.TIMEOUT, "60 s", """
     How long to wait for the upstream's response headers, and for each chunk of the body. Idle WebSockets also close
     after this time.""", "timeout_us")
 REQUEST_BUFFERING: Final = ROUTE.add_option("request_buffering", FLAG, None, """
-    Whether a pass-through request's body is [received in full](../how-to/reverse-proxy.md#buffering) before the request is
+    Whether a pass-through request's body is [received in full](../receive/reverse-proxy.md#buffering) before the request is
     forwarded. If not set, it is, except for slow chunked bodies and with `Expect: 100-continue`.""", since_format=4)
 RESPONSE_BUFFERING: Final = ROUTE.add_option("response_buffering", FLAG, True, """
-    Whether a proxied response is [read as fast as the upstream sends it](../how-to/reverse-proxy.md#buffering). On a
+    Whether a proxied response is [read as fast as the upstream sends it](../receive/reverse-proxy.md#buffering). On a
     route that stores requests, `false` needs log format 4.""", since_format=4)
 _KEEP_HOST: Final = """
     Whether to send the request's original `Host` header instead of the URL's, for example to a multi-tenant API. The
@@ -319,23 +319,23 @@ UPSTREAM_TLS_SERVER_NAME: Final = _add_tls_server_name(ROUTE)
 ADMISSION: Final = TableSchema()
 ADMISSION.add_field("response_from", enum_type("crowd", "upstream"), "crowd", """
     Which response producers get: crowd's 200 once the message is stored, or
-    [your API's response](../post.md#for-all-clients). Your API is the route's first `[[consumer]]`, which
+    [your API's response](../receive/api-responses.md#for-all-clients). Your API is the route's first `[[consumer]]`, which
     cannot use `batch` or a CloudEvents `format`.""", "answer")
 ADMISSION.add_field("wait", policy_types.WAIT, lambda context: "10 s" if context["response_from"] == "upstream" else "0 s", """
-    How long producers may [wait for your API's response](../post.md#on-request-with-prefer-wait), rounded up to
+    How long producers may [wait for your API's response](../receive/api-responses.md#on-request-with-prefer-wait), rounded up to
     whole seconds. The default is `"0 s"`, or `"10 s"` with `response_from = "upstream"`.""", "wait_s",
     type_for=lambda context: policy_types.UPSTREAM_WAIT if context["response_from"] == "upstream" else policy_types.WAIT)
 ADMISSION.add_field("require", enum_type("all", "any"), "all", """
     Whether a producer must pass all of the route's authentication methods (API key, signature, client certificate, JWT)
     or any one of them. A JWT that is present must always be valid.""")
 ADMISSION.add_field("allow_from", policy_types.CLIENT_NETWORKS, None, """
-    [Client networks](../post.md#restrict-client-addresses) that may use the route, for reads too. Other clients get 403.
+    [Client networks](../receive/authentication.md#restrict-client-addresses) that may use the route, for reads too. Other clients get 403.
     If not set, every client may. On a route that stores requests, it needs log format 4.""")
 USES_ALLOW_FROM: Final = ROUTE.add_key_not_settable_in_file("allow_from", FLAG, since_format=4)
 """A replicated mark: an older member would accept requests from every address."""
 
 _API_KEY: Final = ADMISSION.add_table("key", policy.ApiKeyPolicy, """
-    One `[[route.key]]` table for each [producer with an API key](../post.md#api-keys), at most 1,000.""",
+    One `[[route.key]]` table for each [producer with an API key](../receive/authentication.md#api-keys), at most 1,000.""",
     "keys", is_array=True)
 _API_KEY.add_field("name", NAME, REQUIRED, """
     Name of the producer. Idempotency keys are scoped to this name.""")
@@ -345,14 +345,14 @@ _API_KEY.add_field("sha256", policy_types.API_KEY_HASHES, REQUIRED, """
 ADMISSION.add_field("key_from", policy_types.API_KEY_SOURCES, ["bearer"], """
     Where producers may send their API key. `"bearer"` is `Authorization: Bearer KEY`. With `"basic"`, the user is the
     producer's name and the password is the key, or the user is the key and the password is empty. crowd removes a key from a header or the query, but
-    [a key in the body is stored and delivered](../post.md#keys-in-the-query-or-the-body).""")
+    [a key in the body is stored and delivered](../receive/authentication.md#keys-in-the-query-or-the-body).""")
 
 _SIGNATURE: Final = ADMISSION.add_table("signature", dict, """
-    Requires a valid [webhook signature](../post.md#receive-webhooks) on every request.""",
+    Requires a valid [webhook signature](../receive/webhooks.md#receive-webhooks) on every request.""",
     is_optional=True)
 _SIGNATURE.add_field("type", enum_type(*policy.SIGNATURE_SCHEMES, "hmac"), REQUIRED, """
-    Signature scheme: a [provider's preset](../post.md#receive-webhooks), or `"hmac"` for a custom
-    scheme defined by the keys below. See [the details of each scheme](../internals/options.md#signature-schemes).""", "form")
+    Signature scheme: a [provider's preset](../receive/webhooks.md#receive-webhooks), or `"hmac"` for a custom
+    scheme defined by the keys below. See [the details of each scheme](configuration-details.md#signature-schemes).""", "form")
 _SIGNATURE.add_field("name", NAME, lambda context: context["type"], """
     Name of the producer that signs the requests. Defaults to the value of `signature.type`.""")
 _SIGNATURE.add_field("secrets", value_types.SIGNATURE_SECRETS, REQUIRED, """
@@ -372,7 +372,7 @@ _SIGNATURE.add_field("encoding", enum_type("hex", "base64"), "hex", """
 _SIGNATURE.add_field("hash", enum_type("sha256", "sha512", "sha1"), "sha256", """
     For `"hmac"`: hash function.""", only_if=_is_custom_signature_scheme)
 _SIGNATURE.add_field("content", policy_types.SIGNATURE_TEMPLATE, "{body}", """
-    For `"hmac"`: [template](../internals/options.md#signature-schemes) of the signed data, such as
+    For `"hmac"`: [template](configuration-details.md#signature-schemes) of the signed data, such as
     `"{timestamp}.{body}"`.""", only_if=_is_custom_signature_scheme)
 _SIGNATURE.add_field("timestamp", policy_types.TIMESTAMP_SOURCE, None, """
     Header that contains the timestamp. Required with `"hmac"` if `content` includes a timestamp; there, `"t="` reads it from
@@ -387,7 +387,7 @@ _SIGNATURE.add_field("id", policy_types.HEADER_NAME, None, """
     only_if=lambda context: not _is_custom_signature_scheme(context) and policy.SIGNATURE_SCHEMES[context["type"]].id)
 
 _CLIENT_CERTIFICATE: Final = ADMISSION.add_table("certificate", policy.CertificatePolicy, """
-    One `[[route.certificate]]` table for each [producer with a client certificate](../post.md#client-certificates-mtls).""",
+    One `[[route.certificate]]` table for each [producer with a client certificate](../receive/authentication.md#client-certificates-mtls).""",
     "certificates", is_array=True)
 _CLIENT_CERTIFICATE.add_field("name", NAME, REQUIRED, """
     Name of the producer that presents the certificate.""")
@@ -396,7 +396,7 @@ _CLIENT_CERTIFICATE.add_field("names", policy_types.CERTIFICATE_NAMES, REQUIRED,
     match subject alternative names.""")
 
 _JWT: Final = ADMISSION.add_table("jwt", policy.JwtPolicy, """
-    Requires a [JSON Web Token](../post.md#json-web-tokens-jwt) in `Authorization: Bearer`, and tells consumers its issuer and
+    Requires a [JSON Web Token](../receive/authentication.md#json-web-tokens-jwt) in `Authorization: Bearer`, and tells consumers its issuer and
     subject. `jwt.tls` and `jwt.egress` apply to fetching the signing keys. On a route that stores requests, it needs log format 4.""",
     is_optional=True)
 _JWT.add_field("issuer", policy_types.ISSUER, REQUIRED, """
@@ -415,7 +415,7 @@ USES_JWT: Final = ROUTE.add_key_not_settable_in_file("jwt", FLAG, since_format=4
 """A replicated mark: an older member would accept requests without a valid token."""
 
 _CORS: Final = ADMISSION.add_table("cors", policy.CorsPolicy, """
-    Enables CORS, so that [web pages on other origins can send requests](../post.md#browsers-and-cors).""",
+    Enables CORS, so that [web pages on other origins can send requests](../receive/browsers.md#browsers-and-cors).""",
     is_optional=True)
 _CORS.add_field("origins", policy_types.CORS_ORIGINS, REQUIRED, """
     Allowed values of the `Origin` header. `*.` before a domain matches its subdomains at any depth, `["*"]` matches
@@ -431,7 +431,7 @@ _CORS.add_field("max_age", policy_types.CORS_MAX_AGE, "10 min", """
     How long a browser may cache the preflight response.""", "max_age_s")
 
 _CONTENT: Final = ADMISSION.add_table("content", dict, """
-    Enables [request validation](../post.md#validation-and-rate-limits) before a message is stored.""", is_optional=True)
+    Enables [request validation](../receive/validation.md#validation-and-rate-limits) before a message is stored.""", is_optional=True)
 _CONTENT.add_field("schema", LOCAL_PATH, None, """
     JSON Schema file (drafts 4 to 2020-12). Bodies that do not match get 422. SIGHUP reloads the file. Requires
     `pip install 'jsonschema-rs==0.61.*'`.""")
@@ -454,24 +454,24 @@ _CONTENT.add_field("max_headers", integer_type(4, 128), 128, """
     Maximum number of request headers on this route.""", "fields_max")
 
 ADMISSION.add_field("bulk", FLAG, False, """
-    Whether one request may contain [multiple messages](../post.md#bulk-requests). Nodes without
+    Whether one request may contain [multiple messages](../receive/bulk-requests.md#bulk-requests). Nodes without
     this setting store the whole body as one message.""", "many")
 ADMISSION.add_field("idempotency", policy_types.IDEMPOTENCY_SOURCE, "header", """
     Source of the deduplication key. `"header"` uses `Idempotency-Key`. `"event"` falls back to a
-    [CloudEvent's `source` and `id`](../post.md#deduplicate-cloudevents) if that header is absent. A selector, such as
-    `"json:/id"`, uses [the provider's own ID](../post.md#deduplicate-by-the-providers-id), and needs log format 3.""")
+    [CloudEvent's `source` and `id`](../receive/bulk-requests.md#deduplicate-cloudevents) if that header is absent. A selector, such as
+    `"json:/id"`, uses [the provider's own ID](../receive/webhooks.md#deduplicate-by-the-providers-id), and needs log format 3.""")
 PROVIDER_ID: Final = ROUTE.add_key_not_settable_in_file("idempotency", policy_types.IDEMPOTENCY_SOURCE, since_format=3)
 """A replicated copy of the ``idempotency`` selectors: an older member would store duplicates."""
 THANKS: Final = ADMISSION.add_option("redirect", value_types.PAGE, None, """
-    Page to which browsers are redirected (303) after [a form submission](../post.md#browsers-and-cors) is stored.
+    Page to which browsers are redirected (303) after [a form submission](../receive/browsers.md#browsers-and-cors) is stored.
     Other clients get the usual response. If you give only a path, it must be proxied by a route with `reads`,
     because crowd serves no pages.""", stored_as="thanks")
 SORRY: Final = ADMISSION.add_option("error_redirect", value_types.PAGE, None, """
-    Error page to which browsers are redirected if [a form submission](../post.md#browsers-and-cors) is not
+    Error page to which browsers are redirected if [a form submission](../receive/browsers.md#browsers-and-cors) is not
     stored.""", stored_as="sorry")
 
 _REPLY: Final = ADMISSION.add_table("response", dict, """
-    Replaces `200 {"status": "OK"}` with [a custom response](../post.md#custom-responses), which is also sent only
+    Replaces `200 {"status": "OK"}` with [a custom response](../receive/sending-messages.md#custom-responses), which is also sent only
     after the message is stored.""", "reply", is_optional=True)
 _REPLY.add_field("status", integer_type(200, 299), 200, """
     Status code of the response.""")
@@ -484,7 +484,7 @@ _REPLY.add_field("file", LOCAL_PATH, None, """
     File that contains the response body, instead of `body`. SIGHUP reloads the file.""")
 
 _HANDSHAKE: Final = ADMISSION.add_table("handshake", policy.WebhookHandshakePolicy, """
-    Responds to a webhook provider's [verification handshake](../post.md#verification-handshakes).""", is_optional=True)
+    Responds to a webhook provider's [verification handshake](../receive/webhooks.md#verification-handshakes).""", is_optional=True)
 _HANDSHAKE.add_field("type", enum_type("get", "meta", "linkedin", "slack", "microsoft-graph", "ebay"), REQUIRED, """
     The provider, or `"get"` for a plain 200 to GET and HEAD.""", "form")
 _HANDSHAKE.add_field("secret", SECRET, REQUIRED, """
@@ -494,7 +494,7 @@ _HANDSHAKE.add_field("url", policy_types.REGISTERED_URL, REQUIRED, """
     Only for `"ebay"`: the route's URL, exactly as registered with eBay.""", only_if=lambda context: context["type"] == "ebay")
 
 _RATE_LIMIT: Final = ADMISSION.add_table("rate", policy.RateLimitPolicy, """
-    Enables a [rate limit](../post.md#validation-and-rate-limits) per producer. Excess requests get 429. Each node and
+    Enables a [rate limit](../receive/validation.md#validation-and-rate-limits) per producer. Excess requests get 429. Each node and
     worker process enforces the limit separately. `rate = "10/s"` is short for `rate.limit = "10/s"`.""", is_optional=True)
 _RATE_LIMIT.add_field("limit", value_types.RATE_PER_S, REQUIRED, """
     Average request rate allowed per producer.""", "per_s")
@@ -512,52 +512,52 @@ CONSUMER: Final = TableSchema()
 CONSUMER.add_field("name", value_types.CONSUMER_NAME, REQUIRED, """
     Unique name of the consumer. A name with `_` needs log format 4.""")
 CONSUMER.add_field("url", value_types.URL_OR_URLS, REQUIRED, """
-    Destination: an HTTP service, or [a queue or database table](../deliver.md#queues-and-tables). crowd appends each
+    Destination: an HTTP service, or [a queue or database table](../deliver/queues-and-tables.md#queues-and-tables). crowd appends each
     message's path and query. Do not put secrets in the URL; use [`headers`](#consumerheaders). An array lists
-    [several instances](../how-to/reverse-proxy.md#several-instances) of an HTTP service.""",
+    [several instances](../receive/reverse-proxy.md#several-instances) of an HTTP service.""",
     type_for=lambda context: context["url_type"])
 CONSUMER.add_field("path", value_types.REQUEST_PATH, None, """
-    Fixed path for all deliveries, [replacing each message's path](../deliver.md#what-your-service-receives). The
+    Fixed path for all deliveries, [replacing each message's path](../deliver/http-consumers.md#what-your-service-receives). The
     message's query string is appended unless `path` includes one.""")
 CONSUMER.add_field("routes", value_types.ROUTE_PATTERNS, [], """
     Paths of the routes whose messages this consumer receives; `[]` means all routes.""")
 ONLY: Final = CONSUMER.add_option("filter", value_types.FILTER, None, """
-    [Filter](../deliver.md#filter-messages): the consumer receives only messages that meet all of these conditions. With an
+    [Filter](../deliver/filters.md#filter-messages): the consumer receives only messages that meet all of these conditions. With an
     array of tables, one table must match.""", since_format=3, stored_as="only")
 UNLESS: Final = CONSUMER.add_option("exclude", value_types.FILTER, None, """
-    [Filter](../deliver.md#filter-messages): the consumer does not receive messages that meet all of these conditions, even
+    [Filter](../deliver/filters.md#filter-messages): the consumer does not receive messages that meet all of these conditions, even
     if they match `filter`.""", since_format=3, stored_as="unless")
 DEFAULT_CONCURRENCY: Final = 32
 CONSUMER.add_field("concurrency", value_types.CONCURRENCY, DEFAULT_CONCURRENCY, """
     Maximum number of concurrent delivery requests to this consumer. If the configuration file does not set it, requests whose
-    clients are waiting [can exceed the default](../deliver.md#rate-limits-and-concurrency).""")
+    clients are waiting [can exceed the default](../deliver/ordering.md#rate-limits-and-concurrency).""")
 CONSUMER.add_field("rate", value_types.RATE, None, """
     Rate limit for delivery attempts, including retries. With `batch`, the limit counts messages, not requests.""")
 CONSUMER.add_field("timeout", value_types.TIMEOUT, "15 s", """
     Timeout of one delivery attempt, from connecting to the end of the response.""", "timeout_us")
 CONSUMER.add_field("order", value_types.ORDERING, "none", """
-    [Ordering key](../deliver.md#ordering). Messages with the same key are delivered in order.""")
+    [Ordering key](../deliver/ordering.md#ordering). Messages with the same key are delivered in order.""")
 CONSUMER.add_field("from", value_types.START_POSITION, "latest", """
-    [Starting point](../deliver.md#start-position-of-a-new-consumer) in the log for a new consumer.""", "from_")
+    [Starting point](../deliver/http-consumers.md#start-position-of-a-new-consumer) in the log for a new consumer.""", "from_")
 LOGIN: Final = OutboundAuthConfigKeys(CONSUMER)
 OAUTH2: Final = OAuth2Options(CONSUMER)
 KEEP_HOST: Final = CONSUMER.add_option("keep_host", FLAG, False, _KEEP_HOST, since_format=2)
 FORWARD_HEADERS: Final = CONSUMER.add_option("forward_headers", value_types.HEADER_NAMES, None, """
-    Request headers that are [forwarded](../deliver.md#withhold-request-headers); others are withheld. By default, HTTP
+    Request headers that are [forwarded](../deliver/http-consumers.md#withhold-request-headers); others are withheld. By default, HTTP
     consumers receive all headers, and queues and tables only `Content-Type`. HTTP consumers always receive the headers
     that describe the body, the route or a precondition. Wildcards are not supported.""")
 PASS_HEADERS: Final = CONSUMER.add_superseded_key("pass_headers", value_types.HEADER_NAMES, ["Content-Type"], since_format=2)
 """Also the stored form of ``forward_headers`` (`crowd.config.successors`)."""
 BODY_CONVERSION: Final = CONSUMER.add_option("transform", value_types.BODY_CONVERSION, "original", """
-    [Body conversion](../deliver.md#convert-the-body-to-json). `"json"` converts forms, compressed bodies and other character
+    [Body conversion](../deliver/filters.md#convert-the-body-to-json). `"json"` converts forms, compressed bodies and other character
     sets to plain JSON. A table builds a JSON object from the selected values.""", since_format=3, stored_as="body")
 KEY_FORMAT: Final = CONSUMER.add_option("key_format", enum_type("text", "json"), "text", """
-    How a string that `order = "json:..."` selects becomes the [key in a queue or table](../deliver.md#queues-and-tables).
+    How a string that `order = "json:..."` selects becomes the [key in a queue or table](../deliver/queues-and-tables.md#queues-and-tables).
     `"json"` keeps its quotes and escapes, as crowd 0.2.0 did.""", since_format=3)
 IDEMPOTENT: Final = CONSUMER.add_option("idempotent", FLAG, True, """
     Whether the consumer may receive a POST or PATCH twice. With `false`, a possibly processed request (a 500,
     502 or 504, a timeout, a connection lost after sending) becomes a dead letter and is not retried, and each such request
-    gets a [new connection](../how-to/reverse-proxy.md#deploys). HTTP consumers only.""", since_format=3)
+    gets a [new connection](../receive/reverse-proxy.md#deploys). HTTP consumers only.""", since_format=3)
 
 _RETRY: Final = CONSUMER.add_table("retry", definition.RetryPolicy)
 _RETRY.add_field("initial_interval", DELAY, "1 s", """
@@ -567,7 +567,7 @@ _RETRY.add_field("multiplier", float_type(1, 1_000), 2.0, """
 _RETRY.add_field("max_interval", DELAY, "5 min", """
     Maximum delay between retries. Must be at least `retry.initial_interval`.""", "most_us")
 _RETRY.add_field("max_elapsed_time", DELAY, "24 h", """
-    How long a message is retried, [excluding consumer outages](../deliver.md#exponential-backoff).""", "for_us")
+    How long a message is retried, [excluding consumer outages](../deliver/retries.md#exponential-backoff).""", "for_us")
 _RETRY.add_superseded_key("attempts", integer_type(0, 1_000_000, "a whole number, or 0 for no limit"), 0, "attempts")
 MAX_ATTEMPTS: Final = CONSUMER.add_option("retry.max_attempts", integer_type(1, 1_000_000), None, """
     Number of attempts after which a message becomes a dead letter; unlimited by default. Every response counts, except
@@ -588,30 +588,30 @@ CONSUMER.add_field("backlog_messages", value_types.MESSAGE_COUNT, 20_000_000, ""
     Maximum number of pending messages for this consumer.""")
 CONSUMER.add_field("when_full", enum_type("refuse", "skip"), "refuse", """
     What happens when the backlog is full: `"refuse"` rejects new messages with
-    [503](../guarantees.md#backpressure) and `"skip"` skips them for this consumer.""")
+    [503](../start/guarantees.md#backpressure) and `"skip"` skips them for this consumer.""")
 CONSUMER.add_field("on_dead_letter", value_types.ON_DEAD_LETTER, "continue", """
     What happens to later messages with the same ordering key as a dead letter: `"continue"` delivers them, and `"block"`
     blocks them until the dead letter is replayed or purged.""", "on_dead")
 CONSUMER.add_field("adaptive", FLAG, True, """
-    Whether to reduce concurrency automatically [while the consumer is slow](../deliver.md#rate-limits-and-concurrency).""")
+    Whether to reduce concurrency automatically [while the consumer is slow](../deliver/ordering.md#rate-limits-and-concurrency).""")
 
 _STATUS_RULES: Final = CONSUMER.add_table("on_status", definition.ResponseStatusRules, struct_field="answers")
 _STATUS_RULES.add_field("retry", STATUSES, [], """
     Response statuses that are retried until `retry.max_elapsed_time` has elapsed. See the
-    [examples](../deliver.md#override-the-meaning-of-a-status-code).""")
+    [examples](../deliver/retries.md#override-the-meaning-of-a-status-code).""")
 _STATUS_RULES.add_field("open_breaker", STATUSES, [], """
     Response statuses that open the circuit breaker immediately.""", "hold")
 _STATUS_RULES.add_field("dead_letter", STATUSES, [], """
     Response statuses that move the message to the dead-letter queue immediately.""", "dead")
 DONE: Final = CONSUMER.add_option("on_status.success", STATUSES, [], """
-    Response statuses that count as delivered, in addition to 2xx. In [Elasticsearch](forms.md#batches) responses, each item's
+    Response statuses that count as delivered, in addition to 2xx. In [Elasticsearch](message-formats.md#batches) responses, each item's
     status is checked. Listing 404 is risky: a 404 from an intermediate proxy would lose the message.""", since_format=2, stored_as="answers.done")
 
 _BREAKER: Final = CONSUMER.add_table("breaker", definition.BreakerSettings)
 _BREAKER.add_superseded_key("failures", integer_type(1, 10_000), 10, "failures")
 _BREAKER.add_superseded_key("ratio", float_type(0, 2, " (above 1 disables it)"), 0.9, "ratio")
 CONSECUTIVE_FAILURES: Final = CONSUMER.add_option("breaker.consecutive_failures", integer_type(1, 10_000), None, """
-    Number of consecutive failed attempts that opens the [circuit breaker](../deliver.md#retries-and-circuit-breaker). By
+    Number of consecutive failed attempts that opens the [circuit breaker](../deliver/retries.md#retries-and-circuit-breaker). By
     default, it opens when ten different messages fail in a row. The value `10` needs log format 4.""", since_format=4)
 FAILURE_RATIO: Final = CONSUMER.add_option("breaker.failure_ratio", float_type(0.01, 1), None, """
     Fraction of failures among the last 50 delivery attempts that opens the circuit breaker; not checked by default. It
@@ -623,14 +623,14 @@ _BREAKER.add_field("max_interval", DELAY, "1 min", """
     Maximum interval between probe requests while the circuit breaker is open. Must be at least `breaker.initial_interval`.""", "most_us")
 
 CONSUMER.add_field("format", enum_type("request", "cloudevents-binary", "cloudevents-structured"), "request", """
-    Delivery format: the producer's original request, or [a CloudEvent that wraps its body](forms.md#cloudevents).""", "form")
+    Delivery format: the producer's original request, or [a CloudEvent that wraps its body](message-formats.md#cloudevents).""", "form")
 
 _BATCH: Final = CONSUMER.add_table("batch", definition.BatchLimits, """
-    Enables batching: [each request carries multiple messages](../deliver.md#batching).""",
+    Enables batching: [each request carries multiple messages](../deliver/ordering.md#batching).""",
     is_optional=True)
 _BATCH.add_field("format", value_types.BATCH_FORMAT,
                  lambda context: REQUIRED if context["is_http"] else "ndjson", """
-    Format of the [request body](forms.md#batches). Required only for HTTP consumers.""", "form")
+    Format of the [request body](message-formats.md#batches). Required only for HTTP consumers.""", "form")
 _BATCH.add_field("count", integer_type(1, 10_000), lambda context: 500 if context["is_http"] else 100, """
     Maximum number of messages per batch. The default is `500`, or `100` for queues and tables.""")
 _BATCH.add_field("bytes", BODY, "1 MiB", """
@@ -639,11 +639,11 @@ _BATCH.add_field("linger", duration_us_type("0 s", "1 min"), "100 ms", """
     How long an incomplete batch waits for more messages.""", "linger_us")
 
 ELASTICSEARCH_ACTION: Final = CONSUMER.add_option("elasticsearch.action", enum_type("index", "create"), None, """
-    [Bulk action](forms.md#elasticsearchs-bulk-format) for `batch.format = "elasticsearch"`. If it is not set, crowd sends
+    [Bulk action](message-formats.md#elasticsearchs-bulk-format) for `batch.format = "elasticsearch"`. If it is not set, crowd sends
     `index`, and `create` once the target turns out to be a data stream.""", since_format=4)
 
 CONSUMER.add_field("gzip", FLAG, False, """
-    Whether to [compress request bodies](forms.md#gzip) with gzip.""")
+    Whether to [compress request bodies](message-formats.md#gzip) with gzip.""")
 _add_signing_secrets(CONSUMER)
 _add_tls_and_egress_keys(CONSUMER)
 TLS_SERVER_NAME: Final = _add_tls_server_name(CONSUMER)

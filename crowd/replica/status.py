@@ -1,6 +1,6 @@
 """A member's status document for ``/api/status`` and ``crowd status``.
 
-The fields are documented in ``docs/internals/admin-api.md``.
+The fields are documented in ``docs/reference/admin-api.md``.
 """
 
 from __future__ import annotations

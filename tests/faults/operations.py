@@ -58,7 +58,7 @@ def upgrade_rounds(stage: Stage, rounds: int) -> None:
 
 
 def move_rounds(stage: Stage, rounds: int) -> None:
-    """Move each member to a new address, following docs/how-to/run-it-for-real.md."""
+    """Move each member to a new address, following docs/operate/production.md."""
     for number in range(rounds):
         _move(stage, stage.names[number % 3])
         stage.traffic.wait_acknowledged(20)
@@ -95,7 +95,7 @@ def _move(stage: Stage, name: str) -> None:
 
 
 def renew_rounds(stage: Stage, rounds: int) -> None:
-    """Rotate the certificate authority and all certificates, following docs/operate.md."""
+    """Rotate the certificate authority and all certificates, following docs/operate/certificates.md."""
     files = stage.cluster.directory
     for number in range(rounds):
         new = files / f"next{number}"

@@ -22,7 +22,7 @@ from tests.integration.cluster import eventually, free_ports
 from tests.integration.single_node import Single
 
 ROOT = Path(__file__).parents[2]
-BLOCKS = (ROOT / "docs/how-to/behind-a-balancer.md").read_text("utf-8").split("```")[1::2]
+BLOCKS = (ROOT / "docs/operate/load-balancers.md").read_text("utf-8").split("```")[1::2]
 SPEEDUP = 20
 SILENCE_S = 35 / SPEEDUP
 UPLOAD_BYTES = 20_000_000

@@ -14,7 +14,7 @@ from tests.integration.applications import serving
 from tests.integration.cluster import eventually, free_ports
 from tests.integration.single_node import Single
 
-# Matches docs/how-to/behind-a-balancer.md.
+# Matches docs/operate/load-balancers.md.
 NGINX = """
 daemon off; user root root; pid {0}/pid; error_log {0}/errors;
 events {{}}

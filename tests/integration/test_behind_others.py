@@ -1,4 +1,4 @@
-"""Caddy and Traefik in front of a node, configured as in docs/how-to/behind-a-balancer.md."""
+"""Caddy and Traefik in front of a node, configured as in docs/operate/load-balancers.md."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.integration.applications import serving
 from tests.integration.cluster import eventually, free_ports
 from tests.integration.single_node import Single
 
-PAGE = (Path(__file__).parents[2] / "docs/how-to/behind-a-balancer.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/operate/load-balancers.md").read_text()
 
 
 def example(name, node):

@@ -27,7 +27,7 @@ RETRY = {"first": "100 ms", "most": "1 s"}
 BREAKER = {"first": "200 ms", "most": "1 s"}
 RATE, SECONDS = 150, 8
 
-GUIDES = Path(__file__).parents[2] / "docs/how-to"
+GUIDES = Path(__file__).parents[2] / "docs/deliver"
 KEY = "crowd_" + "k" * 43
 LEAD = {"shop": "berlin", "name": "Zoë"}
 REQUESTS = (
@@ -115,7 +115,7 @@ def send(nodes, method, target, headers, body):
 
 def test_guide_delivers_json_a_form_gzip_and_a_delete(server, tmp_path, monkeypatch):
     if server.name == "http":
-        pytest.skip("HTTP consumers are covered by the tests of docs/deliver.md")
+        pytest.skip("HTTP consumers are covered by the tests of docs/deliver/http-consumers.md")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "AKIDEXAMPLE")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
     page = (GUIDES / f"{server.name}.md").read_text("utf-8")

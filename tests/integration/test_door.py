@@ -281,9 +281,11 @@ def test_cors_allows_only_configured_origin_in_browser(open_node, pages):
 
 @pytest.mark.skipif(LACK is not None, reason=str(LACK))
 def test_html_form_post_redirects_to_thanks_page(open_node, tmp_path):
-    """A real browser submits the form in docs/post.md from another host."""
+    """A real browser submits the form in docs/receive/browsers.md from another host."""
     form = re.search(
-        r"^<form.*?</form>", (ROOT / "docs/post.md").read_text(), re.MULTILINE | re.DOTALL
+        r"^<form.*?</form>",
+        (ROOT / "docs/receive/browsers.md").read_text(),
+        re.MULTILINE | re.DOTALL,
     )[0]
 
     def shop(environ, start_response):

@@ -1,4 +1,4 @@
-"""The configuration in docs/how-to/reverse-proxy.md on three nodes, in front of real applications.
+"""The configuration in docs/receive/reverse-proxy.md on three nodes, in front of real applications.
 
 Tests with the `front` fixture run through crowd and through nginx, and expect the same results.
 """
@@ -76,7 +76,7 @@ class Applications:
 
 
 def guide_configuration(apps):
-    page = (ROOT / "docs/how-to/reverse-proxy.md").read_text("utf-8")
+    page = (ROOT / "docs/receive/reverse-proxy.md").read_text("utf-8")
     text = re.search(r"```toml\n(.*?)```", page, re.DOTALL)[1]
     return tomllib.loads(text.replace("http://127.0.0.1:8080", apps.url))
 

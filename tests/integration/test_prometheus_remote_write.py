@@ -1,4 +1,4 @@
-"""docs/how-to/prometheus.md between two real Prometheus servers: an outage loses no sample."""
+"""docs/receive/prometheus-remote-write.md between two real Prometheus servers: an outage loses no sample."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = [
     pytest.mark.skipif(not shutil.which("prometheus"), reason="needs: apt-get install prometheus"),
 ]
 
-PAGE = (Path(__file__).parents[2] / "docs/how-to/prometheus.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/receive/prometheus-remote-write.md").read_text("utf-8")
 OUTAGE_S = 30
 SENDER = """
 global: {{scrape_interval: 200ms}}

@@ -17,11 +17,11 @@ from tests.integration.cluster import eventually
 from tests.integration.destinations.postgresql import PostgreSQLServer
 from tests.integration.machines import Machines, blocks, lack
 
-PAGE = blocks(ROOT / "docs/how-to/run-it-for-real.md")
+PAGE = blocks(ROOT / "docs/operate/production.md")
 _, INSTALL, WAIT = PAGE["2. Install the nodes"]
 READY = "curl --retry 99 --retry-delay 1 --retry-all-errors -fsS http://10.0.0.11:2106/readyz"
 PID = "ssh root@$host cat /etc/crowd.number"
-RECOVERY = ROOT / "docs/how-to/backup.md"
+RECOVERY = ROOT / "docs/operate/backup.md"
 API_PORT = 8080
 SINGLE = """
 cluster/install ~/crowd && export PATH=~/crowd/bin:$PATH

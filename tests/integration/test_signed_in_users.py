@@ -1,4 +1,4 @@
-"""Follows docs/how-to/signed-in-users.md with three nodes, workers and a real OpenID provider.
+"""Follows docs/receive/signed-in-users.md with three nodes, workers and a real OpenID provider.
 
 Two users order while the API is down. Their tokens expire, the signing key rotates and the leader
 is killed. The test is short; this runs it with tokens of 30 s and an outage of two minutes:
@@ -28,7 +28,7 @@ from joserfc.jwk import KeySet
 from tests.integration.cluster import Nodes, eventually, free_ports
 from tests.integration.openid import AUDIENCE, CLIENT_SECRET, OpenIdProvider, install_provider
 
-PAGE = (Path(__file__).parents[2] / "docs/how-to/signed-in-users.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/receive/signed-in-users.md").read_text("utf-8")
 (CONFIGURATION,) = re.findall(r"^```toml\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
 
 

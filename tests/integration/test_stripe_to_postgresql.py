@@ -1,4 +1,4 @@
-"""Follows docs/how-to/stripe-to-postgresql.md with a real node and a real PostgreSQL server."""
+"""Follows docs/deliver/stripe-to-postgresql.md with a real node and a real PostgreSQL server."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.integration.destinations.postgresql import PostgreSQLServer
 from tests.integration.webhook_providers import Delivery, stripe
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/how-to/stripe-to-postgresql.md").read_text("utf-8")
+PAGE = (ROOT / "docs/deliver/stripe-to-postgresql.md").read_text("utf-8")
 CREATE, CONFIGURATION, COMMANDS, SELECT = re.findall(
     r"^```\w+\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE
 )

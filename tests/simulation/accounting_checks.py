@@ -16,7 +16,7 @@ class Accounting(Check):
 
     It is delivered, is a dead letter, is a rejection that its client received, was excluded by the
     filter in force at its acceptance, or was removed by a command or setting that covers it. This
-    is the list in docs/guarantees.md. `DeadLettersReplicated` and `NothingEvicted` follow the dead letters.
+    is the list in docs/start/guarantees.md. `DeadLettersReplicated` and `NothingEvicted` follow the dead letters.
     """
 
     def __init__(self, checks):

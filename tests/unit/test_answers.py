@@ -16,7 +16,7 @@ def test_readme_begins_with_the_configuration_that_the_proxy_tests_run():
     root = Path(__file__).parents[2]
     readme, guide = (
         (root / page).read_text("utf-8").partition("```toml\n")[2].partition("```")[0]
-        for page in ("README.md", "docs/how-to/reverse-proxy.md")
+        for page in ("README.md", "docs/receive/reverse-proxy.md")
     )
     assert readme == guide != ""
 

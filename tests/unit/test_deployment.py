@@ -127,6 +127,6 @@ def test_files_copied_into_the_image_exist_and_are_not_ignored():
 
 
 def test_image_tags_are_the_current_version():
-    for file in ("cluster/containers/kustomization.yaml", "docs/how-to/containers.md"):
+    for file in ("cluster/containers/kustomization.yaml", "docs/operate/containers.md"):
         tags = re.findall(r"(?:newTag: |--tag crowd:)(\S+)", (ROOT / file).read_text("utf-8"))
         assert set(tags) == {__version__}

@@ -39,12 +39,12 @@ def test_alerts_and_dashboard_use_only_existing_metrics(file):
 
 def test_each_alert_links_to_its_runbook_row():
     names = re.findall(r"alert: (\w+)", ALERTS)
-    page = (ROOT / "docs/operate.md").read_text("utf-8")
+    page = (ROOT / "docs/operate/monitoring.md").read_text("utf-8")
     rows = re.findall(r'^\| <a id="(\w+)"></a>(\S+) \|', page, re.MULTILINE)
     shown = [f"**{name}**" if SEVERITIES[name] == "page" else name for name in names]
     assert rows == list(zip(map(str.lower, names), shown, strict=True))
     links = re.findall(r"runbook_url: (\S+)", ALERTS)
-    assert links == [f"docs/operate.md#{name.lower()}" for name in names]
+    assert links == [f"docs/operate/monitoring.md#{name.lower()}" for name in names]
 
 
 def test_builtin_alerts_match_prometheus_names_and_severities():

@@ -1,6 +1,6 @@
 """The manual, the examples and crowd's messages use only current names of options and commands.
 
-docs/reference/renamed.md maps the old ones. TOML blocks are checked in `test_manual_toml.py`.
+docs/reference/older-names.md maps the old ones. TOML blocks are checked in `test_manual_toml.py`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[2]
 OTHER_MEANINGS = {"answer", "answers", "attempts", "dead", "decoded", "directory", "done", "failures", "first", "head", "hold", "http", "ratio", "sorry"}  # fmt: skip
 """Old keys that are also JSON fields, states or plain words, and so may appear alone."""
 
-EXEMPT = {"renamed.md", "aliases.py", "successors.py", "log-format.md"}
+EXEMPT = {"older-names.md", "aliases.py", "successors.py", "log-format.md"}
 """The mapping itself, and the specification of the log, which stores the old names."""
 
 STORED_NAMES = {

@@ -95,7 +95,11 @@ def test_lock_file_satisfies_the_package_requirements(metadata):
 def test_install_hint_names_the_schema_extras_own_package(metadata):
     """The hint names the dependency itself, because `crowd` on PyPI is an unrelated project."""
     (extra,) = metadata["extras_require"]["schema"]
-    for place in ("crowd/config/json_schema.py", "docs/post.md", "docs/reference/configuration.md"):
+    for place in (
+        "crowd/config/json_schema.py",
+        "docs/receive/validation.md",
+        "docs/reference/configuration.md",
+    ):
         assert f"pip install '{extra}'" in (ROOT / place).read_text("utf-8")
 
 

@@ -1,7 +1,7 @@
 """Registry of non-HTTP consumer destinations: message queues and database tables.
 
 This module also checks that a consumer's keys apply to its destination. Each destination has a
-module here, a sender in ``crowd.delivery.destinations`` and a page in docs/how-to. See "Add a
+module here, a sender in ``crowd.delivery.destinations`` and a page in docs/deliver. See "Add a
 destination" in docs/internals/architecture.md.
 """
 

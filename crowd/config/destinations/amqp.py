@@ -84,9 +84,9 @@ _NAME: Final = ValueType(
 )
 
 QUEUE: Final = options.CONSUMER.add_option("amqp.queue", _NAME, None, """
-    [RabbitMQ queue](../how-to/rabbitmq.md) to publish to. It must already exist.""", since_format=2)  # fmt: skip
+    [RabbitMQ queue](../deliver/rabbitmq.md) to publish to. It must already exist.""", since_format=2)  # fmt: skip
 EXCHANGE: Final = options.CONSUMER.add_option("amqp.exchange", _NAME, None, """
-    [RabbitMQ exchange](../how-to/rabbitmq.md) to publish to, instead of a queue.""", since_format=2)  # fmt: skip
+    [RabbitMQ exchange](../deliver/rabbitmq.md) to publish to, instead of a queue.""", since_format=2)  # fmt: skip
 ROUTING_KEY: Final = options.CONSUMER.add_option("amqp.routing_key", _NAME, None, """
     Routing key of the messages published to `exchange`. Empty by default.""", since_format=2)  # fmt: skip
 

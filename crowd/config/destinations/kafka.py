@@ -81,11 +81,11 @@ _TOPIC: Final = regex_type(
 )
 
 TOPIC: Final = options.CONSUMER.add_option("kafka.topic", _TOPIC, None, """
-    [Kafka topic](../how-to/kafka.md) to produce to. It must already exist.""", since_format=2)  # fmt: skip
+    [Kafka topic](../deliver/kafka.md) to produce to. It must already exist.""", since_format=2)  # fmt: skip
 MECHANISM: Final = options.CONSUMER.add_option(
     "kafka.mechanism", enum_type("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", OAUTHBEARER), "PLAIN", """
     SASL mechanism for authenticating to Kafka as [`auth.user`](#consumerauthuser). `"PLAIN"` sends the password in
-    clear text, so use it only with TLS. [`auth.oauth2`](../how-to/kafka.md#oauth-20) implies `"OAUTHBEARER"`.""", since_format=2)  # fmt: skip
+    clear text, so use it only with TLS. [`auth.oauth2`](../deliver/kafka.md#oauth-20) implies `"OAUTHBEARER"`.""", since_format=2)  # fmt: skip
 EXTENSIONS: Final = options.CONSUMER.add_option("kafka.oauth2_extensions", _EXTENSIONS, {}, """
     SASL extensions that are sent with the OAuth 2.0 token, as Confluent Cloud requires.""", since_format=3)  # fmt: skip
 

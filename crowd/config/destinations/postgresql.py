@@ -25,11 +25,11 @@ _TABLE: Final = regex_type(
 )
 
 TABLE: Final = CONSUMER.add_option("postgresql.table", _TABLE, None, """
-    [PostgreSQL table](../how-to/postgresql.md) to insert into. Include the schema unless it is in the
+    [PostgreSQL table](../deliver/postgresql.md) to insert into. Include the schema unless it is in the
     user's `search_path`. The name is case-sensitive.""", since_format=2)  # fmt: skip
 TLS: Final = CONSUMER.add_option("postgresql.tls", value_types.FLAG, False, """
     Whether to require TLS and verify the server, like `?sslmode=verify-full` in `url`. This is implied if any
-    [`tls`](#consumertlsca_file) file is set and `url` has no [`sslmode`](../how-to/postgresql.md#tls).""",
+    [`tls`](#consumertlsca_file) file is set and `url` has no [`sslmode`](../deliver/postgresql.md#tls).""",
     since_format=2)  # fmt: skip
 
 _SSL_MODE: Final = re.compile("sslmode=(disable|allow|prefer|require|verify-ca|verify-full)")

@@ -78,7 +78,7 @@ def _check_consumer_table(table: TableReader, consumer: ConsumerDefinition) -> N
 
 
 ENDPOINT: Final = options.CONSUMER.add_option("sqs.endpoint", value_types.URL, None, """
-    [SQS](../how-to/sqs.md) endpoint to use instead of `https://sqs.REGION.amazonaws.com`, such as a VPC endpoint,
+    [SQS](../deliver/sqs.md) endpoint to use instead of `https://sqs.REGION.amazonaws.com`, such as a VPC endpoint,
     a China region or an SQS-compatible service.""", since_format=2)  # fmt: skip
 SESSION_TOKEN: Final = options.CONSUMER.add_option("sqs.session_token", value_types.SECRET, None, """
     Reference to the session token of temporary AWS credentials.""", since_format=2)  # fmt: skip

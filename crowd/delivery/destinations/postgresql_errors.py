@@ -113,7 +113,7 @@ def _classify_server_error(error: asyncpg.PostgresError) -> AttemptFailure:
 
 
 def _describe_tls_error(error: ssl.SSLError) -> str:
-    """Describe a TLS error in the same terms as for HTTP consumers (docs/deliver.md)."""
+    """Describe a TLS error in the same terms as for HTTP consumers (docs/deliver/authentication.md)."""
     if not isinstance(error, ssl.SSLCertVerificationError):
         return (error.reason or str(error)).lower().replace("_", " ")
     if mismatch := re.search("not valid for '(.*)'", error.verify_message):

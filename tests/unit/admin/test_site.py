@@ -93,7 +93,7 @@ def send(view, changes):
 
 
 def test_every_endpoint_is_documented_with_its_methods():
-    text = (Path(__file__).parents[3] / "docs/internals/admin-api.md").read_text("utf-8")
+    text = (Path(__file__).parents[3] / "docs/reference/admin-api.md").read_text("utf-8")
     entries = dict(re.findall(r"^\| `(/[^`]*)` \| ([A-Z, ]+) \| ", text, re.MULTILINE))
     found = {}
     served = [api for name, api in vars(server).items() if name.endswith("Api")]

@@ -82,7 +82,7 @@ def test_message_is_stored_for_each_supported_body_type(harness, kind):
 
 
 def test_documented_sql_and_configuration_work(harness):
-    page = (Path(__file__).parents[4] / "docs/how-to/postgresql.md").read_text("utf-8")
+    page = (Path(__file__).parents[4] / "docs/deliver/postgresql.md").read_text("utf-8")
     (consumer,) = from_text(page.split("```toml\n")[1].split("```")[0], "file").consumers
     assert consumer.url.startswith("postgresql://")
     harness.server.query("DROP TABLE IF EXISTS leads")

@@ -124,7 +124,7 @@ def test_sslmode_behaves_as_in_libpq(harness, server_tls, mode, user, authority,
 
 def guide_statements(heading):
     """Return the statements of the first SQL example after a heading of the guide."""
-    page = (Path(__file__).parents[4] / "docs/how-to/postgresql.md").read_text("utf-8")
+    page = (Path(__file__).parents[4] / "docs/deliver/postgresql.md").read_text("utf-8")
     example = page.partition(f"# {heading}\n")[2].partition("```sql\n")[2].partition("```")[0]
     statements = re.sub("--.*", "", example).replace("TO crowd", "TO writer").split(";")[:-1]
     assert statements

@@ -41,7 +41,7 @@ def attribute(stored, name):
 
 
 def test_structured_byte_for_byte():
-    """The bytes match the example in docs/reference/forms.md."""
+    """The bytes match the example in docs/reference/message-formats.md."""
     assert encode_event_json(message(), METADATA) == (
         b'{"specversion":"1.0","id":"0123abcd-0000000000000007",'
         b'"source":"https://leads.example:2104/leads","type":"crowd.message",'

@@ -1,4 +1,4 @@
-"""The examples in docs/reference/forms.md match the bytes that are sent."""
+"""The examples in docs/reference/message-formats.md match the bytes that are sent."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from crowd.delivery.formats.cloudevents import (
 from crowd.http.client.request import DeliveryMetadata, parse_destination
 from crowd.model.message import Message, Position, message_id
 
-PAGE = (Path(__file__).parents[4] / "docs/reference/forms.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[4] / "docs/reference/message-formats.md").read_text("utf-8")
 BLOCKS = [
     [line.strip() for line in block.splitlines()]
     for block in PAGE.split("\n\n")

@@ -71,11 +71,11 @@ def table():
 
 @pytest.mark.parametrize(("answer", "answers", "outcome"), list(table()))
 def test_outcome_of_each_response_by_default_and_as_configured(answer, answers, outcome):
-    """The table mirrors docs/deliver.md."""
+    """The table mirrors docs/deliver/retries.md."""
     assert outcome_of(answer, answers) is outcome
 
 
-PAGE = (Path(__file__).parents[4] / "docs/deliver.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[4] / "docs/deliver/retries.md").read_text("utf-8")
 LOOK_AT = {
     "refused": "your response",
     "credentials": "`auth` and `headers`",

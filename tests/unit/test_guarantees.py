@@ -1,4 +1,4 @@
-"""docs/start/guarantees.md and docs/internals/guarantees.md match the code."""
+"""docs/reference/limits.md and docs/internals/guarantees.md match the code."""
 
 import re
 from pathlib import Path
@@ -9,7 +9,7 @@ from crowd.http.server.problems import NOT_HERE, PROBLEMS
 from tests.reference import read_keys
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/start/guarantees.md").read_text("utf-8")
+PAGE = (ROOT / "docs/reference/limits.md").read_text("utf-8")
 INVARIANTS = (ROOT / "docs/internals/guarantees.md").read_text("utf-8")
 
 DEFAULTS = {  # key: (default, its spelling on the page)

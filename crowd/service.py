@@ -210,6 +210,7 @@ class Node(Service):
         # By default callLater follows the wall clock, so a backward step would delay every
         # heartbeat.
         reactor.seconds = time.monotonic
+        reactor.cpu_seconds = time.thread_time  # see `cpu_clock_of`
         install_threaded_resolver(reactor)
         self._writer = IoThread(reactor, "crowd-journal")
         self._background = IoThread(reactor, "crowd-background")
@@ -496,7 +497,6 @@ class Node(Service):
             waiting_hooks(self._waiters, self._burst_limit),
             lambda: engine.are_producers_awaiting_commit,
             self._exit_on_fatal_error,
-            time.thread_time,
         )
         engine.applied_hooks.append(dispatcher.on_entries_applied)
         engine.leaving_hooks.append(dispatcher.propose_pending_progress)

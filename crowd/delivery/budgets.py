@@ -65,6 +65,9 @@ class ReactorTimeBudget:
     It applies only while producers wait for responses. Delivery may use the larger of a guaranteed
     `SHARE` of the reactor's time and the idle time of the last reactor iteration.
 
+    Work is the thread's CPU time, plus waits for the disk. Elapsed time would overcharge delivery on
+    a contended host: each request wakes a consumer, which may take the CPU from the node.
+
     Invariant: over any interval in which `available_s` is obeyed, the work done is at most `SHARE`
     of the interval, plus its idle time, `BURST_S` and the excess of the last piece of work.
     """

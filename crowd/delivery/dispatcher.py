@@ -36,6 +36,7 @@ from crowd.delivery.pipeline import DeliveryPipeline, PipelineDependencies
 from crowd.delivery.scheduling.attempt_history import AttemptHistory
 from crowd.delivery.scheduling.outcome import describe_result, describe_result_in_full
 from crowd.delivery.stats import DeliveryCounters
+from crowd.model.clock import cpu_clock_of
 from crowd.model.command import PurgeDeadLetters
 from crowd.model.errors import FatalError
 from crowd.model.instance_status import InstanceStatus  # noqa: TC001  as below
@@ -51,6 +52,7 @@ if TYPE_CHECKING:
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.clock import Clock, Timer
+    from crowd.model.command import Index
     from crowd.model.definition import ConsumerDefinition
 
 TIME_SLICE_S: Final = 0.005
@@ -141,7 +143,7 @@ class Dispatcher(Service):
     _log = Logger()
     name = "dispatcher"
 
-    def __init__(  # noqa: PLR0913, PLR0917  each dependency is one argument
+    def __init__(
         self,
         clock: Clock,
         rng: random.Random,
@@ -151,23 +153,21 @@ class Dispatcher(Service):
         waiting: WaitingHooks,
         has_waiting_producers: Callable[[], bool],
         on_fatal: Callable[[FatalError], None],
-        cpu_time_s: Callable[[], float] | None = None,
     ) -> None:
         """Create an idle dispatcher. `clock` is monotonic.
 
         While `has_waiting_producers()`, delivery is throttled in favour of accepting messages.
-        `on_fatal` is called at most once, if the log or the ledger is broken. `cpu_time_s` returns
-        the reactor thread's CPU time; it defaults to elapsed time.
+        `on_fatal` is called at most once, if the log or the ledger is broken.
         """
         self._clock = clock
         self._ledger = ledger
         self._leadership = leadership
         self._has_waiting_producers = has_waiting_producers
         self._on_fatal = on_fatal
-        self._cpu_time_s = cpu_time_s or clock.seconds
+        self._cpu_time_s = cpu_clock_of(clock)
         self._run_ended_s = 0.0  # thread CPU time when the last run ended or was deferred
-        self._responses_s = 0.0  # time spent handling responses since then
-        entries = LogEntryMessageCache(leadership.reader.read_messages)
+        self._responses_s = 0.0  # CPU time spent handling responses since then
+        entries = LogEntryMessageCache(self._read_log_entry)
         self.awaited = waiting.waiters
         self.attempts = AttemptHistory()
         self.memory = InFlightMemoryBudget()
@@ -249,7 +249,7 @@ class Dispatcher(Service):
                 self._on_pipeline_error(pipeline, error)
 
     def record_reactor_time_s(self, seconds: float) -> None:
-        """Count time spent on consumers' responses against delivery's share of the reactor."""
+        """Count CPU time spent on consumers' responses against delivery's share of the reactor."""
         self.budget.deduct_delivery_time_s(seconds)
         self._responses_s += seconds
 
@@ -469,15 +469,16 @@ class Dispatcher(Service):
     def _run_pipelines_within_time_budget(self) -> None:
         if not self._is_leader:
             return
-        started_s = self._clock.seconds()
+        started_s, started_cpu_s = self._clock.seconds(), self._cpu_time_s()
         if self._timer_due_s <= started_s:
             self._cancel_scheduled_run()  # this run replaces the scheduled one
         slice_s = TIME_SLICE_S
         # Producers that wait for a consumer's response gain nothing from throttling delivery.
         if self._has_waiting_producers() and not self.awaited.waiter_count:
-            slice_s = self.budget.available_s(started_s, self._non_delivery_cpu_time_s())
+            non_delivery_cpu_s = max(0.0, started_cpu_s - self._run_ended_s - self._responses_s)
+            slice_s = self.budget.available_s(started_s, non_delivery_cpu_s)
             if slice_s <= 0:
-                self._reset_cpu_time_accounting()
+                self._run_ended_s, self._responses_s = started_cpu_s, 0.0
                 self._schedule_run(self.budget.refill_delay_s(started_s))
                 return
         self._is_running = True
@@ -491,18 +492,18 @@ class Dispatcher(Service):
             delay_s = SUPERVISE_EVERY_S
         finally:
             self._is_running = False
-            self.budget.deduct_delivery_time_s(self._clock.seconds() - started_s)
-            self._reset_cpu_time_accounting()
+            self._run_ended_s, self._responses_s = self._cpu_time_s(), 0.0
+            self.budget.deduct_delivery_time_s(self._run_ended_s - started_cpu_s)
         if delay_s is not None and self._is_leader:
             self._schedule_run(delay_s)
 
-    def _non_delivery_cpu_time_s(self) -> float:
-        """Return the thread's CPU time spent on work other than delivery since the last run."""
-        return max(0.0, self._cpu_time_s() - self._run_ended_s - self._responses_s)
-
-    def _reset_cpu_time_accounting(self) -> None:
-        self._run_ended_s = self._cpu_time_s()
-        self._responses_s = 0.0
+    def _read_log_entry(self, index: Index) -> tuple[bytes, ...]:
+        """Read an entry's messages, and charge any wait for the disk, which blocks producers too."""
+        started_s, started_cpu_s = self._clock.seconds(), self._cpu_time_s()
+        messages = self._leadership.reader.read_messages(index)
+        cpu_s = self._cpu_time_s() - started_cpu_s  # the run is charged for this part
+        self.budget.deduct_delivery_time_s(max(0.0, self._clock.seconds() - started_s - cpu_s))
+        return messages
 
     def _stop_on_fatal_error(self, error: FatalError) -> None:
         if self._failed:

@@ -30,3 +30,12 @@ class Clock(Protocol):
 
     def callLater(self, delay: float, callable: Callable[..., Any], *args: Any) -> Timer:  # noqa: A002, N802
         """Schedule a call in `delay` seconds and return its timer."""
+
+
+def cpu_clock_of(clock: Clock) -> Callable[[], float]:
+    """Return a function that reads the CPU time of the clock's thread, in seconds.
+
+    That is the clock's ``cpu_seconds``, which ``crowd.service`` adds to the reactor. For a clock
+    without it, all elapsed time counts as CPU time. A reading is a system call of about 0.5 µs.
+    """
+    return getattr(clock, "cpu_seconds", clock.seconds)

@@ -205,6 +205,11 @@ def _with_body(response, metadata):
     return response
 
 
+STALL_PROBABILITY = 0.01
+STALL_S = 0.006
+"""How long a node loses the CPU right after a send, as to the consumer that the request wakes."""
+
+
 class SimulatedSender:
     """Sender from one process to one simulated consumer."""
 
@@ -241,6 +246,8 @@ class SimulatedSender:
             lost = [AttemptFailure(FailureKind.TIMEOUT, "no answer in time")] * len(request.items)
             world.at(sent_s + self._timeout_s, self._respond, request, lost, owner=process)
         world.at(sent_s + transit_s, self._arrive, request, sent_s)
+        if process.stall_rng.random() < STALL_PROBABILITY:
+            process.stop_for(STALL_S)
         return deferred
 
     def _arrive(self, request, sent_s):

@@ -391,6 +391,17 @@ class NoConsumerStarves(Check):
         )
 
 
+class StallsAreNotCharged(Check):
+    """Delivery's time budget is not charged for time in which the process did not run."""
+
+    def charged(self, process, seconds):
+        used_s = process.clock.cpu_seconds() - process.event_started_cpu_s
+        if seconds > used_s + 1e-9:
+            self.fail(
+                f"{process.name} charges {seconds:.6f} s in an event that used {used_s:.6f} s"
+            )
+
+
 class PoisonBlocksNothing(Check):
     """Without ordering, messages that keep failing do not block new ones."""
 

@@ -127,6 +127,16 @@ DELIVERY = (
         test=OF_DISPATCHER + "test_short_slices_starve_no_consumer",
     ),
     Mutation(
+        "charge elapsed time", "a descheduled node does not throttle delivery",
+        "crowd/delivery/dispatcher.py",
+        "(self._run_ended_s - started_cpu_s)", "(self._clock.seconds() - started_s)",
+    ),
+    Mutation(
+        "disk reads are free", "delivery from a slow disk stays within its share",
+        "crowd/delivery/dispatcher.py", "max(0.0, self._clock.seconds() - started_s - cpu_s)", "0.0",
+        test="tests/unit/delivery/test_time_budget.py::test_a_blocking_read_of_the_log_is_charged_once",
+    ),
+    Mutation(
         "no poll after a response", "a response triggers settling and the next attempt",
         "crowd/delivery/pipeline.py",
         "        self.needs_poll = True\n        if self._deps.is_run_due(", "        if self._deps.is_run_due(",

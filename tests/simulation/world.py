@@ -154,12 +154,13 @@ class World:
 class ProcessClock:
     """One process's clock and timers; the subset of Twisted's reactor that crowd uses."""
 
-    __slots__ = ("_process", "_seen_s", "_world")
+    __slots__ = ("_paused_s", "_process", "_seen_s", "_world")
 
     def __init__(self, world, process):
         self._world = world
         self._process = process
         self._seen_s = world.now
+        self._paused_s = 0.0
 
     def seconds(self):
         """Return the monotonic time, and advance it by `CLOCK_READ_S`."""
@@ -175,8 +176,13 @@ class ProcessClock:
         """Return the process's current time without advancing it."""
         return max(self._world.now, self._seen_s)
 
+    def cpu_seconds(self):
+        """Return the CPU time. The process counts as busy, except when paused during an event."""
+        return self.monotonic_s() - self._paused_s
+
     def jump(self, to_s):
         """Advance to `to_s`, as if the process had been paused."""
+        self._paused_s += max(0.0, to_s - self.monotonic_s())
         self._seen_s = max(self._seen_s, to_s)
 
     def callLater(self, delay, call, *args):  # noqa: N802  Twisted's name

@@ -15,6 +15,8 @@ from pika.connection import Connection
 from twisted.internet.interfaces import IProtocol
 from zope.interface import implementer
 
+from crowd.model.clock import cpu_clock_of
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -37,6 +39,7 @@ class AMQPConnection(Connection):
     ) -> None:  # fmt: skip
         """Create an unconnected client. It calls `on_open` after login, and `on_close` once."""
         self._reactor = sender.reactor
+        self._cpu_seconds = cpu_clock_of(sender.reactor)
         self._record_time_s = sender.record_reactor_time_s
         self._transport: Any = None
         self._is_closed_by_pika = False
@@ -53,9 +56,9 @@ class AMQPConnection(Connection):
         self._on_stream_connected()
 
     def dataReceived(self, data: bytes) -> None:
-        started_s = self._reactor.seconds()
+        started_s = self._cpu_seconds()
         self._on_data_available(data)
-        self._record_time_s(self._reactor.seconds() - started_s)
+        self._record_time_s(self._cpu_seconds() - started_s)
 
     def connectionLost(self, reason: Failure) -> None:
         """Report the disconnect to pika, without a reason if pika initiated it."""

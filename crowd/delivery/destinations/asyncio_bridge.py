@@ -23,6 +23,8 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from crowd.model.clock import cpu_clock_of
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
@@ -37,8 +39,9 @@ class ReactorDrivenLoop(asyncio.SelectorEventLoop):
 
     def __init__(self, reactor: Any) -> None:
         self.report_time: Callable[[float], None] = lambda _: None
-        """Called with the duration of each iteration, in seconds."""
+        """Called with the CPU time of each iteration, in seconds."""
         self._reactor = reactor
+        self._cpu_seconds = cpu_clock_of(reactor)
         self._call: Any = None  # the reactor's delayed call for the next iteration
         self._call_s = math.inf  # its due time, on this loop's clock
         self._is_iterating = False
@@ -108,14 +111,14 @@ class ReactorDrivenLoop(asyncio.SelectorEventLoop):
             self._call.cancel()
             self._call = None
         self._is_iterating, self._call_s = True, math.inf
-        started_s = self.time()
+        started_s = self._cpu_seconds()
         try:
             self.stop()
             self.run_forever()
         finally:
             self._is_iterating = False
+        self.report_time(self._cpu_seconds() - started_s)
         now_s, timers = self.time(), self._timers
-        self.report_time(now_s - started_s)
         while timers and (timers[0][2].cancelled() or timers[0][0] <= now_s):
             due_s, _, handle = heappop(timers)
             if not handle.cancelled():  # it may have become due during this iteration

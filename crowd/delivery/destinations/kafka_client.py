@@ -22,6 +22,7 @@ from crowd.delivery.destinations.sender import FENCED, STOPPED, InFlightRecords
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
 from crowd.http.client.endpoint import CONNECT_TIMEOUT_S
 from crowd.http.client.failure import FailureKind
+from crowd.model.clock import cpu_clock_of
 from crowd.model.disclosure import ErrorText, join_texts, own_text
 
 if TYPE_CHECKING:
@@ -208,7 +209,8 @@ class KafkaClient:
         batch.set_result(index, result)
 
     def _on_poll_results(self, reports: list[_DeliveryReport], errors: list[KafkaError]) -> None:
-        started_s = self._reactor.seconds()
+        cpu_seconds = cpu_clock_of(self._reactor)
+        started_s = cpu_seconds()
         for error in errors:
             self._on_client_error(error)
         if not self._sender.holds_leader_lease():
@@ -218,7 +220,7 @@ class KafkaClient:
             self.has_written = self.has_written or report_error is None
             result = CONFIRMED if report_error is None else self._classify_error(report_error)
             self._set_record_result(batch, index, result)
-        self._sender.record_reactor_time_s(self._reactor.seconds() - started_s)
+        self._sender.record_reactor_time_s(cpu_seconds() - started_s)
 
     def _on_client_error(self, error: KafkaError) -> None:
         """Handle a client-level error, such as a failed connection that librdkafka will retry."""

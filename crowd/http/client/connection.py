@@ -153,6 +153,7 @@ class ClientConnectionPool(Protocol):
     timeout_s: float
     secure: bool
     record_time: Callable[[float], None] | None
+    cpu_seconds: Callable[[], float]
 
     def on_connection_ready(self, connection: ClientConnection) -> None: ...
     def on_connection_released(
@@ -248,12 +249,12 @@ class ClientConnection(DirectWriteProtocol):
                 )
             return
         record_time = self.pool.record_time
-        started_s = 0.0 if record_time is None else self._seconds()
+        started_s = 0.0 if record_time is None else self.pool.cpu_seconds()
         self.received += len(data)
         self._feed_parser(data)
         exchange.on_response_bytes_received(self, data)
         if record_time is not None:
-            record_time(self._seconds() - started_s)
+            record_time(self.pool.cpu_seconds() - started_s)
 
     def _feed_parser(self, data: bytes) -> None:
         if self.is_upgraded:

@@ -35,6 +35,7 @@ from crowd.http.client.dial import Dial
 from crowd.http.client.endpoint import CONNECT_TIMEOUT_S
 from crowd.http.client.failure import FailureKind, InstanceDownError
 from crowd.http.client.request import with_connection_close, with_host
+from crowd.model.clock import cpu_clock_of
 from crowd.model.errors import AttemptFailedError
 
 if TYPE_CHECKING:
@@ -90,7 +91,7 @@ class Pool:
 
         `timeout_s` limits an exchange, including connecting and a retry on another connection. For
         a streamed response it applies to the head and then to each chunk. `may_send` checks the
-        leader lease just before writing. `record_time` receives the time spent processing
+        leader lease just before writing. `record_time` receives the CPU time spent processing
         responses. Exchanges beyond `concurrency_max` are queued; the caller must limit their
         number. `host_headers`, if any, has the Host header to send to each of `servers`. `name`
         identifies the pool in the log.
@@ -103,6 +104,7 @@ class Pool:
         self.secure = secure
         self._may_send = may_send
         self.record_time = record_time
+        self.cpu_seconds = cpu_clock_of(clock)
         self.concurrency_max = concurrency_max
         self._check_interval_s = min(TIMEOUT_CHECK_S, max(TIMEOUT_CHECK_MIN_S, timeout_s / 10))
         self._open: set[ClientConnection] = set()

@@ -175,7 +175,7 @@ class Node:
     """
 
     def __init__(
-        self, cluster, *, producers_wait=lambda: False, respond=None, cpu_time_s=None, burst=0
+        self, cluster, *, producers_wait=lambda: False, respond=None, burst=0
     ):  # fmt: skip
         self.cluster = cluster
         self.attempts = []
@@ -187,7 +187,7 @@ class Node:
         self.closed = []
         self.dispatcher = Dispatcher(
             cluster.clock, random.Random(1), cluster.ledger, cluster, self.sender,
-            waiting_hooks(WaiterTable(), lambda _: burst), producers_wait, self.fatal.append, cpu_time_s,
+            waiting_hooks(WaiterTable(), lambda _: burst), producers_wait, self.fatal.append,
         )  # fmt: skip
         cluster.listeners.append(self.dispatcher)
         self.dispatcher.startService()

@@ -1077,7 +1077,7 @@ def test_missing_letter_payloads_are_requested_at_a_limited_rate():
 class Worked(Clock):
     """A clock that simulates work: each reading costs 20 µs. Records each call's duration."""
 
-    cost_s = 0.0
+    cost_s = worked_s = 0.0
 
     def __init__(self, look_s=0.00002):
         super().__init__()
@@ -1086,6 +1086,7 @@ class Worked(Clock):
 
     def seconds(self):
         self.rightNow += self.cost_s
+        self.worked_s += self.cost_s
         return self.rightNow
 
     def callLater(self, when, what, *args):  # noqa: N802
@@ -1113,12 +1114,8 @@ def test_waiting_producers_have_priority_over_delivery(wait, others, least, most
     """
     cluster = Cluster(consumer("c", concurrency=1_000))
     clock = cluster.clock = Worked()
-    node = Node(
-        cluster,
-        producers_wait=lambda: wait,
-        respond=lambda *_: OK,
-        cpu_time_s=lambda: len(clock.took_s) * others,
-    )
+    clock.cpu_seconds = lambda: len(clock.took_s) * others + clock.worked_s
+    node = Node(cluster, producers_wait=lambda: wait, respond=lambda *_: OK)
     node.dispatcher.start_delivering()
     cluster.accept(*[b"x"] * 20_000)
     clock.pump([0.0005] * 400)

@@ -246,11 +246,11 @@ DELIVERY_MEMORY: Final = LIMITS.add_option("delivery_memory", SIZE, "64 MiB", ""
     consumer can always have one request in flight.""")
 # The two maxima leave at least 5,000 of a node's 20,000 connections to stored routes.
 PASS_THROUGH: Final = LIMITS.add_option("max_proxy_requests", integer_type(1, 5_000), 1_024, """
-    Maximum number of requests in flight on this node's [pass-through routes](../receive/reverse-proxy.md#limits).
+    Maximum number of requests in flight on this node's [pass-through routes](reverse-proxy.md#limits).
     Further requests get 503. WebSockets and event streams count against `limits.max_streams` instead.""")
 STREAMS: Final = LIMITS.add_option("max_streams", integer_type(1, 10_000), 1_024, """
     Maximum number of open WebSockets and event streams on this node's
-    [pass-through routes](../receive/reverse-proxy.md#limits). Further requests get 503.""")
+    [pass-through routes](reverse-proxy.md#limits). Further requests get 503.""")
 PROXY_BUFFER_DISK: Final = LIMITS.add_option("proxy_buffer_disk", SIZE, "2 GiB", """
     Maximum total size of the temporary files in which this node [buffers proxied bodies](../receive/reverse-proxy.md#buffering).
     It is divided among the workers, and one body can use half of a share. Beyond that, bodies are streamed.""")
@@ -557,7 +557,7 @@ KEY_FORMAT: Final = CONSUMER.add_option("key_format", enum_type("text", "json"),
 IDEMPOTENT: Final = CONSUMER.add_option("idempotent", FLAG, True, """
     Whether the consumer may receive a POST or PATCH twice. With `false`, a possibly processed request (a 500,
     502 or 504, a timeout, a connection lost after sending) becomes a dead letter and is not retried, and each such request
-    gets a [new connection](../receive/reverse-proxy.md#deploys). HTTP consumers only.""", since_format=3)
+    gets a [new connection](reverse-proxy.md#connection-reuse). HTTP consumers only.""", since_format=3)
 
 _RETRY: Final = CONSUMER.add_table("retry", definition.RetryPolicy)
 _RETRY.add_field("initial_interval", DELAY, "1 s", """

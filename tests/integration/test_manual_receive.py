@@ -1,4 +1,4 @@
-"""Starts a node from the files in docs/post.md, runs the page's commands and checks the output."""
+"""Starts a node with the routes in docs/receive, runs the pages' commands and checks the output."""
 
 from __future__ import annotations
 
@@ -19,7 +19,34 @@ from tests.integration.cluster import eventually, free_ports
 pytestmark = pytest.mark.smoke
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/post.md").read_text("utf-8")
+GUIDES = ROOT / "docs/receive"
+# These pages add routes to one node, and their commands run in this order.
+PAGES = (
+    "sending-messages.md",
+    "authentication.md",
+    "deduplication.md",
+    "api-responses.md",
+    "webhooks.md",
+    "browsers.md",
+    "validation.md",
+    "bulk-requests.md",
+)
+TEXT = "".join((GUIDES / page).read_text("utf-8") for page in PAGES)
+# The route and consumer that a reader has from docs/start/getting-started.md.
+BASE = """
+[node]
+listen = "127.0.0.1:2104"
+admin = "127.0.0.1:2106"
+data_dir = "crowd-data"
+
+[[route]]
+path = "/leads"
+
+[[consumer]]
+name = "api"
+url = "http://127.0.0.1:8080"
+"""
+SERVERS = ("crowd sink --port 8080 --status 201", "crowd run --config crowd.toml")
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 COMMAND = re.compile(r"^\$ (.*\n(?: {4}.*\n)*)", re.MULTILINE)
 ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{16}")
@@ -27,16 +54,16 @@ SECRETS = "/etc/crowd"
 
 
 def blocks(*languages):
-    return [text for language, text in BLOCK.findall(PAGE) if language in languages]
+    return [text for language, text in BLOCK.findall(TEXT) if language in languages]
 
 
 class Reader:
-    """Follows the page in a private directory and on free ports."""
+    """Follows the pages in a private directory and on free ports."""
 
     def __init__(self, directory):
         self.directory = directory
         self.port = free_ports(2)
-        self.ids = {}  # maps the page's message ids to those of this run
+        self.ids = {}  # maps the pages' message ids to those of this run
         self.key = "crowd_of_this_test"
         self.environment = os.environ | {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
@@ -46,30 +73,32 @@ class Reader:
         self.children = []
 
     def here(self, text):
-        """Replace the page's ports, paths and ids with those of this run."""
-        for theirs, ours in (("2104", self.port), ("8080", self.port + 10)):
+        """Replace the pages' ports, paths and ids with those of this run."""
+        for theirs, ours in (
+            ("2104", self.port),
+            ("2106", self.port + 2),
+            ("8080", self.port + 10),
+        ):
             text = text.replace(f"127.0.0.1:{theirs}", f"127.0.0.1:{ours}")
             text = text.replace(f"--port {theirs}", f"--port {ours}")
         text = text.replace(SECRETS, str(self.directory))
         return ID.sub(lambda found: self.ids.get(found[0], found[0]), text)
 
     def save(self):
-        """Write the files shown on the page."""
-        text = self.here("".join(blocks("toml")))
-        http, admin = (f'"tcp:{port}:interface=127.0.0.1"' for port in (self.port, self.port + 2))
-        text = text.replace("[node]\n", f"[node]\nhttp = [{http}]\nadmin = {admin}\n", 1)
+        """Write the files shown on the pages."""
+        text = self.here(BASE + "".join(blocks("toml")))
         text = text.replace('"..."', f'"{sha256(self.key.encode()).hexdigest()}"')
-        (self.directory / "shop.toml").write_text(text)
+        (self.directory / "crowd.toml").write_text(text)
         (schema,) = blocks("json")
         (self.directory / "lead.schema.json").write_text(schema)
-        for name in re.findall(rf"file:{SECRETS}/(\w+)", PAGE):
+        for name in re.findall(rf"file:{SECRETS}/(\w+)", TEXT):
             (self.directory / name).write_text("a secret")
 
     def start(self):
-        """Start the page's background processes and wait until its routes are committed."""
+        """Start the API and the node, and wait until the routes are committed."""
         with (self.directory / "log").open("ab") as log:
             places = {"cwd": self.directory, "env": self.environment, "stdout": log, "stderr": log}
-            for line in self.here(blocks("sh")[0]).splitlines():
+            for line in map(self.here, SERVERS):
                 self.children.append(subprocess.Popen(shlex.split(line), **places))
         eventually("a node that is ready", self.is_ready)
 
@@ -112,10 +141,17 @@ def reader(tmp_path):
     reader.close()
 
 
+def test_every_page_with_commands_is_run():
+    with_commands = {
+        page.name for page in GUIDES.iterdir() if COMMAND.search(page.read_text("utf-8"))
+    }
+    assert with_commands <= set(PAGES)
+
+
 def test_documented_examples_print_documented_output(reader):
     reader.save()
     reader.start()
-    for language, text in BLOCK.findall(PAGE):
+    for language, text in BLOCK.findall(TEXT):
         if language == "python":
             reader.run(sys.executable, "-c", reader.here(text))
         elif language == "console":

@@ -52,7 +52,6 @@ if TYPE_CHECKING:
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.clock import Clock, Timer
-    from crowd.model.command import Index
     from crowd.model.definition import ConsumerDefinition
 
 TIME_SLICE_S: Final = 0.005
@@ -497,7 +496,7 @@ class Dispatcher(Service):
         if delay_s is not None and self._is_leader:
             self._schedule_run(delay_s)
 
-    def _read_log_entry(self, index: Index) -> tuple[bytes, ...]:
+    def _read_log_entry(self, index: int) -> tuple[bytes, ...]:
         """Read an entry's messages, and charge any wait for the disk, which blocks producers too."""
         started_s, started_cpu_s = self._clock.seconds(), self._cpu_time_s()
         messages = self._leadership.reader.read_messages(index)

@@ -76,9 +76,9 @@ def test_stored_request_uses_klein_cbor2_pysyncobj_and_treq():
 
 
 @pytest.mark.parametrize("scenario", ["read", "pass"])
-def test_proxied_request_uses_klein_and_treq(scenario):
+def test_proxied_request_uses_klein_but_not_treq(scenario):
     calls = serve(scenario)
-    assert calls["klein"] == calls["treq"] == REQUESTS
+    assert (calls["klein"], calls["treq"]) == (REQUESTS, 0)
 
 
 def test_https_consumer_is_verified_by_service_identity(reactor, files, consumer):

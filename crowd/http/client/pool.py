@@ -1,4 +1,6 @@
-"""Connection pool for one consumer or upstream: the IAgent under treq.
+"""Connection pool for one consumer or upstream.
+
+The reverse proxy calls it directly. For deliveries it is the IAgent under treq.
 
 It spreads requests over the service's instances (`crowd.http.client.balancer`), enforces connect,
 response and idle timeouts, and sends an `HTTPExchange`'s bytes unchanged, except for Host and
@@ -121,7 +123,7 @@ class Pool:
         """Scheme, host and port of the first server, as the start of a URL."""
         return f"{'https' if self.secure else 'http'}://{self._servers[0].authority}"
 
-    # --- IAgent -----------------------------------------------------------------------------------
+    # --- Sending ----------------------------------------------------------------------------------
 
     def request(
         self,
@@ -130,15 +132,18 @@ class Pool:
         headers: Any = None,  # noqa: ARG002  only treq's Accept-Encoding, which is not sent
         bodyProducer: Any = None,  # noqa: N803  Twisted's name
     ) -> Deferred[Any]:
-        """Send an `HTTPExchange`. Fires with its response, or fails with AttemptFailedError.
+        """Implement IAgent: `send` the `HTTPExchange` that treq passes as the request's body."""
+        if not isinstance(bodyProducer, HTTPExchange):
+            raise TypeError(f"expected an HTTPExchange, found {bodyProducer!r}")
+        return self.send(bodyProducer)
+
+    def send(self, exchange: HTTPExchange) -> Deferred[Any]:
+        """Send a request. Fires with its response, or fails with AttemptFailedError.
 
         Fires within the timeout plus `TIMEOUT_CHECK_S`, or twice that if it `outlasts_timeout`. The
         timeout starts when the exchange leaves the queue, where it waits at most one further
         timeout. Cancelling aborts the exchange.
         """
-        exchange = bodyProducer
-        if not isinstance(exchange, HTTPExchange):
-            raise TypeError(f"expected an HTTPExchange, found {exchange!r}")
         deferred = exchange.deferred = Deferred(self._cancel_exchange)
         if self._closed:
             exchange.fail(AttemptFailedError(FailureKind.STOPPED, "the connection pool is closed"))

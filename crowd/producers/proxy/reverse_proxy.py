@@ -202,10 +202,10 @@ class ProxiedRequest:
 
     # --- The upstream's response ------------------------------------------------------------------
 
-    def _on_upstream_response(self, response: Any) -> None:
+    def _on_upstream_response(self, response: CompleteResponse | StreamedResponse) -> None:
         self._pending = None
         try:  # cheaper than an errback
-            self._relay_response(response.original)
+            self._relay_response(response)
         except Exception:  # noqa: BLE001  logged, and the client gets an error
             self._on_upstream_failure(Failure())  # type: ignore[no-untyped-call]  # Twisted's
 

@@ -11,7 +11,6 @@ from twisted.logger import Logger
 from crowd.config import options
 from crowd.config.url_lists import origins_of
 from crowd.credentials.http_auth import HTTPAuthCredentials, replace_headers
-from crowd.http.client.client import TreqClient
 from crowd.http.client.endpoint import make_endpoint
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.pool_factory import make_pool, parse_destinations
@@ -101,7 +100,6 @@ class Upstream:
         destinations = parse_destinations(route)
         self._destination = destinations[0]
         self.pool = make_pool(clock, destinations, route, registry.endpoint_for)
-        self._client = TreqClient(self.pool)
         self._credentials = HTTPAuthCredentials(options.UPSTREAM_LOGIN, route, clock.seconds)
         self._unlogged = 0
         self._next_log_s = 0.0
@@ -144,7 +142,7 @@ class Upstream:
         make_exchange: Callable[..., StreamedResponseExchange] = StreamedResponseExchange,
         *, adds_via: bool = True,
     ) -> Deferred[Any]:  # fmt: skip
-        """Send a request. Fires with a treq response once the head arrives; cancelling aborts it.
+        """Send a request. Fires with the response once its head arrives; cancelling aborts it.
 
         `visited_node_ids` are the crowd nodes that it has passed, for loop detection.
         `client_connection` ties NTLM authentication to one client. `extra_header_lines` are
@@ -161,7 +159,7 @@ class Upstream:
             message, self._destination, visited_node_ids, extra_header_lines, adds_via=adds_via
         )
         ntlm_client_key = client_connection if uses_connection_auth else None
-        return self._client.send_request(make_exchange(head, message.body, ntlm_client_key))
+        return self.pool.send(make_exchange(head, message.body, ntlm_client_key))
 
     def report_failure(self, error: AttemptFailedError, log_prefix: str) -> None:
         """Count a failed request, and log it at most once per `LOG_EVERY_S`."""

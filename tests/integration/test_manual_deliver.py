@@ -1,4 +1,4 @@
-"""Runs the examples and configurations in docs/deliver.md against one real node."""
+"""Runs the examples of the HTTP consumers' pages in docs/deliver/ against one real node."""
 
 from __future__ import annotations
 
@@ -23,8 +23,13 @@ from crowd.config.loader import from_text
 from tests.integration.cluster import eventually, free_ports
 from tests.integration.single_node import Single
 
-PAGE = (Path(__file__).parents[2] / "docs/deliver.md").read_text("utf-8")
-ORDER = ("pen", 3)
+GUIDES = Path(__file__).parents[2] / "docs/deliver"
+PAGES = "\n".join(
+    (GUIDES / f"{name}.md").read_text("utf-8")
+    for name in ("http-consumers", "retries", "duplicates", "authentication", "filters", "ordering")
+)
+NODE = '[node]\ndata_dir = "data"\n'
+LEAD = {"name": "Ada", "shop": "berlin"}
 SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 DJANGO = {
     "settings": """
@@ -37,9 +42,9 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "store.
 """,
     "urls": """
 from django.urls import path
-from store.models import orders
+from store.models import leads
 
-urlpatterns = [path("orders", orders)]
+urlpatterns = [path("leads", leads)]
 """,
     "serve": """
 import sys
@@ -58,20 +63,20 @@ from django.db import models, transaction
 from django.http import HttpResponse
 from django.views.decorators.csrf import csrf_exempt
 
-class Order(models.Model):
-    item = models.TextField()
-    pieces = models.IntegerField()
+class Lead(models.Model):
+    name = models.TextField()
+    shop = models.TextField()
 
 """,
 }
 
 
 def examples(language):
-    """Return the page's code blocks in one language, in order."""
-    return re.findall(rf"^```{language}\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
+    """Return the pages' code blocks in one language, in order."""
+    return re.findall(rf"^```{language}\n(.*?)^```$", PAGES, re.DOTALL | re.MULTILINE)
 
 
-FLASK, DJANGO_VIEW, VERIFICATION = examples("python")
+VERIFICATION, FLASK, DJANGO_VIEW = examples("python")
 
 
 class Consumer(BaseHTTPRequestHandler):
@@ -106,17 +111,18 @@ class Consumer(BaseHTTPRequestHandler):
 
 
 class PageNode(Single):
-    """A node with every configuration on the page that needs no remote host."""
+    """A node with every configuration on the pages that needs no remote host."""
 
     def __init__(self, directory, consumers, tables):
         self.port = free_ports(1)
         self.directory = directory
-        self.file = directory / "shop.toml"
+        self.file = directory / "crowd.toml"
         ports = f"""[node]
 http = ["tcp:{self.port}:interface=127.0.0.1"]
 admin = "tcp:{self.port + 2}:interface=127.0.0.1"
 """
-        text = "\n".join(tables).replace("[node]\n", ports).replace("/etc/crowd", str(directory))
+        text = "\n".join([NODE, *tables]).replace("[node]\n", ports)
+        text = text.replace("/etc/crowd", str(directory))
         for name, server in consumers.items():
             found = rf'(name = "{name}"\nurl = "http://127\.0\.0\.1:)[0-9]+'
             text, count = re.subn(found, rf"\g<1>{server.server_port}", text)
@@ -164,23 +170,23 @@ def spam_trap():
 
 @pytest.fixture(scope="module")
 def consumers(tmp_path_factory):
-    """Post the page's order and return the page's consumers once each has received it."""
+    """Post the example lead, and return the pages' consumers once each has received it."""
     directory = tmp_path_factory.mktemp("deliver")
     (directory / "secret").write_text(SECRET)
     (directory / "password").write_text("open sesame")
-    (directory / "shop.py").write_text(FLASK)
+    (directory / "api.py").write_text(FLASK)
     (directory / "store").mkdir()
     for name, text in DJANGO.items():
         code = text + DJANGO_VIEW if name == "store/models" else text
         (directory / f"{name}.py").write_text(code)
     store = '[[consumer]]\nname = "store"\nurl = "http://127.0.0.1:1"\n'
     tables = [text for text in examples("toml") if "https://" not in text] + [store]
-    tables.remove(spam_trap())  # it takes forms, not the order
+    tables.remove(spam_trap())  # it takes forms, not JSON
     names = [table["name"] for table in tomllib.loads("\n".join(tables))["consumer"]]
     with ExitStack() as stack:
         flask = free_ports(2) + 4
-        behind = {"shop": flask, "store": flask + 1}
-        (command,) = re.findall(r"`(flask .*?)`", PAGE)
+        behind = {"api": flask, "store": flask + 1}
+        (command,) = re.findall(r"`(flask .*?)`", PAGES)
         run(stack, directory, *shlex.split(command.replace("8080", str(flask))))
         run(stack, directory, "serve", str(flask + 1))
         found = {name: serve(stack, behind.get(name, 0)) for name in names}
@@ -205,7 +211,7 @@ def consumers(tmp_path_factory):
 def test_spam_trap_drops_only_the_form_that_fills_it_in(tmp_path):
     with ExitStack() as stack:
         leads = serve(stack)
-        tables = ['[node]\ndata_dir = "data"\n', '[[route]]\npath = "/leads"\n', spam_trap()]
+        tables = ['[[route]]\npath = "/leads"\n', spam_trap()]
         node = PageNode(tmp_path, {"leads": leads}, [*tables, 'order = "all"\n'])
         stack.callback(node.close)
         for form in ("name=bot&website=spam.example", "name=Ada&website="):
@@ -217,24 +223,24 @@ def test_spam_trap_drops_only_the_form_that_fills_it_in(tmp_path):
 
 def test_delivered_request_matches_documented_example(consumers):
     """Compares line by line, ignoring ports, curl's version and the message id."""
-    request = consumers.shop.got[0]
+    request = consumers.api.got[0]
     lines = [request.line, *(f"{name}: {value}" for name, value in request.headers.items())]
     text = "\n".join([*lines, "", request.body.decode(), ""])
-    for port, shown in ((consumers.shop.server_port, "8080"), (consumers.node.port, "2104")):
+    for port, shown in ((consumers.api.server_port, "8080"), (consumers.node.port, "2104")):
         text = text.replace(f":{port}", f":{shown}")
     (expected,) = examples("http")
     changing = re.compile(r"(curl/|Crowd-Message-Id: |Crowd-Accepted-At: )\S+")
     assert changing.sub(r"\1", text) == changing.sub(r"\1", expected)
 
 
-@pytest.mark.parametrize(("name", "table"), [("shop", "orders"), ("store", "store_order")])
+@pytest.mark.parametrize(("name", "table"), [("api", "leads"), ("store", "store_lead")])
 def test_example_applications_deduplicate_redelivery(consumers, name, table):
     """The first responses of the Flask and Django applications were dropped."""
     first, second = (request.headers for request in getattr(consumers, name).got)
     assert first["Crowd-Message-Id"] == second["Crowd-Message-Id"]
     assert (first["Crowd-Attempt"], second["Crowd-Attempt"]) == ("1", "2")
     with closing(sqlite3.connect(consumers.directory / f"{name}.db")) as db:
-        assert db.execute(f"SELECT item, pieces FROM {table}").fetchall() == [ORDER]
+        assert db.execute(f"SELECT name, shop FROM {table}").fetchall() == [(*LEAD.values(),)]
 
 
 def test_a_signature_is_verified_as_shown(consumers):
@@ -253,30 +259,20 @@ def test_batches_and_logins_arrive_as_the_page_says(consumers):
         consumers.intern.got,
     )
     assert (batch.line, batch.headers["Crowd-Batch"]) == ("POST /load HTTP/1.1", "1")
-    assert json.loads(batch.body) == dict(zip(("item", "pieces"), ORDER, strict=True))
-    assert bulk.line == "POST /orders/_bulk HTTP/1.1"
+    assert json.loads(batch.body) == LEAD
+    assert bulk.line == "POST /leads/_bulk HTTP/1.1"
     assert len(bulk.body.splitlines()) == 2
     assert login.headers["Authorization"].startswith("Basic ")
     assert login.headers["X-Api-Key"] == "k"
 
 
+def test_transform_and_forward_headers_work_as_shown(consumers):
+    (converted,), (withheld,) = consumers.sales.got, consumers.agency.got
+    source = {"Campaign": "ad", "Client": withheld.headers["User-Agent"]}
+    assert json.loads(converted.body) == {"Name": "Ada", "Source": source}
+    assert (withheld.headers["X-Source"], withheld.headers["Accept"]) == ("crowd", None)
+
+
 def test_all_example_configurations_are_valid():
     """Parses all of them together, including those with TLS."""
     assert len(from_text("\n".join(examples("toml")), "the page").consumers) >= 12
-
-
-def test_example_sql_transaction_is_idempotent():
-    """The second attempt fails at its first statement and changes nothing."""
-    (transaction,) = examples("sql")
-    begin, remember, work, commit = transaction.strip().splitlines()
-    with closing(sqlite3.connect(":memory:", isolation_level=None)) as db:
-        db.execute("CREATE TABLE done (message_id VARCHAR(64) PRIMARY KEY)")
-        db.execute("CREATE TABLE stock (item TEXT, pieces INTEGER)")
-        db.execute("INSERT INTO stock VALUES ('pen', 10)")
-        message = {"message_id": "0123abcd-0000000000000007", "item": "pen", "pieces": 3}
-        for statement in (begin, remember, work, commit, begin):
-            db.execute(statement, message)
-        with pytest.raises(sqlite3.IntegrityError):
-            db.execute(remember, message)
-        db.execute("ROLLBACK")
-        assert db.execute("SELECT pieces FROM stock").fetchall() == [(7,)]

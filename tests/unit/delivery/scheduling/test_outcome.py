@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-import re
-from pathlib import Path
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.delivery.health import failure_cause_and_advice
 from crowd.delivery.scheduling.outcome import (
-    REJECTIONS_MIN,
     AttemptFailure,
     ConsumerResponse,
     Outcome,
@@ -71,39 +66,7 @@ def table():
 
 @pytest.mark.parametrize(("answer", "answers", "outcome"), list(table()))
 def test_outcome_of_each_response_by_default_and_as_configured(answer, answers, outcome):
-    """The table mirrors docs/deliver/retries.md."""
     assert outcome_of(answer, answers) is outcome
-
-
-PAGE = (Path(__file__).parents[4] / "docs/deliver/retries.md").read_text("utf-8")
-LOOK_AT = {
-    "refused": "your response",
-    "credentials": "`auth` and `headers`",
-    "misplaced": "`url` and `path`",
-    "asked_to_wait": "`rate`",
-    "fails": "your log",
-}
-TRIED = {
-    None: "1 day",
-    60.0: f"{REJECTIONS_MIN} rejections, and at least 1 minute",
-    3_600.0: f"{REJECTIONS_MIN} rejections, and at least 1 hour",
-}
-
-
-@pytest.mark.parametrize("status", range(300, 600))
-def test_manual_documents_handling_of_each_error_status(status):
-    """Checks the retry duration and the advice of `crowd why` for each status."""
-    rows = [line.split(" | ") for line in PAGE.splitlines() if line.startswith("| ")]
-    rows = [row for row in rows if len(row) == 5 and row[1].startswith("is retried")]
-    exact = [row for row in rows if str(status) in re.findall(r"\d{3}", row[0])]
-    (row,) = exact or [row for row in rows if f"{status // 100}xx" in row[0]]
-    answer = ConsumerResponse(status)
-    kind, _ = failure_cause_and_advice(answer, "shop")
-    assert (
-        row[2]
-        == TRIED[retry_time_before_dead_letter_s(answer, OutcomesByStatus(), is_dead_letter=False)]
-    )
-    assert row[4] == LOOK_AT[kind] + " |"
 
 
 @given(

@@ -1,8 +1,13 @@
-"""Source tree of the released version, extracted from git history."""
+"""Source trees of released versions, extracted from git history.
+
+The changelog's headings are the only list of releases. Recording a release's commit there makes it
+`PREVIOUS`, which the upgrade tests start from. Tests of an old format name their version.
+"""
 
 from __future__ import annotations
 
 import io
+import re
 import subprocess
 import tarfile
 from pathlib import Path
@@ -11,27 +16,44 @@ from crowd.cli.toml_text import format_toml
 from crowd.config import aliases
 from crowd.config.loader import load_file, read_toml_file
 
-RELEASED = "f6f02491d9614ddcd0b617181f5c2278eb86f911"
-RELEASED_0_2 = "abe04818553f2cd274e67cc7c1e81934fce43dca"
-RELEASED_0_3 = "737c88207b51c6c3e70686b97318ebde2a783427"
 _ROOT = Path(__file__).parents[1]
 
+HEADING = re.compile(
+    r"^## (?P<version>\d+\.\d+\.\d+) "
+    r"\((?P<date>\d{4}-\d\d-\d\d)(?:, commit (?P<commit>[0-9a-f]{7,40}))?\)$",
+    re.MULTILINE,
+)
+CHANGELOG = (_ROOT / "CHANGELOG.md").read_text("utf-8")
+COMMITS = {
+    each["version"]: each["commit"] for each in HEADING.finditer(CHANGELOG) if each["commit"]
+}
+"""The commit of each earlier release, newest first."""
 
-def lack(commit: str = RELEASED) -> str | None:
-    """Return the reason why the released tree is unavailable, or None."""
-    found = subprocess.run(
-        ["git", "cat-file", "-e", f"{commit}^{{commit}}"], cwd=_ROOT, capture_output=True, check=False
-    )  # fmt: skip
-    if found.returncode == 0:
-        return None
-    return f"commit {commit[:7]} is not in the git history; is this a shallow clone?"
+PREVIOUS = next(iter(COMMITS))
+RELEASED_0_3 = "0.3.0"
 
 
-def unpack(directory: Path, commit: str = RELEASED) -> None:
-    """Extract the released tree into `directory`."""
-    archive = subprocess.run(["git", "archive", commit], cwd=_ROOT, capture_output=True, check=True)  # fmt: skip
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as packed:
+def lack(version: str = PREVIOUS) -> str | None:
+    """Return the reason why a release's tree is unavailable, or None."""
+    try:
+        _git("cat-file", "-e", f"{COMMITS[version]}^{{commit}}")
+    except (FileNotFoundError, subprocess.CalledProcessError):
+        return (
+            f"release {version} is not in the git history; is this a shallow clone or an archive?"
+        )
+    return None
+
+
+def unpack(directory: Path, revision: str = PREVIOUS) -> None:
+    """Extract the tree of a release, or of any git revision, into `directory`."""
+    archive = _git("archive", COMMITS.get(revision, revision))
+    with tarfile.open(fileobj=io.BytesIO(archive)) as packed:
         packed.extractall(directory, filter="data")
+
+
+def read_text(path: str, version: str = PREVIOUS) -> str:
+    """Return one file of a release."""
+    return _git("show", f"{COMMITS[version]}:{path}").decode()
 
 
 def use_old_names(file: Path) -> None:
@@ -41,3 +63,7 @@ def use_old_names(file: Path) -> None:
     for table in content.keys() & {"node", "cluster", "limits"}:
         content[table] = aliases.with_old_keys(content[table], table)
     file.write_text(format_toml(content), "utf-8")
+
+
+def _git(*arguments: str) -> bytes:
+    return subprocess.run(["git", *arguments], cwd=_ROOT, capture_output=True, check=True).stdout

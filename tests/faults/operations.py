@@ -11,6 +11,7 @@ import signal
 import tomllib
 from typing import TYPE_CHECKING
 
+from crowd import __version__
 from crowd.cli.toml_text import format_toml
 from tests import released
 from tests.faults.nodes import Ground
@@ -28,7 +29,7 @@ RELOADED = "peer certificate reloaded"
 
 
 class Trees(Ground):
-    """Loopback, where each node runs the released version until it is upgraded."""
+    """Loopback, where each node runs the previous release until it is upgraded."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -45,14 +46,14 @@ class Trees(Ground):
 
 
 def upgrade_rounds(stage: Stage, rounds: int) -> None:
-    """Upgrade each node from the released version, and downgrade in the next round."""
+    """Upgrade each node from the previous release, and downgrade in the next round."""
     assert isinstance(stage.ground, Trees)
     for _ in range(rounds):
         for name in stage.names:
             stage.ground.upgraded ^= {name}
             _restart(stage, name)
         versions = {name: one.get("version") for name, one in stage.cluster.status().items()}
-        if any((version is None) is not bool(stage.rounds % 2) for version in versions.values()):
+        if any((version == __version__) is bool(stage.rounds % 2) for version in versions.values()):
             raise FaultError(f"the running versions differ from those started: {versions}")
         stage.rounds += 1
 

@@ -177,10 +177,10 @@ class Machines(networks.Network):
             "".join(printed[-40:]) + (self._here / "nodes.log").read_text()[-2000:]
         )
 
-    def unpack_release(self, commit: str) -> Path:
+    def unpack_release(self, version: str) -> Path:
         """Return a directory with a released version's source tree."""
-        tree = self._tree.with_name(commit)
-        released.unpack(tree, commit)
+        tree = self._tree.with_name(version)
+        released.unpack(tree, version)
         return tree
 
     def _substitute_addresses(self, text: str) -> str:

@@ -12,16 +12,16 @@ from flask import Flask, request
 from tests.integration.applications import serving
 from tests.integration.cluster import eventually
 from tests.integration.test_versions import ROOT, Mixed
-from tests.released import RELEASED_0_3, lack, unpack
+from tests.released import lack, unpack
 
 EVENT = b'{"specversion":"1.0","type":"sale","source":"/till","id":"1","weight":1e999}'
 
 
 def test_upgrading_node_by_node_ends_the_crash_loop(tmp_path):
-    if reason := lack(RELEASED_0_3):
+    if reason := lack("0.3.0"):
         pytest.skip(reason)
     released, received, application = tmp_path / "released", [], Flask(__name__)
-    unpack(released, RELEASED_0_3)
+    unpack(released, "0.3.0")
     application.post("/<path:_>")(lambda _: received.append(request.data) or "")
     with serving(application) as url, closing(Mixed(tmp_path, upstream=url)) as cluster:
         cluster.kill(*cluster.nodes)

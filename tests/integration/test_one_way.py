@@ -10,7 +10,7 @@ from tests.faults.nodes import Cluster
 
 
 class Network(networks.Network):
-    """Network in which the nodes named in `older` run the released version."""
+    """Network in which the nodes named in `older` run 0.1.0."""
 
     older = ""
 
@@ -47,17 +47,17 @@ def test_member_behind_inbound_firewall_dials_out(cluster):
 
 
 @pytest.mark.parametrize(("caller", "called"), ["ab", "ba"])
-def test_released_version_member_is_dialed_if_it_cannot_dial_out(cluster, caller, called):
-    """The released node accepts the unexpected connection. Without c, the two form the majority."""
-    if reason := released.lack():
+def test_0_1_member_is_dialed_if_it_cannot_dial_out(cluster, caller, called):
+    """The old node accepts the unexpected connection. Without c, the two form the majority."""
+    if reason := released.lack("0.1.0"):
         pytest.skip(reason)
-    released.unpack(cluster.directory / "released")
+    released.unpack(cluster.directory / "released", "0.1.0")
     released.use_old_names(cluster.nodes[caller].config)
     cluster.ground.older = caller
     cluster.ground.refuse_calls(caller, called)
     cluster.start()
     cluster.wait_ready()
-    assert "format" not in cluster.status(caller)[caller], "the node runs the released version"
+    assert "format" not in cluster.status(caller)[caller], "the node runs 0.1.0"
     cluster.kill("c")
     for name in (caller, called):
         cluster.kill(name)

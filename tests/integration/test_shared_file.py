@@ -16,7 +16,7 @@ from flask import Flask, request
 from crowd.cli import main
 from tests.integration.applications import serving
 from tests.integration.cluster import eventually, free_ports
-from tests.released import RELEASED_0_3, lack, unpack, use_old_names
+from tests.released import lack, unpack, use_old_names
 
 ROOT = Path(__file__).parents[2]
 RUN = ["-m", "crowd.cli", "run"]
@@ -148,10 +148,10 @@ def test_three_nodes_start_from_one_file_reload_it_and_survive_a_failover(site):
 
 
 def test_0_3_node_with_old_names_agrees_with_nodes_that_use_new_names(site, tmp_path_factory):
-    if reason := lack(RELEASED_0_3):
+    if reason := lack("0.3.0"):
         pytest.skip(reason)
     released = tmp_path_factory.mktemp("released")
-    unpack(released, RELEASED_0_3)
+    unpack(released, "0.3.0")
     site.init()
     use_old_names(site.directory / "a.toml")
     for name, text in (

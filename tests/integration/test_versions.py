@@ -1,10 +1,11 @@
-"""Rolling upgrade and downgrade between the released version and this one, under load."""
+"""Rolling upgrade and downgrade between released versions and this one, under load."""
 
 from __future__ import annotations
 
 import itertools
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -20,12 +21,13 @@ import pytest
 import requests
 from flask import Flask, request
 
+from crowd import __version__
 from crowd.cli import main
 from crowd.config import options, value_types
 from crowd.model.command import FORMAT
 from tests.integration.applications import serving
 from tests.integration.cluster import Nodes, eventually, free_ports
-from tests.released import RELEASED_0_2, lack, unpack, use_old_names
+from tests.released import COMMITS, lack, read_text, unpack, use_old_names
 
 ROOT = Path(__file__).parents[2]
 OPTION = """
@@ -42,14 +44,23 @@ tested = true
 PRODUCERS = 4
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory):
-    """The source tree of the released version."""
-    if reason := lack():
+def unpack_or_skip(directory, version):
+    """Return the source tree of a release."""
+    if reason := lack(version):
         pytest.skip(reason)
-    tree = tmp_path_factory.mktemp("released")
-    unpack(tree)
-    return tree
+    unpack(directory / "released", version)
+    return directory / "released"
+
+
+def last_release_of_older_format():
+    """Return the previous release, or an earlier one if no log format was added since."""
+    for version in COMMITS:
+        if reason := lack(version):
+            pytest.skip(reason)
+        source = read_text("crowd/model/command.py", version)
+        if int(re.search(r"(?m)^FORMAT: Final = (\d+)", source)[1]) < FORMAT:
+            return version
+    raise AssertionError("every release supports the current log format")
 
 
 class Producers:
@@ -170,8 +181,10 @@ def cluster(tmp_path):
     del options.CONSUMER.known["tested"]
 
 
-def test_rolling_upgrade_is_reversible_until_new_option_is_used(cluster, released):
+@pytest.mark.parametrize("version", [None, "0.1.0"], ids=["previous", "first"])
+def test_rolling_upgrade_is_reversible_until_new_option_is_used(cluster, version):
     """No request fails on a healthy node and nothing is lost. A new option prevents downgrade."""
+    released = unpack_or_skip(cluster.directory, version or last_release_of_older_format())
     new = cluster.directory, ROOT
     producers = Producers(cluster)
 
@@ -192,7 +205,7 @@ def test_rolling_upgrade_is_reversible_until_new_option_is_used(cluster, release
     audit.write_text(CONSUMER.format("audit"))
     for name in "abc":
         replace(name, released)
-    assert not any("format" in node for node in cluster.status()["nodes"]), "all are old"
+    assert __version__ not in {node.get("version") for node in cluster.status()["nodes"]}
     use_in_file("a", "started")
     for name in "ab":
         replace(name, *new)
@@ -221,7 +234,8 @@ def test_rolling_upgrade_is_reversible_until_new_option_is_used(cluster, release
     producers.leave("c")
     cluster.term("c")
     assert cluster.launch("c", released).wait(60) == 1, "the old version must not start"
-    assert "this version knows 1-1" in cluster.log("c")  # the wording of release 0.1.0
+    reason = "this version knows 1-1" if version else f"the log requires format {FORMAT}"
+    assert reason in cluster.log("c")
     cluster.launch("c", *new)
     eventually("c is ready", lambda: cluster.ready("c"))
     producers.wait_for_progress()
@@ -235,8 +249,9 @@ def test_rolling_upgrade_is_reversible_until_new_option_is_used(cluster, release
     eventually("all that was accepted is delivered", lambda: not missing())
 
 
-def test_released_leader_forwards_upstream_response(tmp_path, released):
-    """The released version does not know such routes, so it also dead-letters a rejected write."""
+def test_0_1_leader_forwards_upstream_response(tmp_path):
+    """0.1.0 does not know such routes, so it also dead-letters a rejected write."""
+    released = unpack_or_skip(tmp_path, "0.1.0")
     shop = Flask("shop")
 
     @shop.post("/orders")
@@ -289,9 +304,7 @@ FORMAT_3_ROUTES = {
 
 
 def test_format_3_features_are_refused_until_the_last_0_2_member_is_upgraded(tmp_path, capsys):
-    if reason := lack(RELEASED_0_2):
-        pytest.skip(reason)
-    unpack(tmp_path / "released", RELEASED_0_2)
+    released = unpack_or_skip(tmp_path, "0.2.0")
     nodes = Mixed(tmp_path, upstream="http://127.0.0.1:9")
     blocker = "requires support from every member, but c runs an older version of crowd"
 
@@ -311,7 +324,7 @@ def test_format_3_features_are_refused_until_the_last_0_2_member_is_upgraded(tmp
         return status, " ".join("".join(capsys.readouterr()).split())
 
     try:
-        restart("c", tmp_path / "released")
+        restart("c", released)
         with_filter = FORMAT_3_CONSUMERS["option filter"]
         eventually("a is connected to c", lambda: blocker in apply(with_filter)[1])
         for feature, settings in FORMAT_3_CONSUMERS.items():

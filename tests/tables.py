@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import argparse
 import re
-from functools import partial
 from pathlib import Path
 
 from crowd.cli import COMMANDS, arguments, build_parser
@@ -20,11 +19,11 @@ from crowd.model.metrics import METRICS, MetricType
 
 REFERENCE = Path(__file__).parents[1] / "docs/reference"
 COMMAND_HEAD = "| command or option | description |\n|---|---|\n"
-METRIC_HEAD = re.compile(r"^(\| metric \|.*\n\|---\|---\|\n)", re.MULTILINE)
+METRIC_TABLE = re.compile(r"^(\| metric \|.*\n\|---\|---\|\n)(?:\|.*\n)*", re.MULTILINE)
 ENGINE = re.compile(
     "crowd_(checkpoint|journal|letters_|log_|raft|released|replication|scrub|snapshot|worker_)"
 )
-"""Prefixes of the log and engine metrics, which have their own page."""
+"""Prefixes of the log and engine metrics, which have their own table."""
 
 
 def verbs_of(command):
@@ -41,6 +40,8 @@ def options_of(command):
     typed = {}
     for action in command._actions:
         if isinstance(action, argparse._SubParsersAction | argparse._HelpAction):
+            continue
+        if action.help == argparse.SUPPRESS:  # an older name, listed in older-names.md
             continue
         names = form._format_action_invocation(action)
         typed[names] = (action.help or "") % vars(action)
@@ -91,23 +92,23 @@ def render_commands(page):
     return page
 
 
-def render_metrics(page, *, of_engine):
-    """Return a page with its metrics table regenerated."""
-    before, head, rest = METRIC_HEAD.split(page)
-    rows = "".join(
+def metric_rows(*, of_engine):
+    return "".join(
         f"| `{metric.name}{'{' * bool(metric.labels)}{', '.join(metric.labels)}{'}' * bool(metric.labels)}`"
         f"{' (histogram)' * (metric.type is MetricType.HISTOGRAM)} | {metric.help} |\n"
         for metric in METRICS
         if bool(ENGINE.match(metric.name)) == of_engine
     )
-    return before + head + rows + re.sub(r"\A(\|.*\n)*", "", rest)
 
 
-PAGES = {
-    "commands.md": render_commands,
-    "metrics.md": partial(render_metrics, of_engine=False),
-    "../internals/metrics.md": partial(render_metrics, of_engine=True),
-}
+def render_metrics(page):
+    """Return metrics.md with its two tables regenerated."""
+    before, head, between, engine_head, after = METRIC_TABLE.split(page)
+    general, engine = metric_rows(of_engine=False), metric_rows(of_engine=True)
+    return before + head + general + between + engine_head + engine + after
+
+
+PAGES = {"commands.md": render_commands, "metrics.md": render_metrics}
 
 if __name__ == "__main__":
     for name, written in PAGES.items():

@@ -2,8 +2,8 @@
 
 An application that accepts a form responds with 302 or 303 (Post/Redirect/Get). The same statuses
 also redirect to a login page, another host, HTTPS or a proxy's error page, in which case the
-request was not processed. The rules are in docs/internals/http.md. For Location, see RFC 9110,
-sections 10.2.2 and 15.4, and RFC 3986.
+request was not processed. The rules are in docs/reference/delivery-rules.md. For Location, see
+RFC 9110, sections 10.2.2 and 15.4, and RFC 3986.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The method, target, body and end-to-end headers are preserved, including header order and case
 (invariant I9). Host and Content-Length are set for the consumer; Via (RFC 9110, 7.6.3), Forwarded
-(RFC 7239) and the other headers listed in docs/internals/delivery.md are appended. An idempotency
+(RFC 7239) and the other headers in docs/reference/delivery-rules.md are appended. An idempotency
 key that has a scope is replaced (`crowd.model.key_scope`).
 """
 

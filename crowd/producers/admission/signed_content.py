@@ -1,6 +1,6 @@
 """Expansion of a signature scheme's template into the bytes that the provider signed. No I/O.
 
-docs/reference/configuration-details.md lists the placeholders. A signed URL is the configured public base URL
+docs/reference/signature-schemes.md lists the placeholders. A signed URL is the configured public base URL
 followed by the request target. Host and forwarding headers are not used: proxies change them, and a
 client could choose them to replay a request that was signed for another host.
 

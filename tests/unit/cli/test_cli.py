@@ -127,7 +127,11 @@ def subcommands_of(command):
 
 
 def test_every_command_and_option_is_in_the_reference():
-    """An option may be in its command's section or in the sections on shared options."""
+    """An option may be in its command's section or in the sections on shared options.
+
+    One that `--help` hides is an older name.
+    """
+    older_names = (ROOT / "docs/reference/older-names.md").read_text("utf-8")
     text = (ROOT / "docs/reference/commands.md").read_text("utf-8")
     common, _ = text.split("\n## `crowd run`")
     for name, command in subcommands_of(build_parser()).items():
@@ -138,7 +142,8 @@ def test_every_command_and_option_is_in_the_reference():
             for action in described._actions:
                 for option in action.option_strings:
                     if option not in {"-h", "--help"}:
-                        known = section[0] + common
+                        is_hidden = action.help == argparse.SUPPRESS
+                        known = older_names if is_hidden else section[0] + common
                         assert re.search(rf"[` \[]{option}\b", known), (name, verb, option)
 
 

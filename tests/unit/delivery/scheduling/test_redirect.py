@@ -165,7 +165,7 @@ def test_redirect_counts_as_delivered_only_for_form_posts(kind, is_done):
 
 @pytest.mark.parametrize("words", [LOGIN_WORDS, ERROR_WORDS])
 def test_login_and_error_keywords_are_documented(words):
-    page = (Path(__file__).parents[4] / "docs/internals/http.md").read_text("utf-8")
+    page = (Path(__file__).parents[4] / "docs/reference/delivery-rules.md").read_text("utf-8")
     assert " ".join(f"`{word}`" for word in words) in page.splitlines()
 
 

@@ -28,7 +28,7 @@ from crowd.http.server.target import absolute_to_origin_form, is_origin_form
 from crowd.model.metrics import METRICS, MetricType, parse_sample_key
 
 DOCS = Path(__file__).parents[4] / "docs"
-PAGES_OF_PROBLEMS = ("reference/http-api.md", "internals/admin-api.md")
+PAGES_OF_PROBLEMS = ("reference/http-api.md", "reference/admin-api.md")
 
 
 @pytest.mark.parametrize(

@@ -21,8 +21,8 @@ from collections import Counter
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from tests.bench.peers.processes import cpu_s
 from tests.bench.profile_request import SAMPLING, component_of
-from tests.bench.sustained import processor_s
 from tests.bench.traffic import Traffic
 from tests.bench.varied import Nodes
 from tests.integration.cluster import free_ports
@@ -132,13 +132,13 @@ def main():
             ]
             pids = {name: node.pid for name, node in nodes.nodes.items()}
             load(connections, WARM_S)
-            before = {name: processor_s(pid) for name, pid in pids.items()}
+            before = {name: cpu_s(pid) for name, pid in pids.items()}
             for pid in pids.values() if options.profile else ():
                 os.kill(pid, signal.SIGUSR1)
             count, took_s, latencies = load(connections, options.seconds)
             for pid in pids.values() if options.profile else ():
                 os.kill(pid, signal.SIGUSR2)
-            spent = {name: processor_s(pid) - before[name] for name, pid in pids.items()}
+            spent = {name: cpu_s(pid) - before[name] for name, pid in pids.items()}
             time.sleep(1.0 if options.profile else 0.0)
             messages = count * options.elements
             p50, p99 = (latencies[int(len(latencies) * share)] * 1e3 for share in (0.5, 0.99))

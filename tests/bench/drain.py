@@ -8,31 +8,10 @@ are per delivery. Exits with 1 unless every round delivered every message exactl
 
 from __future__ import annotations
 
-import contextlib
-
-from tests.bench.peers import workloads
-from tests.bench.peers.crowd_cluster import CrowdCluster
-from tests.bench.peers.options import create_parser, list_versions, run_command
-from tests.bench.peers.rounds import Candidate, print_figures, print_ratios, run_rounds
-
-DELIVERIES = 10_000
-
-
-def run(options):
-    results = []
-    for consumers in options.consumers:
-        print(f"## drain; nodes: 1; consumers: {consumers}\n", flush=True)
-        with contextlib.ExitStack() as stack:
-            candidates = [
-                Candidate(version.name, CrowdCluster(stack, version, nodes=1, consumers=consumers))
-                for version in list_versions(options)
-            ]
-            count = (options.count or DELIVERIES) // consumers
-            results.append(run_rounds(candidates, workloads.drain, count, options))
-        print_figures(candidates, "deliveries")
-        print_ratios(candidates)
-    return all(results)
-
+from tests.bench.peers.comparisons import run_comparisons
+from tests.bench.peers.options import create_parser, run_command
 
 if __name__ == "__main__":
-    run_command(run, create_parser(__doc__, consumers="1,5").parse_args())
+    parser = create_parser(__doc__, consumers="1,5")
+    parser.set_defaults(names=["drain"], peers=False)
+    run_command(run_comparisons, parser.parse_args())

@@ -25,7 +25,7 @@ from collections import Counter
 from pathlib import Path
 
 from crowd.cli.cluster_status import fetch_statuses_concurrently
-from tests.bench.sustained import processor_s
+from tests.bench.peers.processes import cpu_s
 from tests.bench.varied import Nodes
 from tests.integration.cluster import eventually, free_ports
 
@@ -118,7 +118,7 @@ class Profile:
             time.monotonic(),
             status["position"],
             status["consumers"][0]["watermark"],
-            {name: processor_s(pid) for name, pid in pids.items()},
+            {name: cpu_s(pid) for name, pid in pids.items()},
             {name: switches(pid) for name, pid in pids.items()},
         )
 

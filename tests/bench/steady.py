@@ -15,13 +15,14 @@ without delivery or kills, to show how much latency is due to the machine.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import subprocess
 import sys
 import tempfile
 import time
 
-from tests.bench.peers import peers
+from tests.bench.peers.etcd import PUT_PATH, Etcd
 from tests.bench.varied import Nodes, command
 from tests.checker import Outage, lines, unexpected_failures
 from tests.integration.cluster import eventually, free_ports
@@ -82,17 +83,14 @@ def play(nodes, port, options):
 
 def play_etcd(rate, seconds):
     """Run the same load against a three-node etcd's leader; return the statistics."""
-    bench = peers.Bench("etcd", argparse.Namespace(tmp=None, keep=False))
-    try:
-        target = peers.etcd(bench, leader=True)
-        load = [*command(), "load-etcd", "--url", target.url, "--json"]
+    with contextlib.ExitStack() as stack:
+        url = f"http://127.0.0.1:{Etcd(stack, 3).port(follower=False)}{PUT_PATH}"
+        load = [*command(), "load-etcd", "--url", url, "--json"]
         load += ["--rate", str(rate), "--seconds"]
         for each in (WARM_S, seconds):
             ended = subprocess.run([*load, str(each)], stdout=subprocess.PIPE, check=True)
         report = json.loads(ended.stdout)
         return {name: report[name] for name in ("requests", "succeeded", "p50_ms", "p99_ms")}
-    finally:
-        bench.stop()
 
 
 def main():

@@ -1,8 +1,7 @@
 """The varied requests and responses that the benchmarks use.
 
 No two requests are equal. They differ in path, body length, request id, cookie and client address,
-and carry the headers that a browser sends through a load balancer. `peers/apps/load.lua` generates
-the same kind of request for wrk.
+and carry the headers that a browser sends through a load balancer.
 """
 
 from __future__ import annotations
@@ -36,6 +35,10 @@ class Traffic:
 
     def path(self, prefix=b"/leads"):
         return b"%b/%d" % (prefix, self._rng.randrange(10**7))
+
+    def key(self):
+        """Return a key that does not repeat."""
+        return b"%024x" % self._rng.getrandbits(96)
 
     def headers(self, body, content_type=b"application/json"):
         rng = self._rng

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
 import sys
 from pathlib import Path
 from typing import NamedTuple
@@ -60,10 +61,11 @@ class CrowdCluster:
     def _start_nodes(self, revision):
         source = Path(__file__).parents[3]
         if revision:
-            if reason := released.lack(revision):
-                raise BenchmarkError(reason)
             source = self.processes.directory / "source"
-            released.unpack(source, revision)
+            try:
+                released.unpack(source, revision)
+            except subprocess.CalledProcessError:
+                raise BenchmarkError(f"{revision} is not in the git history") from None
         environment = os.environ | {"PYTHONPATH": str(source)}
         environment.pop("PYTHONDONTWRITEBYTECODE", None)
         twistd = [sys.executable, Path(sys.executable).with_name("twistd"), "-n", "--pidfile="]

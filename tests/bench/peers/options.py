@@ -18,6 +18,7 @@ def create_parser(doc, *, consumers):
     add = parser.add_argument
     add("--rounds", type=int, default=5, help="recorded rounds (default 5)")
     add("--count", type=int, help="requests per round; for consumers, deliveries per round")
+    add("--nodes", type=int, help="size of each cluster (the default depends on the workload)")
     add("--connections", type=int, default=64, help="of the load generator (default 64)")
     add("--consumers", type=_numbers, default=consumers, help="numbers (default %(default)s)")
     add("--senders", type=_numbers, default=[], help="adds crowd with each such node.senders")

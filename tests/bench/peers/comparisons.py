@@ -88,17 +88,17 @@ def _proxy_comparison(method, route, count, consumers):
 
 
 COMPARISONS = {
-    "accept": Comparison(_accepting, workloads.accept, "messages", 12_000, 3, 1),
-    "keys": Comparison(_keyed, workloads.accept, "messages", 12_000, 3, 1),
+    "accept": Comparison(_accepting, workloads.accept, "messages", 15_000, 3, 1),
+    "keys": Comparison(_keyed, workloads.accept, "messages", 15_000, 3, 1),
     "deliver": Comparison(
-        functools.partial(_delivering, followers=True), workloads.deliver, "messages", 10_000, 3, None
+        functools.partial(_delivering, followers=True), workloads.deliver, "messages", 15_000, 3, None
     ),
     "drain": Comparison(
-        functools.partial(_delivering, followers=False), workloads.drain, "deliveries", 10_000, 1, None
+        functools.partial(_delivering, followers=False), workloads.drain, "deliveries", 15_000, 1, None
     ),
-    "read": _proxy_comparison(b"GET", {"reads": "proxy"}, 10_000, 1),
-    "pass": _proxy_comparison(b"POST", {"store": False}, 6_000, 0),
-    "wait": _proxy_comparison(b"POST", {"response_from": "upstream"}, 4_000, 1),
+    "read": _proxy_comparison(b"GET", {"reads": "proxy"}, 15_000, 1),
+    "pass": _proxy_comparison(b"POST", {"store": False}, 8_000, 0),
+    "wait": _proxy_comparison(b"POST", {"response_from": "upstream"}, 6_000, 1),
 }  # fmt: skip
 
 

@@ -6,9 +6,15 @@ process that a test starts, sees the developer's AWS account or queries the EC2 
 
 import gc
 import os
+from functools import cache
 
 import pytest
+import twisted.trial.unittest  # noqa: F401 - see _get_twisted_version below
+from _pytest import unittest as unittest_plugin
 from hypothesis import HealthCheck, settings
+from werkzeug.routing import Rule
+
+from crowd.node.gc_tuning import THRESHOLDS
 
 NO_TIME_LIMITS = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
 
@@ -25,6 +31,30 @@ os.environ.update(
     BOTO_CONFIG=os.devnull,
 )
 
+# Before every test, pytest parses Twisted's package metadata to see if it needs a workaround for
+# Trial. That takes 2 ms, and its result is constant once Trial is imported.
+if hasattr(unittest_plugin, "_get_twisted_version"):
+    unittest_plugin._get_twisted_version = cache(unittest_plugin._get_twisted_version)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _shared_url_builders():
+    """Compile Werkzeug's URL builder once per pattern, because the tests create thousands of routers.
+
+    crowd only matches URLs and never builds one, so no result depends on a builder.
+    """
+    compile_builder, builders = Rule._compile_builder, {}
+
+    def compile_once(rule, append_unknown):
+        key = rule.rule, append_unknown
+        if key not in builders:
+            builders[key] = compile_builder(rule, append_unknown)
+        return builders[key]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Rule, "_compile_builder", compile_once)
+        yield
+
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
@@ -34,4 +64,5 @@ def pytest_collection():
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(*THRESHOLDS)  # as in a node
         gc.enable()

@@ -22,7 +22,7 @@ from twisted.web.http_headers import Headers
 from twisted.web.iweb import UNKNOWN_LENGTH, IResponse
 from zope.interface import implementer
 
-from crowd.http.client.failure import FailureKind
+from crowd.http.client.failure import FailureKind, ResumptionFailedError
 from crowd.http.client.proxy_headers import has_header
 from crowd.http.client.tls import describe_tls_error, is_client_certificate_rejected
 from crowd.model.errors import AttemptFailedError
@@ -294,7 +294,10 @@ class ClientConnection(DirectWriteProtocol):
             and not any(has_header(self.headers, name) for name in _FRAMING)
         )
         detail = describe_tls_error(reason.value) or describe_failure(reason)
-        if self.is_ready and not (
+        error: AttemptFailedError
+        if not self.is_ready and isinstance(reason.value, ResumptionFailedError):
+            error = reason.value
+        elif self.is_ready and not (
             self.received == 0 and is_client_certificate_rejected(reason.value)
         ):
             error = AttemptFailedError(FailureKind.BROKEN, detail)

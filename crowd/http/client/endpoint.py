@@ -11,12 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias
 
 from twisted.internet.defer import Deferred, fail, succeed
-from twisted.internet.endpoints import (
-    HostnameEndpoint,
-    TCP4ClientEndpoint,
-    TCP6ClientEndpoint,
-    UNIXClientEndpoint,
-)
+from twisted.internet.endpoints import HostnameEndpoint, UNIXClientEndpoint
 from twisted.internet.interfaces import (
     IHostnameResolver,
     IHostResolution,
@@ -28,8 +23,10 @@ from zope.interface import implementer
 from crowd.http.client.egress_filter import EgressFilter, parse_ip
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.tls import ConsumerTLS
+from crowd.http.client.tls_sessions import TLSSessionCache
 from crowd.model.errors import AttemptFailedError
 from crowd.sockets.descriptors import is_near_open_file_limit
+from crowd.sockets.tcp_client import connect_tcp
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -142,6 +139,7 @@ class EgressFilteredEndpoint:
         self._address = parse_ip(host)
         if self._address is None:
             host.encode("idna")  # fail now: the resolver would never respond
+        self._denial = None if self._address is None else egress_filter.denial_reason(self._address)
         self._lookup: _SharedDnsLookup | None = None
 
     def connect(self, protocolFactory: Any, /) -> Deferred[Any]:
@@ -150,18 +148,18 @@ class EgressFilteredEndpoint:
             return fail(AttemptFailedError(FailureKind.CONNECT, _NO_DESCRIPTORS))
         if self._address is None:
             return self._resolve().addCallback(self._connect_to_addresses, protocolFactory)
-        kind = TCP4ClientEndpoint if self._address.version == 4 else TCP6ClientEndpoint
-        endpoint: Any = kind(self._reactor, self._host, self._port, timeout=int(CONNECT_TIMEOUT_S))
-        allowed = self.resolve_allowed_addresses()
-        return allowed.addCallback(lambda _: endpoint.connect(protocolFactory))
+        if self._denial is not None:
+            return fail(AttemptFailedError(FailureKind.CONNECT, self._denial))
+        return connect_tcp(
+            self._reactor, self._host, self._port, protocolFactory, CONNECT_TIMEOUT_S
+        )
 
     def resolve_allowed_addresses(self) -> Deferred[list[str]]:
         """Fire with the permitted IP addresses, for libraries that open their own connections."""
         if self._address is None:
             return self._resolve().addCallback(lambda found: [each.host for each in found])
-        reason = self._egress_filter.denial_reason(self._address)
-        if reason is not None:
-            return fail(AttemptFailedError(FailureKind.CONNECT, reason))
+        if self._denial is not None:
+            return fail(AttemptFailedError(FailureKind.CONNECT, self._denial))
         return succeed([self._host])
 
     def _resolve(self) -> Deferred[list[Any]]:
@@ -215,15 +213,18 @@ class UnixEndpoint:
 
 
 class TLSEndpoint:
-    def __init__(self, endpoint: ClientEndpoint, tls: ConsumerTLS) -> None:
+    def __init__(
+        self, endpoint: ClientEndpoint, tls: ConsumerTLS, sessions: TLSSessionCache | None = None
+    ) -> None:
         self._endpoint = endpoint
         self._tls = tls
+        self._sessions = sessions
         self.authority = endpoint.authority
 
     def connect(self, protocolFactory: Any, /) -> Deferred[Any]:
         """Connect, and return the wrapped protocol before the TLS handshake completes."""
         try:
-            factory = self._tls.wrap_factory(protocolFactory)
+            factory = self._tls.wrap_factory(protocolFactory, self._sessions)
         except AttemptFailedError as error:
             return fail(error)
         connecting = self._endpoint.connect(factory)
@@ -242,7 +243,7 @@ def make_endpoint(
         tls = ConsumerTLS(reactor, destination.tls_server_name or host, definition.proof)
 
     def with_tls(endpoint: ClientEndpoint) -> ClientEndpoint:
-        return endpoint if tls is None else TLSEndpoint(endpoint, tls)
+        return endpoint if tls is None else TLSEndpoint(endpoint, tls, TLSSessionCache(reactor))
 
     if destination.socket_path is not None:
         return with_tls(UnixEndpoint(reactor, destination.socket_path))

@@ -50,3 +50,10 @@ class FailureKind(StrEnum):
 
 class InstanceDownError(AttemptFailedError):
     """A request failed on an instance that is down, while another instance is healthy."""
+
+
+class ResumptionFailedError(AttemptFailedError):
+    """A TLS handshake that offered an earlier session has failed. A full one may succeed."""
+
+    def __init__(self) -> None:
+        super().__init__(FailureKind.TLS, "TLS handshake failed: the session was not resumed")

@@ -35,7 +35,7 @@ from crowd.http.client.balancer import Balancer
 from crowd.http.client.connection import ClientConnection, HTTPExchange
 from crowd.http.client.dial import Dial
 from crowd.http.client.endpoint import CONNECT_TIMEOUT_S
-from crowd.http.client.failure import FailureKind, InstanceDownError
+from crowd.http.client.failure import FailureKind, InstanceDownError, ResumptionFailedError
 from crowd.http.client.request import with_connection_close, with_host
 from crowd.model.clock import cpu_clock_of
 from crowd.model.errors import AttemptFailedError
@@ -340,6 +340,7 @@ class Pool:
             error.kind not in _INSTANCE_FAULTS
             or connection.head_complete
             or _was_closing(connection, exchange, error)
+            or isinstance(error, ResumptionFailedError)
         ):
             return error
         instance, now_s = connection.instance, self.clock.seconds()
@@ -357,6 +358,11 @@ class Pool:
         """Give a failed exchange a new connection if that is safe and may help; return whether so."""
         if connection.received or exchange.deferred is None:
             return False
+        if isinstance(
+            error, ResumptionFailedError
+        ):  # nothing was sent, and no session is offered now
+            self._connect(exchange, connection.instance)
+            return True
         is_written = connection.is_request_sent
         if is_written and (not exchange.is_repeatable or exchange.was_resent or self._closed):
             return False

@@ -2,7 +2,7 @@
 
 OpenSSL verifies the chain. service-identity (RFC 6125) verifies the URL's host name or IP address,
 whichever address is connected to. TLS 1.2 or newer is required. Certificate files are reloaded when
-they change.
+they change. HTTP connections resume recent sessions (`crowd.http.client.tls_sessions`).
 
 Twisted's `optionsForClientTLS` is not used: for a trusted certificate with a missing or malformed
 name, its check logs an exception and lets the handshake continue. Here every verification error is
@@ -27,7 +27,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from crowd.http.client.egress_filter import parse_ip
-from crowd.http.client.failure import FailureKind
+from crowd.http.client.failure import FailureKind, ResumptionFailedError
 from crowd.model.errors import AttemptFailedError
 from crowd.sockets.tls import (
     describe_verify_error,
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 
     from OpenSSL.crypto import X509
 
+    from crowd.http.client.tls_sessions import TLSSessionCache
     from crowd.model.clock import Clock
     from crowd.model.definition import TlsFiles
 
@@ -54,10 +55,43 @@ FILE_BYTES_MAX: Final = 4 << 20
 _FileStat = tuple[int, int, int]
 
 
+class _TLSProtocol(TLSMemoryBIOProtocol):
+    """A TLS client that saves its session at the end: TLS 1.3 sends it after the handshake.
+
+    It lacks Twisted's write buffering. A request is written in one call, so the buffer would only
+    delay it until the next reactor iteration.
+    """
+
+    factory: _TLSFactory
+    is_certificate_verified = has_offered_session = False
+
+    def connectionLost(self, reason: Any = None) -> None:  # noqa: N802  Twisted's name
+        sessions, connection = self.factory.sessions, self.getHandle()  # type: ignore[no-untyped-call]  # Twisted's
+        if sessions is not None and self.has_offered_session and self._has_failed_handshake():
+            sessions.pause()
+            # Hide OpenSSL's error, which would take precedence.
+            self.failVerification(Failure(ResumptionFailedError()))  # type: ignore[no-untyped-call]  # Twisted's
+        elif sessions is not None and self.is_certificate_verified and self._has_finished():
+            sessions.store(
+                connection.get_context(), connection.get_session(), self.factory.opened_s
+            )
+        super().connectionLost(reason)  # type: ignore[no-untyped-call]  # Twisted's
+
+    def _has_finished(self) -> bool:
+        """Return whether the server has completed its side of the handshake."""
+        return self.getHandle().get_peer_finished() is not None  # type: ignore[no-untyped-call]  # Twisted's
+
+    def _has_failed_handshake(self) -> bool:
+        # crowd itself disconnects if the certificate is invalid or the request is cancelled.
+        return not (self.disconnecting or self._has_finished())
+
+
 class _TLSFactory(TLSMemoryBIOFactory):
-    # Skip Twisted's write buffering. A request is written in one call, so the buffer would only
-    # delay it until the next reactor iteration.
-    protocol = TLSMemoryBIOProtocol
+    """Builds the protocol of one connection."""
+
+    protocol = _TLSProtocol
+    sessions: TLSSessionCache | None = None
+    opened_s = 0.0
 
 
 @implementer(IOpenSSLClientConnectionCreator)
@@ -74,6 +108,10 @@ class _VerifyingConnectionCreator:
         connection = SSL.Connection(self._context, None)
         if self._sni_name is not None:
             connection.set_tlsext_host_name(self._sni_name)
+        sessions = tlsProtocol.factory.sessions
+        if sessions is not None and (session := sessions.session_for(self._context)) is not None:
+            connection.set_session(session)
+            tlsProtocol.has_offered_session = True
         protocol = weakref.ref(tlsProtocol)  # it owns the connection: avoid a cycle
 
         def verify(_: Any, certificate: X509, error_code: int, depth: int, ok: int) -> bool:
@@ -87,6 +125,8 @@ class _VerifyingConnectionCreator:
             tls_protocol = protocol()
             if detail is not None and tls_protocol is not None:
                 tls_protocol.failVerification(Failure(_tls_error(detail)))  # type: ignore[no-untyped-call]
+            if tls_protocol is not None:
+                tls_protocol.is_certificate_verified = detail is None and depth == 0
             return detail is None
 
         connection.set_verify(SSL.VERIFY_PEER | SSL.VERIFY_FAIL_IF_NO_PEER_CERT, verify)
@@ -134,14 +174,16 @@ class ConsumerTLS:
         self._connection_creator: Any = None
         self._checked_s = 0.0
 
-    def wrap_factory(self, factory: Any) -> Any:
+    def wrap_factory(self, factory: Any, sessions: TLSSessionCache | None = None) -> Any:
         """Wrap `factory` in TLS. Raises AttemptFailedError if a certificate file is unusable."""
         now_s = self._clock.seconds()
         if self._connection_creator is None or now_s - self._checked_s >= RELOAD_CHECK_S:
             self._checked_s = now_s
             self._reload_if_changed()
         clock: Any = self._clock
-        return _TLSFactory(self._connection_creator, True, factory, clock)
+        wrapped = _TLSFactory(self._connection_creator, True, factory, clock)
+        wrapped.sessions, wrapped.opened_s = sessions, now_s
+        return wrapped
 
     def _reload_if_changed(self) -> None:
         """Reload changed certificate, key and CA files. On error, the old ones are not reused."""
@@ -161,7 +203,7 @@ class ConsumerTLS:
         system_trust: Callable[[], Any] = platformTrust  # untyped in Twisted
         trust = {"authorities": authorities} if authorities else {"trustRoot": system_trust()}
         with self._wrap_file_errors("tls.certificate"):
-            options = make_certificate_options(chain or (), key, **trust)
+            options = make_certificate_options(chain or (), key, enableSessionTickets=True, **trust)
         self._connection_creator = _VerifyingConnectionCreator(self._host, options)
 
     def _stat_configured_file(self, option_name: str) -> _FileStat:

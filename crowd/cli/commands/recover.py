@@ -26,13 +26,13 @@ from crowd.model.errors import CrowdError
 from crowd.model.units import format_count
 from crowd.storage.journal.metadata_file import FILE_NAME as METADATA_FILE
 from crowd.storage.repair.audit import audit_node
-from crowd.storage.repair.offline_node import FORK_AT_FORMAT, StateAfterApplyingLog
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Callable
 
     from crowd.cli.arguments import CommandParser
+    from crowd.storage.repair.offline_node import StateAfterApplyingLog
 
 
 def add_arguments(command: CommandParser) -> None:
@@ -163,6 +163,5 @@ def _report_recovery_risks(state: StateAfterApplyingLog, report: Callable[[str],
     if state.uncommitted_message_count:
         report(
             f"The last {format_count(state.uncommitted_message_count, 'message')} may not have been committed. Recovery keeps "
-            "such messages under new IDs, so a consumer that already received one cannot recognize the duplicate. "
-            f"This needs log format {FORK_AT_FORMAT}, which crowd 0.2.0 cannot read."
+            "such messages under new IDs, so a consumer that already received one cannot recognize the duplicate."
         )

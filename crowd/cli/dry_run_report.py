@@ -19,7 +19,8 @@ from crowd.delivery.preview import REDACTED, preview_delivery
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.definition import url_origin
 from crowd.model.message import Position
-from crowd.model.selector import MessageFieldSelector, MessageView, UnreadableBodyError
+from crowd.model.message_view import MessageView
+from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
 from crowd.model.units import format_count
 from crowd.node.dry_run import SAMPLE_IDS
 

@@ -24,7 +24,8 @@ from crowd.delivery.message_reader import READ_BYTES_MAX, REPAIR_WAIT_S
 from crowd.delivery.progress_reporter import SETTLE_AT, SETTLE_EVERY_S, SETTLE_PROPOSED_MAX
 from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
 from crowd.model.command import MarkMessagesFilteredOut
-from crowd.model.selector import MessageView, UnreadableBodyError
+from crowd.model.message_view import MessageView
+from crowd.model.selector import UnreadableBodyError
 
 if TYPE_CHECKING:
     from crowd.delivery.interfaces import RaftLeaderOperations

@@ -17,12 +17,8 @@ from crowd.config.options import BODY_CONVERSION
 from crowd.delivery.scheduling.retry_state import dead_letter_number, is_pseudo_position
 from crowd.model.errors import CorruptEntryError, MalformedMessageError, MessageProcessingError
 from crowd.model.message import decode_message, producer_name
-from crowd.model.selector import (
-    MessageView,
-    MessageWithParseCache,
-    UnreadableBodyError,
-    route_regex,
-)
+from crowd.model.message_view import MessageView, MessageWithParseCache
+from crowd.model.selector import UnreadableBodyError, route_regex
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

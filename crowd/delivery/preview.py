@@ -22,7 +22,8 @@ from crowd.delivery.formats.encoder import RequestEncoder
 from crowd.delivery.scheduling.order import OrderingKeyExtractor
 from crowd.http.client.request import parse_destination
 from crowd.model.errors import MalformedMessageError
-from crowd.model.selector import MessageView, MessageWithParseCache, UnreadableBodyError
+from crowd.model.message_view import MessageView, MessageWithParseCache
+from crowd.model.selector import UnreadableBodyError
 
 if TYPE_CHECKING:
     from crowd.delivery.formats.encoder import Headers

@@ -20,7 +20,7 @@ from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.model.selector import MessageView
+    from crowd.model.message_view import MessageView
 
 PATTERN_LENGTH_MAX: Final = 256
 """Maximum characters of a pattern, which limits the constant in the linear cost of matching."""

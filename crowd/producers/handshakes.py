@@ -23,7 +23,8 @@ import msgspec
 from crowd.credentials.secrets import SecretKeyring
 from crowd.http.server.response import make_reply
 from crowd.model.errors import SecretUnreadableError
-from crowd.model.selector import MessageFieldSelector, MessageView, UnreadableBodyError
+from crowd.model.message_view import MessageView
+from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
 from crowd.producers.admission.signatures import strip_secret_line_breaks
 from crowd.producers.admission.verdict import RejectionReason, RequestRejection
 from crowd.producers.replies import NO_STORE

@@ -33,7 +33,8 @@ from crowd.ledger.message_status import WORST_FIRST, PerConsumerStatus, consumer
 from crowd.ledger.resends import position_of_resend
 from crowd.model.errors import CorruptEntryError, MalformedMessageError
 from crowd.model.message import Position, decode_message
-from crowd.model.selector import MessageView, UnreadableBodyError
+from crowd.model.message_view import MessageView
+from crowd.model.selector import UnreadableBodyError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

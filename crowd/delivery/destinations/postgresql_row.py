@@ -18,7 +18,8 @@ from crowd.delivery.formats.json_body import compact_json
 from crowd.http.client.failure import FailureKind
 from crowd.model.disclosure import ErrorText, join_texts, own_text
 from crowd.model.errors import AttemptFailedError, MessageProcessingError
-from crowd.model.selector import MessageView, UnreadableBodyError
+from crowd.model.message_view import MessageView
+from crowd.model.selector import UnreadableBodyError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

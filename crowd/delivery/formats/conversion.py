@@ -15,7 +15,8 @@ from crowd.config.selector_uses import selectors_in_template
 from crowd.delivery.formats.json_body import compact_json, is_json_type, media_type
 from crowd.model.body_search import DECODED_BYTES_MAX
 from crowd.model.errors import MalformedMessageError
-from crowd.model.selector import MessageFieldSelector, MessageView, UnreadableBodyError
+from crowd.model.message_view import MessageView
+from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -16,7 +16,8 @@ import msgspec
 from crowd.config.destinations import destination_of
 from crowd.config.key_format import unquotes_json_ordering_keys
 from crowd.delivery.scheduling.retry_state import dead_letter_number
-from crowd.model.selector import MessageFieldSelector, MessageView, UnreadableBodyError
+from crowd.model.message_view import MessageView
+from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Iterator

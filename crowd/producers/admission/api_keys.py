@@ -17,7 +17,8 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
 from crowd.model.form_data import parse_urlencoded
-from crowd.model.selector import MessageFieldSelector, MessageView, UnreadableBodyError
+from crowd.model.message_view import MessageView
+from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
 from crowd.producers.admission.verdict import (
     AuthenticatedProducer,
     RejectionReason,

@@ -20,7 +20,8 @@ from typing import TYPE_CHECKING, Final
 from msgspec.json import encode as encode_json
 from msgspec.msgpack import encode as pack  # unambiguous like CBOR, and faster
 
-from crowd.model.selector import MessageFieldSelector, MessageView, UnreadableBodyError
+from crowd.model.message_view import MessageView
+from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -26,7 +26,8 @@ from crowd.model.command import (
 )
 from crowd.model.definition import BatchLimits, RouteDefinition
 from crowd.model.message import make_waiting_client_header
-from crowd.model.selector import MessageFieldSelector, MessageView
+from crowd.model.message_view import MessageView
+from crowd.model.selector import MessageFieldSelector
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
 
 INVOICES = {"json:/type": "invoice.*"}

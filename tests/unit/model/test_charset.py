@@ -12,7 +12,8 @@ import pytest
 from crowd.delivery.formats.conversion import convert_body
 from crowd.model.errors import MalformedMessageError
 from crowd.model.message import Message
-from crowd.model.selector import MessageFieldSelector, MessageView, UnreadableBodyError
+from crowd.model.message_view import MessageView
+from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
 
 FORM, JSON = "application/x-www-form-urlencoded", "application/json"
 MULTIPART = "multipart/form-data; boundary=b"

@@ -11,7 +11,8 @@ from fnmatch import fnmatchcase
 import pytest
 
 from crowd.model.message_filter import FilterCondition, MessageFilter, parse_filter_conditions
-from crowd.model.selector import MessageView, UnreadableBodyError
+from crowd.model.message_view import MessageView
+from crowd.model.selector import UnreadableBodyError
 
 BODY = b'{"type": "invoice.paid", "live": true, "id": 9007199254740993, "tags": ["a", "b*"]}'
 PAID, VOID = {"json:/type": "*.paid"}, {"json:/type": "*.void"}

@@ -10,7 +10,8 @@ from urllib.parse import parse_qs, urlencode
 import pytest
 from werkzeug.test import encode_multipart
 
-from crowd.model.selector import MessageFieldSelector, MessageView, UnreadableBodyError
+from crowd.model.message_view import MessageView
+from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
 
 FORM = b"application/x-www-form-urlencoded"
 MULTIPART = b'multipart/form-data; boundary="x"'

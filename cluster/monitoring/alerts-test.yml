@@ -23,7 +23,7 @@ tests:
           - exp_labels: {job: crowd-eu, instance: a, severity: ticket}
             exp_annotations:
               summary: a is unreachable
-              runbook_url: docs/operate/monitoring.md#crowdnodedown
+              runbook_url: docs/reference/alerts.md#crowdnodedown
       - {alertname: CrowdNodeDown, eval_time: 12m, exp_alerts: []}
       - alertname: CrowdNodeNotReady
         eval_time: 9m
@@ -31,7 +31,7 @@ tests:
           - exp_labels: {job: crowd-eu, instance: b, severity: ticket}
             exp_annotations:
               summary: "b is running but not ready: see its /readyz"
-              runbook_url: docs/operate/monitoring.md#crowdnodenotready
+              runbook_url: docs/reference/alerts.md#crowdnodenotready
       - {alertname: CrowdNodeNotReady, eval_time: 12m, exp_alerts: []}
       - alertname: CrowdNoLeader
         eval_time: 8m
@@ -39,7 +39,7 @@ tests:
           - exp_labels: {job: crowd-eu, severity: page}
             exp_annotations:
               summary: "crowd-eu has no leader: all messages are rejected"
-              runbook_url: docs/operate/monitoring.md#crowdnoleader
+              runbook_url: docs/reference/alerts.md#crowdnoleader
       - {alertname: CrowdNoLeader, eval_time: 12m, exp_alerts: []}
 
   - name: routes
@@ -54,7 +54,7 @@ tests:
           - exp_labels: {job: crowd-eu, route: /hooks, problem: wrong-signature, severity: page}
             exp_annotations:
               summary: "Route /hooks is rejecting most requests with wrong-signature: run crowd rejected"
-              runbook_url: docs/operate/monitoring.md#crowdrouterejecting
+              runbook_url: docs/reference/alerts.md#crowdrouterejecting
       - {alertname: CrowdRouteRejecting, eval_time: 9m, exp_alerts: []}
       - alertname: CrowdRouteNeverAccepted
         eval_time: 6m
@@ -62,7 +62,7 @@ tests:
           - exp_labels: {job: crowd-eu, route: /new, problem: schema-mismatch, severity: ticket}
             exp_annotations:
               summary: "Route /new has only rejected requests, with schema-mismatch: run crowd rejected"
-              runbook_url: docs/operate/monitoring.md#crowdrouteneveraccepted
+              runbook_url: docs/reference/alerts.md#crowdrouteneveraccepted
       - {alertname: CrowdRouteNeverAccepted, eval_time: 9m, exp_alerts: []}
 
   - name: a member that service discovery no longer lists
@@ -87,11 +87,11 @@ tests:
           - exp_labels: {job: crowd, member: c, severity: ticket}
             exp_annotations:
               summary: c is unreachable
-              runbook_url: docs/operate/monitoring.md#crowdnodedown
+              runbook_url: docs/reference/alerts.md#crowdnodedown
           - exp_labels: {job: crowd-static, instance: "z:2106", severity: ticket}
             exp_annotations:
               summary: z:2106 is unreachable
-              runbook_url: docs/operate/monitoring.md#crowdnodedown
+              runbook_url: docs/reference/alerts.md#crowdnodedown
       - {alertname: CrowdNodeDown, eval_time: 12m, exp_alerts: []}
 
   - name: consumers
@@ -114,7 +114,7 @@ tests:
           - exp_labels: {job: crowd, consumer: api, severity: page}
             exp_annotations:
               summary: "api has an open circuit breaker: delivery has stopped"
-              runbook_url: docs/operate/monitoring.md#crowdconsumerheld
+              runbook_url: docs/reference/alerts.md#crowdconsumerheld
       - {alertname: CrowdConsumerHeld, eval_time: 35m, exp_alerts: []}
       - alertname: CrowdConsumerFull
         eval_time: 17m
@@ -122,7 +122,7 @@ tests:
           - exp_labels: {job: crowd, consumer: api, severity: page}
             exp_annotations:
               summary: api has a full dead-letter queue
-              runbook_url: docs/operate/monitoring.md#crowdconsumerfull
+              runbook_url: docs/reference/alerts.md#crowdconsumerfull
       - {alertname: CrowdConsumerFull, eval_time: 35m, exp_alerts: []}
       - {alertname: CrowdMessagesWait, eval_time: 15m, exp_alerts: []}
       - alertname: CrowdMessagesWait
@@ -131,7 +131,7 @@ tests:
           - exp_labels: {job: crowd, consumer: api, severity: ticket}
             exp_annotations:
               summary: A message for api has been pending for 20m 0s
-              runbook_url: docs/operate/monitoring.md#crowdmessageswait
+              runbook_url: docs/reference/alerts.md#crowdmessageswait
       - {alertname: CrowdMessagesWait, eval_time: 35m, exp_alerts: []}
       - {alertname: CrowdDeadLetters, eval_time: 9m, exp_alerts: []}
       - alertname: CrowdDeadLetters
@@ -140,7 +140,7 @@ tests:
           - exp_labels: {job: crowd, consumer: api, severity: ticket}
             exp_annotations:
               summary: api has new dead letters
-              runbook_url: docs/operate/monitoring.md#crowddeadletters
+              runbook_url: docs/reference/alerts.md#crowddeadletters
       - {alertname: CrowdDeadLetters, eval_time: 35m, exp_alerts: []}
       - alertname: CrowdProducersRefused
         eval_time: 14m
@@ -148,7 +148,7 @@ tests:
           - exp_labels: {job: crowd, severity: page}
             exp_annotations:
               summary: "crowd is rejecting messages with 503: a backlog or a disk is full"
-              runbook_url: docs/operate/monitoring.md#crowdproducersrefused
+              runbook_url: docs/reference/alerts.md#crowdproducersrefused
       - {alertname: CrowdProducersRefused, eval_time: 25m, exp_alerts: []}
       - alertname: CrowdKeysForgotten
         eval_time: 20m
@@ -156,7 +156,7 @@ tests:
           - exp_labels: {job: crowd, severity: ticket}
             exp_annotations:
               summary: crowd is evicting idempotency keys before they expire
-              runbook_url: docs/operate/monitoring.md#crowdkeysforgotten
+              runbook_url: docs/reference/alerts.md#crowdkeysforgotten
       - {alertname: CrowdKeysForgotten, eval_time: 35m, exp_alerts: []}
 
   - name: disks and certificates
@@ -179,7 +179,7 @@ tests:
           - exp_labels: {job: crowd, instance: a, severity: page}
             exp_annotations:
               summary: a has 1GiB of free disk space, and will soon reject messages
-              runbook_url: docs/operate/monitoring.md#crowddisklow
+              runbook_url: docs/reference/alerts.md#crowddisklow
       - {alertname: CrowdDiskLow, eval_time: 35m, exp_alerts: []}
       - {alertname: CrowdDiskDamaged, eval_time: 9m, exp_alerts: []}
       - alertname: CrowdDiskDamaged
@@ -188,7 +188,7 @@ tests:
           - exp_labels: {job: crowd, instance: a, severity: ticket}
             exp_annotations:
               summary: a found corrupt data on its disk
-              runbook_url: docs/operate/monitoring.md#crowddiskdamaged
+              runbook_url: docs/reference/alerts.md#crowddiskdamaged
       - {alertname: CrowdDiskDamaged, eval_time: 25h, exp_alerts: []}
       - {alertname: CrowdCertificateEnds, eval_time: 9m, exp_alerts: []}
       - alertname: CrowdCertificateEnds
@@ -197,14 +197,14 @@ tests:
           - exp_labels: {job: crowd, instance: a, severity: ticket}
             exp_annotations:
               summary: A certificate of a expires in 13d 23h 45m 0s
-              runbook_url: docs/operate/monitoring.md#crowdcertificateends
+              runbook_url: docs/reference/alerts.md#crowdcertificateends
       - alertname: CrowdCertificateEnds
         eval_time: 41m
         exp_alerts:
           - exp_labels: {job: crowd, instance: b, severity: ticket}
             exp_annotations:
               summary: A certificate of b expires in 13d 23h 29m 0s
-              runbook_url: docs/operate/monitoring.md#crowdcertificateends
+              runbook_url: docs/reference/alerts.md#crowdcertificateends
 
   - name: one node is down, then two, then all, and they return
     interval: 1m
@@ -222,14 +222,14 @@ tests:
           - exp_labels: {job: crowd, severity: page}
             exp_annotations:
               summary: "Half or more of the nodes of crowd are unreachable: quorum lost"
-              runbook_url: docs/operate/monitoring.md#crowdquorumlost
+              runbook_url: docs/reference/alerts.md#crowdquorumlost
       - alertname: CrowdQuorumLost
         eval_time: 34m
         exp_alerts:
           - exp_labels: {job: crowd, severity: page}
             exp_annotations:
               summary: "Half or more of the nodes of crowd are unreachable: quorum lost"
-              runbook_url: docs/operate/monitoring.md#crowdquorumlost
+              runbook_url: docs/reference/alerts.md#crowdquorumlost
       - {alertname: CrowdQuorumLost, eval_time: 37m, exp_alerts: []}
       - {alertname: CrowdTargetsAbsent, eval_time: 34m, exp_alerts: []}
 
@@ -255,7 +255,7 @@ tests:
           - exp_labels: {job: crowd, severity: page}
             exp_annotations:
               summary: "Half or more of the nodes of crowd are unreachable: quorum lost"
-              runbook_url: docs/operate/monitoring.md#crowdquorumlost
+              runbook_url: docs/reference/alerts.md#crowdquorumlost
 
   - name: one of two clusters loses its targets
     interval: 1m
@@ -270,7 +270,7 @@ tests:
           - exp_labels: {job: crowd-eu, severity: page}
             exp_annotations:
               summary: "Prometheus has no target for crowd-eu: no other alert can fire"
-              runbook_url: docs/operate/monitoring.md#crowdtargetsabsent
+              runbook_url: docs/reference/alerts.md#crowdtargetsabsent
       - {alertname: CrowdTargetsAbsent, eval_time: 22m, exp_alerts: []}
 
   - name: there is no crowd job at all
@@ -284,7 +284,7 @@ tests:
           - exp_labels: {severity: page}
             exp_annotations:
               summary: "Prometheus has no target for crowd: no other alert can fire"
-              runbook_url: docs/operate/monitoring.md#crowdtargetsabsent
+              runbook_url: docs/reference/alerts.md#crowdtargetsabsent
 
   - name: backups stop, and the node that served the last one is down
     interval: 1h
@@ -299,7 +299,7 @@ tests:
           - exp_labels: {job: crowd, severity: ticket}
             exp_annotations:
               summary: "crowd has had no verified backup for more than 26 hours"
-              runbook_url: docs/operate/monitoring.md#crowdbackuptooold
+              runbook_url: docs/reference/alerts.md#crowdbackuptooold
       - {alertname: CrowdBackupTooOld, eval_time: 32h, exp_alerts: []}
 
   - name: a consumer was renamed, and is removed later
@@ -314,7 +314,7 @@ tests:
           - exp_labels: {job: crowd, consumer: api, severity: ticket}
             exp_annotations:
               summary: "api and another consumer deliver every message twice"
-              runbook_url: docs/operate/monitoring.md#crowdconsumerduplicate
+              runbook_url: docs/reference/alerts.md#crowdconsumerduplicate
       - {alertname: CrowdConsumerOrphaned, eval_time: 10m, exp_alerts: []}
       - alertname: CrowdConsumerOrphaned
         eval_time: 16m
@@ -322,7 +322,7 @@ tests:
           - exp_labels: {job: crowd, consumer: api, severity: ticket}
             exp_annotations:
               summary: "api is not in any configuration file, but still receives messages"
-              runbook_url: docs/operate/monitoring.md#crowdconsumerorphaned
+              runbook_url: docs/reference/alerts.md#crowdconsumerorphaned
       - {alertname: CrowdConsumerDuplicate, eval_time: 22m, exp_alerts: []}
       - {alertname: CrowdConsumerOrphaned, eval_time: 22m, exp_alerts: []}
 
@@ -344,7 +344,7 @@ tests:
           - exp_labels: {job: crowd, severity: ticket}
             exp_annotations:
               summary: "A node of crowd has a different state hash, or none: run crowd status"
-              runbook_url: docs/operate/monitoring.md#crowdstatediverged
+              runbook_url: docs/reference/alerts.md#crowdstatediverged
       - {alertname: CrowdStateDiverged, eval_time: 17m, exp_alerts: []}
       - alertname: CrowdStateDiverged
         eval_time: 23m
@@ -352,7 +352,7 @@ tests:
           - exp_labels: {job: crowd, instance: b, severity: ticket}
             exp_annotations:
               summary: "A node of crowd has a different state hash, or none: run crowd status"
-              runbook_url: docs/operate/monitoring.md#crowdstatediverged
+              runbook_url: docs/reference/alerts.md#crowdstatediverged
       - {alertname: CrowdStateDiverged, eval_time: 27m, exp_alerts: []}
       - {alertname: CrowdLogPinned, eval_time: 4m, exp_alerts: []}
       - alertname: CrowdLogPinned
@@ -361,5 +361,5 @@ tests:
           - exp_labels: {job: crowd, severity: ticket}
             exp_annotations:
               summary: Old pending messages prevent crowd from compacting its log
-              runbook_url: docs/operate/monitoring.md#crowdlogpinned
+              runbook_url: docs/reference/alerts.md#crowdlogpinned
       - {alertname: CrowdLogPinned, eval_time: 12m, exp_alerts: []}

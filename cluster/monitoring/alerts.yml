@@ -1,4 +1,4 @@
-# Runbook: docs/operate/monitoring.md#alert-runbook
+# Runbook: docs/reference/alerts.md
 # Severity "page": producers are rejected or delivery has stopped. Severity "ticket": not urgent.
 groups:
   - name: crowd
@@ -12,7 +12,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ or $labels.instance $labels.member }} is unreachable"
-          runbook_url: docs/operate/monitoring.md#crowdnodedown
+          runbook_url: docs/reference/alerts.md#crowdnodedown
 
       - alert: CrowdNodeNotReady
         expr: crowd_node_ready == 0
@@ -20,7 +20,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} is running but not ready: see its /readyz"
-          runbook_url: docs/operate/monitoring.md#crowdnodenotready
+          runbook_url: docs/reference/alerts.md#crowdnodenotready
 
       # Needs no metric from a node, so it fires when all are down. A reachable leader proves a quorum.
       - alert: CrowdQuorumLost
@@ -31,7 +31,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Half or more of the nodes of {{ $labels.job }} are unreachable: quorum lost"
-          runbook_url: docs/operate/monitoring.md#crowdquorumlost
+          runbook_url: docs/reference/alerts.md#crowdquorumlost
 
       # A job that lost all its targets within the last day, or no crowd job at all.
       - alert: CrowdTargetsAbsent
@@ -42,7 +42,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Prometheus has no target for {{ or $labels.job \"crowd\" }}: no other alert can fire"
-          runbook_url: docs/operate/monitoring.md#crowdtargetsabsent
+          runbook_url: docs/reference/alerts.md#crowdtargetsabsent
 
       - alert: CrowdNoLeader
         expr: max by (job) (crowd_raft_leader) == 0
@@ -50,7 +50,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.job }} has no leader: all messages are rejected"
-          runbook_url: docs/operate/monitoring.md#crowdnoleader
+          runbook_url: docs/reference/alerts.md#crowdnoleader
 
       - alert: CrowdProducersRefused
         expr: max by (job) (crowd_retry_after_seconds) > 0
@@ -58,7 +58,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.job }} is rejecting messages with 503: a backlog or a disk is full"
-          runbook_url: docs/operate/monitoring.md#crowdproducersrefused
+          runbook_url: docs/reference/alerts.md#crowdproducersrefused
 
       # Each node decides this itself, because only it can tell scanners from senders.
       - alert: CrowdRouteRejecting
@@ -67,7 +67,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Route {{ $labels.route }} is rejecting most requests with {{ $labels.problem }}: run crowd rejected"
-          runbook_url: docs/operate/monitoring.md#crowdrouterejecting
+          runbook_url: docs/reference/alerts.md#crowdrouterejecting
 
       - alert: CrowdRouteNeverAccepted
         expr: max by (job, route, problem) (crowd_route_rejecting{kind="new"}) == 1
@@ -75,7 +75,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Route {{ $labels.route }} has only rejected requests, with {{ $labels.problem }}: run crowd rejected"
-          runbook_url: docs/operate/monitoring.md#crowdrouteneveraccepted
+          runbook_url: docs/reference/alerts.md#crowdrouteneveraccepted
 
       - alert: CrowdConsumerHeld
         expr: max by (job, consumer) (crowd_consumer_trouble{kind="held"}) == 1
@@ -83,7 +83,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.consumer }} has an open circuit breaker: delivery has stopped"
-          runbook_url: docs/operate/monitoring.md#crowdconsumerheld
+          runbook_url: docs/reference/alerts.md#crowdconsumerheld
 
       - alert: CrowdConsumerFull
         expr: max by (job, consumer) (crowd_consumer_trouble{kind=~"no_room|stuck"}) == 1
@@ -91,7 +91,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.consumer }} has a full dead-letter queue"
-          runbook_url: docs/operate/monitoring.md#crowdconsumerfull
+          runbook_url: docs/reference/alerts.md#crowdconsumerfull
 
       - alert: CrowdConsumerDuplicate
         expr: max by (job, consumer) (crowd_consumer_misconfigured{kind="duplicate"}) == 1
@@ -99,7 +99,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.consumer }} and another consumer deliver every message twice"
-          runbook_url: docs/operate/monitoring.md#crowdconsumerduplicate
+          runbook_url: docs/reference/alerts.md#crowdconsumerduplicate
 
       - alert: CrowdConsumerOrphaned
         expr: max by (job, consumer) (crowd_consumer_misconfigured{kind="orphaned"}) == 1
@@ -107,7 +107,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.consumer }} is not in any configuration file, but still receives messages"
-          runbook_url: docs/operate/monitoring.md#crowdconsumerorphaned
+          runbook_url: docs/reference/alerts.md#crowdconsumerorphaned
 
       - alert: CrowdMessagesWait
         expr: >-
@@ -117,21 +117,21 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "A message for {{ $labels.consumer }} has been pending for {{ $value | humanizeDuration }}"
-          runbook_url: docs/operate/monitoring.md#crowdmessageswait
+          runbook_url: docs/reference/alerts.md#crowdmessageswait
 
       - alert: CrowdDeadLetters
         expr: max by (job, consumer) (delta(crowd_consumer_letters{state="dead"}[15m])) > 0
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.consumer }} has new dead letters"
-          runbook_url: docs/operate/monitoring.md#crowddeadletters
+          runbook_url: docs/reference/alerts.md#crowddeadletters
 
       - alert: CrowdKeysForgotten
         expr: max by (job) (increase(crowd_idempotency_evicted_total[15m])) > 0
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.job }} is evicting idempotency keys before they expire"
-          runbook_url: docs/operate/monitoring.md#crowdkeysforgotten
+          runbook_url: docs/reference/alerts.md#crowdkeysforgotten
 
       - alert: CrowdDiskLow
         expr: crowd_disk_free_bytes < 2 * crowd_disk_floor_bytes
@@ -139,14 +139,14 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk space, and will soon reject messages"
-          runbook_url: docs/operate/monitoring.md#crowddisklow
+          runbook_url: docs/reference/alerts.md#crowddisklow
 
       - alert: CrowdDiskDamaged
         expr: increase(crowd_journal_mended_total[1d]) > 0 or crowd_journal_damaged_entries > 0
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} found corrupt data on its disk"
-          runbook_url: docs/operate/monitoring.md#crowddiskdamaged
+          runbook_url: docs/reference/alerts.md#crowddiskdamaged
 
       # Nodes at the same index have the same hash, so there cannot be more hashes than indexes.
       - alert: CrowdStateDiverged
@@ -160,7 +160,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "A node of {{ $labels.job }} has a different state hash, or none: run crowd status"
-          runbook_url: docs/operate/monitoring.md#crowdstatediverged
+          runbook_url: docs/reference/alerts.md#crowdstatediverged
 
       - alert: CrowdLogPinned
         expr: max by (job) (crowd_relocation_blocked) == 1
@@ -168,7 +168,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Old pending messages prevent {{ $labels.job }} from compacting its log"
-          runbook_url: docs/operate/monitoring.md#crowdlogpinned
+          runbook_url: docs/reference/alerts.md#crowdlogpinned
 
       - alert: CrowdCertificateEnds
         expr: |
@@ -178,7 +178,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "A certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          runbook_url: docs/operate/monitoring.md#crowdcertificateends
+          runbook_url: docs/reference/alerts.md#crowdcertificateends
 
       # For daily backups. Only the node that served a backup reports it, and that node may be down now.
       - alert: CrowdBackupTooOld
@@ -187,4 +187,4 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.job }} has had no verified backup for more than 26 hours"
-          runbook_url: docs/operate/monitoring.md#crowdbackuptooold
+          runbook_url: docs/reference/alerts.md#crowdbackuptooold

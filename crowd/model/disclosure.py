@@ -7,7 +7,7 @@ Python's ``int``. No pattern can find such quotations, so text is classified by 
 - An `ErrorText` has a public form, which consists of crowd's own wording and error codes.
 - An exception's text is private, unless its class is in `_PUBLIC_ERRORS`.
 
-Invariant: text that nobody has classified is withheld. The rule is in docs/operate/monitoring.md.
+Invariant: text that nobody has classified is withheld. The rule is in docs/reference/redaction.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Alert conditions and their texts, shared by the dashboard and `notify.url`.
 
 Each alert has an urgency and a remedy. The names match the Prometheus rules in
-``cluster/monitoring/alerts.yml`` and are documented in docs/operate/monitoring.md. Consumer health comes from
+``cluster/monitoring/alerts.yml`` and are documented in docs/reference/alerts.md. Consumer health comes from
 `crowd.delivery.health`. This module changes no state.
 """
 

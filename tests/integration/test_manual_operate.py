@@ -1,4 +1,4 @@
-"""Runs the commands in docs/operate.md in order on three real nodes and checks their output."""
+"""Runs the examples of the operating guides on three real nodes and checks their output."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from tests.integration.applications import serving
 from tests.integration.cluster import Nodes, eventually, free_ports
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/operate.md").read_text("utf-8")
+PAGES = ("troubleshooting", "dead-letters", "configuration", "erasure", "logging", "certificates")
+"""Followed in this order, after the monitoring page: each expects the state that the last leaves."""
 BLOCK = re.compile(r"^ *```(\w+)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
 COMMAND = re.compile(r"^\$ (.*)\n", re.MULTILINE)
 READS = re.compile(r"curl|crowd (status|find|why|\w+ list)(?!.*--yes)")
@@ -60,6 +61,7 @@ class Operator:
         self.environment = os.environ | {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "PYTHONPATH": str(ROOT),
+            "HOME": str(Path.cwd()),
         }
 
     def post_orders(self):
@@ -69,13 +71,14 @@ class Operator:
         self.tag = found.partition("-")[0]
 
     def here(self, text):
-        """Replace the page's ports and ids with those of this run."""
+        """Replace the page's addresses, ids and cluster name with those of this run."""
+        text = text.replace("10.0.0.11", "127.0.0.1").replace("--cluster leads", "--cluster crowd")
         text = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda found: self.ports[found[0]], text)
         return ID.sub(self.tag, text)
 
     def run(self, command):
         """Return a command's output. Runs it in this process unless it needs a shell."""
-        if command.startswith("crowd ") and not set(command) & set("|>#\n"):
+        if command.startswith("crowd ") and not set(command) & set("|>#~\n"):
             self.capsys.readouterr()
             main(shlex.split(command)[1:])
             return "".join(self.capsys.readouterr())
@@ -100,6 +103,10 @@ class Operator:
                 matches = eventually(what, lambda c=command, e=expected: self.prints(c, e)[0], 20)
             assert matches, f"{command}\n{found}"
 
+    def run_script(self, text):
+        """Run a block of shell commands, all of which must succeed."""
+        subprocess.run(["bash", "-ec", self.here(dedent(text))], env=self.environment, check=True)
+
     def reload(self):
         """Send SIGHUP to all nodes and wait until each logs the reload."""
 
@@ -110,6 +117,11 @@ class Operator:
         for node in self.nodes.nodes.values():
             os.kill(node.pid, signal.SIGHUP)
         eventually(READ_AGAIN, lambda: all(map(gt, times(), before)))
+
+
+def examples(page):
+    """Return the language and text of each code block on a page."""
+    return BLOCK.findall((ROOT / f"docs/operate/{page}.md").read_text("utf-8"))
 
 
 def comparable(text):
@@ -132,7 +144,8 @@ def operator(tmp_path, monkeypatch, capsys):
         ]
         nodes = Nodes(tmp_path, extra={"route": [{"path": "/orders"}], "consumer": consumers})
         try:
-            (tmp_path / ".crowd").symlink_to("nodes")
+            for name in (".crowd", "leads"):
+                (tmp_path / name).symlink_to("nodes")
             monkeypatch.chdir(tmp_path)
             yield Operator(nodes, url, capsys)
         finally:
@@ -140,7 +153,8 @@ def operator(tmp_path, monkeypatch, capsys):
 
 
 def test_documented_commands_print_documented_output(operator):
-    (_, all_is_well), *others = BLOCK.findall(PAGE)
+    (_, all_is_well), *others = examples("monitoring")
+    others += [block for page in PAGES for block in examples(page)]
     operator.follow(all_is_well)
     operator.post_orders()
     for language, text in others:
@@ -149,11 +163,13 @@ def test_documented_commands_print_documented_output(operator):
         elif language == "toml" and "[[consumer]]" in text:
             for file in Path(".crowd").glob("?.toml"):
                 file.write_text(f"{file.read_text()}\n{operator.here(text)}")
+            operator.reload()
         elif language == "toml":
             configuration = from_text(text, "the page")
             assert configuration.notify or configuration.node.access_log
-        elif language == "sh" and "systemctl" not in text:
-            operator.run(dedent(text))
+        elif language == "sh" and not re.search(r"ssh |cluster\.toml", text):
+            # test_production.py runs the other blocks, which need separate machines.
+            operator.run_script(text)
             operator.reload()
     operator.nodes.kill("c")  # the restarted node trusts only the new CA
     operator.nodes.up()

@@ -37,14 +37,13 @@ def test_alerts_and_dashboard_use_only_existing_metrics(file):
         assert BY_NAME[name].type is MetricType.HISTOGRAM
 
 
-def test_each_alert_links_to_its_runbook_row():
+def test_each_alert_links_to_its_runbook_section():
     names = re.findall(r"alert: (\w+)", ALERTS)
-    page = (ROOT / "docs/operate/monitoring.md").read_text("utf-8")
-    rows = re.findall(r'^\| <a id="(\w+)"></a>(\S+) \|', page, re.MULTILINE)
-    shown = [f"**{name}**" if SEVERITIES[name] == "page" else name for name in names]
-    assert rows == list(zip(map(str.lower, names), shown, strict=True))
+    page = (ROOT / "docs/reference/alerts.md").read_text("utf-8")
+    sections = re.findall(r"^### (\w+)\n\nSeverity: (\w+)\.", page, re.MULTILINE)
+    assert sections == [(name, SEVERITIES[name]) for name in names]
     links = re.findall(r"runbook_url: (\S+)", ALERTS)
-    assert links == [f"docs/operate/monitoring.md#{name.lower()}" for name in names]
+    assert links == [f"docs/reference/alerts.md#{name.lower()}" for name in names]
 
 
 def test_builtin_alerts_match_prometheus_names_and_severities():

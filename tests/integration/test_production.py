@@ -17,11 +17,14 @@ from tests.integration.cluster import eventually
 from tests.integration.destinations.postgresql import PostgreSQLServer
 from tests.integration.machines import Machines, blocks, lack
 
-PAGE = blocks(ROOT / "docs/operate/production.md")
+GUIDES = ROOT / "docs/operate"
+PAGE = blocks(GUIDES / "production.md")
+MEMBERSHIP = blocks(GUIDES / "membership.md")
+CHECK, RELOAD = blocks(GUIDES / "configuration.md")["Reload a cluster"]
 _, INSTALL, WAIT = PAGE["2. Install the nodes"]
 READY = "curl --retry 99 --retry-delay 1 --retry-all-errors -fsS http://10.0.0.11:2106/readyz"
 PID = "ssh root@$host cat /etc/crowd.number"
-RECOVERY = ROOT / "docs/operate/backup.md"
+RECOVERY = GUIDES / "backup.md"
 API_PORT = 8080
 SINGLE = """
 cluster/install ~/crowd && export PATH=~/crowd/bin:$PATH
@@ -105,6 +108,13 @@ def follow(machines, heading):
     return "".join(map(machines.type, PAGE[heading]))
 
 
+def upgrade_block(text):
+    """Return the one block of commands on the Upgrading page that contains `text`."""
+    sections = blocks(GUIDES / "upgrading.md").values()
+    (found,) = (block for section in sections for block in section if text in block)
+    return found
+
+
 def on_nodes(machines, commands, names="abc"):
     """Repeat the guide's `commands` with its variables set to each node."""
     hosts = {name: machines.address("a" if name == "leads" else name) for name in names}
@@ -127,7 +137,7 @@ def post_until_accepted(traffic, url, body):
 
 
 def replace_node_c_with_d(machines):
-    generate, change_members = PAGE["Replace a failed machine"]
+    generate, change_members = MEMBERSHIP["Replace a failed machine"]
     machines.type(r"sed -i '/^\[nodes.c\]/,/^private_key/d' ~/leads/cluster.toml")
     machines.type(generate + INSTALL + change_members)
     machines.type(
@@ -142,10 +152,11 @@ def test_replacing_machines_one_by_one_loses_no_message(machines, traffic):
     follow(machines, "1. Generate the configuration")
     install_cluster(machines)
     follow(machines, "3. Set up the load balancer")
-    assert "200 OK" in follow(machines, "5. Test failover")
+    assert "200 OK" in follow(machines, "4. Test failover")
     keys = machines.type("ssh root@10.0.0.12 'cd /etc/crowd && ls *.key'")
     assert keys.split() == ["b.key"]
     machines.type(WAIT)
+    follow(machines, "5. Before you go live")
     load = traffic.load([f"http://{machines.address('e')}"], rate=50)
     traffic.wait_acknowledged(50, WITHIN_S)
 
@@ -168,10 +179,10 @@ def test_replacing_machines_one_by_one_loses_no_message(machines, traffic):
     "CROWD_TEST_UPGRADE" not in os.environ, reason="set CROWD_TEST_UPGRADE=1; takes minutes"
 )
 def test_cluster_of_0_3_is_upgraded_changed_and_repaired_under_load(machines, traffic, database):
-    if reason := released.lack(released.RELEASED_0_3):
+    if reason := released.lack("0.3.0"):
         pytest.skip(reason)
-    old_tree = machines.unpack_release(released.RELEASED_0_3)
-    old_page = blocks(old_tree / "docs/how-to/run-it-for-real.md")
+    old_tree = machines.unpack_release("0.3.0")
+    old_page = blocks(old_tree / "docs" / "how-to" / "run-it-for-real.md")
     definitions = DEFINITIONS.format(port=database.port)
     machines.type(f"cd {old_tree}\n{old_page['1. Generate the configuration'][0]}{FILES}")
     for name in "abc":
@@ -188,7 +199,7 @@ def test_cluster_of_0_3_is_upgraded_changed_and_repaired_under_load(machines, tr
     traffic.wait_acknowledged(100, WITHIN_S)
     excluded = post_until_accepted(traffic, url, b'{"message": "before", "shop": "b"}')
 
-    upgrade, generate = PAGE["Upgrade"]
+    upgrade, generate = upgrade_block("rsync -rp"), upgrade_block("crowd init")
     before = machines.type("ssh root@10.0.0.11 cat /etc/crowd/node.toml")
     on_nodes(machines, upgrade, "a")
     machines.type("cluster/install ~/crowd && crowd status --directory ~/leads")
@@ -200,10 +211,9 @@ def test_cluster_of_0_3_is_upgraded_changed_and_repaired_under_load(machines, tr
     )
     on_nodes(machines, INSTALL + upgrade.splitlines()[-1])
 
-    check, reload = PAGE["Change the configuration"]
     pids = on_nodes(machines, PID)
-    machines.type(f"""sed -i 's/"a23\\*"/["a23*", "b"]/' ~/leads/cluster.toml\n{check}""")
-    on_nodes(machines, reload)
+    machines.type(f"""sed -i 's/"a23\\*"/["a23*", "b"]/' ~/leads/cluster.toml\n{CHECK}""")
+    on_nodes(machines, RELOAD)
     shown = "crowd consumer show table --directory ~/leads"
     eventually("the new filter", lambda: '"b"' in machines.type(shown))
     assert on_nodes(machines, PID) == pids
@@ -258,7 +268,7 @@ def test_failed_installation_leaves_the_node_as_it_was(machines):
     assert machines.type(state) == before
 
     for _ in range(2):
-        on_nodes(machines, PAGE["Upgrade"][0], "a")
+        on_nodes(machines, upgrade_block("rsync -rp"), "a")
     assert len(machines.type("ssh root@10.0.0.11 ls /opt/crowd-releases").split()) == 2
     assert machines.type("ssh root@10.0.0.11 cat /etc/crowd/node.toml").strip() in machines.type(
         "cat leads.toml"
@@ -303,7 +313,7 @@ def test_reload_fails_if_the_node_rejects_the_file_and_data_can_be_moved(machine
 @pytest.mark.parametrize("has_cluster_table", [True, False])
 def test_a_single_node_becomes_three_and_keeps_its_messages(machines, traffic, has_cluster_table):
     (generate,) = PAGE["1. Generate the configuration"]
-    add_files, add_members, renew, add_all = PAGE["Grow a single node to three"]
+    add_files, add_members, renew, add_all = MEMBERSHIP["Grow a single node to three"]
     if has_cluster_table:
         machines.type(generate.partition(" --host 10.0.0.12")[0] + " --nodes 1")
         on_nodes(machines, INSTALL + READY, "a")
@@ -343,14 +353,16 @@ def test_cluster_is_restored_and_then_recovered_with_all_its_messages(machines, 
     follow(machines, "1. Generate the configuration")
     install_cluster(machines)
     follow(machines, "3. Set up the load balancer")
+    follow(machines, "5. Before you go live")
     machines.type("""sed -i 's|^retain = .*|retain = "1 GiB"|' ~/leads/cluster.toml""")
-    on_nodes(machines, PAGE["Change the configuration"][1])
+    on_nodes(machines, RELOAD)
     assert "1 GiB" in machines.type("ssh root@10.0.0.13 cat /etc/crowd/cluster.toml")
     new_shell = RECOVERY.read_text("utf-8").partition("```sh\n")[2].partition("```")[0]
     machines.type(new_shell)
     with traffic.held():
         post(1)
         (back_up,) = guide["Back up"]
+        (put_back,) = guide["After a restore or recovery"]
         assert "verified and current" in machines.type(back_up)
 
         lose("a", "b", "c")
@@ -362,12 +374,12 @@ def test_cluster_is_restored_and_then_recovered_with_all_its_messages(machines, 
         )
         assert "(7)" in machines.type(f"! curl -sS -d 0 {url}/leads"), "the connection is refused"
         assert "Nothing was written" in machines.type(f"! {back_up}")
-        assert "1 message for upstream" in "".join(map(machines.type, others))
+        assert "1 message for upstream" in "".join(map(machines.type, [*others, put_back]))
         post(2)
 
         machines.type(back_up)
         lose("a", "b")
-        *recover, wait, put_back = guide["Recover after losing quorum"]
+        *recover, wait = guide["Recover after losing quorum"]
         assert "2 messages for upstream" in "".join(map(machines.type, recover))
         on_nodes(machines, INSTALL, "ab")
         machines.type(wait + put_back)

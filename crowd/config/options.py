@@ -47,7 +47,7 @@ class OutboundAuthConfigKeys:
             Reference to a token that is sent as `Authorization: Bearer`, instead of `user` and `password`.""", since_format=2)
         self.headers = table.add_option(prefix + "headers", value_types.CUSTOM_HEADERS, {}, """
             Headers to send, each with a constant value or a [reference to a secret](../deliver/authentication.md#authenticate-to-your-service).
-            Constants are stored in the log and need log format 4. A header whose name contains `auth`, `cookie`, `credential`, `key`,
+            Constants are stored in the log. A header whose name contains `auth`, `cookie`, `credential`, `key`,
             `passw`, `secret`, `signature` or `token` must have a reference. Without TLS, these headers are sent in clear text.""", since_format=2)
 
 
@@ -87,7 +87,8 @@ def _add_signing_secrets(table: TableSchema) -> None:
 def _add_tls_and_egress_keys(table: TableSchema) -> None:
     tls = table.add_table("tls", definition.TlsFiles, struct_field="proof")
     tls.add_field("ca_file", value_types.SHARED_PATH, None, """
-        CA bundle (PEM) that verifies the server, [instead of the system's](../deliver/authentication.md#tls-and-mtls).""", "authority")
+        CA bundle (PEM) that verifies the server, [instead of the system's](../deliver/authentication.md#tls-and-mtls). The `tls` options require `https://`
+        in the URL of an HTTP service or of its token endpoint.""", "authority")
     tls.add_field("certificate", value_types.SHARED_PATH, None, """
         Client certificate (PEM) that crowd presents for mutual TLS. Requires `tls.private_key`.""")
     tls.add_field("private_key", value_types.SHARED_PATH, None, """
@@ -103,7 +104,7 @@ def _add_tls_and_egress_keys(table: TableSchema) -> None:
 def _add_tls_server_name(table: TableSchema) -> Option[str | None]:
     return table.add_option("tls.server_name", value_types.SERVER_NAME, None, """
         Name that is sent in SNI and that the server's certificate must have, instead of the URL's host. It does not change
-        the `Host` header. Only for `https://` URLs. Needs log format 4.""", since_format=4)
+        the `Host` header. Only for `https://` URLs.""", since_format=4)
 
 
 # --- [node] ---
@@ -113,8 +114,8 @@ NODE.add_field("name", NAME, lambda context: REQUIRED if context["in_cluster"] e
     Name of this node. Required with `[cluster]`, unless `--node` is given; otherwise the default is `"single"`. The data directory is
     permanently tied to this name.""")
 NODE.add_field("data_dir", LOCAL_PATH, "crowd-data", """
-    Data directory, which holds the log, checkpoints and [admin token](http-api.md#admin-token). Only one process can
-    use it at a time.""", "directory")
+    Data directory, which holds the log, checkpoints and [admin token](admin-api.md#admin-token). Only one process can
+    use it at a time. A single node that starts with an empty directory issues new message IDs.""", "directory")
 NODE.add_field("listen", value_types.LISTENERS, ["tcp:2104"], """
     Addresses on which the node listens for producers.
 
@@ -128,16 +129,17 @@ NODE.add_field("listen", value_types.LISTENERS, ["tcp:2104"], """
     | `"haproxy:tls:0.0.0.0:2443"` | behind a load balancer with TLS passthrough |
     | `"unix:/run/crowd/http:mode=660"` | a UNIX socket |
 
-    With `haproxy:`, every connection must start with a PROXY protocol header.""", "http")
+    With `haproxy:`, every connection must start with a PROXY protocol header (version 1 or 2). A health check may send `LOCAL` or
+    nothing. A stale UNIX socket is replaced. Twisted's `ssl:` endpoints work, but never reload their files.""", "http")
 NODE.add_field("allowed_hosts", value_types.HOSTS, [], """
     Allowed `Host` names, also for load balancer health checks; `[]` allows any. Requests with another `Host`
     get 421, which protects against DNS rebinding.""", "hosts")
 NODE.add_field("peer", value_types.ENDPOINT, None, """
     Address on which the node listens for other members. Defaults to this node's port in `cluster.peers`, on all interfaces.""")
 NODE.add_field("admin", value_types.ENDPOINT, "tcp:2106:interface=127.0.0.1", """
-    Address of the [admin API](http-api.md#admin-port). Keep it on loopback or a private network.""")
+    Address of the [admin API](admin-api.md). Keep it on loopback or a private network.""")
 NODE.add_field("admin_token", value_types.LOCAL_SECRET, None, """
-    [Admin token](http-api.md#admin-token) for the whole cluster, which the node accepts in addition to its own: 32 to 256
+    [Admin token](admin-api.md#admin-token) for the whole cluster, which the node accepts in addition to its own: 32 to 256
     letters, digits or characters of `-._~+/=`. A relative path is resolved against the configuration file's directory.
     `crowd init --single-file` sets this option.""")
 NODE.add_field("trusted_proxies", policy_types.TRUSTED_PROXIES, [], """
@@ -152,11 +154,13 @@ NODE.add_field("client_ip_header", enum_type("X-Forwarded-For", "Forwarded"), "X
     Header in which trusted proxies report the client's address. crowd ignores the
     other header, because a client could forge it.""", "proxy_field")
 NODE.add_field("balancers", value_types.NETWORKS, [], """
-    Networks that may connect to `haproxy:` listeners. Connections from other networks are silently closed.""")
+    Networks that may connect to `haproxy:` listeners. Connections from other networks are silently closed. `haproxy:unix:` needs this
+    option too, although the socket's mode controls access.""")
 
 _LISTENER_TLS: Final = NODE.add_table("tls", dict, """
     TLS settings (versions 1.2 and 1.3) for the `tls:` listeners in `node.listen`.
-    [SIGHUP](../operate/certificates.md#rotate-certificates-and-tokens) reloads certificates and keys.""", is_optional=True)
+    [SIGHUP](../operate/certificates.md#rotate-certificates-and-tokens) reloads certificates and keys.
+    Only ciphers with forward secrecy are used.""", is_optional=True)
 _LISTENER_TLS.add_field("certificate", LOCAL_PATH, REQUIRED, """
     Server certificate (PEM), followed by any intermediate certificates.""")
 _LISTENER_TLS.add_field("private_key", LOCAL_PATH, REQUIRED, """
@@ -165,12 +169,15 @@ _LISTENER_TLS.add_field("client_ca_file", LOCAL_PATH, None, """
     CA bundle (PEM) that verifies producers' client certificates (mTLS). If unset, no client certificate is requested.
     Revocation lists are not supported: to revoke certificates, replace the CA.""", "client_authority")
 _LISTENER_TLS.add_field("client_certificate", enum_type("require", "ask"), "require", """
-    Whether a client certificate is mandatory or optional when `client_ca_file` is set. An invalid certificate is
+    Whether a client certificate is mandatory or optional when `client_ca_file` is set. An invalid or expired certificate is
     always rejected.""")
 
 NODE.add_field("workers", value_types.WORKERS, 0, """
     Number of worker processes that serve producers. With `0`, the main process serves them. Workers
-    [increase throughput](../internals/speed.md#more-cores) only with three or more cores.""")
+    [increase throughput](../internals/speed.md#more-cores) only with three or more cores.
+
+    Workers serve TCP and UNIX listeners. They share `limits.in_flight`, `limits.max_reads` and the 20,000 connections. With
+    workers, the configuration is limited to 19 MiB.""")
 LOG_LEVEL: Final = NODE.add_option("log_level", value_types.LOG_LEVEL, "info", """
     Minimum level of log messages. Changing it requires a restart.""")
 NODE.add_field("access_log", value_types.LOG_OUTPUT, None, """
@@ -191,9 +198,10 @@ CLUSTER.add_field("peers", value_types.PEERS, REQUIRED, """
     Name and peer address of every member, including this node:
     `{ a = "10.0.0.1:2105", b = "10.0.0.2:2105", c = "10.0.0.3:2105" }`.
 
-    A new cluster bootstraps once all listed members are running. After that, change the membership with
+    A new cluster bootstraps once all listed members are running with the same list. After that, change the membership with
     [`crowd member`](commands.md#crowd-member); configuration files need no update. If a member's address changes, update
-    it here: this setting overrides the address stored in the cluster.""")
+    it here: this setting overrides the address stored in the cluster. A joining node lists itself and some members. Host names
+    are resolved for each connection.""")
 CLUSTER.add_field("certificate", LOCAL_PATH, REQUIRED, """
     This node's certificate (PEM), as generated by `crowd init`. [SIGHUP](../operate/certificates.md#rotate-certificates-and-tokens)
     reloads the certificate, the private key and the cluster CA.""")
@@ -217,24 +225,24 @@ LIMITS.add_field("max_body_size", BODY, "1 MiB", """
     Maximum size of a request body. Larger requests get 413.""", "body_bytes")
 LIMITS.add_field("in_flight", SIZE, "64 MiB", """
     Maximum total body size of the producer requests that this node is processing at once. Above this
-    limit, [large bodies wait](../internals/http.md#slow-and-large-bodies) before crowd reads them.""",
+    limit, [large bodies wait](http-api.md#slow-and-large-bodies) before crowd reads them. Must be at least `limits.max_body_size`.""",
     "in_flight_bytes")
 LIMITS.add_field("backlog", SIZE, "20 GiB", """
     Maximum total size of pending messages across all consumers; delivered messages do not count. Above this limit, producers
-    get [503](../start/guarantees.md#backpressure). The on-disk log can grow
-    [larger](../internals/relocation.md#when-the-leader-relocates).""", "backlog_bytes")
+    get [503](limits.md#backpressure). The on-disk log can grow
+    [larger](../operate/sizing.md).""", "backlog_bytes")
 LIMITS.add_field("backlog_messages", value_types.MESSAGE_COUNT, 50_000_000, """
     Maximum number of pending messages across all consumers.""")
 LIMITS.add_field("retention", duration_us_type("0 s", "365 d"),
                  lambda context: "24 h" if context["has_retain"] else "0 s", """
-    How long a message is [retained](../start/guarantees.md#retention), counted from its acceptance, for
+    How long a message is [retained](limits.md#retention), counted from its acceptance, for
     `crowd find`, [`crowd replay`](../operate/replay.md) and `from = "earliest"`. Retained messages use disk space in
     addition to `limits.backlog`. The default is `"0 s"`, or `"24 h"` if [`node.retain`](#noderetain) is
     set.""", "retention_us")
 # An election takes about a second, so under 100 ms every election would fail requests.
 LIMITS.add_field("ack_timeout", duration_s_type("100 ms", "10 min"), "5 s", """
     How long crowd waits for a quorum to store a request before responding
-    [503](../start/guarantees.md#backpressure).""", "acknowledge_within_s")
+    [503](limits.md#backpressure).""", "acknowledge_within_s")
 LIMITS.add_field("max_reads", value_types.CONCURRENCY, 256, """
     Maximum number of proxied reads in flight from this node to one upstream. Further reads get 503. Each read uses
     one upstream connection and under 1 MiB of memory.""", "reads")
@@ -260,11 +268,11 @@ IDEMPOTENCY_LIMITS: Final = TableSchema()
 # Under a second, a producer has no time to retry. Over a month, the key count is the real limit.
 IDEMPOTENCY_LIMITS.add_field("idempotency_window", duration_us_type("1 s", "30 d"), "24 h", """
     How long an [`Idempotency-Key`](../receive/deduplication.md#deduplication-with-idempotency-keys) is remembered for deduplication. This option
-    and `idempotency_keys` are cluster-wide: the most recently applied configuration file wins.""", "window_us")
+    and `idempotency_keys` are cluster-wide: the most recently applied configuration file wins. A key may last up to a sixteenth longer.""", "window_us")
 IDEMPOTENCY_LIMITS.add_field("idempotency_keys", value_types.IDEMPOTENCY_KEY_COUNT, 500_000, """
     Maximum number of remembered idempotency keys. Each key uses about 50 bytes of memory on every node. Above the limit,
-    [the oldest keys expire early](../start/guarantees.md#retention). `0` disables deduplication, making
-    `Idempotency-Key` an ordinary header.""", "count_max")
+    [the oldest keys expire early](limits.md#retention). `0` disables deduplication, making
+    `Idempotency-Key` an ordinary header. A producer that uses less than 1/32 of the limit loses no keys early.""", "count_max")
 
 # --- [notify]: modelled as a consumer, but never replicated ---
 
@@ -280,7 +288,7 @@ _add_tls_and_egress_keys(NOTIFY)
 
 ROUTE: Final = TableSchema()
 ROUTE.add_field("path", value_types.ROUTE_PATTERN, REQUIRED, """
-    Path pattern, such as `"/shops/<shop>/leads"`, or `"/<path:rest>"` to match every path. Must be unique.""")
+    Path pattern, such as `"/shops/<shop>/leads"`, or `"/<path:rest>"` to match every path. Must be unique, and not under `/.crowd`.""")
 ROUTE.add_field("store", FLAG, True, """
     Whether requests are stored. With `false`, the route is a [reverse proxy](../receive/reverse-proxy.md) to `upstream`
     for all methods, unless restricted by `methods` or `reads`.""")
@@ -294,7 +302,7 @@ ROUTE.add_field("reads", enum_type("proxy", "refuse", if_invalid="refuse"),
     `upstream`, and `"refuse"` responds with 405. The default is `"refuse"`, or `"proxy"` with `store = false`.""")
 ROUTE.add_field("upstream", value_types.URL_OR_URLS, None, """
     URL to which reads and pass-through requests are forwarded. This URL's path is prepended to each request's path. If crowd
-    authenticates to the upstream, every client gets crowd's permissions. An array lists
+    authenticates to the upstream, every client gets crowd's permissions, and 502 while the secret is unreadable. An array lists
     [several instances](../receive/reverse-proxy.md#several-instances).""")
 ROUTE.add_field("timeout", value_types.TIMEOUT, "60 s", """
     How long to wait for the upstream's response headers, and for each chunk of the body. Idle WebSockets also close
@@ -303,8 +311,7 @@ REQUEST_BUFFERING: Final = ROUTE.add_option("request_buffering", FLAG, None, """
     Whether a pass-through request's body is [received in full](../receive/reverse-proxy.md#buffering) before the request is
     forwarded. If not set, it is, except for slow chunked bodies and with `Expect: 100-continue`.""", since_format=4)
 RESPONSE_BUFFERING: Final = ROUTE.add_option("response_buffering", FLAG, True, """
-    Whether a proxied response is [read as fast as the upstream sends it](../receive/reverse-proxy.md#buffering). On a
-    route that stores requests, `false` needs log format 4.""", since_format=4)
+    Whether a proxied response is [read as fast as the upstream sends it](../receive/reverse-proxy.md#buffering).""", since_format=4)
 _KEEP_HOST: Final = """
     Whether to send the request's original `Host` header instead of the URL's, for example to a multi-tenant API. The
     URL's host is still used for DNS and certificate verification. Cannot be combined with `batch`."""
@@ -320,7 +327,7 @@ ADMISSION: Final = TableSchema()
 ADMISSION.add_field("response_from", enum_type("crowd", "upstream"), "crowd", """
     Which response producers get: crowd's 200 once the message is stored, or
     [your API's response](../receive/api-responses.md#for-all-clients). Your API is the route's first `[[consumer]]`, which
-    cannot use `batch` or a CloudEvents `format`.""", "answer")
+    cannot use `batch` or a CloudEvents `format`. A consumer whose `url` is the route's `upstream` must come first.""", "answer")
 ADMISSION.add_field("wait", policy_types.WAIT, lambda context: "10 s" if context["response_from"] == "upstream" else "0 s", """
     How long producers may [wait for your API's response](../receive/api-responses.md#on-request-with-prefer-wait), rounded up to
     whole seconds. The default is `"0 s"`, or `"10 s"` with `response_from = "upstream"`.""", "wait_s",
@@ -330,7 +337,10 @@ ADMISSION.add_field("require", enum_type("all", "any"), "all", """
     or any one of them. A JWT that is present must always be valid.""")
 ADMISSION.add_field("allow_from", policy_types.CLIENT_NETWORKS, None, """
     [Client networks](../receive/authentication.md#restrict-client-addresses) that may use the route, for reads too. Other clients get 403.
-    If not set, every client may. On a route that stores requests, it needs log format 4.""")
+    If not set, every client may.
+
+    Behind a trusted proxy, a malformed forwarding header gets 403; without the header, the proxy is the client. On a route that stores
+    requests, `cors` responds to preflights from any address. Rejected reads, and rejections on a path that starts with a variable, raise no alert.""")
 USES_ALLOW_FROM: Final = ROUTE.add_key_not_settable_in_file("allow_from", FLAG, since_format=4)
 """A replicated mark: an older member would accept requests from every address."""
 
@@ -345,14 +355,16 @@ _API_KEY.add_field("sha256", policy_types.API_KEY_HASHES, REQUIRED, """
 ADMISSION.add_field("key_from", policy_types.API_KEY_SOURCES, ["bearer"], """
     Where producers may send their API key. `"bearer"` is `Authorization: Bearer KEY`. With `"basic"`, the user is the
     producer's name and the password is the key, or the user is the key and the password is empty. crowd removes a key from a header or the query, but
-    [a key in the body is stored and delivered](../receive/authentication.md#keys-in-the-query-or-the-body).""")
+    [a key in the body is stored and delivered](../receive/authentication.md#keys-in-the-query-or-the-body).
+
+    At most 4 locations are allowed. Of those in the query and the body, the first that has a value is used. Pass-through routes allow only headers.""")
 
 _SIGNATURE: Final = ADMISSION.add_table("signature", dict, """
     Requires a valid [webhook signature](../receive/webhooks.md#receive-webhooks) on every request.""",
     is_optional=True)
 _SIGNATURE.add_field("type", enum_type(*policy.SIGNATURE_SCHEMES, "hmac"), REQUIRED, """
     Signature scheme: a [provider's preset](../receive/webhooks.md#receive-webhooks), or `"hmac"` for a custom
-    scheme defined by the keys below. See [the details of each scheme](configuration-details.md#signature-schemes).""", "form")
+    scheme defined by the keys below. See [the details of each scheme](signature-schemes.md).""", "form")
 _SIGNATURE.add_field("name", NAME, lambda context: context["type"], """
     Name of the producer that signs the requests. Defaults to the value of `signature.type`.""")
 _SIGNATURE.add_field("secrets", value_types.SIGNATURE_SECRETS, REQUIRED, """
@@ -366,13 +378,13 @@ _SIGNATURE.add_field("header", policy_types.HEADER_NAME, lambda context: REQUIRE
     Header that contains the signature. Required with `"hmac"`. Overrides a preset's header
     name, for example with `"Acme-Signature"`.""")
 _SIGNATURE.add_field("prefix", policy_types.SIGNATURE_PREFIX, "", """
-    For `"hmac"`: text that precedes the signature, such as `"sha256="`.""", only_if=_is_custom_signature_scheme)
+    For `"hmac"`: text that precedes the signature, such as `"sha256="`. It is case-sensitive with `"base64"`.""", only_if=_is_custom_signature_scheme)
 _SIGNATURE.add_field("encoding", enum_type("hex", "base64"), "hex", """
     For `"hmac"`: encoding of the signature.""", only_if=_is_custom_signature_scheme)
 _SIGNATURE.add_field("hash", enum_type("sha256", "sha512", "sha1"), "sha256", """
     For `"hmac"`: hash function.""", only_if=_is_custom_signature_scheme)
 _SIGNATURE.add_field("content", policy_types.SIGNATURE_TEMPLATE, "{body}", """
-    For `"hmac"`: [template](configuration-details.md#signature-schemes) of the signed data, such as
+    For `"hmac"`: [template](signature-schemes.md) of the signed data, such as
     `"{timestamp}.{body}"`.""", only_if=_is_custom_signature_scheme)
 _SIGNATURE.add_field("timestamp", policy_types.TIMESTAMP_SOURCE, None, """
     Header that contains the timestamp. Required with `"hmac"` if `content` includes a timestamp; there, `"t="` reads it from
@@ -393,18 +405,23 @@ _CLIENT_CERTIFICATE.add_field("name", NAME, REQUIRED, """
     Name of the producer that presents the certificate.""")
 _CLIENT_CERTIFICATE.add_field("names", policy_types.CERTIFICATE_NAMES, REQUIRED, """
     Accepted names; the certificate must match at least one. `cn` matches the subject's common name, and the other prefixes
-    match subject alternative names.""")
+    match subject alternative names. Names must be unique, and are case-sensitive except for `dns`.""")
 
 _JWT: Final = ADMISSION.add_table("jwt", policy.JwtPolicy, """
     Requires a [JSON Web Token](../receive/authentication.md#json-web-tokens-jwt) in `Authorization: Bearer`, and tells consumers its issuer and
-    subject. `jwt.tls` and `jwt.egress` apply to fetching the signing keys. On a route that stores requests, it needs log format 4.""",
+    subject. `jwt.tls` and `jwt.egress` apply to fetching the signing keys.
+
+    `iat` and `typ` are not checked. Any valid token may query a message's status.""",
     is_optional=True)
 _JWT.add_field("issuer", policy_types.ISSUER, REQUIRED, """
     The `iss` claim that tokens must have. It must match exactly, including any final slash.""")
 _JWT.add_field("audience", policy_types.AUDIENCES, REQUIRED, """
     Accepted values of the `aud` claim. Use your API's identifier: with a client ID, ID tokens would be accepted too.""")
 _JWT.add_field("jwks_url", value_types.WEBHOOK_URL, None, """
-    URL of the issuer's JSON Web Key Set. If not set, it is read from `/.well-known/openid-configuration` under `issuer`.""")
+    URL of the issuer's JSON Web Key Set. If not set, it is read from `/.well-known/openid-configuration` under `issuer`.
+
+    A key set has at most 100 keys, and RSA keys under 2,048 bits are skipped. For a token without `kid`, four keys are tried. A fetched
+    set replaces the cached one even if it has no usable key. At most 1,000 requests wait for a fetch.""")
 _JWT.add_field("leeway", duration_s_type("0 s", "5 min"), "5 s", """
     Clock skew that is tolerated for the `exp` and `nbf` claims, in whole seconds.""", "leeway_s")
 _JWT.add_field("forward_token", FLAG, False, """
@@ -419,26 +436,32 @@ _CORS: Final = ADMISSION.add_table("cors", policy.CorsPolicy, """
     is_optional=True)
 _CORS.add_field("origins", policy_types.CORS_ORIGINS, REQUIRED, """
     Allowed values of the `Origin` header. `*.` before a domain matches its subdomains at any depth, `["*"]` matches
-    every origin, and `"null"` matches pages without an origin, such as local files. Same-host requests are always allowed.""")
+    every origin, and `"null"` matches pages without an origin, such as local files. Same-host requests are always allowed.
+
+    Write origins in lowercase, without the default port. An HTTP page that posts to its own host over HTTPS must be listed.""")
 _CORS.add_field("headers", policy_types.CORS_HEADERS, ["Content-Type", "Idempotency-Key"], """
     Request headers that a page may set; `["*"]` allows all. If the route requires an API key, list the header that carries the key.
     With `jwt`, `Authorization` is always allowed.""")
 _CORS.add_field("expose", policy_types.CORS_HEADERS, ["Crowd-Message-Id", "Retry-After"], """
     Response headers that scripts on other origins may read (`Access-Control-Expose-Headers`).""")
 _CORS.add_field("credentials", FLAG, False, """
-    Whether a page may send cookies, or a `Blob` with `sendBeacon`. Cannot be combined with `origins = ["*"]`.""")
+    Whether a page may send cookies, or a `Blob` with `sendBeacon`. Cannot be combined with `"*"` in `origins` or `expose`.""")
 _CORS.add_field("max_age", policy_types.CORS_MAX_AGE, "10 min", """
     How long a browser may cache the preflight response.""", "max_age_s")
 
 _CONTENT: Final = ADMISSION.add_table("content", dict, """
-    Enables [request validation](../receive/validation.md#validation-and-rate-limits) before a message is stored.""", is_optional=True)
+    Enables [request validation](../receive/validation.md#validation-and-rate-limits) before a message is stored.
+    A GET or DELETE without a body passes.""", is_optional=True)
 _CONTENT.add_field("schema", LOCAL_PATH, None, """
     JSON Schema file (drafts 4 to 2020-12). Bodies that do not match get 422. SIGHUP reloads the file. Requires
-    `pip install 'jsonschema-rs==0.61.*'`.""")
+    `pip install 'jsonschema-rs==0.61.*'`.
+
+    The file has at most 1 MiB, and no external references or lookaround in patterns. `format` is checked only in drafts 4 to 7.""")
 _CONTENT.add_field("types", policy_types.MEDIA_TYPES, [], """
-    Accepted `Content-Type` values; `[]` accepts any. Other types get 415.""")
+    Accepted `Content-Type` values; `[]` accepts any. Other types get 415. Parameters such as `charset` are ignored.""")
 _CONTENT.add_field("json", FLAG, lambda context: context["schema"] is not None, """
-    Whether the body must be valid JSON. The default is `false`, or `true` if `schema` is set.""")
+    Whether the body must be valid JSON. The default is `false`, or `true` if `schema` is set. NaN, Infinity, lone surrogates
+    and numbers that overflow a double are invalid.""")
 _CONTENT.add_field("depth", integer_type(1, policy_types.DEPTH_MAX), 64, """
     Maximum nesting depth of a JSON body.""")
 _CONTENT.add_field("unique", FLAG, True, """
@@ -446,7 +469,7 @@ _CONTENT.add_field("unique", FLAG, True, """
 _CONTENT.add_field("max_body_size", BODY, "16 MiB", """
     Maximum body size on this route. `limits.max_body_size` also applies.""", "body_bytes_max")
 _CONTENT.add_field("max_decoded_size", BODY, "1 MiB", """
-    Maximum size of a gzip or deflate body once [decompressed for validation](../internals/http.md#body-validation). Larger
+    Maximum size of a gzip or deflate body once [decompressed for validation](http-api.md#body-validation). Larger
     requests get 413.""", "decoded_bytes_max")
 _CONTENT.add_field("max_header_size", size_bytes_type("256 B", "32 KiB"), "32 KiB", """
     Maximum total size of a request's headers on this route.""", "head_bytes_max")
@@ -459,13 +482,17 @@ ADMISSION.add_field("bulk", FLAG, False, """
 ADMISSION.add_field("idempotency", policy_types.IDEMPOTENCY_SOURCE, "header", """
     Source of the deduplication key. `"header"` uses `Idempotency-Key`. `"event"` falls back to a
     [CloudEvent's `source` and `id`](../receive/bulk-requests.md#deduplicate-cloudevents) if that header is absent. A selector, such as
-    `"json:/id"`, uses [the provider's own ID](../receive/webhooks.md#deduplicate-by-the-providers-id), and needs log format 3.""")
+    `"json:/id"`, uses [the provider's own ID](../receive/webhooks.md#deduplicate-by-the-providers-id).
+    `1` and `"1"` are the same ID.""")
 PROVIDER_ID: Final = ROUTE.add_key_not_settable_in_file("idempotency", policy_types.IDEMPOTENCY_SOURCE, since_format=3)
 """A replicated copy of the ``idempotency`` selectors: an older member would store duplicates."""
 THANKS: Final = ADMISSION.add_option("redirect", value_types.PAGE, None, """
     Page to which browsers are redirected (303) after [a form submission](../receive/browsers.md#browsers-and-cors) is stored.
     Other clients get the usual response. If you give only a path, it must be proxied by a route with `reads`,
-    because crowd serves no pages.""", stored_as="thanks")
+    because crowd serves no pages.
+
+    A browser is recognized by `Sec-Fetch-Mode: navigate` or, without that header, by XHTML in `Accept`. `response_from = "upstream"` takes
+    precedence. Both rules also apply to `error_redirect`.""", stored_as="thanks")
 SORRY: Final = ADMISSION.add_option("error_redirect", value_types.PAGE, None, """
     Error page to which browsers are redirected if [a form submission](../receive/browsers.md#browsers-and-cors) is not
     stored.""", stored_as="sorry")
@@ -484,7 +511,10 @@ _REPLY.add_field("file", LOCAL_PATH, None, """
     File that contains the response body, instead of `body`. SIGHUP reloads the file.""")
 
 _HANDSHAKE: Final = ADMISSION.add_table("handshake", policy.WebhookHandshakePolicy, """
-    Responds to a webhook provider's [verification handshake](../receive/webhooks.md#verification-handshakes).""", is_optional=True)
+    Responds to a webhook provider's [verification handshake](../receive/webhooks.md#verification-handshakes).
+
+    A challenge has at most 1,024 bytes. LinkedIn's must be a UUID, and a body that is only a UUID is rejected, so that the response cannot serve
+    as a signature. Microsoft Graph's request must have no body. `"slack"` also responds to `ssl_check`.""", is_optional=True)
 _HANDSHAKE.add_field("type", enum_type("get", "meta", "linkedin", "slack", "microsoft-graph", "ebay"), REQUIRED, """
     The provider, or `"get"` for a plain 200 to GET and HEAD.""", "form")
 _HANDSHAKE.add_field("secret", SECRET, REQUIRED, """
@@ -495,7 +525,7 @@ _HANDSHAKE.add_field("url", policy_types.REGISTERED_URL, REQUIRED, """
 
 _RATE_LIMIT: Final = ADMISSION.add_table("rate", policy.RateLimitPolicy, """
     Enables a [rate limit](../receive/validation.md#validation-and-rate-limits) per producer. Excess requests get 429. Each node and
-    worker process enforces the limit separately. `rate = "10/s"` is short for `rate.limit = "10/s"`.""", is_optional=True)
+    worker process enforces the limit separately, and starts again when the routes change. `rate = "10/s"` is short for `rate.limit = "10/s"`.""", is_optional=True)
 _RATE_LIMIT.add_field("limit", value_types.RATE_PER_S, REQUIRED, """
     Average request rate allowed per producer.""", "per_s")
 _RATE_LIMIT.add_field("burst", integer_type(1, 100_000), lambda context: min(100_000, max(1, int(context["limit"]))), """
@@ -504,13 +534,15 @@ _RATE_LIMIT.add_field("burst", integer_type(1, 100_000), lambda context: min(100
 _RATE_LIMIT.add_field("by", enum_type("credential", "address", if_invalid="address"),
     lambda context: "credential" if any(context[each] for each in ("key", "signature", "certificate", "jwt")) else "address", """
     How producers are identified: by the name of their API key, signature or certificate, or a JWT's subject; or by IP address. The
-    default is `"credential"` if the route requires authentication, and `"address"` otherwise.""")
+    default is `"credential"` if the route requires authentication, and `"address"` otherwise.
+
+    Addresses are counted before authentication, and IPv6 addresses by their /64 network. The latest 10,000 producers are tracked.""")
 
 # --- [[consumer]] ---
 
 CONSUMER: Final = TableSchema()
 CONSUMER.add_field("name", value_types.CONSUMER_NAME, REQUIRED, """
-    Unique name of the consumer. A name with `_` needs log format 4.""")
+    Unique name of the consumer. Unlike other names, it may contain `_`.""")
 CONSUMER.add_field("url", value_types.URL_OR_URLS, REQUIRED, """
     Destination: an HTTP service, or [a queue or database table](../deliver/queues-and-tables.md#queues-and-tables). crowd appends each
     message's path and query. Do not put secrets in the URL; use [`headers`](#consumerheaders). An array lists
@@ -532,13 +564,15 @@ CONSUMER.add_field("concurrency", value_types.CONCURRENCY, DEFAULT_CONCURRENCY, 
     Maximum number of concurrent delivery requests to this consumer. If the configuration file does not set it, requests whose
     clients are waiting [can exceed the default](../deliver/ordering.md#rate-limits-and-concurrency).""")
 CONSUMER.add_field("rate", value_types.RATE, None, """
-    Rate limit for delivery attempts, including retries. With `batch`, the limit counts messages, not requests.""")
+    Rate limit for delivery attempts, including retries. With `batch`, the limit counts messages, not requests, and a batch
+    starts when its first message may. A burst of 100 ms is allowed.""")
 CONSUMER.add_field("timeout", value_types.TIMEOUT, "15 s", """
     Timeout of one delivery attempt, from connecting to the end of the response.""", "timeout_us")
 CONSUMER.add_field("order", value_types.ORDERING, "none", """
     [Ordering key](../deliver/ordering.md#ordering). Messages with the same key are delivered in order.""")
 CONSUMER.add_field("from", value_types.START_POSITION, "latest", """
-    [Starting point](../deliver/http-consumers.md#start-position-of-a-new-consumer) in the log for a new consumer.""", "from_")
+    [Starting point](../deliver/http-consumers.md#start-position-of-a-new-consumer) in the log for a new consumer. A position is inclusive, a time
+    may include slightly earlier messages, and a value in the future means `"latest"`.""", "from_")
 LOGIN: Final = OutboundAuthConfigKeys(CONSUMER)
 OAUTH2: Final = OAuth2Options(CONSUMER)
 KEEP_HOST: Final = CONSUMER.add_option("keep_host", FLAG, False, _KEEP_HOST, since_format=2)
@@ -553,7 +587,7 @@ BODY_CONVERSION: Final = CONSUMER.add_option("transform", value_types.BODY_CONVE
     sets to plain JSON. A table builds a JSON object from the selected values.""", since_format=3, stored_as="body")
 KEY_FORMAT: Final = CONSUMER.add_option("key_format", enum_type("text", "json"), "text", """
     How a string that `order = "json:..."` selects becomes the [key in a queue or table](../deliver/queues-and-tables.md#queues-and-tables).
-    `"json"` keeps its quotes and escapes, as crowd 0.2.0 did.""", since_format=3)
+    `"json"` keeps its quotes and escapes.""", since_format=3)
 IDEMPOTENT: Final = CONSUMER.add_option("idempotent", FLAG, True, """
     Whether the consumer may receive a POST or PATCH twice. With `false`, a possibly processed request (a 500,
     502 or 504, a timeout, a connection lost after sending) becomes a dead letter and is not retried, and each such request
@@ -572,7 +606,7 @@ _RETRY.add_superseded_key("attempts", integer_type(0, 1_000_000, "a whole number
 MAX_ATTEMPTS: Final = CONSUMER.add_option("retry.max_attempts", integer_type(1, 1_000_000), None, """
     Number of attempts after which a message becomes a dead letter; unlimited by default. Every response counts, except
     to probes of an open circuit breaker. A timeout counts only if other messages are being delivered, and a failure to
-    connect never does. A failed batch is split until the message has failed alone. Needs log format 4.""", since_format=4)
+    connect never does. A failed batch is split until the message has failed alone.""", since_format=4)
 _RETRY.add_field("jitter", float_type(0, 1), 1.0, """
     Fraction of each delay that is randomized. `1` (full jitter) waits between zero and the whole delay.""")
 _RETRY.add_field("schedule", value_types.RETRY_SCHEDULE, [], """
@@ -588,7 +622,7 @@ CONSUMER.add_field("backlog_messages", value_types.MESSAGE_COUNT, 20_000_000, ""
     Maximum number of pending messages for this consumer.""")
 CONSUMER.add_field("when_full", enum_type("refuse", "skip"), "refuse", """
     What happens when the backlog is full: `"refuse"` rejects new messages with
-    [503](../start/guarantees.md#backpressure) and `"skip"` skips them for this consumer.""")
+    [503](limits.md#backpressure) and `"skip"` skips them for this consumer.""")
 CONSUMER.add_field("on_dead_letter", value_types.ON_DEAD_LETTER, "continue", """
     What happens to later messages with the same ordering key as a dead letter: `"continue"` delivers them, and `"block"`
     blocks them until the dead letter is replayed or purged.""", "on_dead")
@@ -612,7 +646,7 @@ _BREAKER.add_superseded_key("failures", integer_type(1, 10_000), 10, "failures")
 _BREAKER.add_superseded_key("ratio", float_type(0, 2, " (above 1 disables it)"), 0.9, "ratio")
 CONSECUTIVE_FAILURES: Final = CONSUMER.add_option("breaker.consecutive_failures", integer_type(1, 10_000), None, """
     Number of consecutive failed attempts that opens the [circuit breaker](../deliver/retries.md#retries-and-circuit-breaker). By
-    default, it opens when ten different messages fail in a row. The value `10` needs log format 4.""", since_format=4)
+    default, it opens when ten different messages fail in a row.""", since_format=4)
 FAILURE_RATIO: Final = CONSUMER.add_option("breaker.failure_ratio", float_type(0.01, 1), None, """
     Fraction of failures among the last 50 delivery attempts that opens the circuit breaker; not checked by default. It
     applies after `breaker.consecutive_failures` attempts, or ten.""")
@@ -634,7 +668,7 @@ _BATCH.add_field("format", value_types.BATCH_FORMAT,
 _BATCH.add_field("count", integer_type(1, 10_000), lambda context: 500 if context["is_http"] else 100, """
     Maximum number of messages per batch. The default is `500`, or `100` for queues and tables.""")
 _BATCH.add_field("bytes", BODY, "1 MiB", """
-    Maximum total body size per batch. A larger message is sent alone.""", "bytes_max")
+    Maximum total body size per batch. A larger message is sent alone. A message counts as at least a quarter of its size including headers.""", "bytes_max")
 _BATCH.add_field("linger", duration_us_type("0 s", "1 min"), "100 ms", """
     How long an incomplete batch waits for more messages.""", "linger_us")
 

@@ -66,7 +66,7 @@ METRICS: Final = (
         "Latency from accepting a message to delivering it, excluding replays. Leader only.", ("consumer",)),
     Metric("crowd_consumer_delivered_total", _COUNTER, "Successful delivery attempts. Leader only.", ("consumer",)),
     Metric("crowd_consumer_filtered_total", _COUNTER,
-        "Messages excluded by the only and unless options since the consumer was created. Every node reports the same value.", ("consumer",)),
+        "Messages excluded by the filter and exclude options since the consumer was created. Every node reports the same value.", ("consumer",)),
     Metric("crowd_consumer_held_seconds", _GAUGE,
         "How long the consumer's circuit breaker has been open; 0 while it is closed. Leader only.", ("consumer",)),
     Metric("crowd_consumer_in_flight", _GAUGE,

@@ -57,11 +57,13 @@ def read_text(path: str, version: str = PREVIOUS) -> str:
 
 
 def use_old_names(file: Path) -> None:
-    """Rewrite the node and cluster settings in a file from `crowd init` so that releases read it."""
+    """Rewrite the node, cluster and route keys of a `crowd init` file so that releases read it."""
     content, node = read_toml_file(file), load_file(file).node
     content["node"] |= {"listen": list(node.http), "peer": node.peer, "admin": node.admin}
     for table in content.keys() & {"node", "cluster", "limits"}:
         content[table] = aliases.with_old_keys(content[table], table)
+    if "route" in content:
+        content["route"] = [aliases.with_old_keys(route, "route") for route in content["route"]]
     file.write_text(format_toml(content), "utf-8")
 
 

@@ -14,7 +14,6 @@ from crowd.cli.commands.init import (
     assign_node_names_and_ports,
     write_cluster_files,
 )
-from crowd.config import aliases
 from crowd.config.loader import load_file
 from tests import released
 from tests.bench.peers.client import call
@@ -39,10 +38,9 @@ class CrowdCluster:
         stack.callback(self.processes.close)
         self.consumers = consumers
         url = f"http://127.0.0.1:{self.api.port}"
-        route = {"path": "/<path:rest>", "upstream": url, **dict(route)}
         extra = {
             "node": version.node,
-            "route": [aliases.with_old_keys(route, "route") if version.revision else route],
+            "route": [{"path": "/<path:rest>", "upstream": url, **dict(route)}],
             "consumer": [{"name": f"api{n}", "url": url} for n in range(consumers)],
         }
         plan = NewClusterSettings(nodes=nodes, port=free_ports(nodes), extra=extra)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
 import shutil
 from pathlib import Path
@@ -17,7 +18,7 @@ ROOT = Path(__file__).parents[2]
 project = "crowd"
 html_title = "crowd"
 root_doc = "README"
-include_patterns = ["README.md", "CHANGELOG.md", "docs/**.md", "tests/bench/**.md"]
+include_patterns = ["*.md", "docs/**.md", "tests/bench/**.md"]
 exclude_patterns = [".*", "build"]
 extensions = ["myst_parser"]
 myst_heading_anchors = 6  # the same anchors as on code hosts
@@ -33,46 +34,35 @@ html_search_scorer = str(Path(__file__).with_name("search.js"))
 html_copy_source = False
 html_show_copyright = False
 
-FIRST = {
-    "post": "Sending messages",
-    "deliver": "Delivering messages",
-    "operate": "Operating a cluster",
-    "guarantees": "Delivery guarantees",
-    "run-it-for-real": "Production deployment",
-    "backup": "Backup and disaster recovery",
-    "replay": "Replay a time range",
-    "behind-a-balancer": "Load balancers",
-    "containers": "Containers and Kubernetes",
-    "systemd": "systemd",
-    "several-clusters": "Multiple clusters",
-}
-"""Sidebar titles of the first pages, by file name. Other pages follow alphabetically."""
+
+def toctree(entries: list[str], *options: str) -> str:
+    return "\n".join(["", "```{toctree}", ":glob:", ":hidden:", *options, "", *entries, "```", ""])
 
 
-def users_pages() -> list[str]:
-    """Return the sidebar entries of the user manual."""
-    pages = {path.stem: path for path in sorted((ROOT / "docs").glob("*.md"))}
-    pages |= {path.stem: path for path in sorted((ROOT / "docs/how-to").glob("*.md"))}
-    names = [name for name in FIRST if name in pages]
-    names += [name for name in pages if name not in FIRST]
-    found = [(FIRST.get(name), pages[name].relative_to(ROOT).with_suffix("")) for name in names]
-    return [f"{title} </{page}>" if title else f"/{page}" for title, page in found]
+def sidebar() -> str:
+    """Return one table of contents for each group of docs/README.md, with its pages in order."""
+    index = (ROOT / "docs/README.md").read_text("utf-8")
+    groups = []
+    for section in index.split("\n## ")[1:]:
+        links = re.findall(r"^- \[(.+?)\]\((.+?)\.md\)", section, re.MULTILINE)
+        entries = [f"{title} <{posixpath.normpath(f'/docs/{page}')}>" for title, page in links]
+        groups.append(toctree(entries, f":caption: {section.splitlines()[0]}"))
+    return "".join(groups)
 
 
 def list_pages(_: Sphinx, page: str, source: list[str]) -> None:
-    """Add a table of contents to each README, and point directory links at the README."""
+    """Add the tables of contents, and point directory links at the directory's README."""
     text = re.sub(r"(\]\([\w./-]+/)\)", r"\1README.md)", source[0])
     if page == "README":
-        listed = [*users_pages(), "/docs/reference/README", "/docs/internals/README", "/CHANGELOG"]
+        text += sidebar()
+    elif page == "docs/README":
+        text = "---\norphan: true\n---\n" + text  # the sidebar already shows its content
     elif page == "docs/internals/README":
-        listed = ["*", "*/README", "/tests/bench/README", "/tests/bench/peers/README"]
-    elif page.endswith("/README") and page.startswith("docs/"):
-        listed = ["*"]
-    else:
-        listed = []
-    if listed:
-        shown = ":hidden:" if "\n|" in text else ":maxdepth: 1"  # the page has its own table
-        text += "\n".join(["", "```{toctree}", ":glob:", shown, "", *listed, "```", ""])
+        text += toctree(["*"])
+    elif page == "docs/internals/decisions/README":
+        text += toctree(["*"]).replace(":hidden:", ":maxdepth: 1")
+    elif page == "tests/bench/README":
+        text += toctree(["*/README"])
     source[0] = text
 
 

@@ -2,12 +2,12 @@
 var splitQuery = (query) =>
   (query.match(/[\p{Letter}\p{Number}_]+/gu) ?? []).map((word) => word.replace(/^(?=\d+$)/, "_"));
 
-// Ranking: headings, the four main guides, other pages, then the internals.
+// Ranking: headings, the guides, the reference, then the internals.
 var Scorer = {
   score([page, , , , score, , kind]) {
     if (/^(docs\/internals|tests)\/|^CHANGELOG/.test(page)) return score - 200;
     if (kind === "title") return score + 10;
-    return /^docs\/[^/]+$/.test(page) ? score + 2 : score;
+    return /^docs\/(start|receive|deliver|operate)\//.test(page) ? score + 2 : score;
   },
   title: 15,
   partialTitle: 7,

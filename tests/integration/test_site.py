@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from importlib.util import find_spec
@@ -30,8 +31,14 @@ def test_site_builds_without_warnings(tmp_path):
     )
     assert (made.returncode, made.stderr) == (0, "")
     front = (tmp_path / "index.html").read_text("utf-8")
-    for page in ("docs/post.html", "docs/guarantees.html", "docs/internals/architecture.html"):
+    for page in (
+        "docs/start/install.html",
+        "docs/operate/logging.html",
+        "docs/internals/architecture.html",
+    ):
         assert f'href="{page}"' in front
         assert (tmp_path / page).exists()
+    groups = re.findall(r'class="caption-text">(\w+)<', front)
+    assert groups == ["Start", "Receive", "Deliver", "Operate", "Reference", "Internals"]
     # status codes are searchable
     assert '"_503":' in (tmp_path / "searchindex.js").read_text("utf-8")

@@ -52,3 +52,13 @@ def test_doc_pages_named_in_code_exist():
         if not (ROOT / page).exists()
     ]
     assert lost == []
+
+
+def test_index_lists_each_page_of_the_manual_once():
+    """docs/README.md also defines the site's sidebar."""
+    docs = ROOT / "docs"
+    listed = [target for target, _ in LINK.findall((docs / "README.md").read_text("utf-8"))]
+    pages = [str(page.relative_to(docs)) for page in docs.glob("*/*.md")]
+    assert sorted(page for page in listed if not page.startswith(("internals/", "../"))) == sorted(
+        page for page in pages if not page.startswith("internals/")
+    )

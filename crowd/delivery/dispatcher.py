@@ -249,8 +249,7 @@ class Dispatcher(Service):
 
     def record_reactor_time_s(self, seconds: float) -> None:
         """Count CPU time spent on consumers' responses against delivery's share of the reactor."""
-        self.budget.deduct_delivery_time_s(seconds)
-        self._responses_s += seconds
+        self._responses_s += seconds  # charged by the next run
 
     # --- Lifecycle ---
 
@@ -471,6 +470,8 @@ class Dispatcher(Service):
         started_s, started_cpu_s = self._clock.seconds(), self._cpu_time_s()
         if self._timer_due_s <= started_s:
             self._cancel_scheduled_run()  # this run replaces the scheduled one
+        if self._responses_s:
+            self.budget.deduct_delivery_time_s(self._responses_s)
         slice_s = TIME_SLICE_S
         # Producers that wait for a consumer's response gain nothing from throttling delivery.
         if self._has_waiting_producers() and not self.awaited.waiter_count:
@@ -491,6 +492,7 @@ class Dispatcher(Service):
             delay_s = SUPERVISE_EVERY_S
         finally:
             self._is_running = False
+            # Any response during the run is already part of its time.
             self._run_ended_s, self._responses_s = self._cpu_time_s(), 0.0
             self.budget.deduct_delivery_time_s(self._run_ended_s - started_cpu_s)
         if delay_s is not None and self._is_leader:

@@ -110,9 +110,10 @@ class DeliveryStats:
         """
         if isinstance(result, AttemptFailure) and result.kind is FailureKind.FENCED:
             return  # nothing was sent
+        is_delivered = outcome is Outcome.DELIVERED
         if started_s is not None:
             self.attempt_times.observe(now_s - started_s)
-            if received_us and outcome is Outcome.DELIVERED:
+            if received_us and is_delivered:
                 self.record_ages_at_delivery((received_us,), now_s)
         consumer = self._consumer
         if position < 0:
@@ -120,7 +121,7 @@ class DeliveryStats:
             if letter is None:
                 return
             consumer, position = letter.consumer, letter.position
-        record = make_attempt_record(result, now_s, is_delivered=outcome is Outcome.DELIVERED)
+        record = make_attempt_record(result, now_s, is_delivered=is_delivered)
         self.activity.attempts.append(record)
         self._history.record(consumer, position, record)
 

@@ -213,7 +213,7 @@ class PendingMessageQueue:
         )
 
     def enqueue_messages(
-        self, positions: Iterable[Position], ordering_keys: Sequence[bytes | None] = (),
+        self, positions: Sequence[Position], ordering_keys: Sequence[bytes | None] = (),
         filtered_out: Collection[Position] = (),
     ) -> None:  # fmt: skip
         """Queue the next undelivered messages, in ascending order, until `WINDOW` is reached.
@@ -221,6 +221,15 @@ class PendingMessageQueue:
         `ordering_keys` is empty unless the keys depend on content. Messages in `filtered_out` count
         as loaded, but are not queued.
         """
+        is_plain = self.key_queues is None and not (filtered_out or self._inherited)
+        if (
+            is_plain
+            and positions
+            and self.cursor < positions[0] <= positions[-1] <= self.watermark + WINDOW
+        ):
+            self.fresh.extend(positions)  # only a shortcut: the loop would do the same
+            self.cursor = positions[-1]
+            return
         for number, position in enumerate(positions):
             assert position > self.cursor, (
                 "message positions must be loaded once, in ascending order"

@@ -221,7 +221,7 @@ class DeliveryScheduler:
         return self.queue.message_count_to_load(stride, required_through_position)
 
     def enqueue_messages(
-        self, positions: Iterable[Position], ordering_keys: Sequence[bytes | None] = (),
+        self, positions: Sequence[Position], ordering_keys: Sequence[bytes | None] = (),
         filtered_out: Sequence[Position] = (), now_s: float = 0.0,
     ) -> None:  # fmt: skip
         """Queue undelivered messages. Those in `filtered_out` count as delivered, unsent."""

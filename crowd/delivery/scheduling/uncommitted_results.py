@@ -185,6 +185,8 @@ class MessagesAwaitingDeadLetterSpace:
 
 def positions_to_ranges(positions: list[Position]) -> tuple[tuple[Position, Position], ...]:
     """Return ascending, distinct `positions` as inclusive ranges."""
+    if positions and positions == list(range(positions[0], positions[0] + len(positions))):
+        return ((positions[0], positions[-1]),)  # a shortcut for the usual case
     ranges: list[tuple[Position, Position]] = []
     for position in positions:
         if ranges and position == ranges[-1][1] + 1:

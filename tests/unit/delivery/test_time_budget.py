@@ -80,3 +80,14 @@ def test_a_response_is_charged_its_cpu_time():
     response.addCallback(lambda _: (clock.work(0.0005), clock.wait(STALL_S)))
     endpoint.succeed().answer(b"HTTP/1.1 204 No Content\r\n\r\n")
     assert charged_s == [0.0005]
+
+
+def test_responses_are_charged_by_the_next_run():
+    cluster = Cluster(consumer("c"))
+    cluster.clock = ContendedClock()
+    dispatcher = Node(cluster, producers_wait=lambda: True).dispatcher
+    dispatcher.start_delivering()
+    dispatcher.record_reactor_time_s(0.0005)
+    for _ in range(2):
+        cluster.accept(b"x")
+    assert dispatcher.budget.available_s(0.0, ITERATION_S) == pytest.approx(BURST_S - 0.0005)

@@ -448,7 +448,7 @@ class Ledger(LedgerQueries):
         if duplicates:
             session.duplicates[batch.number] = duplicates
         session.forget_proposals_below(batch.low)
-        sizes = [len(message) for message in batch.messages]
+        sizes = list(map(len, batch.messages))
         self._assign_positions_to_new_messages(batch.routes, sizes, counts, duplicates)
         messages: Sequence[bytes] = batch.messages
         if duplicates:

@@ -30,6 +30,8 @@ class RangeSet:
         self._bounds = array("Q")
 
     def __contains__(self, value: object) -> bool:
+        if not self._bounds:  # the usual case, on hot paths
+            return False
         return isinstance(value, int) and bisect_right(self._bounds, value) % 2 == 1
 
     def __iter__(self) -> Iterator[tuple[int, int]]:

@@ -71,6 +71,7 @@ def cbor_byte_string_header(length: int) -> bytes:
     return b"\x5a" + length.to_bytes(4, "big")
 
 
+@lru_cache(maxsize=256)  # as above
 def cbor_array_header(length: int) -> bytes:
     """Return the CBOR header of an array of `length` < 65,536 items (RFC 8949, section 3)."""
     if length < 24:

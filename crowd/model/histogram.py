@@ -6,7 +6,7 @@ lock on each update. ``crowd.admin.prometheus`` exports it.
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -36,13 +36,13 @@ class LatencyHistogram:
     def observe_sorted_descending(self, took_s: Sequence[float]) -> None:
         """Record a non-empty sequence of durations, sorted in descending order.
 
-        Durations that end together usually share a bucket, so only the first and last are looked
-        up.
+        Durations that end together span few buckets, so each bucket's share is found by bisection.
         """
-        bucket = bisect_left(BOUNDS_S, took_s[0])
-        if bucket == bisect_left(BOUNDS_S, took_s[-1]):
-            self.counts[bucket] += len(took_s)
-        else:
-            for each_s in took_s:
-                self.counts[bisect_left(BOUNDS_S, each_s)] += 1
+        ascending_s, counted = took_s[::-1], 0
+        last = bisect_left(BOUNDS_S, took_s[0])
+        for bucket in range(bisect_left(BOUNDS_S, took_s[-1]), last):
+            end = bisect_right(ascending_s, BOUNDS_S[bucket])
+            self.counts[bucket] += end - counted
+            counted = end
+        self.counts[last] += len(took_s) - counted
         self.seconds += sum(took_s)

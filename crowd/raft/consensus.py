@@ -171,6 +171,12 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     entries.
     """
 
+    # pysyncobj's own state.
+    _SyncObj__raftState: int
+    _SyncObj__raftCurrentTerm: int
+    _SyncObj__raftCommitIndex: int
+    _SyncObj__raftLastApplied: int
+
     def __init__(
         self,
         name: str,
@@ -249,7 +255,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     @property
     def term(self) -> int:
-        return int(self._SyncObj__raftCurrentTerm)
+        return self._SyncObj__raftCurrentTerm
 
     @property
     def role(self) -> Role:
@@ -258,7 +264,7 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     @property
     def is_leader(self) -> bool:
         """Whether this member considers itself leader. It may be stale: see `last_quorum_contact_s`."""
-        return bool(self._SyncObj__raftState == _LEADER)
+        return self._SyncObj__raftState == _LEADER
 
     @property
     def is_caught_up_leader(self) -> bool:
@@ -273,11 +279,11 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     @property
     def commit_index(self) -> int:
         """The highest index known to be durable on a majority."""
-        return int(self._SyncObj__raftCommitIndex)
+        return self._SyncObj__raftCommitIndex
 
     @property
     def applied_index(self) -> int:
-        return int(self._SyncObj__raftLastApplied)
+        return self._SyncObj__raftLastApplied
 
     @property
     def buffered_proposal_count(self) -> int:

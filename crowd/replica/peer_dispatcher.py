@@ -209,6 +209,8 @@ class PeerDispatcher:
         """Pass a peer's message to its handler, and return whether a Raft tick is needed."""
         replica, raft = self._replica, self._replica.raft
         match message:
+            case wire.AppendEntries() | wire.AppendResponse():  # first, as the most frequent
+                return raft.receive_message(peer, message)
             case wire.ForwardedProposal():
                 self._on_forwarded_proposal(peer, message)
             case wire.WallClockReading():
@@ -216,8 +218,7 @@ class PeerDispatcher:
             case wire.SnapshotChunk():
                 self._on_snapshot_chunk(peer, message)
             case wire.SnapshotAck():
-                if message.term == raft.term and raft.is_leader:
-                    replica.snapshots.on_ack(peer, message)
+                self._on_snapshot_ack(peer, message)
             case wire.FetchEntry():
                 replica.repairs.on_fetch_request(peer, message.index, raft.commit_index)
             case wire.EntryFetched():
@@ -243,6 +244,11 @@ class PeerDispatcher:
         is_needed = chunk.index > raft.applied_index and self._installer.in_progress is None
         if is_needed and peer == raft.leader and chunk.term == raft.term:
             self._replica.snapshots.on_chunk(peer, chunk)
+
+    def _on_snapshot_ack(self, peer: str, ack: wire.SnapshotAck) -> None:
+        raft = self._replica.raft
+        if ack.term == raft.term and raft.is_leader:
+            self._replica.snapshots.on_ack(peer, ack)
 
     def _on_forwarded_proposal(self, peer: str, proposal: wire.ForwardedProposal) -> None:
         """Validate a command that a follower forwarded, and append it to the log.

@@ -404,11 +404,10 @@ class Proposer:
         count, is_wave = len(self._queue), self._last_batch_size >= WAVE_MIN
         if count >= PIPELINE_MESSAGES_MIN or self._queued_bulk_bytes >= PIPELINE_BYTES_MIN:
             self._propose_queued_messages()
-        elif not self._in_flight:
-            self._schedule_proposal_within(
-                BATCH_DELAY_S if is_wave and count < self._last_batch_size else 0
-            )
-        elif not is_wave:
+        elif not self._in_flight and not (is_wave and count < self._last_batch_size):
+            self._schedule_proposal_within(0)
+        # A timer that is already set is due within `BATCH_DELAY_S`.
+        elif self._flush_timer is None and not (self._in_flight and is_wave):
             self._schedule_proposal_within(BATCH_DELAY_S)
 
     def _schedule_proposal_within(self, delay_s: float) -> None:
@@ -454,6 +453,11 @@ class Proposer:
             if is_full and messages:
                 break
             queue.popleft()
+            if not (key or count):  # a shortcut for the usual case
+                routes.append(request.route)
+                messages.append(stored)  # type: ignore[arg-type]  # one message, as `count` is 0
+                requests.append(request)
+                continue
             if count:
                 self._queued_bulk_bytes -= request.size_bytes
             # Event ids end in zeros. This test spares other keys the lookup.

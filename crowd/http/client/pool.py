@@ -155,8 +155,7 @@ class Pool:
 
     @property
     def _is_full(self) -> bool:
-        in_flight = len(self._connecting) + len(self._open) - self._idle_count
-        return in_flight >= self.concurrency_max
+        return len(self._connecting) + len(self._open) - self._idle_count >= self.concurrency_max
 
     def _start_exchange(self, exchange: HTTPExchange) -> None:
         now_s = exchange.started_s = self.clock.seconds()

@@ -54,6 +54,11 @@ DELIVERY = (
         test=OF_BALANCING + "test_unrepeatable_request_is_never_resent",
     ),
     Mutation(
+        "a failed resumption is offered again", "a server that aborts resumptions gets full handshakes",
+        "crowd/http/client/tls_sessions.py", "self._clock.seconds() + PAUSE_S", "-math.inf",
+        test="tests/unit/http/client/test_tls_sessions.py::test_failed_resumption_is_followed_by_a_full_handshake",
+    ),
+    Mutation(
         "a write reuses a connection", "only a repeatable request can race with an idle close",
         POOL, "may_reuse = exchange.is_repeatable and ", "may_reuse = ",
         test=OF_BALANCING + "test_closing_connections_fail_no_request",

@@ -30,7 +30,6 @@ COMMITS = {
 """The commit of each earlier release, newest first."""
 
 PREVIOUS = next(iter(COMMITS))
-RELEASED_0_3 = "0.3.0"
 
 
 def lack(version: str = PREVIOUS) -> str | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -98,6 +99,7 @@ def imports(path: Path) -> set[str]:
     return names
 
 
+@cache
 def modules() -> dict[str, set[str]]:
     """Every module of the package, with what it imports."""
     found = {}
@@ -106,9 +108,6 @@ def modules() -> dict[str, set[str]]:
         name = ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
         found[name] = imports(path)
     return found
-
-
-MODULES = modules()
 
 
 def within(name: str, places: set[str] | tuple[str, ...]) -> bool:
@@ -131,41 +130,41 @@ def rank(name: str) -> int:
     return max(fits)[1]
 
 
-def of_crowd(names: set[str]) -> set[str]:
-    """Return the package's own modules among imported names."""
-    return names & MODULES.keys()
+def edges() -> set[tuple[str, str]]:
+    """Return every pair of a module and a name that it imports."""
+    return {(name, target) for name, targets in modules().items() for target in targets}
 
 
-@pytest.mark.parametrize("name", MODULES)
-def test_package_imports_only_lower_layers(name):
-    wrong = {target for target in of_crowd(MODULES[name]) if rank(target) < rank(name)}
-    assert not wrong
+def test_package_imports_only_lower_layers():
+    ranks = {name: rank(name) for name in modules()}
+    assert not {(name, to) for name, to in edges() if to in ranks and ranks[to] < ranks[name]}
 
 
-@pytest.mark.parametrize("name", [name for name in MODULES if within(name, ("crowd.producers",))])
-def test_producers_do_not_import_delivery(name):
-    assert not {target for target in MODULES[name] if within(target, ("crowd.delivery",))}
+def test_producers_do_not_import_delivery():
+    importers = {name for name, target in edges() if within(target, ("crowd.delivery",))}
+    assert not {name for name in importers if within(name, ("crowd.producers",))}
 
 
-@pytest.mark.parametrize("name", [name for name in MODULES if within(name, PURE)])
-def test_pure_module_imports_no_clock_randomness_or_io(name):
-    allowed = {"crowd.config.loader": {"os"}, "crowd.model.units": {"datetime"}}.get(name, set())
-    tops = {target.split(".")[0] for target in MODULES[name]}
-    assert not (tops & IMPURE_MODULES) - allowed
+def test_pure_module_imports_no_clock_randomness_or_io():
+    allowed = {("crowd.config.loader", "os"), ("crowd.model.units", "datetime")}
+    tops = {(name, target.split(".")[0]) for name, target in edges() if within(name, PURE)}
+    assert not {(name, top) for name, top in tops if top in IMPURE_MODULES} - allowed
 
 
 @pytest.mark.parametrize("library", LIBRARY_USERS)
 def test_library_is_imported_only_by_its_listed_modules(library):
     importers = {
         name
-        for name, targets in MODULES.items()
+        for name, targets in modules().items()
         if any(target == library or target.startswith(f"{library}.") for target in targets)
     }
     assert not {name for name in importers if not within(name, LIBRARY_USERS[library])}
 
 
 def test_only_entry_points_import_the_reactor():
-    importers = {name for name, targets in MODULES.items() if "twisted.internet.reactor" in targets}
+    importers = {
+        name for name, targets in modules().items() if "twisted.internet.reactor" in targets
+    }
     assert importers <= {"crowd.service", "crowd.senders.__main__", "crowd.workers.__main__"}
 
 

@@ -37,7 +37,7 @@ class SenderHost:
         self.child = None
         self.supervisor = SenderProcess(1, SenderDependencies(
             process.clock, self._spawn, process.engine.lease.delegate,
-            process.dispatcher.record_reactor_time_s,
+            lambda seconds: self.cluster.checks.charged(process, seconds),
         ))  # fmt: skip
         process.engine.leading_hooks.append(self.supervisor.on_leadership_changed)
         self.supervisor.start()

@@ -72,12 +72,6 @@ from crowd.producers.ingress import (
 from crowd.raft import consensus
 from crowd.replica.dependencies import DiskSpace, EngineDependencies, EngineLimits, NodeIdentity
 from crowd.replica.engine import RaftEngine
-from crowd.senders.remote import (
-    SenderDependencies,
-    SenderProcess,
-    open_remote_sender,
-    sender_metrics,
-)
 from crowd.sockets.descriptors import open_file_soft_limit, raise_open_file_soft_limit
 from crowd.sockets.dns import install_threaded_resolver
 from crowd.sockets.error_text import describe_failure
@@ -89,7 +83,7 @@ from crowd.waiting.client import ConsumerResponseRelay
 from crowd.waiting.policy import waiting_hooks
 from crowd.waiting.registry import WaitingClientRegistry
 from crowd.waiting.table import WaiterTable
-from crowd.workers.process import spawn_sender, spawn_worker
+from crowd.workers.process import spawn_worker
 from crowd.workers.supervisor import WorkerSupervisor, build_route_table_update
 from crowd.workers.worker_handle import MainProcessServices
 
@@ -225,7 +219,6 @@ class Node(Service):
         self.engine = self._make_engine()
         self._waiters = WaiterTable()
         self.dispatcher = self._make_dispatcher()
-        self._senders = self._make_sender_processes()
         self._record = ConfigRecord(
             self._filesystem, self._background, configuration.node.directory
         )
@@ -271,8 +264,6 @@ class Node(Service):
             self._pid_file.write()
         for text in (node.admin, *(parse_listener(text).endpoint for text in node.http)):
             remove_stale_socket(text)
-        for sender in self._senders:
-            sender.start()
         self.dispatcher.startService()  # type: ignore[no-untyped-call]  # Twisted's
         self.dispatcher.start_watchdog()
         self._config.start()
@@ -308,9 +299,6 @@ class Node(Service):
         await self.ingress.stopService()
         self._traffic.stop()
         await self.dispatcher.stopService()
-        for sender in self._senders:
-            sender.stop()
-        self.engine.lease.end_delegation()
         try:
             await self.engine.stopService()
         except FatalError as error:
@@ -331,7 +319,6 @@ class Node(Service):
         tls, peer = self._tls, self._peer_certificates
         components = RunningNodeServices(
             self.engine, self.dispatcher, self.ingress, self._waits, self._history, self._config, self._traffic,
-            sender_metrics=partial(sender_metrics, self._senders),
             reload_failure=lambda: self._reload.failure,
             file_warnings=lambda: self._reload.file_warnings(self.engine.ledger.members),
             http_certificate_expiry=None if tls is None else lambda: tls.expires,
@@ -497,13 +484,9 @@ class Node(Service):
 
         def sender(definition: Any) -> Any:
             options.CONSUMER.check_options_supported(definition)  # a ValueError suspends delivery
-            local = create_sender(
+            return create_sender(
                 reactor, definition, engine.lease.is_valid, dispatcher.record_reactor_time_s
             )
-            if not (self._senders and isinstance(local, HTTPSender)):
-                return local
-            local.close()  # it has validated the definition, and has no connections yet
-            return open_remote_sender(self._senders, definition)
 
         dispatcher = Dispatcher(
             reactor,
@@ -522,15 +505,6 @@ class Node(Service):
             self._configuration.limits
         )
         return dispatcher
-
-    def _make_sender_processes(self) -> list[SenderProcess]:
-        deps = SenderDependencies(
-            self._reactor, partial(spawn_sender, self._reactor), self.engine.lease.delegate,
-            self.dispatcher.record_reactor_time_s,
-        )  # fmt: skip
-        senders = [SenderProcess(n + 1, deps) for n in range(self._configuration.node.senders)]
-        self.engine.leading_hooks.extend(each.on_leadership_changed for each in senders)
-        return senders
 
     def _burst_limit(self, definition: ConsumerDefinition) -> int:
         loaded = self._reload.loaded.configuration  # also after a reload that replicates nothing

@@ -54,7 +54,6 @@ class NodeStatusCallbacks(NamedTuple):
     traffic_metrics: Callable[[], Mapping[str, float]] = dict
     http_certificate_expiry: Callable[[], datetime] | None = None
     peer_certificate_expiry: Callable[[], datetime] | None = None
-    sender_metrics: Callable[[], Mapping[str, float]] = dict
 
 
 @dataclass(eq=False)
@@ -249,7 +248,6 @@ class NodeStatusReporter:
             **waiting_producer_metrics(self.waits),
             **address_metrics("crowd_upstream_address", self.ingress.upstream_addresses()),
             **consumer_metrics(self.engine, self.dispatcher, ages_s),
-            **self.sources.sender_metrics(),
         }
         # Workers count the access log lines that they drop themselves.
         for key, count in self.sources.traffic_metrics().items():

@@ -63,7 +63,6 @@ class RunningNodeServices(NamedTuple):
     history: ThroughputHistory
     config: ConfigFileProposer
     traffic: TrafficMonitor
-    sender_metrics: Callable[[], dict[str, float]]
     reload_failure: Callable[[], type[ConfigurationError] | None]
     file_warnings: Callable[[], list[str]]
     http_certificate_expiry: Callable[[], datetime] | None
@@ -94,7 +93,6 @@ class AdminServer:
             file_warnings=node.file_warnings,
             last_backup_s=last_backup.timestamp_s,
             traffic_metrics=node.traffic.metric_samples,
-            sender_metrics=node.sender_metrics,
             http_certificate_expiry=node.http_certificate_expiry,
             peer_certificate_expiry=node.peer_certificate_expiry,
         )

@@ -31,7 +31,6 @@ class NodeSettings(msgspec.Struct, frozen=True):
     - ``hosts``: the accepted Host names. If empty, any is accepted.
     - ``trusted_proxies``: proxies trusted to report the client address in header ``proxy_field``.
     - ``workers``: the number of processes that serve producers. With 0, the main process does.
-    - ``senders``: the number of processes that send HTTP deliveries, likewise.
     - ``admin_token``: a reference to the cluster's shared admin token; a file's path is absolute.
     - ``options``: see `crowd.config.options`.
     """
@@ -51,7 +50,6 @@ class NodeSettings(msgspec.Struct, frozen=True):
     options: tuple[tuple[str, str], ...] = ()
     access_log: str | None = None
     access_log_format: str = "json"
-    senders: int = 0
 
 
 class ClusterSettings(msgspec.Struct, frozen=True):

@@ -178,11 +178,6 @@ NODE.add_field("workers", value_types.WORKERS, 0, """
 
     Workers serve TCP and UNIX listeners. They share `limits.in_flight`, `limits.max_reads` and the 20,000 connections. With
     workers, the configuration is limited to 19 MiB.""")
-NODE.add_field("senders", value_types.WORKERS, 0, """
-    Number of processes that send deliveries to HTTP consumers while this node is the leader. With `0`, the main process
-    sends them. Each consumer uses one process, so more senders than consumers do not help. Senders
-    [increase throughput](../internals/speed.md#more-cores) only with a spare core for each. If one crashes or stalls, it is
-    replaced, and its attempts have an unknown outcome, as after a timeout.""")
 LOG_LEVEL: Final = NODE.add_option("log_level", value_types.LOG_LEVEL, "info", """
     Minimum level of log messages. Changing it requires a restart.""")
 NODE.add_field("access_log", value_types.LOG_OUTPUT, None, """

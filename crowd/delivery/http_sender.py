@@ -80,7 +80,7 @@ class HTTPSender:
         reactor: Any,
         definition: ConsumerDefinition,
         holds_leader_lease: Callable[[], bool],
-        record_reactor_time_s: Callable[[float], None] | None,
+        record_reactor_time_s: Callable[[float], None],
         wall_s: Callable[[], float] = time.time,
     ) -> None:
         """Raise ValueError for a bad address. Secrets are read on first use.

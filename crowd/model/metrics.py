@@ -207,8 +207,6 @@ METRICS: Final = (
     Metric("crowd_scrub_passes_total", _COUNTER,
         "Complete passes of the checksum scrub over the log. If it stays flat for a week, corruption may go undetected."),
     Metric("crowd_scrub_read_bytes_total", _COUNTER, "Bytes read by the checksum scrub."),
-    Metric("crowd_sender_restarts_total", _COUNTER, "Sender processes restarted after an unexpected exit or a stall. Alert if it grows."),
-    Metric("crowd_senders", _GAUGE, "Number of sender processes that are running. The configured number is node.senders."),
     Metric("crowd_snapshot_sent_bytes_total", _COUNTER,
         "Checkpoint bytes sent to nodes that are too far behind to catch up from the log."),
     Metric("crowd_state_hash", _GAUGE,

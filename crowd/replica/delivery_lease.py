@@ -19,9 +19,6 @@ class DeliveryLease:
     def __init__(self, replica: RaftEngineInterface) -> None:
         self._replica = replica
         self._expires_s = float("-inf")
-        self.delegated_until_s = float("-inf")
-        """A leadership transfer waits until then: the successor delivers at once, and a stalled
-        sender process cannot be told to stop."""
 
     def is_valid(self) -> bool:
         """Return whether this node is the leader and may start a delivery now."""
@@ -34,18 +31,6 @@ class DeliveryLease:
             and now_s - replica.raft.leader_since_s >= NEW_LEADER_WAIT_S
             and now_s < self._expires_s
         )
-
-    def delegate(self) -> float:
-        """Return until when a sender process may write for this node; minus infinity if it may not."""
-        self.invalidate()  # the cached end may be moments away
-        if self._replica.is_transferring or not self.is_valid():
-            return float("-inf")
-        self.delegated_until_s = max(self.delegated_until_s, self._expires_s)
-        return self._expires_s
-
-    def end_delegation(self) -> None:
-        """Record that all sender processes were killed, so that a transfer need not wait."""
-        self.delegated_until_s = float("-inf")
 
     def invalidate(self) -> None:
         """Force the leader's lease to be recomputed, because the term or the voters changed."""

@@ -268,14 +268,13 @@ class RaftEngine(Service):
         self.is_transferring = True
         deadline_s = self.clock.seconds() + TRANSFER_TIMEOUT_S
         requested = False
-        while (now_s := self.clock.seconds()) < deadline_s:
+        while self.clock.seconds() < deadline_s:
             can_transfer = self.membership.followers and self.raft.is_leader
             # The successor may need this node's vote, which must be durable before it is sent.
             is_electing = requested and self.raft.leader is None
             if not (can_transfer or is_electing):
                 break
-            is_delegated = now_s < self.lease.delegated_until_s
-            if self._are_all_proposals_applied and not (requested or is_delegated):
+            if self._are_all_proposals_applied and not requested:
                 target = self.raft.transfer_leadership()
                 requested = target is not None
                 if requested:

@@ -25,10 +25,10 @@ _COALESCE_BYTES: Final = 64 << 10
 """Size up to which small chunks are coalesced."""
 
 
-def encode_frame(body: bytes, bytes_max: int = FRAME_BYTES_MAX) -> bytes:
-    """Prefix `body` with its length. Raises ValueError if it exceeds `bytes_max`."""
-    if len(body) > bytes_max:
-        raise ValueError(f"frame size {len(body):,} exceeds the limit of {bytes_max:,} bytes")
+def encode_frame(body: bytes) -> bytes:
+    """Prefix `body` with its length. Raises ValueError if it exceeds `FRAME_BYTES_MAX`."""
+    if len(body) > FRAME_BYTES_MAX:
+        raise ValueError(f"frame size {len(body):,} exceeds the limit of {FRAME_BYTES_MAX:,} bytes")
     return len(body).to_bytes(LENGTH_BYTES, "big") + body
 
 

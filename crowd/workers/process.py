@@ -1,8 +1,8 @@
-"""Spawns a worker or sender process, relays its log and reports its exit.
+"""Spawns a worker process, relays its log and reports its exit.
 
 A worker inherits its link as `LINK_FD`, and the listening sockets from `LISTENING_FD` upwards, in
 the order of `node.listen`. Its output consists of JSON log lines (``crowd.logs``), which are copied
-to the node's log with the process's role and number.
+to the node's log with the worker's number.
 """
 
 from __future__ import annotations
@@ -30,7 +30,6 @@ from crowd.workers.ipc import WorkerIpcConnection
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from twisted.internet.protocol import Protocol
     from twisted.python.failure import Failure
 
     from crowd.workers.worker_handle import WorkerHandle
@@ -54,25 +53,7 @@ def spawn_worker(
     command = python_module_command("crowd.workers")
     command += ["--node", node_name, "--number", str(worker_number)]
     command += ["--sockets", str(len(listening_fds))]
-    process, link = WorkerProcess(worker_number, on_exit), WorkerIpcConnection(worker)
-    _spawn(reactor, process, command, link, listening_fds)
-    worker.link = link
-    return process
-
-
-def spawn_sender(
-    reactor: Any, number: int, link: Protocol, on_exit: Callable[[str], None]
-) -> WorkerProcess:
-    """Start a sender process and connect `link` to it; otherwise like `spawn_worker`."""
-    process = WorkerProcess(number, on_exit, "sender")
-    _spawn(reactor, process, python_module_command("crowd.senders"), link, ())
-    return process
-
-
-def _spawn(
-    reactor: Any, process: WorkerProcess, command: list[str], link: Protocol,
-    listening_fds: Sequence[int],
-) -> None:  # fmt: skip
+    process = WorkerProcess(worker_number, on_exit)
     ours, theirs = socket.socketpair()
     with ours, theirs, Path(os.devnull).open("rb") as devnull:
         ours.setblocking(False)
@@ -82,15 +63,17 @@ def _spawn(
         reactor.spawnProcess(
             process, sys.executable, command, env=child_environment(), childFDs=fds
         )
-        attach_protocol_to_socket(reactor, ours, link)
+        worker.link = WorkerIpcConnection(worker)
+        attach_protocol_to_socket(reactor, ours, worker.link)
+    return process
 
 
 class WorkerProcess(ProcessProtocol):
-    """A running worker or sender: relays its log to the node's log, and reports its exit."""
+    """A running worker process: relays its log to the node's log, and reports its exit."""
 
-    def __init__(self, number: int, on_exit: Callable[[str], None], role: str = "worker") -> None:
+    def __init__(self, worker_number: int, on_exit: Callable[[str], None]) -> None:
         self.pid = 0
-        self._lines = _LogRelay(role, number)
+        self._lines = _LogRelay(worker_number)
         self._on_exit = on_exit
 
     def kill(self) -> None:
@@ -136,9 +119,8 @@ class _LogRelay(LineReceiver):
     MAX_LENGTH = LINE_BYTES_MAX
     _log = Logger()
 
-    def __init__(self, role: str, number: int) -> None:
-        self._format = f"{role} {{{role}}}: {{text}}"
-        self._identity: dict[str, Any] = {role: number}
+    def __init__(self, number: int) -> None:
+        self._number = number
 
     def lineReceived(self, line: bytes) -> None:  # noqa: N802 - Twisted's
         try:
@@ -148,12 +130,12 @@ class _LogRelay(LineReceiver):
         except (msgspec.DecodeError, UnicodeDecodeError, InvalidLogLevelError):
             # Not a JSON log line, so probably an error from the interpreter itself.
             text = line.decode("utf-8", "replace")
-            self._log.warn(self._format, text=text, **self._identity)
+            self._log.warn("worker {worker}: {text}", worker=self._number, text=text)
             return
         text = "\n".join(filter(None, [parsed.message, parsed.failure]))
         fields = {name: value for name, value in values.items() if name not in _RESERVED_LOG_KEYS}
-        fields |= {**self._identity, "text": text, "said_by": parsed.source}
-        self._log.emit(level, self._format, **fields)
+        fields |= {"worker": self._number, "text": text, "said_by": parsed.source}
+        self._log.emit(level, "worker {worker}: {text}", **fields)
 
     def lineLengthExceeded(self, line: bytes) -> None:  # noqa: N802 - Twisted's
         self.lineReceived(line[:LINE_BYTES_MAX])

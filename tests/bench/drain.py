@@ -1,6 +1,6 @@
 """Measure how fast one node drains a backlog to a very cheap API (nginx).
 
-    .venv/bin/python -m tests.bench.drain [--consumers 1,5] [--senders 1] [--revision 0.3.0]
+    .venv/bin/python -m tests.bench.drain [--consumers 1,5] [--revision 0.3.0]
 
 Each round pauses the consumers, posts varied requests, resumes, and times all deliveries. CPU times
 are per delivery. Exits with 1 unless every round delivered every message exactly once.

@@ -1,6 +1,6 @@
 """Compute the rate that three separate machines sustain, by number of consumers.
 
-    .venv/bin/python -m tests.bench.sustained [--consumers 1,2,5,10] [--senders 2] [--workers 2]
+    .venv/bin/python -m tests.bench.sustained [--consumers 1,2,5,10] [--workers 2]
 
 Three nodes on one small machine compete for its cores, so their rate says little about three
 machines. This command measures CPU time instead, with the rounds of `tests.bench.drain`, and

@@ -6,8 +6,6 @@ import os
 import signal
 import threading
 import time
-from contextlib import suppress
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tests.faults.nodes import now
@@ -166,60 +164,6 @@ def _busiest_worker(stage: Stage, name: str) -> int | None:
     return max(ready, key=lambda each: each["connections"])["pid"] if ready else None
 
 
-def sender_rounds(stage: Stage, rounds: int) -> None:
-    """Kill the leader's sender, freeze it across a failover, and freeze it for good, in turn."""
-    for number in range(rounds):
-        leader = stage.cluster.leader()
-        node = stage.cluster.nodes[leader].process.pid
-        (pid,) = eventually("a sender", lambda node=node: sender_pids(node), 20)
-        if number % 3 == 0:
-            os.kill(pid, signal.SIGKILL)
-            stage.note("killed")
-        elif number % 3 == 1:
-            _freeze_sender_across_failover(stage, leader, node, pid)
-            stage.note("deposed")
-        else:
-            os.kill(pid, signal.SIGSTOP)
-            eventually("a new sender", lambda n=node, p=pid: set(sender_pids(n)) - {p}, 30)
-            stage.note("replaced")
-        before = stage.traffic.delivered()
-        eventually("further deliveries", lambda n=before: stage.traffic.delivered() > n + 20, 20)
-        stage.traffic.wait_acknowledged(20)
-        stage.rounds += 1
-
-
-def _freeze_sender_across_failover(stage: Stage, leader: str, node: int, sender: int) -> None:
-    """Resume a sender with queued attempts after another leader has delivered their messages."""
-    os.kill(sender, signal.SIGSTOP)
-    try:
-        time.sleep(0.3)
-        with stage.down(leader):
-            os.kill(node, signal.SIGSTOP)  # so it cannot revoke the lease
-            try:
-                stage.cluster.leader(*stage.others(leader))
-                time.sleep(STOPPED_S)
-                woken = now()
-                os.kill(sender, signal.SIGCONT)
-                time.sleep(WATCHED_S)
-                again = stage.traffic.second_deliveries(woken, now())
-            finally:
-                os.kill(node, signal.SIGCONT)
-    finally:
-        os.kill(sender, signal.SIGCONT)
-    if len(again) > 1:  # it may have been frozen between checking the lease and writing
-        raise FaultError(f"{leader}'s sender delivered {again} after its lease")
-
-
-def sender_pids(node: int) -> list[int]:
-    """Return the sender processes of the node with this pid."""
-    found = []
-    for pid in Path(f"/proc/{node}/task/{node}/children").read_text().split():
-        with suppress(FileNotFoundError, ProcessLookupError):
-            if b"crowd.senders" in Path(f"/proc/{pid}/cmdline").read_bytes():
-                found.append(int(pid))
-    return found
-
-
 def _stop(pid: int, for_s: float) -> None:
     """Pause a process for `for_s` seconds."""
     os.kill(pid, signal.SIGSTOP)
@@ -232,5 +176,4 @@ def _stop(pid: int, for_s: float) -> None:
 KILL = Fault("kill", 20, kill_rounds)
 PAUSE = Fault("pause", 5, pause_rounds)
 ROLLING = Fault("rolling", 4, rolling_rounds)
-SENDERS = Fault("senders", 6, sender_rounds, extra={"node": {"senders": 1}})
 WORKERS = Fault("workers", 6, worker_rounds, extra={"node": {"workers": 2}})

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
 from tests.faults.damage import REPAIR, ROT
-from tests.faults.kills import KILL, PAUSE, ROLLING, SENDERS, WORKERS
+from tests.faults.kills import KILL, PAUSE, ROLLING, WORKERS
 from tests.faults.leftovers import sweep
 from tests.faults.members import MEMBERS
 from tests.faults.operations import MOVE, RENEW, UPGRADE
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 FAULTS: dict[str, Fault] = {
     fault.name: fault
     for fault in (
-        KILL, PAUSE, ROLLING, WORKERS, SENDERS, ALONE, ONE_WAY, BRIDGE, FULL_DISK, FAILED_SYNC, HANGING_SYNC, WIPED, POWER_LOSS, MEMBERS, MOVE, UPGRADE, RENEW, REPAIR, ROT,
+        KILL, PAUSE, ROLLING, WORKERS, ALONE, ONE_WAY, BRIDGE, FULL_DISK, FAILED_SYNC, HANGING_SYNC, WIPED, POWER_LOSS, MEMBERS, MOVE, UPGRADE, RENEW, REPAIR, ROT,
         RESTORE, RECOVER, LYING_DISK,
     )
 }  # fmt: skip

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.faults.kills import KILL, PAUSE, SENDERS, WORKERS
+from tests.faults.kills import KILL, PAUSE, WORKERS
 from tests.faults.operations import UPGRADE
 from tests.faults.stage import play
 from tests.faults.storage import FAILED_SYNC
@@ -11,8 +11,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.long]
 
 
 @pytest.mark.parametrize(
-    ("fault", "rounds"),
-    [(KILL, 3), (PAUSE, 1), (WORKERS, 3), (SENDERS, 2), (FAILED_SYNC, 2), (UPGRADE, 2)],
+    ("fault", "rounds"), [(KILL, 3), (PAUSE, 1), (WORKERS, 3), (FAILED_SYNC, 2), (UPGRADE, 2)]
 )
 def test_acknowledged_messages_survive_faults(fault, rounds, tmp_path):
     """I1, I2 and I8 hold under load with kills, pauses, failed fsyncs, an upgrade and a downgrade."""

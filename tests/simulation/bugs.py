@@ -34,7 +34,7 @@ def is_unencodable(position):
     return position % UNENCODABLE_EVERY == 5
 
 
-class ChecksExceptSchedulerModels:
+class _ChecksExceptSchedulerModels:
     """Passes a sender's events to all checks but those that predict the scheduler from its requests.
 
     A planted bug changes the scheduler's state without a request, or contradicts the response.
@@ -54,7 +54,7 @@ class BuggySender(SimulatedSender):
     """Sender that can never encode some messages, and until healing also fails at random."""
 
     def __init__(self, process, service, definition, checks):
-        super().__init__(process, service, definition, ChecksExceptSchedulerModels(checks))
+        super().__init__(process, service, definition, _ChecksExceptSchedulerModels(checks))
         self._cluster = process.node.cluster
         self._rng = random.Random(f"{self._cluster.plan.seed} {self._cluster.world.now} bugs")
 

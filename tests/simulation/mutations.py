@@ -24,7 +24,6 @@ from tests.simulation.mutation import Mutation
 from tests.simulation.relocation_mutations import RELOCATIONS
 from tests.simulation.replay_mutations import REPLAYS
 from tests.simulation.retry_now_mutations import RETRY_NOW
-from tests.simulation.sender_mutations import SENDERS
 from tests.simulation.version_mutations import VERSIONED
 
 MUTATIONS = (
@@ -693,7 +692,6 @@ MUTATIONS = (
     *DESTINATIONS,
     *DEFINITIONS,
     *BUGS,
-    *SENDERS,
     *ACCESS,
     *DISASTERS,
 )  # fmt: skip

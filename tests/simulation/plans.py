@@ -199,10 +199,6 @@ FAMILIES = {
         "consumer-failing", "consumer-gone", "consumer-refusing", "consumer-far", "consumer-order",
         "consumer-pause", "consumer-remove", "letters-replay", "kill", "cut-off", "restart",
     ),
-    "senders": (
-        "cut-off", "cut-off", "one-way", "pause", "restart", "kill", "consumer-far", "consumer-order",
-        "consumer-failing", "consumer-mute", "consumer-remove",
-    ),
     "stretches": (
         "consumer-stretches", "consumer-stretches", "consumer-stretches", "consumer-alike", "consumer-failing",
         "consumer-poison", "kill", "cut-off", "restart",
@@ -268,7 +264,6 @@ TARGETED_PROFILES = (
     "filters",
     "responses",
     "rejections",
-    "senders",
     "torn", "corruption", "deposed", "sync-failures", "backlog", "bootstrap", "low-disk", "paused", "snapshots",
     "reconfiguration", "stretches", "keys", "ids", "resends", "erased", "replays", "waiting", "versions", "hung-disk", "low-bandwidth", "no-space", *BIASED_PROFILES,
 )  # fmt: skip

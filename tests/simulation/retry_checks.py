@@ -13,7 +13,7 @@ from crowd.delivery.scheduling.backoff import DEFAULT_MAX_AGE_US
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.http.client.failure import FailureKind
 from crowd.model.message import decode_message
-from tests.simulation import bugs, sender_processes
+from tests.simulation import bugs
 from tests.simulation.check import Check
 from tests.simulation.consumer_settings import counts_every_response
 from tests.simulation.destinations import LOGIN_FAILURES, status_of
@@ -138,10 +138,7 @@ class RetriesBounded(Check):
             key = older.target, older.number, letter.position
         state = self._retry_states.pop(key, None)
         self._cut_off_s.pop(key, None)
-        if key[0] in self._exempt or self.cluster.plan.profile in {
-            bugs.PROFILE,
-            sender_processes.PROFILE,
-        }:
+        if key[0] in self._exempt or self.cluster.plan.profile == bugs.PROFILE:
             return
         owner = self.truth.model.consumers[key[0]]
         if letter_payload.reason == "undeliverable" and self._is_blocked(owner, letter, older):

@@ -14,7 +14,6 @@ LAYERS = (
     "crowd.cli",
     "crowd.service",
     "crowd.admin",
-    "crowd.senders",
     "crowd.workers",
     "crowd.node",
     "crowd.waiting",
@@ -165,7 +164,7 @@ def test_only_entry_points_import_the_reactor():
     importers = {
         name for name, targets in modules().items() if "twisted.internet.reactor" in targets
     }
-    assert importers <= {"crowd.service", "crowd.senders.__main__", "crowd.workers.__main__"}
+    assert importers <= {"crowd.service", "crowd.workers.__main__"}
 
 
 def test_modules_under_twisted_are_plugins_without_a_package():

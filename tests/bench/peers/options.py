@@ -21,7 +21,6 @@ def create_parser(doc, *, consumers):
     add("--nodes", type=int, help="size of each cluster (the default depends on the workload)")
     add("--connections", type=int, default=64, help="of the load generator (default 64)")
     add("--consumers", type=_numbers, default=consumers, help="numbers (default %(default)s)")
-    add("--senders", type=_numbers, default=[], help="adds crowd with each such node.senders")
     add("--workers", type=_numbers, default=[], help="adds crowd with each such node.workers")
     add("--revision", action="append", default=[], help="adds crowd as of that commit")
     return parser
@@ -34,7 +33,6 @@ def _numbers(text):
 def list_versions(options):
     """Return the versions of crowd to run, each before those that it is compared with."""
     return [
-        *(Version(f"crowd (senders = {n})", {"senders": n}) for n in options.senders),
         *(Version(f"crowd (workers = {n})", {"workers": n}) for n in options.workers),
         Version("crowd", {}),
         *(Version(commit, {}, commit) for commit in options.revision),

@@ -33,7 +33,7 @@ class Figures(NamedTuple):
     main_thread_us: float
     """The leader's main thread."""
     children_us: float
-    """The leader's child processes: workers and senders."""
+    """The leader's worker processes."""
     total_us: float
     """All processes of the system, on all nodes."""
     harness_us: float

@@ -329,9 +329,7 @@ def test_every_metric_of_a_node_has_a_value():
         "crowd_access_log_dropped_total": 2,
         'crowd_route_rejecting{route="/",problem="unchecked",kind="new"}': 1,
     }
-    senders = {"crowd_senders": 1, "crowd_sender_restarts_total": 0}
-    sources = {"traffic_metrics": lambda: traffic, "sender_metrics": lambda: senders}
-    values = view(engine, **sources).collect_metrics()
+    values = view(engine, traffic_metrics=lambda: traffic).collect_metrics()
     assert values['crowd_members{role="voter"}'] == 2
     assert values['crowd_members{role="learner"}'] == 1
     assert values["crowd_scrub_read_bytes_total"] == 70

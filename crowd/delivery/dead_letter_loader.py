@@ -57,6 +57,8 @@ class DeadLetterLoader:
         settings = scheduler.settings
         self.has_unread_keys = settings.order.is_ordered and settings.dead_letters_block
         """Whether some existing dead letters have yet to be read, to block their ordering keys."""
+        self.has_too_many_keys = False
+        """Whether there are over `BLOCKING_MAX` of them, so that only an operator can help."""
         self._keys_read: set[int] = set()  # dead letter numbers
         # A replaced pipeline may have proposed more dead letters.
         self._proposed_index = leadership.last_proposed_log_index()
@@ -74,13 +76,17 @@ class DeadLetterLoader:
 
         Call it again while `has_unread_keys` is true, as it is while a payload is missing.
         """
+        if not self._scheduler.settings.dead_letters_block:  # reconfigured in the meantime
+            self.has_unread_keys = self.has_too_many_keys = False
+            return
         numbers = self._ledger.dead_letters.dead_letter_numbers_of(
             self._consumer, 0, BLOCKING_MAX + 1
         )
-        for number in numbers if len(numbers) <= BLOCKING_MAX else ():
+        self.has_too_many_keys = len(numbers) > BLOCKING_MAX
+        for number in () if self.has_too_many_keys else numbers:
             if number not in self._keys_read:
                 self._hold_messages_behind_dead_letter(number)
-        is_complete = len(numbers) <= BLOCKING_MAX and self._keys_read.issuperset(numbers)
+        is_complete = not self.has_too_many_keys and self._keys_read.issuperset(numbers)
         self.has_unread_keys = not is_complete or self._ledger.applied_index < self._proposed_index
 
     def _hold_messages_behind_dead_letter(self, letter_number: int) -> None:

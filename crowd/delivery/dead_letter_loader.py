@@ -28,11 +28,11 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId, Position
 
-BLOCKING_MAX: Final = 1_000
-"""Maximum dead letters whose ordering keys a new leader reads. With more, delivery stops."""
+KEYS_PER_PASS: Final = 1_000
+"""Dead letters whose ordering keys a new leader reads at a time. This limits the reactor's pause."""
 
 SCAN_EVERY_S: Final = 0.1
-"""Interval for scanning the ledger's dead letters, if any exist: a millisecond at the limit."""
+"""Interval for scanning the ledger's dead letters, per `KEYS_PER_PASS` that block: a millisecond."""
 
 PAYLOAD_WAIT_S: Final = 1.5
 """How long to wait for a peer to send a dead letter's missing payload."""
@@ -57,9 +57,8 @@ class DeadLetterLoader:
         settings = scheduler.settings
         self.has_unread_keys = settings.order.is_ordered and settings.dead_letters_block
         """Whether some existing dead letters have yet to be read, to block their ordering keys."""
-        self.has_too_many_keys = False
-        """Whether there are over `BLOCKING_MAX` of them, so that only an operator can help."""
-        self._keys_read: set[int] = set()  # dead letter numbers
+        self._keys_read_through = 0  # a dead letter number
+        self._keys_read: set[int] = set()  # higher numbers
         # A replaced pipeline may have proposed more dead letters.
         self._proposed_index = leadership.last_proposed_log_index()
         self._scan_s = -math.inf
@@ -74,19 +73,21 @@ class DeadLetterLoader:
     def hold_messages_behind_dead_letters(self) -> None:
         """Hold back later messages that have the same ordering key as an existing dead letter.
 
-        Call it again while `has_unread_keys` is true, as it is while a payload is missing.
+        Call it again while `has_unread_keys` is true: a payload is missing, or more remain.
         """
         if not self._scheduler.settings.dead_letters_block:  # reconfigured in the meantime
-            self.has_unread_keys = self.has_too_many_keys = False
+            self.has_unread_keys = False
             return
         numbers = self._ledger.dead_letters.dead_letter_numbers_of(
-            self._consumer, 0, BLOCKING_MAX + 1
+            self._consumer, self._keys_read_through, KEYS_PER_PASS
         )
-        self.has_too_many_keys = len(numbers) > BLOCKING_MAX
-        for number in () if self.has_too_many_keys else numbers:
+        for number in numbers:
             if number not in self._keys_read:
                 self._hold_messages_behind_dead_letter(number)
-        is_complete = not self.has_too_many_keys and self._keys_read.issuperset(numbers)
+        is_complete = self._keys_read.issuperset(numbers)
+        if is_complete and len(numbers) == KEYS_PER_PASS:
+            self._keys_read_through, is_complete = numbers[-1], False
+            self._keys_read.clear()
         self.has_unread_keys = not is_complete or self._ledger.applied_index < self._proposed_index
 
     def _hold_messages_behind_dead_letter(self, letter_number: int) -> None:
@@ -125,7 +126,7 @@ class DeadLetterLoader:
             if not may_block or not ledger.dead_letters.has_message(self._consumer, position):
                 queue.unblock_ordering_key(position)
         if numbers or queue.blocking:
-            self._scan_s = now_s + SCAN_EVERY_S
+            self._scan_s = now_s + SCAN_EVERY_S * max(1, len(queue.blocking) / KEYS_PER_PASS)
         self.scan_due_s = None if is_complete else self._scan_s
 
     def _read_keys_of_queued_dead_letters(self, now_s: float) -> None:

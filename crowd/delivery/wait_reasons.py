@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from crowd.delivery.dead_letter_loader import BLOCKING_MAX
 from crowd.delivery.health import FAILING, failure_cause_and_advice
 from crowd.delivery.scheduling.outcome import ConsumerResponse, describe_result
 from crowd.delivery.scheduling.retry_state import is_pseudo_position
@@ -54,10 +53,6 @@ def explain_why_pending(
     if pipeline.has_invalid_definition:
         why = f"{name} {pipeline.stats.last_problem}"
         return WaitReason("definition", why, f"Correct {name} in the configuration file")
-    if pipeline.dead_letters.has_too_many_keys:
-        why = f"delivery to {name} is suspended: it has over {BLOCKING_MAX:,} dead letters that block ordering keys"
-        do = f'Purge dead letters until at most {BLOCKING_MAX:,} remain, or set `on_dead_letter = "continue"`'
-        return WaitReason("backlog", why, do)
     if scheduler.is_in_flight(message.queue_position):
         return _in_flight_wait_reason(pipeline, message, now_s)
     if scheduler.breaker.is_open:

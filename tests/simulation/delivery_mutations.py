@@ -250,6 +250,12 @@ DELIVERY = (
         profile="ordering",
     ),
     Mutation(
+        "read one pass of blocked keys", "a new leader loads the keys of all dead letters",
+        "crowd/delivery/dead_letter_loader.py",
+        "is_complete = numbers[-1], False", "is_complete = numbers[-1], True",
+        test=OF_DISPATCHER + "test_new_leader_reads_the_keys_of_any_number_of_dead_letters",
+    ),
+    Mutation(
         "enable hold without loading keys",
         "existing dead letters block their keys once on_dead = hold is set",
         "crowd/delivery/pipeline.py",

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet.task import Clock
 
-from crowd.delivery.dead_letter_loader import BLOCKING_MAX
+from crowd.delivery.dead_letter_loader import KEYS_PER_PASS
 from crowd.delivery.dispatcher import DRAIN_S, EXPIRE_MAX, LEASE_POLL_S, TIME_SLICE_S
 from crowd.delivery.pipeline import TAKEOVER_DELAY_S
 from crowd.delivery.progress_reporter import (
@@ -1033,27 +1033,47 @@ def test_on_dead_hold_without_an_order_has_no_effect():
     assert cluster.settled("c") == [(1, 1)]
 
 
-def test_too_many_dead_letters_to_read_halt_an_ordered_consumer():
-    """A leader that does not know which keys are blocked attempts nothing."""
+def lead_after_dead_letters(count):
+    """Return a new leader of a consumer whose dead letters block the paths /0, /1 and so on."""
     cluster = Cluster(consumer("c", order="path", on_dead="hold"))
     first = Node(cluster, respond=lambda *_: BAD)
     first.dispatcher.start_delivering()
-    cluster.accept(*[stored(b"%d" % n, b"/%d" % n) for n in range(BLOCKING_MAX + 1)])
-    first.pass_s(5)
-    assert len(cluster.ledger.dead_letters) == BLOCKING_MAX + 1
+    cluster.accept(*[stored(b"%d" % n, b"/%d" % n) for n in range(count)])
+    first.pass_s(10)
+    assert len(cluster.ledger.dead_letters) == count
     first.dispatcher.stop_delivering()
     second = Node(cluster, respond=lambda *_: OK)
     second.dispatcher.start_delivering()
-    cluster.accept(stored(b"next", b"/next"))
-    second.pass_s(5)
-    assert second.attempts == []
+    return second
+
+
+@pytest.mark.parametrize("count", [KEYS_PER_PASS, KEYS_PER_PASS + 1, 2 * KEYS_PER_PASS + 1])
+def test_new_leader_reads_the_keys_of_any_number_of_dead_letters(count):
+    """It attempts nothing until it knows all the blocked keys, and then needs no operator."""
+    node = lead_after_dead_letters(count)
+    node.cluster.accept(
+        stored(b"first", b"/0"), stored(b"last", b"/%d" % (count - 1)), stored(b"free", b"/free")
+    )
+    node.pass_s(TAKEOVER_DELAY_S + 0.1)
+    assert node.attempts == []
     assert (
-        second.dispatcher.progress_of_consumers()[0].held
+        node.dispatcher.progress_of_consumers()[0].held
         == "the ordering keys of the consumer's dead letters have not been loaded yet"
     )
-    cluster.append(PurgeDeadLetters("operator", (1,)))
-    second.pass_s(5)
-    assert second.bodies("c") == [b"next"]
+    node.pass_s(10)
+    assert node.bodies("c") == [b"free"]
+    node.cluster.append(PurgeDeadLetters("operator", (count,)))
+    node.pass_s(1)
+    assert node.bodies("c") == [b"free", b"last"]
+
+
+def test_keys_are_no_longer_read_once_dead_letters_stop_blocking():
+    node = lead_after_dead_letters(4 * KEYS_PER_PASS)
+    node.cluster.accept(stored(b"next", b"/0"))
+    node.pass_s(TAKEOVER_DELAY_S + 0.1)
+    node.cluster.define(consumer("c", order="path"))
+    node.pass_s(TAKEOVER_DELAY_S + 0.5)
+    assert node.bodies("c") == [b"next"]
 
 
 def test_missing_letter_payloads_are_requested_at_a_limited_rate():

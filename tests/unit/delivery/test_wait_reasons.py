@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.delivery.dead_letter_loader import BLOCKING_MAX
 from crowd.delivery.formats.elasticsearch import NEEDS_CREATE
 from crowd.delivery.health import failure_cause_and_advice
 from crowd.delivery.pipeline import TAKEOVER_DELAY_S
@@ -190,24 +189,3 @@ def test_probe_or_retry_in_flight_reports_the_earlier_failure(failure, cause, ad
 )
 def test_error_that_needs_an_operator_has_specific_advice(result, advice):
     assert advice in failure_cause_and_advice(result, "crm")[1]
-
-
-def test_too_many_blocking_dead_letters_are_reported_with_a_remedy_that_works():
-    messages = [stored(b"%d" % n, b"/%d" % n) for n in range(BLOCKING_MAX + 1)]
-    rejection = AttemptFailure(FailureKind.UNDELIVERABLE, "invalid")
-    first = lead(*messages, respond=lambda *_: rejection, order="path", on_dead="hold")
-    first.pass_s(5)
-    first.dispatcher.stop_delivering()
-    cluster = first.cluster
-    second = Node(cluster, respond=lambda *_: OK)
-    second.dispatcher.start_delivering()
-    cluster.accept(stored(b"next", b"/next"))
-    second.pass_s(5)
-
-    found = reason(second, len(messages) + 1)
-    assert "over 1,000 dead letters" in found.why
-    assert 'on_dead_letter = "continue"' in found.do
-
-    cluster.define(consumer("c", order="path"))
-    second.pass_s(5)
-    assert second.bodies("c") == [b"next"]

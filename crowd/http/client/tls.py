@@ -11,6 +11,7 @@ fatal, and OpenSSL's reason is reported.
 
 from __future__ import annotations
 
+import math
 import weakref
 from contextlib import contextmanager
 from pathlib import Path
@@ -67,6 +68,8 @@ class _TLSProtocol(TLSMemoryBIOProtocol):
 
     def connectionLost(self, reason: Any = None) -> None:  # noqa: N802  Twisted's name
         sessions, connection = self.factory.sessions, self.getHandle()  # type: ignore[no-untyped-call]  # Twisted's
+        if not self._has_finished():
+            self.factory.on_handshake_failed()
         if sessions is not None and self.has_offered_session and self._has_failed_handshake():
             sessions.pause()
             # Hide OpenSSL's error, which would take precedence.
@@ -92,6 +95,7 @@ class _TLSFactory(TLSMemoryBIOFactory):
     protocol = _TLSProtocol
     sessions: TLSSessionCache | None = None
     opened_s = 0.0
+    on_handshake_failed: Callable[[], None]
 
 
 @implementer(IOpenSSLClientConnectionCreator)
@@ -183,7 +187,12 @@ class ConsumerTLS:
         clock: Any = self._clock
         wrapped = _TLSFactory(self._connection_creator, True, factory, clock)
         wrapped.sessions, wrapped.opened_s = sessions, now_s
+        wrapped.on_handshake_failed = self._check_files_on_next_use
         return wrapped
+
+    def _check_files_on_next_use(self) -> None:
+        """Do not wait for `RELOAD_CHECK_S`: the server may have moved to a replaced CA file."""
+        self._checked_s = -math.inf
 
     def _reload_if_changed(self) -> None:
         """Reload changed certificate, key and CA files. On error, the old ones are not reused."""

@@ -60,6 +60,13 @@ class API(HTTPServer):
         path.write_bytes(b"".join(pair))
         return path
 
+    def replace_authority(self):
+        """Move the server, the client and their common CA file to a new CA."""
+        self._authority = create_cluster_ca("inside")
+        (self._directory / "ca.pem").write_bytes(self._authority[0])
+        self.issue("client", "127.0.0.1")
+        self.restart()
+
     def restart(self, address="127.0.0.1"):
         """Forget all sessions, and present a certificate for `address`."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -128,6 +135,12 @@ def test_reloaded_client_certificate_ends_the_session(api):
     assert api.write() == 204
     assert api.resumed == [False, False, False]
     assert api.clients[2] != api.clients[1]
+
+
+def test_replaced_files_are_read_as_soon_as_a_handshake_fails(api):
+    api.replace_authority()
+    assert isinstance(api.write(), AttemptFailedError)
+    assert api.write() == 204
 
 
 def test_failed_resumption_is_followed_by_a_full_handshake(api):

@@ -7,11 +7,14 @@ from typing import TYPE_CHECKING
 from crowd.cli.admin_client import endpoints_from_options
 from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import select_leader_or_freshest_node
-from crowd.cli.terminal import ExitStatus, require_confirmation
+from crowd.cli.terminal import ExitStatus, print_error, require_confirmation
+from crowd.model.command import FORMAT
+from crowd.model.errors import CrowdError
 
 if TYPE_CHECKING:
     import argparse
 
+    from crowd.cli.admin_client import AdminEndpoint
     from crowd.cli.arguments import CommandParser
 
 
@@ -31,6 +34,7 @@ def upgrade_log_format(options: argparse.Namespace) -> ExitStatus:
         )
         require_confirmation("Upgrade the log format? Type yes: ")
     endpoint = select_leader_or_freshest_node(endpoints_from_options(options))
+    _require_newest_member(endpoint)
     version = endpoint.request("POST", "/api/format", token=endpoint.read_token())["format"]
     poller.wait_until(
         endpoint,
@@ -40,4 +44,23 @@ def upgrade_log_format(options: argparse.Namespace) -> ExitStatus:
     poller.print_result(
         f"log format is now {version}; a downgrade is no longer possible", "raise", format=version
     )
+    if version < FORMAT:
+        print_error(
+            f"WARNING: the nodes run an older version than this command, which supports log format {FORMAT}; "
+            "repeat it after you upgrade them"
+        )
     return 0
+
+
+def _require_newest_member(endpoint: AdminEndpoint) -> None:
+    """Raise CrowdError if a member is newer than `endpoint`, which requests only its own format."""
+    status = endpoint.request("GET", "/api/status")
+    formats = status.get("format", {}).get("members", {})
+    connected = {name: version for name, version in formats.items() if version is not None}
+    newest = max(connected.values(), default=0)
+    if connected.get(status["name"], newest) < newest:
+        older = ", ".join(sorted(name for name, version in connected.items() if version < newest))
+        raise CrowdError(
+            f"log format {newest} requires support from every member. Nothing was changed; "
+            f"first upgrade the members that run an older version of crowd: {older}"
+        )

@@ -201,7 +201,7 @@ def discover_endpoints(
         return [AdminEndpoint(address, token_path, cacert) for address in addresses]
     folder = Path(directory or CLUSTER_DIRECTORY)
     if directory is None and not folder.is_dir():
-        endpoints = _endpoints_from_config_files(sorted(Path().glob("*.toml")), ignore_invalid=True)
+        endpoints = _endpoints_from_config_files(sorted(Path().glob("*.toml")), ignore_foreign=True)
         endpoints = endpoints or [AdminEndpoint(DEFAULT_ADMIN_URL, None)]
     else:
         endpoints = endpoints_from_config_directory(folder)
@@ -228,7 +228,7 @@ def endpoints_from_config_directory(directory: Path) -> list[AdminEndpoint]:
             return _endpoints_from_config_files([sibling])
         token = (directory / TOKEN_FILE).absolute()
         shared = _endpoints_from_config_files(
-            [directory.parent / "cluster.toml"], ignore_invalid=True
+            [directory.parent / "cluster.toml"], ignore_foreign=True
         )
         own = [each for each in shared if each.token_file == token]
         return own or [AdminEndpoint(DEFAULT_ADMIN_URL, directory / TOKEN_FILE)]
@@ -240,12 +240,12 @@ def endpoints_from_config_directory(directory: Path) -> list[AdminEndpoint]:
 
 
 def _endpoints_from_config_files(
-    files: Sequence[Path], *, ignore_invalid: bool = False
+    files: Sequence[Path], *, ignore_foreign: bool = False
 ) -> list[AdminEndpoint]:
     # Imported here because configuration parsing takes longer to load than most commands run.
     from crowd.cli.node_configs import load_token_sources_by_admin_url  # noqa: PLC0415
 
-    sources = load_token_sources_by_admin_url(files, ignore_invalid=ignore_invalid)
+    sources = load_token_sources_by_admin_url(files, ignore_foreign=ignore_foreign)
     return [AdminEndpoint(url, each.own, shared_token=each.shared) for url, each in sources.items()]
 
 

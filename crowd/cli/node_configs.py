@@ -5,11 +5,13 @@ The files may describe nodes on several machines, including this one.
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.admin.token import FILE_NAME
 from crowd.cli.terminal import print_error
+from crowd.config.encoding import decode_text_file
 from crowd.config.loader import load_node_settings
 from crowd.config.value_types import admin_url, split_address
 from crowd.model.errors import ConfigurationError
@@ -21,6 +23,8 @@ if TYPE_CHECKING:
 
 LOOPBACK: Final = "http://127.0.0.1:"
 
+_NODE_TABLE: Final = re.compile(r"^[ \t]*(\[node\]|\[?nodes?\.\w)", re.MULTILINE)
+
 
 class TokenSources(NamedTuple):
     """The file of a node's own token, and its ``node.admin_token``."""
@@ -30,13 +34,13 @@ class TokenSources(NamedTuple):
 
 
 def load_token_sources_by_admin_url(
-    files: Iterable[Path], *, ignore_invalid: bool = False
+    files: Iterable[Path], *, ignore_foreign: bool = False
 ) -> dict[str, TokenSources]:
     """Load configuration files; return the tokens of each valid one's nodes by admin URL.
 
     An invalid file is skipped with a warning. If no file is usable, raises the first error:
-    ConfigurationError, or ValueError for an unusable admin endpoint. With `ignore_invalid`, the files
-    may belong to another project, and invalid ones are skipped silently.
+    ConfigurationError, or ValueError for an unusable admin endpoint. With `ignore_foreign`, an
+    invalid file that seems to belong to another project is skipped silently.
     """
     sources: dict[str, TokenSources] = {}
     problems: list[Exception] = []
@@ -44,7 +48,8 @@ def load_token_sources_by_admin_url(
         try:
             nodes = [(_node_admin_url(each), each.node) for each in load_node_settings(file)]
         except (ConfigurationError, ValueError) as error:
-            problems.append(error)
+            if not ignore_foreign or _seems_to_configure_a_node(file):
+                problems.append(error)
             continue
         # Admin ports are on loopback by default, so nodes on different machines can have the same
         # URL. The node whose token file exists on this machine wins.
@@ -52,12 +57,27 @@ def load_token_sources_by_admin_url(
             token = Path(node.directory) / FILE_NAME
             if url not in sources or token.is_file():
                 sources[url] = TokenSources(token, node.admin_token)
-    if problems and not ignore_invalid:
+    if problems:
         if not sources:
             raise problems[0]
         for problem in problems:
             print_error(f"WARNING: skipping a node: {problem}")
     return sources
+
+
+def _seems_to_configure_a_node(file: Path) -> bool:
+    """Judge by the name and the text, because the file may not be valid TOML."""
+    if file.name == "crowd.toml":
+        return True
+    try:
+        content = file.read_bytes()
+    except OSError:
+        return False
+    try:
+        text = decode_text_file(content)
+    except ValueError:
+        text = content.decode("latin-1")
+    return _NODE_TABLE.search(text) is not None
 
 
 def _node_admin_url(configuration: Configuration) -> str:

@@ -50,6 +50,33 @@ def test_single_node_is_found_by_its_file_in_the_current_directory():
     assert tokens(endpoints) == [("http://127.0.0.1:2306", "leads-data/token")]
 
 
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("crowd.toml", b"[[consumer]]\nrate = 2/s"),
+        ("leads.toml", b"[node]\nadmin = :2306"),
+        ("leads.toml", b'node.peer = ":2305"'),
+        ("leads.toml", b"[node]\n# caf\xe9"),
+        ("cluster.toml", "[nodes.a]\n=".encode("utf-16")),
+    ],
+)
+def test_invalid_file_of_a_node_is_reported_instead_of_using_the_default_port(
+    name, content, capsys
+):
+    Path(name).write_bytes(content)
+    with pytest.raises(ConfigurationError, match=name):
+        discover_endpoints(None, None, None)
+    Path("valid.toml").write_text(NODE.format(port=2306), "utf-8")
+    assert len(discover_endpoints(None, None, None)) == 1
+    assert f"skipping a node: {name}" in capsys.readouterr().err
+
+
+def test_invalid_file_of_another_project_is_ignored(capsys):
+    Path("pyproject.toml").write_text("[project]\nname =", "utf-8")
+    assert discover_endpoints(None, None, None) == [AdminEndpoint(DEFAULT_ADMIN_URL, None)]
+    assert not capsys.readouterr().err
+
+
 def test_default_admin_port_is_used_without_a_configuration():
     assert discover_endpoints(None, None, None) == [AdminEndpoint(DEFAULT_ADMIN_URL, None)]
 

@@ -72,6 +72,7 @@ COMMANDS = {
     "python-with-venv": """
         [ "$1 $2" = "-m venv" ] || exec {python} "$@"
         mkdir -p "$3/bin" "$3/source"
+        touch "$3/pyvenv.cfg"
         [ ! -d crowd ] || {{ cp -r crowd twisted "$3/source" && {python} -m compileall -q "$3/source"; }}
         [ -d crowd ] || rm -r "$3/source"
         for name in crowd twistd; do

@@ -130,3 +130,24 @@ def test_image_tags_are_the_current_version():
     for file in ("cluster/containers/kustomization.yaml", "docs/operate/containers.md"):
         tags = re.findall(r"(?:newTag: |--tag crowd:)(\S+)", (ROOT / file).read_text("utf-8"))
         assert set(tags) == {__version__}
+
+
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        (["pyproject.toml"], "is a source tree"),
+        (["pyproject.toml", "pyvenv.cfg"], "is a source tree"),
+        ([".profile"], "is not empty"),
+        ([], "installing crowd"),
+        (["lost+found"], "installing crowd"),
+        (["pyvenv.cfg", "bin"], "installing crowd"),
+    ],
+)
+def test_installer_refuses_a_directory_with_other_files(tmp_path, files, expected):
+    for name in files:
+        (tmp_path / name).touch()
+    # This interpreter fails, which ends an accepted installation before it writes anything.
+    command = ["env", "CROWD_PYTHON=false", ROOT / "cluster/install", tmp_path]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    (line,) = result.stderr.splitlines()
+    assert (result.returncode, expected in line) == (1, True)

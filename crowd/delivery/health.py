@@ -120,7 +120,7 @@ class ConsumerHealth:
         self._scheduler = scheduler
         self._stats = stats
         self._is_replay = is_replay
-        self._logged_s: dict[str, float] = {}  # when each active condition was logged
+        self._logged_s: dict[str, float] = {}  # the start of each logged, active condition
 
     def _active_problem_names(self) -> list[str]:
         scheduler = self._scheduler
@@ -171,7 +171,8 @@ class ConsumerHealth:
         active, logged_s = self._active_problem_names(), self._logged_s
         if not (active or logged_s):
             return
-        is_brief = now_s - self._scheduler.breaker.since_s < BREAKER_LOG_AFTER_S
+        opened_s = self._scheduler.breaker.since_s
+        is_brief = now_s - opened_s < BREAKER_LOG_AFTER_S
         for condition, cleared in CONDITIONS.items():
             if condition in logged_s and condition not in active:
                 text = f"{cleared} after {now_s - logged_s.pop(condition):,.0f} s"
@@ -179,6 +180,6 @@ class ConsumerHealth:
             elif condition in active and condition not in logged_s:
                 if condition == "held" and is_brief:
                     continue
-                logged_s[condition] = now_s
+                logged_s[condition] = opened_s if condition == "held" else now_s
                 text = self.describe_health_problem(condition, now_s)
                 self._log.warn("consumer {consumer}: {words}", consumer=self._name, words=text)

@@ -1222,6 +1222,18 @@ def test_breaker_opening_and_closing_are_each_logged_once(logged):
     assert "has recovered: circuit breaker closed after" in lines[1]
 
 
+def test_logged_outage_is_counted_from_the_opening_of_the_breaker(logged):
+    cluster = Cluster(consumer("c", answers=ResponseStatusRules()))
+    node = Node(cluster, respond=lambda *_: ConsumerResponse(404))
+    node.dispatcher.start_delivering()
+    cluster.accept(*[b"%d" % n for n in range(12)])
+    node.pass_s(3)
+    node.respond = lambda *_: OK
+    node.pass_s(10)
+    (closed_s,) = re.findall(r"circuit breaker closed after (\d+) s", " ".join(logged()))
+    assert int(closed_s) >= 3
+
+
 def test_dead_letter_burst_is_logged_at_its_start_and_end(logged):
     cluster = Cluster(consumer("c"))
     node = Node(cluster, respond=lambda *_: BAD)

@@ -161,6 +161,15 @@ def describe_fatal_error(error: FatalError, directory: str) -> str:
     return str(error)
 
 
+def describe_listen_failure(failure: Any, option: str, endpoint: str) -> str:
+    detail = f"{option}: cannot listen on {endpoint}: {describe_failure(failure)}"
+    if "tcp6:" in endpoint and "tcp:" in endpoint:
+        detail += (
+            " (a tcp6: endpoint also accepts IPv4, so remove the tcp: endpoint with the same port)"
+        )
+    return detail
+
+
 def _validate_route_secrets(configuration: Configuration, monotonic_s: Callable[[], float]) -> None:
     """Read the routes' secrets; raise ConfigurationError listing the unusable ones."""
     problems = []
@@ -269,7 +278,9 @@ class Node(Service):
         self._config.start()
         self._config.watch_for_orphaned_consumers()
         self._start_admin(token)
-        self.ingress.listening.addErrback(self._on_listen_failed, ", ".join(node.http))
+        self.ingress.listening.addErrback(
+            self._on_listen_failed, "node.listen", ", ".join(node.http)
+        )
         self.ingress.listening.addCallback(self._readiness_reporter.on_ports_open)
         self.ingress.startService()
         if self._notifier is not None:
@@ -335,7 +346,7 @@ class Node(Service):
         endpoint = self._configuration.node.admin
         opening = self._server_endpoint(endpoint).listen(self._admin.site)
         opening.addCallbacks(
-            self._on_admin_listening, self._on_listen_failed, errbackArgs=(endpoint,)
+            self._on_admin_listening, self._on_listen_failed, errbackArgs=("node.admin", endpoint)
         )
 
     def _log_ready(self) -> None:
@@ -401,11 +412,8 @@ class Node(Service):
             self._log.error("{error}; keeping the current token", error=error)
             return False
 
-    def _on_listen_failed(self, failure: Any, endpoint: str) -> None:
-        detail = f"cannot listen on {endpoint}: {describe_failure(failure)}"
-        if "tcp6:" in endpoint and "tcp:" in endpoint:
-            detail += " (a tcp6: endpoint also accepts IPv4, so remove the tcp: endpoint with the same port)"
-        self._exit_on_fatal_error(FatalError(detail))
+    def _on_listen_failed(self, failure: Any, option: str, endpoint: str) -> None:
+        self._exit_on_fatal_error(FatalError(describe_listen_failure(failure, option, endpoint)))
 
     def _exit_on_fatal_error(self, error: FatalError) -> None:
         """Log a fatal error and exit at once, without a graceful shutdown: the state may be bad."""
@@ -457,6 +465,7 @@ class Node(Service):
             self._reactor, path, checked, self._apply_configuration,
             self._reload_files, self._run_in_thread,
             self._config.describe_overridden_consumers,
+            prevents_downgrade=self._config.prevents_downgrade,
             load=lambda file: load_with_defaults_and_warnings(file, self._selection, secret_warning),
         )  # fmt: skip
 

@@ -241,3 +241,8 @@ def _compare_state_hashes(status: JsonObject, alerts: Sequence[JsonObject]) -> l
         msgspec.to_builtins(each) | {"urgent": each.is_urgent}
         for each in storage_alerts(reports, None)
     ]
+
+
+def can_downgrade(endpoint: AdminEndpoint) -> bool:
+    """Return whether the release before the node's own can still read the log."""
+    return bool(endpoint.request("GET", "/api/status").get("format", {}).get("can_go_back"))

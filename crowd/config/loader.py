@@ -276,9 +276,11 @@ def _new_report(source: str, directory: Path) -> ConfigReport:
 def _read_config_file(path: Path) -> str:
     try:
         return decode_text_file(path.read_bytes())
-    except (OSError, ValueError) as error:
-        detail = error.strerror if isinstance(error, OSError) else str(error)
-        raise ConfigurationError((f"{path}: found {detail}; expected a TOML file",)) from None
+    except OSError as error:
+        problem = f"{path}: cannot read the configuration file: {error.strerror}"
+        raise ConfigurationError((problem,)) from None
+    except ValueError as error:
+        raise ConfigurationError((f"{path}: found {error}; expected a TOML file",)) from None
 
 
 def _parse_toml(text: str, source: str) -> dict[str, Any]:

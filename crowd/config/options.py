@@ -134,8 +134,8 @@ NODE.add_field("listen", value_types.LISTENERS, ["tcp:2104"], """
 NODE.add_field("allowed_hosts", value_types.HOSTS, [], """
     Allowed `Host` names, also for load balancer health checks; `[]` allows any. Requests with another `Host`
     get 421, which protects against DNS rebinding.""", "hosts")
-NODE.add_field("peer", value_types.ENDPOINT, None, """
-    Address on which the node listens for other members. Defaults to this node's port in `cluster.peers`, on all interfaces.""")
+NODE.add_field("peer", value_types.PEER_ENDPOINT, None, """
+    Address on which the node listens for other members. Requires `[cluster]`. Defaults to this node's port in `cluster.peers`, on all interfaces.""")
 NODE.add_field("admin", value_types.ENDPOINT, "tcp:2106:interface=127.0.0.1", """
     Address of the [admin API](admin-api.md). Keep it on loopback or a private network.""")
 NODE.add_field("admin_token", value_types.LOCAL_SECRET, None, """

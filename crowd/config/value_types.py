@@ -463,6 +463,9 @@ ENDPOINT: Final = ValueType(
     canonical=_as_endpoint,
     json_schema={"type": ["string", "integer"]},
 )
+PEER_ENDPOINT: Final = ENDPOINT.replace(
+    expected='an address such as "10.0.0.11:2105" or ":2105", or a Twisted endpoint string'
+)
 _STRINGS_OR_INTEGERS: Final = {
     "type": ["array", "string", "integer"], "items": {"type": ["string", "integer"]},
 }  # fmt: skip
@@ -516,7 +519,7 @@ WEBHOOK_URL: Final = ValueType(
     'a URL such as "https://hooks.example/T0/B0"', "", _parse_webhook_url, format_url_redacted
 )
 WEBHOOK_URL_OR_SECRET: Final = ValueType(
-    f'{WEBHOOK_URL.expected}, or a reference such as "file:/etc/crowd/webhook" or "env:WEBHOOK_URL"',
+    f'{WEBHOOK_URL.expected}, or a reference such as "file:/etc/crowd/webhook" or "env:WEBHOOK_URL" (a path must be absolute)',
     "",
     lambda value: value if is_secret_reference(_parse_text(value)) else _parse_webhook_url(value),
     format_url_redacted,
@@ -618,7 +621,9 @@ STATUSES: Final = array_type(
     regex_parser(r"[345]([0-9][0-9]|xx)"),
 ).replace(canonical=_as_statuses, json_schema=_STRINGS_OR_INTEGERS)
 
-_REFERENCES: Final = 'references such as ["file:/etc/crowd/secret", "env:SECRET"]'
+_REFERENCES: Final = (
+    'references such as ["file:/etc/crowd/secret", "env:SECRET"] (a path must be absolute)'
+)
 # An invalid reference may be the secret itself, so never echo it.
 SECRETS: Final = array_type(
     _REFERENCES, _parse_secret_reference, 0, SECRETS_MAX, format_redacted
@@ -627,7 +632,7 @@ SIGNATURE_SECRETS: Final = array_type(
     _REFERENCES, _parse_secret_reference, 1, SECRETS_MAX, format_redacted
 ).replace(interpolation=Interpolation.SECRET_PATHS)
 SECRET: Final = ValueType(
-    'a reference such as "file:/etc/crowd/password" or "env:PASSWORD"',
+    'a reference such as "file:/etc/crowd/password" or "env:PASSWORD" (a path must be absolute)',
     "",
     _parse_secret_reference,
     format_redacted,
@@ -641,7 +646,7 @@ LOCAL_SECRET: Final = SECRET.replace(
     ),
 )
 USER: Final = ValueType(
-    'a name without a colon, or a reference such as "file:/etc/crowd/user" or "env:USER"',
+    'a name without a colon, or a reference such as "file:/etc/crowd/user" or "env:USER" (a path must be absolute)',
     "",
     # A user name cannot contain a colon (RFC 7617, 2), so it cannot be mistaken for a reference.
     parser_from_predicate(lambda value: ":" not in _parse_text(value) or _SECRET.match(value)),

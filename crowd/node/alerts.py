@@ -270,10 +270,12 @@ def consumer_alerts(
     if dead_letter_count:
         title = f"{name} has {format_count(dead_letter_count, 'dead letter')}"
         why = report.troubles.get("refuses") or (
-            "Delivery is no longer retried. After a timeout, a broken connection or a 5xx, "
-            "the consumer may have processed the message"
+            "Delivery is no longer retried. The following command lists the reason for each"
         )
-        do = "Inspect the dead letters' errors and fix the cause, then replay the dead letters or purge them"
+        do = (
+            "Inspect the dead letters' errors and fix the cause, then replay the dead letters or purge them. "
+            "If one failed with a timeout, a broken connection or a 5xx, first check whether the consumer processed it"
+        )
         found.append(Alert("CrowdDeadLetters", name, title, why, do, dead_list))
     return found
 

@@ -17,7 +17,7 @@ from twisted.logger import Logger
 from crowd.config.loader import load_with_defaults_and_warnings
 from crowd.model.errors import ConfigurationError
 from crowd.node.file_warnings import startup_warnings
-from crowd.node.reload_result import REJECTED, RELOADED, send_reload_result
+from crowd.node.reload_result import REJECTED, RELOADED, RELOADED_RAISING_FORMAT, send_reload_result
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterator
@@ -50,6 +50,8 @@ class ConfigReloader:
     """Describes how the cluster's definitions differ from the applied file."""
     load: Callable[[Path], CheckedConfiguration] = load_with_defaults_and_warnings
     """Loads the file as at startup, with the node's command-line flags."""
+    prevents_downgrade: Callable[[Configuration], bool] = lambda _: False
+    """Whether applying a configuration would raise the log format beyond the previous release's."""
 
     def __post_init__(self) -> None:
         self._reload_lock = DeferredLock()
@@ -95,16 +97,16 @@ class ConfigReloader:
     async def _reload_and_report(self) -> None:
         result = REJECTED  # also after an unexpected exception
         try:
-            await self._reload()
-            result = REJECTED if self.failure else RELOADED
+            result = await self._reload()
         finally:
             send_reload_result(result)
 
-    async def _reload(self) -> None:
+    async def _reload(self) -> bytes:
+        """Return the result for `crowd reload`."""
         self.reload_files()
         if self.path is None:
             self._log.info("certificates and token reloaded; this node has no configuration file")
-            return
+            return RELOADED
         old = self.loaded.configuration
         try:
             checked = await self.run_in_thread(self.load, self.path)
@@ -113,6 +115,7 @@ class ConfigReloader:
             effective = msgspec.structs.replace(
                 read, **{section: getattr(old, section) for section in RESTART_ONLY_SECTIONS}
             )
+            raises_format = self.prevents_downgrade(effective)
             # Secrets are in separate files, which can change while the configuration does not.
             has_secrets = any(policy.signature or policy.handshake for policy in read.policies)
             if read.file_hash != old.file_hash or has_secrets:
@@ -125,12 +128,13 @@ class ConfigReloader:
                 self._log.error(
                     "a node reads its environment at startup; restart it to change that"
                 )
-            return
+            return REJECTED
         self._file = read
         self.loaded, self.failure = checked._replace(configuration=effective), None
         for warning in startup_warnings(checked):
             self._log.warn("configuration warning: {warning}", warning=warning)
         self._log_changes(old, read)
+        return RELOADED_RAISING_FORMAT if raises_format else RELOADED
 
     def _log_changes(self, old: Configuration, read: Configuration) -> None:
         needs_restart = list(changed_keys_needing_restart(old, read))

@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Final
 
 RELOADED: Final = b"reloaded"
+RELOADED_RAISING_FORMAT: Final = b"reloaded, raising the log format"
 REJECTED: Final = b"rejected"
 
 

@@ -323,7 +323,10 @@ def _find_credential_mismatches(
     if not key_matches_certificate(key, own):
         problems.append("cluster.private_key: the key does not match cluster.certificate")
     if not _has_dns_name(own, identity):
-        problems.append(f"cluster.certificate: found {_format_dns_names(own)}; expected {identity}")
+        problems.append(
+            f"cluster.certificate: found {_format_dns_names(own)}; expected {identity}, "
+            "from the node's name and cluster.name"
+        )
     if len(chain) == 1 and not any(_is_issued_by(own, issuer) for issuer in authorities):
         problems.append(
             f"cluster.certificate: found a certificate issued by {own.issuer.rfc4514_string()!r}; "

@@ -26,6 +26,7 @@ from crowd.model.command import (
     FILTER_HISTORY_SINCE,
     FILTER_SINCE,
     FORMAT,
+    PREVIOUS_FORMAT,
     REJECT_SINCE,
     RELOCATE_SINCE,
     ApplyConfig,
@@ -192,6 +193,8 @@ class LogFormatNegotiator:
                 waiting = waiting or f"requesting log format {version} for {feature}"
         if waiting and waiting != self.waiting:
             log("waiting for a log format upgrade: {why}", why=waiting)
+            if upgrade_to > PREVIOUS_FORMAT:
+                self._log.warn("log format {version} rules out a downgrade", version=upgrade_to)
         self.waiting = waiting
         return [*proposable, UpgradeLogFormat(upgrade_to)] if upgrade_to else proposable
 

@@ -162,7 +162,8 @@ class DeadLetterAdmin:
         letter = self._ledger.dead_letters.get(number)
         if letter is None:
             raise UnknownDeadLetterError(
-                f"dead letter {number} does not exist; it may have been delivered or purged"
+                f"dead letter {number} does not exist; it may have been delivered or purged, or have expired. "
+                "If its replay failed, it has a new number; see `crowd dlq list`"
             )
         return letter
 

@@ -15,7 +15,7 @@ import msgspec
 from crowd.cli.admin_client import AdminEndpoint, JsonObject, endpoints_from_options
 from crowd.cli.arguments import CommandParser, parse_positive_int
 from crowd.cli.change_poller import ClusterChangePoller
-from crowd.cli.cluster_status import select_leader_or_freshest_node
+from crowd.cli.cluster_status import can_downgrade, select_leader_or_freshest_node
 from crowd.cli.commands.find import add_search_output_options, search_messages
 from crowd.cli.output import fetch_and_print
 from crowd.cli.terminal import (
@@ -203,6 +203,7 @@ def _run_apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
     parsed = [config_struct_to_json(read_consumer(table, str(file), None)) for table in tables]
     definitions = msgspec.json.decode(msgspec.json.encode(parsed))
     _require_safe_filter_changes(endpoint, existing, definitions)
+    could_downgrade = can_downgrade(endpoint)
     for table, expected in zip(tables, definitions, strict=True):
         name = expected["name"]
         response = endpoint.request("POST", "/api/consumers", table, token=token)
@@ -210,6 +211,8 @@ def _run_apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
         missed, unserved = response.get("left_behind", 0), response.get("unserved", [])
         text = f"consumer {name} configured from {file}"
         poller.print_result(text, "apply", name=name, left_behind=missed, unserved=unserved)
+        if could_downgrade and not (could_downgrade := can_downgrade(endpoint)):
+            print_error("WARNING: this change raised the log format, which rules out a downgrade")
         if unserved:
             warning = missing_route_warning([name], unserved)
             poller.print_progress(f"WARNING: {warning.one_line_text}")

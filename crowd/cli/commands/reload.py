@@ -10,9 +10,9 @@ import sys
 import time
 from typing import TYPE_CHECKING, Final
 
-from crowd.cli.terminal import ExitStatus, print_line
+from crowd.cli.terminal import ExitStatus, print_error, print_line
 from crowd.model.errors import CrowdError, UsageError
-from crowd.node.reload_result import RELOADED, result_address
+from crowd.node.reload_result import RELOADED, RELOADED_RAISING_FORMAT, result_address
 
 if TYPE_CHECKING:
     import argparse
@@ -30,7 +30,12 @@ def add_arguments(command: CommandParser) -> None:
         "Reload the configuration of a node on this machine, and wait for the result.",
         "crowd reload 4242",
     )
-    command.add_argument("pid", type=int, metavar="PID", help="the node's process ID")
+    command.add_argument(
+        "pid",
+        type=int,
+        metavar="PID",
+        help="the node's process ID, which is in the file `lock` of its data directory",
+    )
     command.set_defaults(run=run_reload)
 
 
@@ -48,12 +53,13 @@ def run_reload(options: argparse.Namespace) -> ExitStatus:
         ) from None
     except OSError as error:
         raise CrowdError(f"cannot reload process {pid}: {error.strerror}") from None
-    if result != RELOADED:
+    if result not in {RELOADED, RELOADED_RAISING_FORMAT}:
         raise CrowdError(
-            "the node rejected the file, and keeps its previous configuration; its log says why. "
-            "A new environment variable needs a restart"
+            "the node rejected the file, and keeps its previous configuration; its log says why"
         )
     print_line("reloaded")
+    if result == RELOADED_RAISING_FORMAT:
+        print_error("WARNING: this change raises the log format, which rules out a downgrade")
     return 0
 
 

@@ -442,3 +442,15 @@ def test_wrong_arguments_are_refused(arguments, capsys):
     with pytest.raises(SystemExit, match="2"):
         main(arguments)
     assert "usage: crowd" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("before", "after"), [(True, False), (True, True), (False, False)])
+def test_apply_reports_the_end_of_the_downgrade_option(port, tmp_path, capsys, before, after):
+    file, token = tmp_path / "file.toml", tmp_path / "token"
+    token.write_text(TOKEN)
+    file.write_text('[[consumer]]\nname = "audit"\nurl = "http://h"')
+    port.status["format"]["can_go_back"] = before
+    port.on_change = lambda _: port.status["format"].update(can_go_back=after)
+    where = ["--admin", port.admin, "--token-file", str(token)]
+    assert main(["consumer", "apply", str(file), *where]) == 0
+    assert ("rules out a downgrade" in capsys.readouterr().err) == (before != after)

@@ -477,8 +477,24 @@ def test_error_does_not_identify_an_unnamed_consumer_by_its_path():
 
 
 def test_missing_file_is_a_configuration_error(tmp_path):
-    with pytest.raises(ConfigurationError, match="found No such file or directory"):
+    with pytest.raises(ConfigurationError, match="cannot read the configuration file: No such"):
         load_file(tmp_path / "none.toml")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '[[route]]\npath = "/a"\nsignature = { type = "github", secrets = ["file:x"] }',
+        '[[consumer]]\nname = "a"\nurl = "http://h"\nauth.bearer = "file:x"',
+        '[notify]\nurl = "file:x"',
+    ],
+)
+def test_error_for_a_relative_secret_path_gives_the_rule(text):
+    assert "a path must be absolute" in " ".join(problems(text))
+
+
+def test_log_format_key_is_referred_to_the_flag():
+    assert "did you mean the flag --log-format?" in " ".join(problems('node.log_format = "json"'))
 
 
 def test_a_problem_stays_one_short_line():

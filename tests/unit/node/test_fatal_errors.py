@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 
 import pytest
+from twisted.internet.error import CannotListenError
+from twisted.python.failure import Failure
 
 from crowd.model.errors import FatalError
-from crowd.service import describe_fatal_error
+from crowd.service import describe_fatal_error, describe_listen_failure
 from crowd.storage.dead_letters import SqliteDeadLetterBackend
 from crowd.storage.journal import DiskFileSystem, open_journal
 from tests.unit.storage.journal.fakes import ManualWriter
@@ -42,3 +44,10 @@ def test_permission_error_suggests_chown(tmp_path, monkeypatch, name):
 
     monkeypatch.setattr(os, "open", refuse)
     assert start(str(tmp_path)).endswith(f": `chown -R {os.geteuid()} {tmp_path}`")
+
+
+def test_port_in_use_names_its_option():
+    failure = Failure(CannotListenError("", 2106, OSError(98, "Address already in use")))
+    text = describe_listen_failure(failure, "node.admin", "tcp:2106")
+    assert text.startswith("node.admin: cannot listen on tcp:2106: ")
+    assert "Address already in use" in text

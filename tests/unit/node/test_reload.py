@@ -215,7 +215,8 @@ def test_invalid_file_changes_nothing_and_logs_each_problem(node, file, text, li
         file.write_bytes(text.encode("utf-8", "surrogatepass"))
     logged = node.reload_and_log()
     assert [level for level, _ in logged] == ["error"] * lines
-    assert all(str(file) in text and "found" in text for _, text in logged)
+    reason = "cannot read the configuration file" if text is None else "found"
+    assert all(str(file) in line and reason in line for _, line in logged)
     assert node.used == []
     file.write_text(FILE + MORE)
     node.reload_and_log()

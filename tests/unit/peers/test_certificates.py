@@ -91,7 +91,10 @@ def test_own_certificate_key_and_ca_are_validated_at_startup():
         "cluster.ca_file: found no certificate; expected one or more in PEM format",
     )
     (problem,) = problems_of(name="b")
-    assert problem == "cluster.certificate: found a.leads.crowd; expected b.leads.crowd"
+    assert problem == (
+        "cluster.certificate: found a.leads.crowd; expected b.leads.crowd, "
+        "from the node's name and cluster.name"
+    )
     (problem,) = problems_of(authority=create_cluster_ca("leads")[0])
     assert "expected one issued by cluster.ca_file" in problem
     other = create_cluster_ca("leads")

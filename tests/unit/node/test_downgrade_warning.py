@@ -1,0 +1,70 @@
+"""A change that ends the option of a downgrade says so, in the log and to the operator."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+from twisted.logger import capturedLogs, formatEvent
+
+from crowd.cli import main
+from crowd.model.command import PREVIOUS_FORMAT, UpgradeLogFormat
+from tests.unit.node.configured_cluster import ConfiguredCluster, file, parse
+
+FILTER = 'filter = { "form:shop" = "a" }\n'
+NEW_CONSUMER = '[[consumer]]\nname = "new"\nurl = "http://new"\n'
+NODE = """
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from crowd.config.loader import load_with_defaults_and_warnings
+from crowd.node.reload import ConfigReloader
+
+path, reactor = Path(sys.argv[1]), SimpleNamespace(callFromThread=lambda call: call())
+ConfigReloader(
+    reactor, path, load_with_defaults_and_warnings(path), None,
+    prevents_downgrade=lambda _: sys.argv[2] == "True",
+).start()
+print(flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.parametrize(
+    ("more", "is_down", "prevents"),
+    [
+        (FILTER, False, True),
+        (FILTER, True, False),
+        ("retry.max_attempts = 3\n", False, True),
+        ('timeout = "1 s"\n', False, False),
+        (NEW_CONSUMER + FILTER, False, False),
+    ],
+)
+def test_warning_is_given_exactly_when_the_format_rises(more, is_down, prevents):
+    cluster = ConfiguredCluster().start().sync()
+    leader = cluster.leader
+    cluster.engines[leader].try_propose(UpgradeLogFormat(PREVIOUS_FORMAT))
+    cluster.run(1)
+    if is_down:
+        cluster.crash(cluster.followers[0])
+        cluster.run(1)
+    text = file(more=more)
+    assert cluster.proposers[leader].prevents_downgrade(parse(text, leader)) == prevents
+    with capturedLogs() as events:
+        cluster.reload(leader, text).run(3)
+    assert cluster.is_applied(leader)
+    assert (cluster.ledger.format > PREVIOUS_FORMAT) == prevents
+    assert any("rules out a downgrade" in formatEvent(each) for each in events) == prevents
+
+
+@pytest.mark.parametrize("prevents", [False, True])
+def test_reload_command_prints_the_warning(tmp_path, capsys, prevents):
+    path = tmp_path / "node.toml"
+    path.write_text(file())
+    command = [sys.executable, "-c", NODE, path, str(prevents)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
+        assert node.stdout.readline()
+        assert main(["reload", str(node.pid)]) == 0
+        out, err = capsys.readouterr()
+        assert (out, "rules out a downgrade" in err) == ("reloaded\n", prevents)

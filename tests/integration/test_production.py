@@ -202,7 +202,7 @@ def test_cluster_of_0_3_is_upgraded_changed_and_repaired_under_load(machines, tr
     upgrade, generate = upgrade_block("rsync -rp"), upgrade_block("crowd init")
     before = machines.type("ssh root@10.0.0.11 cat /etc/crowd/node.toml")
     on_nodes(machines, upgrade, "a")
-    machines.type("cluster/install ~/crowd && crowd status --directory ~/leads")
+    machines.type("cluster/install ~/crowd\n" + upgrade_block("crowd status"))
     on_nodes(machines, upgrade, "bc")
     assert machines.type("ssh root@10.0.0.11 cat /etc/crowd/node.toml") == before
     assert f'version="{__version__}"' in machines.type("curl -s http://10.0.0.13:2106/metrics")

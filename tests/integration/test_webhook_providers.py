@@ -86,7 +86,7 @@ def delivered(nodes, name):
 
 
 def test_page_counts_its_rows_correctly():
-    assert (len(SIGNED), len(KEYED), len(UNVERIFIED)) == (12, 7, 4)
+    assert (len(SIGNED), len(KEYED), len(UNVERIFIED)) == (13, 7, 4)
     assert all(any(line.startswith("signature.") for line in row.lines) for row in SIGNED)
 
 

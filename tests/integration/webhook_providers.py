@@ -60,6 +60,15 @@ def calendly(d):
     return Webhook(body, {"Calendly-Webhook-Signature": f"t={d.now},v1={d.hex(f'{d.now}.{body}')}"})
 
 
+def github(d):
+    body = json.dumps({"action": "edited", "issue": {"id": 1347}})
+    headers = {
+        "X-Hub-Signature-256": f"sha256={d.hex(body)}",
+        "X-GitHub-Delivery": f"72d3162e-{d.event}",
+    }
+    return Webhook(body, headers)
+
+
 def hubspot(d):
     event = {"portalId": 33, "subscriptionId": 25, "objectId": 1246965, "occurredAt": 1462216307945}
     body = json.dumps([event | {"eventId": 3816279340 + d.event, "attemptNumber": d.attempt}])

@@ -354,7 +354,10 @@ def test_cluster_is_restored_and_then_recovered_with_all_its_messages(machines, 
     install_cluster(machines)
     follow(machines, "3. Set up the load balancer")
     follow(machines, "5. Before you go live")
-    machines.type("""sed -i 's|^retain = .*|retain = "1 GiB"|' ~/leads/cluster.toml""")
+    # `crowd init` writes `retain` only if the disk has 40 GiB free.
+    machines.type(
+        """sed -i -e '/^retain = /d' -e '/^admin_token = /a retain = "1 GiB"' ~/leads/cluster.toml"""
+    )
     on_nodes(machines, RELOAD)
     assert "1 GiB" in machines.type("ssh root@10.0.0.13 cat /etc/crowd/cluster.toml")
     new_shell = RECOVERY.read_text("utf-8").partition("```sh\n")[2].partition("```")[0]

@@ -8,9 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.options import CONSUMER, IDEMPOTENCY_LIMITS, KEY_FORMAT
-from crowd.ledger.filter_history import NO_FILTER, FilterText
 from crowd.ledger.route_warnings import ConfigWarning, abbreviate_names, config_warnings
-from crowd.model.command import FILTER_HISTORY_SINCE, PREVIOUS_FORMAT
 from crowd.model.errors import ConfigurationError, UpgradeRequiredError
 from crowd.node.alerts import RELOAD_FAILED, RELOAD_NEEDS_UPGRADE
 from crowd.node.config_edits import (
@@ -23,7 +21,6 @@ from crowd.node.config_edits import (
 from crowd.node.consumer_warnings import ConsumerWarningTracker
 from crowd.node.definition_diff import changed_options
 from crowd.node.definition_log import DefinitionChangeLogger
-from crowd.replica.format_version import required_log_format
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
@@ -109,19 +106,9 @@ class ConfigFileProposer:
 
     def prevents_downgrade(self, configuration: Configuration) -> bool:
         """Return whether `configuration` would raise the log format beyond the previous release's."""
-        ledger, formats = self._engine.ledger, self._engine.formats
-        is_unchanged = configuration.file_hash == self.configuration.file_hash
-        if is_unchanged or ledger.format > PREVIOUS_FORMAT:
-            return False
-        command = self._build_command(configuration)
-        version, _ = required_log_format(command)
-        in_force = consumers_in_force(ledger)
-        if any(
-            FilterText.of(each) not in {NO_FILTER, FilterText.of(in_force.get(each.name, each))}
-            for each in command.consumers
-        ):
-            version = max(version, FILTER_HISTORY_SINCE)
-        return version > PREVIOUS_FORMAT and not formats.describe_upgrade_blockers(version)
+        is_edited = configuration.file_hash != self.configuration.file_hash
+        formats = self._engine.formats
+        return is_edited and formats.prevents_downgrade(self._build_command(configuration))
 
     def replace_configuration(self, configuration: Configuration) -> None:
         self.configuration = configuration

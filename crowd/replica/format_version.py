@@ -169,6 +169,12 @@ class LogFormatNegotiator:
         """Return whether `command` defines more routes or consumers than any log format allows."""
         return bool(self._route_or_consumer_limit_error(command))
 
+    def prevents_downgrade(self, command: Command) -> bool:
+        """Return whether proposing `command` would raise the format beyond the previous release's."""
+        version, _ = self._log_format_needed_to_propose(command)
+        is_raised = self._ledger.format <= PREVIOUS_FORMAT < version
+        return is_raised and not self.describe_upgrade_blockers(version)
+
     def filter_by_supported_log_format(self, commands: Iterable[Command]) -> list[Command]:
         """Return the commands to propose now, given the log's current format.
 

@@ -32,7 +32,10 @@ KEYS_PER_PASS: Final = 1_000
 """Dead letters whose ordering keys a new leader reads at a time. This limits the reactor's pause."""
 
 SCAN_EVERY_S: Final = 0.1
-"""Interval for scanning the ledger's dead letters, per `KEYS_PER_PASS` that block: a millisecond."""
+"""Minimum interval between scans of the ledger's dead letters.
+
+A scan takes about a millisecond per thousand that block a key, so the interval grows with their number.
+"""
 
 PAYLOAD_WAIT_S: Final = 1.5
 """How long to wait for a peer to send a dead letter's missing payload."""

@@ -130,7 +130,8 @@ def test_dead_letters_survive_node_failures_and_are_replayed(cluster, shop, caps
 
     for name in names:
         eventually(f"the letters on {name}", lambda name=name: has_all_letters(name))
-    assert {name for name, _ in shop.accepted()} == good
+    # Deliveries are concurrent, so a valid order can arrive after the last dead letter.
+    eventually("the valid orders", lambda: {name for name, _ in shop.accepted()} == good)
 
     killed = cluster.leader()
     cluster.kill(killed)

@@ -352,13 +352,15 @@ class Cluster:
             node.start_in(0.0)
         self.network.poll()
         until_s = wake_s + HEAL_WITHIN_S
-        missing, fewest = "recovery was not checked yet", math.inf
+        missing, fewest = "recovery was not checked yet", (math.inf, math.inf)
         while world.now < until_s and world.violation is None and missing:
             world.run(world.now + HEAL_POLL_S)
             self.injector.operators.unblock_consumers()
             missing, left = self._missing(), self._left()
-            if missing == _describe_pending(left) and left < fewest:
-                fewest, until_s = left, max(until_s, world.now + DRAIN_WITHIN_S)
+            # A full backlog admits the waiting requests as it drains, and grows with each of them.
+            remaining = len(self.producers.waiting), left
+            if missing == _describe_pending(left) and remaining < fewest:
+                fewest, until_s = remaining, max(until_s, world.now + DRAIN_WITHIN_S)
         self._healed_at_s = world.now
         if world.violation is not None:
             return
@@ -406,8 +408,10 @@ class Cluster:
         leaders = [process.name for process in processes if process.engine.lease.is_valid()]
         yield len(leaders) != 1 and f"the leaders are {leaders}; expected one"
         yield self.files and self.files.missing()
-        waiting = [post.number for post in self.producers.posts if not post.is_over]
-        yield waiting and f"no 200 for {waiting[:5]}"
+        waiting = [post for post in self.producers.posts if not post.is_over]
+        if waiting and all(post.is_throttled for post in waiting):
+            yield _describe_pending(self._left())
+        yield waiting and f"no 200 for {[post.number for post in waiting[:5]]}"
         yield self.versions.missing()
         voters = self.leader.engine.membership.voters
         yield (

@@ -115,6 +115,7 @@ class Post:
         "acknowledged",
         "attempts",
         "is_over",
+        "is_throttled",
         "number",
         "producers",
         "spec",
@@ -130,6 +131,8 @@ class Post:
         """The first 200 response."""
         self.is_over = False
         """Whether it got a 200 or a refusal for key reuse."""
+        self.is_throttled = False
+        """Whether its last response reported a full backlog."""
         self.started_s = 0.0
 
     def begin(self):
@@ -178,7 +181,7 @@ class Post:
     def on_response(self, attempt, wire):
         """Handle a response, even after the timeout, since it must still be correct."""
         producers = self.producers
-        status = int(wire[9:12])
+        status, self.is_throttled = int(wire[9:12]), BACKLOG_FULL in wire
         if status == 200:
             response = read_acknowledgement(attempt, wire)
             producers.checks.acknowledged(attempt, response)

@@ -1,7 +1,8 @@
 """Expiry of dead letters: the leader proposes to purge those past their maximum age.
 
 It also evicts unconfirmed messages beyond their limits, which leave half of the space to real dead
-letters. Eviction begins with the most common location, which is normally the page of success.
+letters, and as many more as new copies need: otherwise a healthy consumer would stop. Eviction
+begins with the most common location, which is normally the page of success.
 """
 
 from __future__ import annotations
@@ -15,7 +16,10 @@ from crowd.ledger.dead_letter_records import RECORDS_MAX
 from crowd.model.command import DEAD_LETTER_BATCH_MAX, PurgeDeadLetters
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from crowd.delivery.interfaces import RaftLeaderOperations
+    from crowd.delivery.scheduling.uncommitted_results import SpaceNeeded
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.message import ConsumerId
 
@@ -35,15 +39,25 @@ UNCONFIRMED_MAX: Final = RECORDS_MAX // 2
 class DeadLetterExpiry:
     _log = Logger()
 
-    def __init__(self, ledger: LedgerQueries, leadership: RaftLeaderOperations) -> None:
+    def __init__(
+        self, ledger: LedgerQueries, leadership: RaftLeaderOperations,
+        waiting_copies: Callable[[ConsumerId], list[SpaceNeeded]],
+    ) -> None:  # fmt: skip
         self._ledger = ledger
         self._leadership = leadership
-        self.due_s = -math.inf
-        """When to call `purge_expired` next."""
+        self._waiting_copies = waiting_copies
+        self._expire_s = self._evict_s = -math.inf
         self._evicting: set[ConsumerId] = set()  # those whose first eviction was logged
 
+    @property
+    def due_s(self) -> float:
+        """When to call `purge_expired` next."""
+        letters = self._ledger.dead_letters
+        return self._evict_s if letters and letters.consumers_with_unconfirmed() else self._expire_s
+
     def purge_expired(self, now_s: float) -> None:
-        self.due_s = now_s + EXPIRE_EVERY_S  # first, so that an error does not end every run
+        # Set first, so that an error does not end every run.
+        self._expire_s, self._evict_s = now_s + EXPIRE_EVERY_S, now_s + EVICT_EVERY_S
         numbers = self._ledger.expired_dead_letters(
             self._leadership.current_log_timestamp_us(), EXPIRE_MAX
         )
@@ -55,12 +69,29 @@ class DeadLetterExpiry:
                 count=len(numbers),
             )
         if len(numbers) == EXPIRE_MAX:
-            self.due_s = now_s + 1.0
+            self._expire_s = now_s + 1.0
         consumers = self._ledger.dead_letters.consumers_with_unconfirmed()
         for consumer in consumers:
-            self.due_s = now_s + EVICT_EVERY_S
             self._evict_unconfirmed(consumer, UNCONFIRMED_MAX // len(consumers))
         self._evicting.intersection_update(consumers)
+
+    def _missing_space(self, consumer: ConsumerId, max_bytes: int) -> tuple[int, int]:
+        """Return the number and the size of the old copies that waiting copies must replace.
+
+        That is at most half of them, unless one copy needs more, so that a rare location survives
+        a burst. A copy that is too large even alone replaces nothing.
+        """
+        letters = self._ledger.dead_letters
+        index, free_bytes = letters.redirects(consumer), max_bytes - letters.stored_bytes(consumer)
+        usable_bytes = min(free_bytes + index.unconfirmed_bytes, max_bytes // 2)
+        needs = [n for n in self._waiting_copies(consumer) if n.message_bytes <= usable_bytes]
+        if not needs:
+            return 0, 0
+        count = 0
+        if not letters.has_capacity(len(needs), sum(need.detail_bytes for need in needs)):
+            count = min(len(needs), index.unconfirmed_count // 2)
+        sizes = [need.message_bytes for need in needs]
+        return count, max(sizes[0], min(sum(sizes), usable_bytes // 2)) - free_bytes
 
     def _evict_unconfirmed(self, consumer: ConsumerId, count_max: int) -> None:
         letters, known = self._ledger.dead_letters, self._ledger.consumers.get(consumer)
@@ -68,7 +99,10 @@ class DeadLetterExpiry:
         excess_count = index.unconfirmed_count - count_max
         excess_bytes = 0  # a removed consumer gets no more, so only the count is limited
         if known is not None:
-            excess_bytes = index.unconfirmed_bytes - known.settings.dead_letter.max_bytes // 2
+            max_bytes = known.settings.dead_letter.max_bytes
+            missing_count, missing_bytes = self._missing_space(consumer, max_bytes)
+            excess_count = max(excess_count, missing_count)
+            excess_bytes = max(index.unconfirmed_bytes - max_bytes // 2, missing_bytes)
         if excess_count <= 0 and excess_bytes <= 0:
             return
         numbers: list[int] = []

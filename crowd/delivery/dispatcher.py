@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 
     from crowd.config.settings import ConsumerSettings
     from crowd.delivery.interfaces import RaftLeaderOperations, SenderFactory
+    from crowd.delivery.scheduling.uncommitted_results import SpaceNeeded
     from crowd.delivery.status import DeliveryProgress
     from crowd.delivery.waiting_hooks import WaitingHooks
     from crowd.ledger.consumers import Consumer
@@ -132,7 +133,7 @@ class Dispatcher(Service):
         self._rest_until_s = float("-inf")
         self._rotation = 0
         self._ran_out_of_time = False
-        self._expiry = DeadLetterExpiry(ledger, leadership)
+        self._expiry = DeadLetterExpiry(ledger, leadership, self._waiting_copies)
         self.budget = ReactorTimeBudget()
 
     # --- Events ---
@@ -496,6 +497,10 @@ class Dispatcher(Service):
         if self.failures:
             dues.append(self._supervise_s)
         return max(0.0, min(dues) - self._clock.seconds()) if dues else None
+
+    def _waiting_copies(self, consumer: ConsumerId) -> list[SpaceNeeded]:
+        pipeline = self._pipelines.get(consumer)
+        return [] if pipeline is None else pipeline.scheduler.overflow.waiting_copies()
 
     def _sort_pipelines_for_scheduling(
         self, pipelines: list[DeliveryPipeline]

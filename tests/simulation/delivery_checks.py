@@ -404,6 +404,7 @@ class NoConsumerStarves(Check):
         self._leads_s = {}  # since when each process was seen leading and not paused
         self._seen_s = {}
         self._free_s = {}
+        self._backlogs = {}
 
     def attempted(self, request):
         self._seen_s[request.consumer] = self.world.now
@@ -423,6 +424,11 @@ class NoConsumerStarves(Check):
             ):
                 self._free_s[number] = now_s
                 continue
+            # Messages that await only space for their copies need no attempt, but must advance.
+            awaiting_space = len(pipeline.scheduler.overflow.positions)
+            if awaiting_space >= known.backlog and known.backlog < self._backlogs.get(number, 0):
+                self._free_s[number] = now_s
+            self._backlogs[number] = known.backlog
             free_s = self._free_s.setdefault(number, now_s)  # starts the clock for a new consumer
             since_s = max(leads_s, self._seen_s.get(number, 0.0), free_s)
             if now_s - since_s > STARVES_S:

@@ -705,6 +705,12 @@ DELIVERY = (
         profile="redirects",
     ),
     Mutation(
+        "new copies replace no old ones", "unconfirmed copies do not stop a healthy consumer",
+        "crowd/delivery/dead_letter_expiry.py", "        if not needs:\n", "        if True:\n",
+        test="tests/unit/delivery/test_redirects.py"
+        "::test_new_copies_replace_old_ones_if_dead_letters_use_most_of_the_space",
+    ),
+    Mutation(
         "drop a write on a guess", "a guess about a redirect withholds no write from other consumers",
         "crowd/waiting/policy.py",
         " or self._is_rejection_in_doubt(position, result):", ":",

@@ -12,6 +12,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.delivery.scheduling.retry_state import dead_letter_number, is_pseudo_position
+from crowd.model.command import UNCONFIRMED_REASON
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -196,6 +197,11 @@ class MessagesAwaitingDeadLetterSpace:
         self.reason, self._has_space = reason, False
         if not is_pseudo_position(position):
             self.needs[position] = need
+
+    def waiting_copies(self) -> list[SpaceNeeded]:
+        """Return what each unconfirmed delivery among the waiting messages needs."""
+        copies = (dead for dead in self.unrepeatable if dead.reason == UNCONFIRMED_REASON)
+        return [self.needs[dead.position] for dead in copies if dead.position in self.needs]
 
     def pop_fitting(
         self, free_bytes: int, limit_bytes: int, has_capacity: Callable[[int, int], bool]

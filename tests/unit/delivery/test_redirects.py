@@ -158,6 +158,36 @@ def test_copies_of_the_common_location_are_evicted_and_leave_space_for_dead_lett
     assert (locations(front)["/oops"], 1 in letters) == (2, True)
 
 
+def test_first_copies_are_evicted_without_waiting_for_the_expiry_of_dead_letters():
+    front = Front(by_body, dead=DeadLetterRetention(bytes_max=4_000))
+    while front.ledger.dead_letters.stored_bytes(API) <= 2_000:
+        front.store(b"thanks " + b"x" * 300)
+        front.pass_s(0.2, step=0.1)
+    front.pass_s(2, step=0.1)
+    assert front.ledger.dead_letters.stored_bytes(API) <= 2_000
+
+
+def test_new_copies_replace_old_ones_if_dead_letters_use_most_of_the_space():
+    front = Front(
+        lambda body: redirect("UNLISTED") if body.startswith(b"bad") else by_body(body),
+        dead=DeadLetterRetention(bytes_max=4_000),
+    )
+    for body in [b"bad" * 900, b"oops", b"oops", *[b"thanks"] * 100]:
+        front.store(body)
+        front.pass_s(0.5, step=0.1)
+    front.pass_s(10, step=0.1)
+    assert (len(front.received), front.ledger.consumers[API].backlog) == (103, 0)
+    assert (letter_states(front).count("dead"), locations(front)["/oops"]) == (1, 2)
+
+
+def test_copy_that_is_too_large_stays_pending_and_replaces_nothing():
+    front = Front(by_body, dead=DeadLetterRetention(bytes_max=4_000))
+    for body in [*[b"thanks " + b"x" * 300] * 5, b"large " + b"x" * 3_000]:
+        front.store(body)
+    front.pass_s(10, step=0.1)
+    assert (front.ledger.final_outcome(API, 6), locations(front)) == (None, {"/thanks": 5})
+
+
 @pytest.mark.parametrize("meaning", ["PROBABLE_SUCCESS", "UNLISTED", "LOGIN_AFTER_FORM"])
 def test_message_stays_pending_and_is_not_repeated_if_it_cannot_be_kept(meaning):
     front = Front(lambda _: redirect(meaning), dead=DeadLetterRetention(bytes_max=1))

@@ -115,6 +115,18 @@ _ADDITION_WORK: Final = 6_000
 _handler_budget: Final[ContextVar[WorkBudget | None]] = ContextVar("budget", default=None)
 """The budget of the decoding in progress. A codec passes no argument to its error handler."""
 
+_UTF8_CHARACTER: Final = (
+    rb"(?:[\xc2-\xdf]|[\xe0-\xef][\x80-\xbf]|[\xf0-\xf4][\x80-\xbf]{2})[\x80-\xbf]"
+)
+_UTF8_RUN: Final = re.compile(rb"(?<![\x80-\xff])(?:%b)++(?![\x80-\xff])" % _UTF8_CHARACTER)
+_UTF8_WORD: Final = re.compile(
+    rb"(?<![0-\xff])[0-\x7f]*+(?:%b[0-\x7f]*+)++(?![0-\xff])" % _UTF8_CHARACTER
+)
+"""UTF-8 amid single-byte and multi-byte text. In the latter, any byte from "0" up can end a character."""
+
+_SEARCH_BYTE_WORK: Final = 50
+_UTF8_WORD_WORK: Final = 3_000
+
 _PUNCTUATION: Final = re.compile(r"[^a-z0-9]")
 
 
@@ -226,6 +238,26 @@ def decode_text(data: bytes, codec: str | None = UTF8, budget: WorkBudget | None
         if codec == UTF8:
             raise ValueError(INVALID_UTF8) from None
         raise ValueError(f"is not valid in its declared charset ({codec})") from None
+
+
+def decode_mixed_text(data: bytes, codec: str | None, budget: WorkBudget | None = None) -> str:
+    """Like `decode_text`, but decode each word that is valid UTF-8 as UTF-8.
+
+    A word can be valid by chance, so this only shows whether a result depends on the character set.
+    """
+    if codec is None or codec.startswith("utf") or data.decode(errors="ignore").isascii():
+        return decode_text(data, codec, budget)
+    if budget is not None:
+        budget.charge(_SEARCH_BYTE_WORK * len(data))
+    texts: list[str] = []
+    start = 0
+    for word in (_UTF8_RUN if is_single_byte(codec) else _UTF8_WORD).finditer(data):
+        if budget is not None:
+            budget.charge(_UTF8_WORD_WORK)
+        if is_utf8(word[0]):  # the pattern also matches surrogates and overlong forms
+            texts += decode_text(data[start : word.start()], codec, budget), word[0].decode()
+            start = word.end()
+    return "".join(texts) + decode_text(data[start:], codec, budget)
 
 
 def _decode_as_browsers_do(data: bytes, codec: str, budget: WorkBudget | None) -> str:

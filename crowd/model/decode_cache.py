@@ -95,3 +95,19 @@ class DecodeCache:
     def clear(self) -> None:
         self._entries.clear()
         self.size_bytes = 0
+
+
+class CacheNamespace(DecodeCache):
+    """Separate keys within `parent`, which holds the entries. Valid for its current evaluation."""
+
+    __slots__ = ("_parent", "_prefix")
+
+    def __init__(self, parent: DecodeCache, prefix: str) -> None:
+        super().__init__(parent.budget.limit)
+        self._parent, self._prefix, self.budget = parent, prefix, parent.budget
+
+    def get(self, key: str, decode: Callable[..., T], *args: Any) -> T:
+        return self._parent.get(self._prefix + key, decode, *args)
+
+    def add_size(self, size_bytes: int) -> None:
+        self._parent.add_size(size_bytes)

@@ -26,9 +26,11 @@ from crowd.model.charset import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from crowd.model.work_budget import WorkBudget
+
+    TextDecoder = Callable[[bytes, str | None, WorkBudget | None], str]
 
 Fields = dict[str, list[str]]
 """The values of each field, in their original order."""
@@ -37,12 +39,14 @@ Fields = dict[str, list[str]]
 class ParsedForm(NamedTuple):
     """A form's text fields. Those named in ``errors`` could not be decoded, and lack their values.
 
-    ``file_fields`` names the fields with an uploaded file.
+    ``file_fields`` names the fields with an uploaded file. ``is_utf8`` is false if another
+    character set applies to any field.
     """
 
     text_fields: Fields
     errors: dict[str, str]
     file_fields: frozenset[str] = frozenset()
+    is_utf8: bool = True
 
     def values_of(self, name: str) -> list[str]:
         """Return the values of one field. Raises ValueError only if that field may be undecodable."""
@@ -112,6 +116,7 @@ def parse_urlencoded(
     charset: bytes = b"",
     budget: WorkBudget | None = None,
     default_charset: str | None = None,
+    decode: TextDecoder = decode_text,
 ) -> ParsedForm:
     """Decode a form or a query. Only a query is short enough to need no `budget`."""
     _check_field_count(data)
@@ -124,7 +129,7 @@ def parse_urlencoded(
             budget.charge(_LONE_PERCENT_WORK * data.count(b"%"))
     pairs = (pair.partition(b"=") for pair in data.split(b"&") if pair)
     fields = [_RawField(percent_decode(name), percent_decode(value)) for name, _, value in pairs]
-    return _decode_fields(fields, charset, budget, default_charset)
+    return _decode_fields(fields, charset, budget, default_charset, decode)
 
 
 def find_ascii_values(data: bytes, name: str, budget: WorkBudget) -> list[str] | None:
@@ -149,6 +154,7 @@ def _decode_fields(
     charset: bytes,
     budget: WorkBudget | None,
     default_charset: str | None,
+    decode: TextDecoder,
     *,
     file_fields: Sequence[bytes] = (),
 ) -> ParsedForm:
@@ -156,17 +162,18 @@ def _decode_fields(
     if codec is not None and codec.startswith(("utf_16", "utf_32")):
         codec = UTF8  # a page in UTF-16 submits UTF-8 (Encoding Standard, section 4.3)
     files = frozenset(each.decode(codec or UTF8, "replace") for each in file_fields)
-    form = ParsedForm({}, {}, files)
+    codecs = {codec, *(find_codec(each.charset) for each in fields if each.charset)}
+    form = ParsedForm({}, {}, files, is_utf8=codecs == {UTF8})
     for field in fields:
         name = _UNKNOWN_NAME
         try:
-            name = decode_text(field.name, codec, budget)
+            name = decode(field.name, codec, budget)
             if field.is_transfer_encoded:  # deprecated by RFC 7578, section 4.7
                 form.errors[name] = "a field has a Content-Transfer-Encoding"
                 continue
             values = form.text_fields.setdefault(name, [])
             own_codec = find_codec(field.charset) if field.charset else codec
-            values.append(decode_text(field.value, own_codec, budget))
+            values.append(decode(field.value, own_codec, budget))
         except ValueError as error:
             form.errors[name] = f"a field {error}"
     return form
@@ -205,7 +212,11 @@ def _field_regex(name: str) -> re.Pattern[bytes]:
 
 
 def parse_multipart(
-    data: bytes, content_type: bytes, budget: WorkBudget, default_charset: str | None = None
+    data: bytes,
+    content_type: bytes,
+    budget: WorkBudget,
+    default_charset: str | None = None,
+    decode: TextDecoder = decode_text,
 ) -> ParsedForm:
     budget.charge(2 * len(data))
     parameters = header_parameters(content_type)
@@ -235,4 +246,4 @@ def parse_multipart(
         is_encoded = bool(_TRANSFER_ENCODING.search(head))
         fields.append(_RawField(names[b"name"], content, charset, is_encoded))
     charset = parameters.get(b"charset", b"")
-    return _decode_fields(fields, charset, budget, default_charset, file_fields=file_fields)
+    return _decode_fields(fields, charset, budget, default_charset, decode, file_fields=file_fields)

@@ -10,6 +10,10 @@ error only if the other conditions leave the result open.
 One consumer may receive several providers' messages, and exclude some of one provider's. So a
 condition of ``exclude`` is false, not unknown, if the body is readable and lacks the selector's key
 altogether. For ``filter`` it stays unknown, because there a false condition drops the message.
+
+Text in another character set may contain UTF-8, as when a script adds a field to an old page's form.
+In Windows-1252, ``name=M%FCller&town=K%C3%B6ln`` has the town "KÃ¶ln", but "Köln" may be meant. A
+condition is unknown if its result depends on that choice.
 """
 
 from __future__ import annotations
@@ -41,6 +45,11 @@ _SHORT_TEXT_MAX: Final = 1_024
 
 _LOOKUP_WORK: Final = 50
 _GLOB_PART_WORK: Final = 350
+
+_MIXED_CHARSETS: Final = (
+    "the message seems to mix UTF-8 with another character set, and the result depends on which "
+    "is meant; make its sender use only one"
+)
 
 _WILDCARD: Final = re.compile(r"(?<!\\)\*")
 
@@ -193,31 +202,60 @@ def _first_failed_condition(
     unknown = None
     for condition in conditions:
         try:
-            texts = view.select_values_as_text(condition.selector)
-            if not condition.matches_within(texts, view.cache.budget):
+            holds, texts = _evaluate(condition, view, is_exclusion=is_exclusion)
+            mixed = _view_to_compare(condition, view, texts, holds=holds)
+            if mixed and _evaluate(condition, mixed, is_exclusion=is_exclusion)[0] != holds:
+                unknown = f"cannot evaluate {condition.selector}: {_MIXED_CHARSETS}"
+            elif not holds:
                 return condition
         except UnreadableBodyError as error:
-            if _holds_for_a_readable_item(condition, view):
-                continue
-            if is_exclusion and not view.may_have_value(condition.selector):
-                return condition
             unknown = f"cannot evaluate {condition.selector}: {error}"
     if unknown is not None:
         raise UnreadableBodyError(unknown)
     return None
 
 
-def _holds_for_a_readable_item(condition: FilterCondition, view: MessageView) -> bool:
-    """Return whether one JSON value decides a condition, whatever the unreadable ones are."""
+def _evaluate(
+    condition: FilterCondition, view: MessageView, *, is_exclusion: bool
+) -> tuple[bool, Sequence[str]]:
+    """Return whether a condition holds, and the values that decide it. Raises UnreadableBodyError."""
+    try:
+        texts = view.select_values_as_text(condition.selector)
+        return condition.matches_within(texts, view.cache.budget), texts
+    except UnreadableBodyError:
+        if (items := _readable_items_if_matching(condition, view)) is not None:
+            return True, items
+        if is_exclusion and not view.may_have_value(condition.selector):
+            return False, ()
+        raise
+
+
+def _view_to_compare(
+    condition: FilterCondition, view: MessageView, texts: Sequence[str], *, holds: bool
+) -> MessageView | None:
+    """Return the message as mixed text, if a result for the values `texts` must also hold there."""
+    # A short word can be valid UTF-8 by chance, so a match stands if the sender named the character
+    # set, or if a whole value confirms it.
+    if holds and not (view.default_charset and condition.exact.isdisjoint(texts)):
+        return None
+    if condition.selector.name.isascii() and all(map(str.isascii, texts)):
+        return None
+    return view.as_mixed_text(condition.selector)
+
+
+def _readable_items_if_matching(
+    condition: FilterCondition, view: MessageView
+) -> Sequence[str] | None:
+    """Return the readable JSON values if one meets a condition, whatever the unreadable ones are."""
     if not condition.selector.reads_json:
-        return False
+        return None
     try:
         texts, _, has_container = view.select_readable_items(condition.selector)
         if has_container and ANY_VALUE in condition.globs:
-            return True
-        return condition.matches_within(texts, view.cache.budget)
+            return texts
+        return texts if condition.matches_within(texts, view.cache.budget) else None
     except UnreadableBodyError:
-        return False
+        return None
 
 
 def _texts_with_all_parts(

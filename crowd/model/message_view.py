@@ -22,13 +22,14 @@ from crowd.model import content_encoding, form_data
 from crowd.model.charset import (
     UTF8,
     decode_header_value,
+    decode_mixed_text,
     decode_text,
     find_codec,
     is_plain_ascii,
     is_utf8,
 )
 from crowd.model.content_encoding import DECODED_BYTES_MAX
-from crowd.model.decode_cache import MEMBER_BYTES, DecodeCache
+from crowd.model.decode_cache import MEMBER_BYTES, CacheNamespace, DecodeCache
 from crowd.model.form_data import Fields, ParsedForm, header_parameters
 from crowd.model.json_document import JsonDocument, SelectedTexts
 from crowd.model.json_source import (
@@ -84,6 +85,8 @@ class MessageView:
         "_bytes_max", "_raw_body", "cache", "default_charset", "headers", "producer", "route", "target",
     )  # fmt: skip
 
+    _decode_text = staticmethod(decode_text)
+
     def __init__(
         self, target: bytes, headers: Sequence[tuple[bytes, bytes]], body: bytes,
         route: str | Callable[[str, str], str] = "", producer: str = "",
@@ -120,6 +123,36 @@ class MessageView:
             self.target, self.headers, self._raw_body, self.route, self.producer, self._bytes_max,
             work_limit_for(len(self._raw_body), work_limit_us), default_charset,
         )  # fmt: skip
+
+    def as_mixed_text(self, selector: MessageFieldSelector) -> MessageView | None:
+        """Return a view that uses `decode_mixed_text`, within the current evaluation's budget.
+
+        The result is None if that cannot affect `selector`. Raises UnreadableBodyError.
+        """
+        if not self._uses_legacy_charset(selector):
+            return None
+        view = _MixedTextView(
+            self.target, self.headers, self._raw_body, bytes_max=self._bytes_max,
+            default_charset=self.default_charset,
+        )  # fmt: skip
+        view.cache = CacheNamespace(self.cache, "mixed ")
+        return view
+
+    def _uses_legacy_charset(self, selector: MessageFieldSelector) -> bool:
+        if selector.source == "query":
+            return not self.cache.get("query", self._parse_query).is_utf8
+        if not selector.reads_body:
+            return False
+        if self.is_form:
+            # JSON can be mislabelled as a form, which then cannot be parsed.
+            try:
+                return not self._form().is_utf8
+            except WorkLimitError:
+                raise
+            except UnreadableBodyError:
+                pass
+        body = self.body()
+        return self.transcoded_body() is not body and detect_encoding(body) == "utf-8"
 
     @property
     def may_be_expensive(self) -> bool:
@@ -368,7 +401,9 @@ class MessageView:
     def _parse_query(self) -> ParsedForm:
         query = self.target.partition(b"?")[2]
         try:
-            form = form_data.parse_urlencoded(query, default_charset=self.default_charset)
+            form = form_data.parse_urlencoded(
+                query, default_charset=self.default_charset, decode=self._decode_text
+            )
         except ValueError as error:
             raise UnreadableBodyError(f"the query cannot be read: {error}") from None
         self._add_fields_to_cache_size(form.text_fields, query)
@@ -378,11 +413,17 @@ class MessageView:
         content_type, budget = self._content_type(), self.cache.budget
         try:
             if content_type[:1] in b"mM":
-                form = form_data.parse_multipart(body, content_type, budget, self.default_charset)
+                form = form_data.parse_multipart(
+                    body, content_type, budget, self.default_charset, self._decode_text
+                )
             else:
                 charset = header_parameters(content_type).get(b"charset", b"")
                 form = form_data.parse_urlencoded(
-                    body.removeprefix(_UTF8_BOM), charset, budget, self.default_charset
+                    body.removeprefix(_UTF8_BOM),
+                    charset,
+                    budget,
+                    self.default_charset,
+                    self._decode_text,
                 )
         except ValueError as error:
             raise UnreadableBodyError(f"the form cannot be read: {error}") from None
@@ -391,7 +432,7 @@ class MessageView:
 
     def _decode_body(self, body: bytes, codec: str | None) -> str:
         try:
-            return decode_text(body, codec, self.cache.budget)
+            return self._decode_text(body, codec, self.cache.budget)
         except ValueError as error:
             raise UnreadableBodyError(f"the body {error}") from None
 
@@ -417,6 +458,12 @@ class MessageView:
     def _encode_field(self, text: str) -> bytes:
         self.cache.budget.charge(len(text))
         return text.strip().encode()
+
+
+class _MixedTextView(MessageView):
+    __slots__ = ()
+
+    _decode_text = staticmethod(decode_mixed_text)
 
 
 class MessageWithParseCache(Message, frozen=True, gc=False):

@@ -170,6 +170,11 @@ FILTERS = (
         test="tests/unit/model/test_work_budget.py::test_work_does_not_depend_on_what_is_cached",
     ),
     Mutation(
+        "filter ignores mixed character sets", "misread text decides no condition",
+        "crowd/model/message_filter.py", "if mixed and _evaluate(", "if False and _evaluate(",
+        test="tests/unit/model/test_mixed_charsets.py::test_only_a_condition_that_depends_on_the_charset_is_unknown",
+    ),
+    Mutation(
         "work limit: a run polls every consumer", "a long poll ends the run",
         "crowd/delivery/dispatcher.py", "if now_s > slice_ends_s + LONG_WORK_S:", "if False:",
         test=OF_WORK + "test_reactor_runs_between_expensive_evaluations_of_any_consumers",

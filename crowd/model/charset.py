@@ -240,7 +240,9 @@ def decode_text(data: bytes, codec: str | None = UTF8, budget: WorkBudget | None
         raise ValueError(f"is not valid in its declared charset ({codec})") from None
 
 
-def decode_mixed_text(data: bytes, codec: str | None, budget: WorkBudget | None = None) -> str:
+def decode_mixed_text(
+    data: bytes, codec: str | None = UTF8, budget: WorkBudget | None = None
+) -> str:
     """Like `decode_text`, but decode each word that is valid UTF-8 as UTF-8.
 
     A word can be valid by chance, so this only shows whether a result depends on the character set.

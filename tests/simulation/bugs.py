@@ -10,7 +10,9 @@ from crowd.model.errors import MessageProcessingError
 from tests.simulation.consumers import SimulatedSender
 
 PROFILE = "bugs"
-SCHEDULER_MODELS = frozenset({"RateLimitsKept", "BreakerIsCorrect", "RetriesBounded"})
+SCHEDULER_MODELS = frozenset(
+    {"RateLimitsKept", "BreakerIsCorrect", "RetriesBounded", "OutagesKeepOrder"}
+)
 
 UNENCODABLE_EVERY = 23
 SENDER_ERROR_SHARE = 0.02

@@ -113,6 +113,8 @@ class _LogErasurePass:
         if self._erase_all_below_index:
             self.next_index = first_index
         self.last_index = max(each.last_index for each in erasures)
+        self.first_request_index = min(each.last_index for each in erasures)
+        """The entry that requested the oldest of the erasures. No checkpoint may cover it yet."""
 
     def redact_entry(self, entry: Entry, ledger: Ledger) -> Entry | None:
         """Return a copy of a log entry with the data blanked that an operator asked to erase.
@@ -217,7 +219,7 @@ class LogEraser:
     def are_erasures_done_up_to_index(self, index: int) -> bool:
         """Return whether every erasure requested by entries up to `index` is complete."""
         log_pass = self._pass
-        is_done = log_pass is None or log_pass.last_index > index
+        is_done = log_pass is None or log_pass.first_request_index > index
         return is_done and all(each.last_index > index for each in self._queue)
 
     def enqueue(self, erasures: Sequence[ErasureTask]) -> None:

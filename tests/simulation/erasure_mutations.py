@@ -23,6 +23,12 @@ ERASED = (
         test="tests/unit/replica/test_erasure.py::test_checkpoint_does_not_cover_unfinished_erasure",
     ),
     Mutation(
+        "checkpoint between merged erasures", "a restart resumes every erasure of a pass",
+        "crowd/storage/erasure.py", "log_pass.first_request_index > index", "log_pass.last_index > index",
+        test="tests/unit/replica/test_erasure.py"
+        "::test_checkpoint_does_not_cover_an_erasure_that_shares_its_pass_with_a_later_one",
+    ),
+    Mutation(
         "checkpoint with unexplained tombstones",
         "no checkpoint is taken between a tombstone and its EraseMessages entry",
         "crowd/ledger/queries.py",

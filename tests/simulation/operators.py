@@ -286,7 +286,12 @@ class Operators:
         is_blocked = definition.on_dead == "hold" or ledger.dead_letters.stored_bytes(known.id) > (
             definition.dead.bytes_max // 2
         )
-        if action == "replay" and self._cluster.plan.profile in {"bugs", "filters", COMBINED}:
+        if action == "replay" and self._cluster.plan.profile in {
+            "bugs",
+            "filters",
+            "resends",
+            COMBINED,
+        }:
             action = "leave"  # an unreadable or unencodable message would fail again every time
         if action == "leave" and is_blocked:
             action = "purge"

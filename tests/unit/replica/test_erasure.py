@@ -181,6 +181,20 @@ def test_checkpoint_does_not_cover_unfinished_erasure():
     )
 
 
+def test_checkpoint_does_not_cover_an_erasure_that_shares_its_pass_with_a_later_one():
+    cluster = begin("a", size=1, checkpoint_growth=FREQUENT_CHECKPOINTS)
+    cluster.fill(3, SECRET)
+    engine, writes, indexes = cluster.engines["a"], [], []
+    engine.journal.overwrite_entry = lambda entry, done: writes.append(done)  # a stalled disk
+    for position in (1, 2, 3):
+        engine.try_propose(EraseMessages((position,)))
+        cluster.run(0.2)
+        indexes.append(engine.ledger.applied_index)
+    writes.pop()(True)
+    cluster.run(1)
+    assert [*map(engine.eraser.are_erasures_done_up_to_index, indexes)] == [True, False, False]
+
+
 def test_duplicate_proposals_are_erased_too():
     """A duplicate gets no position, but its bytes are still in the log."""
     cluster = begin()

@@ -228,8 +228,8 @@ class Housekeeper:
 def commands_to_end_replays(ledger: Ledger, *, is_disk_nearly_full: bool) -> list[RemoveConsumer]:
     """Return the commands that the leader should propose to remove replays.
 
-    A finished replay is kept while it has dead letters, because they are listed and redelivered
-    under its name. When the disk is nearly full, unfinished replays are dropped, so that
+    A finished replay is kept while it has dead letters or unconfirmed copies, because they are
+    reported and redelivered under its name. When the disk is nearly full, unfinished replays are dropped, so that
     the entries they retain do not cause producers to be rejected.
     """
     commands = []
@@ -256,5 +256,4 @@ def commands_to_end_replays(ledger: Ledger, *, is_disk_nearly_full: bool) -> lis
 
 def _replay_has_dead_letters(ledger: Ledger, replay: Consumer) -> bool:
     stored = ledger.dead_letters.consumer_counters(replay.id).queued_message_count
-    stored -= ledger.dead_letters.redirects(replay.id).unconfirmed_count  # they outlive the replay
     return stored > 0 or bool(ledger.dead_letters.dead_letters_to_redeliver(replay.id, 0, 1))

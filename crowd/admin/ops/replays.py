@@ -464,6 +464,7 @@ class ReplayAdmin:
             "messages": messages,
             "left": replay.backlog,
             "dead": self.engine.ledger.dead_letters.counts_by_state(replay.id)["dead"],
+            "unconfirmed": self.engine.ledger.dead_letters.redirects(replay.id).unconfirmed_count,
             "rate": replay.settings.rate,
             "routes": replay.settings.routes,
             "text": replay.settings.replay.text,

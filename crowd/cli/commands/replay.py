@@ -220,8 +220,9 @@ def watch_replay_progress(endpoints: Sequence[AdminEndpoint], name: str, count: 
         now_s = time.monotonic()
         if replay is not None:
             seen_s = now_s
-            if replay["state"] == "done" and replay["dead"]:
-                return _report_replay_result(name, dead_letters=replay["dead"])
+            copies = replay.get("unconfirmed", 0)
+            if replay["state"] == "done" and (replay["dead"] or copies):
+                return _report_replay_result(name, dead_letters=replay["dead"], unconfirmed=copies)
             # A line that stays in the output must not make a short replay look as if it sent nothing.
             has_progress = replay["left"] < replay["messages"]
             if can_overwrite:
@@ -242,7 +243,7 @@ def _find_replay(replays: Sequence[JsonObject], name: str) -> JsonObject | None:
 
 
 def _report_replay_result(
-    name: str, *, pending: int = 0, dead_letters: int = 0, excluded: int = 0
+    name: str, *, pending: int = 0, dead_letters: int = 0, excluded: int = 0, unconfirmed: int = 0
 ) -> ExitStatus:
     """Print how a replay ended; return the exit status."""
     if can_redraw(sys.stderr):
@@ -254,6 +255,11 @@ def _report_replay_result(
         print_line(f"{name} finished with {count}; see `crowd dlq list --consumer {name}`")
     else:
         print_line(f"{name} {_format_finished(excluded)}")
+    if unconfirmed:
+        print_error(
+            f"warning: only a redirect suggests that the consumer processed {format_count(unconfirmed, 'message')}. "
+            f"Check the locations of {name} in `crowd status`, then replay or purge the copies"
+        )
     return 1 if pending or dead_letters else 0
 
 
@@ -267,6 +273,8 @@ def format_progress(replay: JsonObject) -> str:
     line = f"{done:,} of {replay['messages']:,}"
     if replay.get("text") is not None:
         line += " searched"
+    if copies := replay.get("unconfirmed"):
+        line += f", {copies:,} unconfirmed"
     if replay["state"] == "paused":
         return f"{line}, paused"
     if replay["troubles"]:

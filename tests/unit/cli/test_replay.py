@@ -113,6 +113,12 @@ def test_undelivered_messages_are_reported(node, capsys, last, expected):
     assert expected in "".join(capsys.readouterr())
 
 
+def test_unconfirmed_deliveries_are_reported(node, capsys):
+    node.responses += [listing(RUNNING_REPLAY | {"left": 0, "state": "done", "unconfirmed": 3})] * 2
+    assert main(["replay", "crm", "--yes"]) == 0
+    assert "3 messages" in capsys.readouterr().err
+
+
 def test_ctrl_c_reports_that_the_replay_is_still_running(node, capsys, monkeypatch):
     def interrupt(_):
         raise KeyboardInterrupt

@@ -13,6 +13,7 @@ from crowd.model.command import (
 )
 from crowd.replica.housekeeper import commands_to_end_replays
 from tests.unit.ledger.history import History, consumer, route
+from tests.unit.ledger.test_unconfirmed import redirected
 
 CRM = consumer("crm", from_="beginning")
 
@@ -43,6 +44,13 @@ def test_replay_is_removed_when_no_messages_or_letters_remain(history):
     assert commands_to_end_replays(ledger, is_disk_nearly_full=False) == [
         RemoveConsumer(3, "refuse")
     ]
+
+
+def test_replay_is_kept_while_it_has_unconfirmed_copies(history):
+    history.settle(3, (1, 2))
+    history.create_dead_letters(3, redirected(3, "/welcome"))
+    assert history.ledger.dead_letters.redirects(3).unconfirmed_count == 1
+    assert commands_to_end_replays(history.ledger, is_disk_nearly_full=False) == []
 
 
 def test_replay_is_kept_while_other_consumers_letters_are_replayed_to_it(history):

@@ -35,7 +35,7 @@ _WORDS: Final = re.compile(r"(?:[^\W\d_]{1,20}|[A-Za-z][0-9])(?:[-_.][^\W\d_]{1,
 
 _RANDOM_CASE: Final = re.compile(r"[a-z][A-Z]{2}|[A-Z]{2}[a-z][A-Z]|(?:[A-Z][a-z]){3}[A-Z]")
 _CREDENTIAL: Final = re.compile(CREDENTIAL_PARAMETER_PATTERN, re.IGNORECASE)
-_PATTERN: Final = re.compile(r"(https?://[^/?#@\s]+)?/(?!/)[^#;\s]*")
+_PATTERN: Final = re.compile(r"(https?://[^/?#@\s]+)?/(?!/)[^;\s]*")
 _LABEL_IN_DETAIL: Final = re.compile(r"redirect to ([!-~]+?)(?:: |$)")
 
 
@@ -48,16 +48,17 @@ class Location(NamedTuple):
     origin: str
     segments: tuple[str, ...]
     parameters: tuple[tuple[str, str], ...]
+    fragment: str
 
     @classmethod
     def from_url(cls, url: SplitResult) -> Location:
-        """Drop the user, the fragment and path parameters such as ``;jsessionid=``."""
+        """Drop the user, and path parameters such as ``;jsessionid=``."""
         host = (url.hostname or "").removesuffix(".")
         origin = host and f"{url.scheme}://{f'[{host}]' if ':' in host else host}"
         segments = (unquote(each.partition(";")[0]) for each in url.path.split("/")[1:] or [""])
         pairs = (each.partition("=") for each in url.query.split("&") if each)
         parameters = {(unquote_plus(name), unquote_plus(value)) for name, _, value in pairs}
-        return cls(origin, tuple(segments), tuple(sorted(parameters)))
+        return cls(origin, tuple(segments), tuple(sorted(parameters)), unquote(url.fragment))
 
 
 def parse_pattern(text: str) -> Location:
@@ -73,17 +74,19 @@ def parse_pattern(text: str) -> Location:
 
 
 def matches(pattern: Location, location: Location) -> bool:
-    """Return whether `location` has the pattern's origin, path and parameters, and no others."""
+    """Return whether `location` has the pattern's origin, path, parameters and fragment."""
     wanted, found = pattern.segments, location.segments
     if wanted[-1] == "**" and len(found) >= len(wanted):
         wanted, found = wanted[:-1], found[: len(wanted) - 1]
     if len(wanted) != len(found) or not _matches_text(pattern.origin, location.origin):
         return False
-    # A parameter named `*` allows any others, and requires none.
+    # A parameter named `*` allows any others and any fragment, and requires none.
     required = [each for each in pattern.parameters if each[0] != "*"]
     allows_others = len(required) < len(pattern.parameters)
+    allows_fragment = allows_others and not pattern.fragment
     return (
-        all(map(_matches_text, wanted, found))
+        (allows_fragment or _matches_text(pattern.fragment, location.fragment))
+        and all(map(_matches_text, wanted, found))
         and all(
             any(_matches_parameter(one, each) for each in location.parameters) for one in required
         )
@@ -118,6 +121,8 @@ def label_of(location: Location, secrets: Collection[str] = ()) -> str:
         return quote(text) if is_plain or not text else "*"
 
     def mask_value(text: str) -> str:
+        if text in {"0", "1"}:  # a flag, as in ?success=0
+            return text
         # A front controller names the page in a value, as in ?route=checkout/success. Other text
         # with slashes, such as Base64, is masked completely.
         parts = text.split("/")
@@ -131,7 +136,9 @@ def label_of(location: Location, secrets: Collection[str] = ()) -> str:
 
     query = "&".join(sorted({mask_parameter(*each) for each in location.parameters}))
     path = "/".join(map(mask, location.segments))
-    return f"{quote(location.origin, safe=':/[]')}/{path}{query and '?'}{query}"[:LENGTH_MAX]
+    fragment = location.fragment and f"#{mask_value(location.fragment)}"
+    origin = quote(location.origin, safe=":/[]")
+    return f"{origin}/{path}{query and '?'}{query}{fragment}"[:LENGTH_MAX]
 
 
 def format_detail(label: str, text: str) -> str:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import re
 from enum import Enum, auto
+from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
 
@@ -44,6 +45,9 @@ ERROR_WORDS: Final = (
 /500.html, is also an error page; /orders/500 is not.
 """
 
+FORM_WORDS: Final = ("new", "edit", "create", "fail*", "invalid")
+"""Words that identify a form that is shown again, as in /orders/new."""
+
 URL_LENGTH_MAX: Final = 200
 """Maximum displayed length of a redirect target."""
 
@@ -60,6 +64,7 @@ def _compile_word_pattern(words: Sequence[str]) -> re.Pattern[str]:
 
 _LOGIN: Final = _compile_word_pattern(LOGIN_WORDS)
 _ERROR: Final = _compile_word_pattern(ERROR_WORDS)
+_DOUBTFUL: Final = _compile_word_pattern((*LOGIN_WORDS, *ERROR_WORDS, *FORM_WORDS))
 
 
 class RedirectMeaning(Enum):
@@ -141,14 +146,7 @@ class RedirectClassifier:
         spellings = [Location.from_url(url)] if url.scheme in _PORTS and host else []
         if same_host and not _is_https_upgrade(url, same_host):
             spellings.append(spellings[0]._replace(origin=""))
-        listed = next(
-            (
-                meaning
-                for pattern, meaning in self._patterns
-                if any(matches(pattern, each) for each in spellings)
-            ),
-            None,
-        )
+        listed = self._listed_meaning(spellings)
         meaning, reason = self._without_guess(status, listed, message) or _guess(
             url, same_host, message
         )
@@ -159,6 +157,16 @@ class RedirectClassifier:
         )
         return Redirect(meaning, _url_without_credentials_or_query(url), label, reason)
 
+    def _listed_meaning(self, spellings: Sequence[Location]) -> RedirectMeaning | None:
+        for pattern, meaning in self._patterns:
+            if any(matches(pattern, each) for each in spellings):
+                # /orders/* is meant for /orders/1042, but also matches /orders/new.
+                is_doubtful = _doubtful_words(spellings[0]) - _doubtful_words(pattern)
+                if is_doubtful and meaning is RedirectMeaning.SUCCESS:
+                    return RedirectMeaning.PROBABLE_SUCCESS
+                return meaning
+        return None
+
     def _without_guess(
         self, status: int, listed: RedirectMeaning | None, message: Message | None
     ) -> tuple[RedirectMeaning, str] | None:
@@ -168,7 +176,7 @@ class RedirectClassifier:
             return listed, "its location is in `on_redirect.failure`"
         if message is None:  # one location cannot confirm several messages
             return None
-        if listed is RedirectMeaning.SUCCESS:
+        if listed is not None:
             return listed, ""
         if self._guesses:
             return None
@@ -197,6 +205,14 @@ def _resolve(
     except ValueError:
         raise _NoLocationError("its Location is not a valid URL") from None
     return url
+
+
+def _doubtful_words(location: Location) -> set[str]:
+    """Return the segments, names and values that consist of a login, error or form word."""
+    parts = (*location.segments, *chain(*location.parameters), location.fragment)
+    return {
+        each for each in parts if len(each) <= URL_LENGTH_MAX and _DOUBTFUL.fullmatch(each.lower())
+    }
 
 
 def _guess(

@@ -26,7 +26,9 @@ def location(text):
 @pytest.mark.parametrize(
     ("pattern", "matching", "others"),
     [
-        ("/thanks", ["/thanks", "/th%61nks#top", "/thanks;jsessionid=1"], ["/thanks/", "/Thanks", "/thanks?error"]),
+        ("/thanks", ["/thanks", "/th%61nks#", "/thanks;jsessionid=1"], ["/thanks/", "/Thanks", "/thanks?error", "/thanks#error"]),
+        ("/post#comment-*", ["/post#comment-12"], ["/post", "/post#error"]),
+        ("/post?*", ["/post#top"], ["/other#top"]),
         ("/", ["/", ""], ["/a", "/?error=1"]),
         ("/orders/*", ["/orders/17"], ["/orders/", "/orders", "/orders/17/failed"]),
         ("/orders/**", ["/orders/17/done", "/orders/"], ["/orders", "/login"]),
@@ -47,7 +49,7 @@ def test_pattern_matches_only_what_it_names(pattern, matching, others):
 
 @pytest.mark.parametrize(
     "text",
-    ["", "thanks", "//host/a", "ftp://a/b", "https://a", "https://u:p@a/", "/a#b", "/**/a", "/a b", "/\x1b", "/" + "a" * 200],
+    ["", "thanks", "//host/a", "ftp://a/b", "https://a", "https://u:p@a/", "/a;b", "/**/a", "/a b", "/\x1b", "/" + "a" * 200],
 )  # fmt: skip
 def test_invalid_pattern_is_rejected(text):
     with pytest.raises(ValueError):  # noqa: PT011  the option's type supplies the text
@@ -66,7 +68,8 @@ def test_invalid_pattern_is_rejected(text):
         ("/index.php?route=checkout%2Fcart", "/index.php?route=checkout/cart"),
         ("/?page=/orders/17/done", "/?page=/orders/*/done"),
         ("/?a=ab/Qx9Zk3&b=x/hush&c=ada@example.org/x&token=a/b", "/?a=*&b=*&c=*&token=*"),
-        ("https://me:secret@pay.example/c#x", "https://pay.example/c"),
+        ("https://me:secret@pay.example/c#x", "https://pay.example/c#x"),
+        ("/done?success=0&n=12#access_token=abc", "/done?n=*&success=0#*"),
         ("/hush/%1b[2J/'$(x)'/<b>", "/*/*/*/*"),
     ],
 )  # fmt: skip

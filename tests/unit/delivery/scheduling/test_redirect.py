@@ -225,7 +225,7 @@ RULES = RedirectRules(
 @pytest.mark.parametrize(
     ("location", "meaning"),
     [
-        (b"/orders/17", "SUCCESS"), (b"https://shop.example/orders/error", "SUCCESS"),
+        (b"/orders/17", "SUCCESS"), (b"https://shop.example/orders/a", "SUCCESS"),
         (b"/login?registered", "SUCCESS"), (b"https://pay.example/c/1", "SUCCESS"), (b"/cart", "SUCCESS"),
         (b"/login?next=/order", "FAILURE"), (b"/cart?error", "FAILURE"), (b"/orders/new", "FAILURE"),
         (b"/thanks", "UNLISTED"), (b"/signin", "UNLISTED"), (b"/maintenance", "UNLISTED"),
@@ -277,3 +277,21 @@ def test_any_location_yields_a_short_printable_url(locations, host, status):
     leads_to, _ = classify_redirect(status, locations, API, b"/x", asked)
     assert len(leads_to) <= URL_LENGTH_MAX
     assert all("!" <= character <= "~" for character in leads_to)
+
+
+@pytest.mark.parametrize(
+    ("location", "meaning"),
+    [
+        (b"/orders/1042", "SUCCESS"),
+        (b"/orders/new-york", "SUCCESS"),
+        (b"/orders/edit", "SUCCESS"),
+        (b"/login?registered", "SUCCESS"),
+        (b"/orders/new", "PROBABLE_SUCCESS"),
+        (b"/login?error=1", "PROBABLE_SUCCESS"),
+        (b"/login?status=Failed", "PROBABLE_SUCCESS"),
+        (b"/orders/1042#error", "UNLISTED"),
+    ],
+)
+def test_wildcard_does_not_confirm_a_word_that_suggests_failure(location, meaning):
+    rules = RedirectClassifier(RedirectRules(success=("/orders/*", "/orders/edit", "/login?*")))
+    assert rules.classify(303, [location], API, b"/order", message()).meaning.name == meaning

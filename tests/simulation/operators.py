@@ -122,6 +122,7 @@ class Operators:
 
     def _redefine(self, process, name, change):
         ledger = process.engine.ledger
+        name = ledger.consumers[ledger.consumer_id(name)].replay_of or name  # as the API requires
         self.define(process, change(ledger.consumers[ledger.consumer_id(name)].definition))
 
     def _order(self, process, name, fault, rng):

@@ -132,8 +132,6 @@ class Operators:
         self._redefine(process, name, lambda known: consumer_settings.with_new_limits(known, rng))
 
     def _filter(self, process, name, fault, rng):
-        ledger = process.engine.ledger
-        name = ledger.consumers[ledger.consumer_id(name)].replay_of or name
         self._redefine(process, name, lambda known: filters.with_new_filter(known, rng))
 
     def _target(self, process, name, fault, rng):

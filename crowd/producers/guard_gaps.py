@@ -13,6 +13,7 @@ from werkzeug.exceptions import HTTPException
 
 from crowd.model.request_path import BadPathError
 from crowd.model.route_pattern import parse_route_pattern
+from crowd.producers.route_matcher import OTHER_METHOD
 from crowd.producers.route_table import OPTIONS_SUFFIX, USUAL_METHODS
 
 if TYPE_CHECKING:
@@ -22,8 +23,6 @@ if TYPE_CHECKING:
 
 OTHER_METHODS: Final = "*"
 """Stands for the methods that no route names."""
-
-_OTHER_METHOD: Final = b"X-OTHER"
 
 
 def open_methods(matcher: RouteMatcher, route: str) -> dict[str, str]:
@@ -49,7 +48,7 @@ def open_routes_within(matcher: RouteMatcher, route: str, others: Iterable[str])
 def _open_methods_of_path(matcher: RouteMatcher, route: str, path: str) -> dict[str, str]:
     found = {}
     for name in (*USUAL_METHODS, OTHER_METHODS):
-        method = _OTHER_METHOD if name == OTHER_METHODS else name.encode()
+        method = OTHER_METHOD if name == OTHER_METHODS else name.encode()
         try:
             match = matcher.match(method, quote(path).encode())
         except (BadPathError, HTTPException):

@@ -21,6 +21,7 @@ With ``/leads``, which stores POST, beside a catch-all ``/<path:rest>``:
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from werkzeug.exceptions import HTTPException, MethodNotAllowed
@@ -46,6 +47,12 @@ if TYPE_CHECKING:
 
 _UNGUARDED: Final = RouteGuards()
 
+OTHER_METHOD: Final = b"X-OTHER"
+"""Stands for the methods that no route names."""
+
+_CACHED_PATHS_MAX: Final = 256
+"""Holds the busy paths, in a few MiB at worst."""
+
 
 class RouteMatch(NamedTuple):
     """A request's Klein endpoint, its route, and the other routes whose ``allow_from`` applies."""
@@ -70,6 +77,14 @@ class RouteMatcher:
             for each in endpoints
             if most_specific is None or each.pattern.specificity <= most_specific
         }
+        named = frozenset({OTHER_METHOD}.union(*(each.methods or () for each in endpoints)))
+        self.overridable: dict[str, set[bytes]] = {}
+        """By endpoint: the methods that may have more guards than POST on some of its paths."""
+        for each in endpoints:
+            for rival in guarded if each.allows(b"POST") else ():
+                if self._may_add_guards(each, rival):
+                    self.overridable.setdefault(each.name, set()).update(rival.methods or named)
+        self._probe_cached = lru_cache(_CACHED_PATHS_MAX)(self._probe_overrides)
 
     def match(self, method: bytes, target: bytes) -> RouteMatch:
         """Choose a request's route. Raises BadPathError, or Werkzeug's 404 or 405 exception."""
@@ -100,10 +115,41 @@ class RouteMatcher:
         except HTTPException:
             return
         applied = self.guards_of(actual.endpoint).checks
-        if any(each not in applied for each in self.guards_of(requested.endpoint).checks):
+        skipped = {requested.route, *requested.restricted_by} - {
+            actual.route,
+            *actual.restricted_by,
+        }
+        if any(map(self.has_allowlist, skipped)) or any(
+            each not in applied for each in self.guards_of(requested.endpoint).checks
+        ):
             raise BadPathError(
                 "The request overrides its method with one that has other checks; send that method itself"
             )
+
+    def has_guarded_override(self, endpoint: str, target: bytes) -> bool:
+        """Return whether `check_method_override` rejects any method for a POST to `endpoint`."""
+        return endpoint in self.overridable and self._probe_cached(
+            endpoint, target.partition(b"?")[0]
+        )
+
+    def _probe_overrides(self, endpoint: str, path: bytes) -> bool:
+        try:
+            for method in self.overridable[endpoint]:
+                self.check_method_override(b"POST", path, method)
+        except BadPathError:
+            return True
+        return False
+
+    def _may_add_guards(self, posted: Endpoint, rival: Endpoint) -> bool:
+        """Return False if no override can lead from `posted` to a further guard of `rival`."""
+        if rival.methods == frozenset({b"POST"}) or rival.route == posted.route:
+            return False
+        if rival.allows(b"POST") and rival.pattern.specificity < posted.pattern.specificity:
+            return False  # its guards apply to the POST itself
+        applied = self.guards_of(posted.name).checks
+        return self.has_allowlist(rival.route) or any(
+            each not in applied for each in self.guards_of(rival.name).checks
+        )
 
     def _choose(self, raw_method: bytes, path: bytes) -> RouteMatch:
         method, readings = raw_method.upper(), path_readings(path)

@@ -5,9 +5,8 @@ If host names are configured, other hosts are rejected (RFC 9110, 15.5.20) to pr
 
 from __future__ import annotations
 
-import re
-from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import unquote_to_bytes
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -23,8 +22,10 @@ from crowd.http.server.problems import (
     reply_for_exception,
 )
 from crowd.http.server.trusted_proxies import identify_client
+from crowd.model.content_encoding import coding_of
 from crowd.model.request_path import BadPathError
 from crowd.producers.admission.rate_limit import ipv4_or_ipv6_64_prefix
+from crowd.producers.method_override import BodyOverrideScanner, overrides_in_head
 from crowd.producers.replies import DEFAULT_REPLIES, is_browser_navigation
 from crowd.producers.route_matcher import RouteMatcher
 from crowd.producers.route_table import endpoints_of
@@ -40,13 +41,6 @@ if TYPE_CHECKING:
     from crowd.http.server.response import Reply
     from crowd.producers.replies import ConfiguredProducerReplies
     from crowd.producers.route_admission import AdmissionChecksByRoute
-
-_METHOD_PARAMETER: Final = re.compile(rb"(?i)(?:\A|[&;])[ +]*[_.]method(?:\[\d*\])?=([^&;]*)")
-"""The parameter with which Rails, Laravel, Express and WordPress let a request name its method."""
-
-_METHOD_NAME: Final = re.compile(rb"[A-Za-z-]+")
-_OVERRIDES_MAX: Final = 4
-"""Limits the routing work for one request. Clients name one method."""
 
 
 class KleinRouter:
@@ -71,7 +65,7 @@ class KleinRouter:
         streamed_routes: Collection[str] = (),
     ) -> None:  # fmt: skip
         self._streamed = frozenset(streamed_routes)
-        self.streams_body: Callable[[bytes, bytes], bool] | None = (
+        self.streams_body: Callable[[bytes, bytes, ParsedRequestHeaders], bool] | None = (
             self._should_stream_body if streamed_routes else None
         )
         self._hosts = frozenset(hosts)
@@ -146,11 +140,51 @@ class KleinRouter:
         """Return the path of the route that matches a request, or "" if there is none."""
         return self.matcher.route_of(method, target)
 
-    def _should_stream_body(self, method: bytes, target: bytes) -> bool:
+    def _should_stream_body(
+        self, method: bytes, target: bytes, fields: ParsedRequestHeaders
+    ) -> bool:
         try:
-            return self._match(method, target).endpoint in self._streamed
+            endpoint = self._match(method, target).endpoint
         except (BadPathError, HTTPException):
             return False
+        # A compressed body can be searched only once it is complete.
+        return endpoint in self._streamed and not (
+            self._override_scanner(endpoint, method, target, fields) and coding_of(fields.forwarded)
+        )
+
+    def _override_scanner(
+        self, endpoint: str, method: bytes, target: bytes, fields: ParsedRequestHeaders
+    ) -> BodyOverrideScanner | None:
+        """Return a scanner if a request's body could name a method that has further guards."""
+        if method.upper() != b"POST" or not self.matcher.has_guarded_override(endpoint, target):
+            return None
+        checks = self._admissions.by_route.get(endpoint) if self._admissions else None
+        is_split = bool(checks and checks.body_check.bulk_selector)
+        scanner = BodyOverrideScanner(fields.forwarded, is_split=is_split)
+        return scanner if scanner.may_have_fields else None
+
+    def _check_body_overrides(self, request: Request) -> None:
+        """Check a complete body now, or a streamed one as it arrives. Raises BadPathError."""
+        scanner = self._override_scanner(
+            request.endpoint, request.method, request.uri, request.fields
+        )
+        if scanner is None:
+            return
+        if request.body:
+            for method in scanner.scan_body(request.body):
+                self.matcher.check_method_override(request.method, request.uri, method)
+        elif (streamed := request.connection.streamed_body) is not None:
+            streamed.check_chunk = partial(self._check_chunk_overrides, scanner, request.uri)
+
+    def _check_chunk_overrides(
+        self, scanner: BodyOverrideScanner, target: bytes, chunk: bytes
+    ) -> Reply | None:
+        try:
+            for method in scanner.scan_chunk(chunk):
+                self.matcher.check_method_override(b"POST", target, method)
+        except BadPathError as error:
+            return _error_reply(error)
+        return None
 
     def _passes_other_guards(self, request: Request, routes: Sequence[str]) -> bool:
         """Apply the ``allow_from`` of `routes`, and the guards of a method that the request names.
@@ -158,7 +192,7 @@ class KleinRouter:
         Responds 403 and returns False, or raises BadPathError.
         """
         if request.fields.method_overrides or b"?" in request.uri:
-            for method in _method_overrides(request):
+            for method in overrides_in_head(request.fields.method_overrides, request.uri):
                 self.matcher.check_method_override(request.method, request.uri, method)
         admissions = self._admissions
         assert admissions is not None
@@ -170,6 +204,8 @@ class KleinRouter:
                 request.endpoint = route
                 self._send_error_reply(request, admissions.rejection_reply(rejection))
                 return False
+        if request.endpoint in self.matcher.overridable:
+            self._check_body_overrides(request)
         return True
 
     def _check_before_body(
@@ -213,15 +249,6 @@ class KleinRouter:
         adapt_error = self.adapt_error
         head = request.method, request.uri, request.fields.forwarded
         request.reply(*((reply, ()) if adapt_error is None else adapt_error(*head, reply)))
-
-
-def _method_overrides(request: Request) -> set[bytes]:
-    query = unquote_to_bytes(request.uri.partition(b"?")[2])
-    values = (*request.fields.method_overrides, *_METHOD_PARAMETER.findall(query))
-    methods = set(_METHOD_NAME.findall(b",".join(values).upper()))
-    if len(methods) > _OVERRIDES_MAX:
-        raise BadPathError("The request overrides its method several times")
-    return methods
 
 
 def _error_reply(error: BaseException) -> Reply:

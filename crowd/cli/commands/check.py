@@ -282,6 +282,10 @@ def _route_summaries(configuration: Configuration) -> Iterator[str]:
             "a route's checks also cover other spellings of its path, such as /Path and /path.json, and "
             "allow_from covers every method; to exempt one, give it a route of its own"
         )
+        yield (
+            "where another method has more checks than POST, a compressed form or JSON body must be "
+            "gzip or deflate and fit max_body_size; to lift that, give the path one route for all methods"
+        )
 
 
 def _describe_gaps(gaps: JsonObject, route: str) -> Iterator[str]:
@@ -290,8 +294,6 @@ def _describe_gaps(gaps: JsonObject, route: str) -> Iterator[str]:
         methods = ", ".join(method for method, each in served_by.items() if each == other)
         how = "as proxied reads or handshakes" if other == route else f"through route {other}"
         yield f"{methods.replace('*', 'other methods')}, {how}"
-    if "POST" in served_by:
-        yield "every method, if your framework lets a form's _method field override POST"
     for other in gaps["open_routes"].get(route, ()):
         yield f"the paths of route {other}, which takes precedence"
 

@@ -81,8 +81,8 @@ class RequestRouter(Protocol):
     """Admission check on a request head, which may return a rejection. None if no route has one."""
     adapt_error: ErrorResponseAdapter | None
     """Adapter of error responses for browsers. None if no route needs one."""
-    streams_body: Callable[[bytes, bytes], bool] | None
-    """Whether the route for a method and target streams request bodies. None if no route does."""
+    streams_body: Callable[[bytes, bytes, ParsedRequestHeaders], bool] | None
+    """Whether to stream the body, given a method, target and headers. None if no route does."""
 
     def handle(self, request: Request) -> None: ...
 
@@ -366,7 +366,7 @@ class HTTPChannel(DirectWriteProtocol):
         Returns None, and does nothing, unless the request's route streams request bodies.
         """
         server = self._server
-        if server.streams_body is None or not server.streams_body(method, target):
+        if server.streams_body is None or not server.streams_body(method, target, fields):
             return None
         server.requests += 1
         # Keep-alive is decided when the body ends: there is none if the response has begun by then.

@@ -397,6 +397,9 @@ class RequestParser:
         the memory that the budget counts for it.
         """
         if self._streamed_body is not None:
+            check = self._streamed_body.check_chunk
+            if check is not None and (rejection := check(data)) is not None:
+                self._stop_llhttp(rejection)
             self._streamed_body.append(data)
             self.body_bytes += len(data)
             return

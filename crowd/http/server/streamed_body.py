@@ -6,7 +6,12 @@ there is buffered data and no sink, or while the sink has paused it.
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.http.server.response import Reply
 
 
 class StreamedBodyConnection(Protocol):
@@ -43,6 +48,8 @@ class StreamedRequestBody:
         self.length = length
         self.expects_continue = expects_continue
         """Whether the client is still waiting for 100 (Continue)."""
+        self.check_chunk: Callable[[bytes], Reply | None] | None = None
+        """Gets each chunk before it is appended. A response rejects the request."""
         self._channel = channel
         self._keep_alive = keep_alive
         self._sink: RequestBodySink | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import hashlib
 import posixpath
 import random
@@ -261,3 +262,78 @@ def test_no_spelling_reaches_a_guarded_path_unchecked(tmp_path, seed):
             assert shop == "b1" or re.search(r"/b1(?!/|;jsessionid=1/)", path), (path, shop)
             counts["selected"] += 1
     assert min(counts.values()) > 50, counts
+
+
+# --- Method overrides in a body -------------------------------------------------------------------
+
+KEYED_DELETE = 'methods = ["DELETE"]\n' + KEYED
+FORM = "Content-Type: application/x-www-form-urlencoded"
+MULTIPART = "Content-Type: multipart/form-data; boundary=b"
+PART = "--b\r\nContent-Disposition: form-data; name={}\r\n\r\n{}\r\n"
+
+
+def random_override(rng, method):
+    """Return a header, and a body in which some framework finds `method`."""
+
+    def escape(text, pattern):
+        return "".join(rng.choice([each, pattern.format(ord(each))]) for each in text)
+
+    padding, method = "x" * rng.randrange(300), rng.choice([method, method.lower()])
+    name = rng.choice(["_method", ".method", "  _method", "_method[]", "[_method]"])
+    field = "=".join(escape(each, "%{:02X}") for each in (name, method))
+    part_name = rng.choice([f'"{name}"', "_method", "'_method'", r'"_me\thod"'])
+    key = escape("_method", r"\u{:04x}")
+    return rng.choice([
+        (rng.choice([FORM, FORM.upper(), "A: b"]), f"_method=post&pay_method=delete&{padding}&{field}"),
+        (MULTIPART, PART.format("a", padding) + PART.format(part_name, method) + "--b--\r\n"),
+        ("Content-Type: application/ld+json", f'{{"a": "{padding}", "{key}" : "{method}"}}'),
+    ])  # fmt: skip
+
+
+@pytest.mark.parametrize("wider", [CATCH_ALL, stored("/<path:rest>")], ids=["proxied", "stored"])
+def test_no_body_reaches_a_guarded_method_unchecked(tmp_path, wider):
+    rng, server = random.Random(0), Server(tmp_path, KEYED_DELETE + wider)
+    for _ in range(300):
+        method, path = rng.choice(["DELETE", "PATCH"]), rng.choice(["/leads", "/Leads.json", "/a"])
+        header, text = random_override(rng, method)
+        coding, body = rng.choice(
+            [("identity", text.encode()), ("gzip", gzip.compress(text.encode()))]
+        )
+        result = server.result_of(f"POST {path}", header, f"Content-Encoding: {coding}", body=body)
+        is_guarded = method == "DELETE" and path != "/a"
+        assert result in ({400} if is_guarded else {"proxied", "/<path:rest>"}), (path, text)
+
+
+def test_streamed_override_is_found_wherever_the_body_is_split(tmp_path):
+    rng = random.Random(0)
+    for method in ["DELETE", "PATCH"] * 30:
+        server = Server(tmp_path, KEYED_DELETE + CATCH_ALL)
+        header, text = random_override(rng, method)
+        client, step = server.send(header, length=50_000_000), rng.choice([1, 7, 100])
+        if server.upstream.connecting_to:
+            server.proxied_request()
+        for start in range(0, len(text), step):
+            client.send(text[start : start + step].encode())
+            server.reactor.advance(0)
+        assert client.pop_written()[9:12] == (b"400" if method == "DELETE" else b""), text
+
+
+@pytest.mark.parametrize(
+    ("header", "body"),
+    [("Content-Encoding: br", "x"), ("Content-Type: application/json; charset=utf-16", "x"),
+     (MULTIPART, "--b\r\n\r\nContent-ID: _method\r\n\r\nDELETE\r\n--b--"),
+     (FORM, "_method%00x=DELETE"),
+     (MULTIPART + "; boundary=c", "x"), (MULTIPART, PART.format("_me\r\nthod", "DELETE")),
+     (MULTIPART, PART.format("_method", "DELETE").replace("\r", "")), (FORM, "_method=" + "+" * 99)],
+)  # fmt: skip
+def test_unreadable_body_is_rejected_only_beside_a_guarded_method(tmp_path, header, body):
+    server = Server(tmp_path, KEYED_DELETE + CATCH_ALL)
+    assert server.result_of("POST /leads", header, body=body.encode()) == 400
+    assert server.result_of("POST /other", header, body=body.encode()) == "proxied"
+
+
+def test_override_does_not_pass_the_allow_from_of_a_wider_route(tmp_path):
+    server = Server(tmp_path, 'methods = ["POST"]\n' + proxied("/<path:rest>", INTERNAL))
+    assert server.result_of("POST /leads", OUTSIDER) == "/leads"
+    assert server.result_of("POST /leads?_method=DELETE", OUTSIDER) == 400
+    assert server.result_of("POST /leads", OUTSIDER, body=b"_method=DELETE") == 400

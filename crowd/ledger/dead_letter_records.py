@@ -29,6 +29,7 @@ from crowd.model.command import (
     ValidConsumerId,
     ValidPosition,
 )
+from crowd.model.redirect_location import LABELED_STATUSES
 from crowd.model.struct import Amount, Bytes32, CborStruct, Counted
 
 if TYPE_CHECKING:
@@ -76,7 +77,7 @@ class DeadLetterRecord(CborStruct, frozen=True):
     @property
     def is_unconfirmed(self) -> bool:
         """Whether it is the copy of a message whose delivery crowd inferred from a redirect."""
-        return self.reason == UNCONFIRMED_REASON and 300 <= self.status <= 399
+        return self.reason == UNCONFIRMED_REASON and self.status in LABELED_STATUSES
 
 
 class _EncodedDeadLetterRecords:

@@ -40,6 +40,7 @@ from crowd.ledger.ranges import RangeSet
 from crowd.ledger.redirect_index import RedirectIndex
 from crowd.ledger.snapshot_header import SnapshotFields, decode_ranges, require_consistent_snapshot
 from crowd.model.message import ConsumerId, Position
+from crowd.model.redirect_location import LABELED_STATUSES
 from crowd.model.tombstone import is_tombstone
 
 if TYPE_CHECKING:
@@ -552,7 +553,7 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
                 sum(record.number in numbers for numbers in table.numbers_by_state.values()) == 1,
                 part="dead-letter states",
             )
-            if 300 <= record.status <= 399:
+            if record.status in LABELED_STATUSES:
                 table.restore_redirect(record)
         for table in self._by_consumer.values():
             count = sum(numbers.value_count() for numbers in table.numbers_by_state.values())

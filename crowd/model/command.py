@@ -102,7 +102,7 @@ UNCONFIRMED_SINCE: Final = 5
 """The format from which a deleted unconfirmed message counts as delivered instead of purged."""
 
 UNCONFIRMED_REASON: Final = "operator"
-"""With a 3xx status, the reason that marks an unconfirmed delivery (`crowd.ledger.dead_letters`).
+"""With 200 or a 3xx, the reason that marks an unconfirmed delivery (`crowd.ledger.dead_letters`).
 Every release reads it, and none up to 0.4.0 wrote it.
 """
 

@@ -28,7 +28,10 @@ LENGTH_MAX: Final = 200
 """Maximum length of a label or a pattern."""
 
 NO_LOCATION: Final = "none"
-"""The label of a redirect without exactly one valid HTTP location."""
+"""The label of a response without exactly one valid HTTP location."""
+
+LABELED_STATUSES: Final = frozenset({200, *range(300, 400)})
+"""Statuses that can have a label: redirects, and a page where a redirect was expected."""
 
 _WORDS: Final = re.compile(r"(?:[^\W\d_]{1,20}|[A-Za-z][0-9])(?:[-_.][^\W\d_]{1,20}){0,5}")
 """Text that is probably part of a page's name, such as ``session-expired.html`` or ``v2``."""
@@ -148,5 +151,5 @@ def format_detail(label: str, text: str) -> str:
 
 def label_in_detail(status: int, detail: str) -> str:
     """Return the label in a dead letter's error text, or "" if it has none."""
-    found = _LABEL_IN_DETAIL.match(detail) if 300 <= status <= 399 else None
+    found = _LABEL_IN_DETAIL.match(detail) if status in LABELED_STATUSES else None
     return found[1] if found else ""

@@ -356,7 +356,7 @@ def _explain_final_outcome(
     """Explain how delivery of a message to a consumer ended; None if it is still pending."""
     if dead_letter is not None and dead_letter.state == "unconfirmed":
         number = dead_letter.number
-        why = f"{consumer_name} answered {dead_letter.status}, and crowd guessed from the redirect that it was delivered"
+        why = f"{consumer_name} answered {dead_letter.status}, and crowd only guessed that this means success"
         do = f"Run `crowd dlq show {number}` to see the location. If it means failure, run `crowd dlq replay {number}`"
         return WaitReason("delivered", why, do)
     if message_state == "delivered":

@@ -11,6 +11,7 @@ from crowd.cli.output import CommandOutput, print_output
 from crowd.cli.terminal import ExitStatus, SeverityColor, colorize
 from crowd.delivery.scheduling.outcome import DETAILS_WITHHELD
 from crowd.model.printable import escape_unprintable
+from crowd.model.redirect_location import NO_LOCATION
 from crowd.model.units import format_count
 
 if TYPE_CHECKING:
@@ -136,9 +137,9 @@ def format_redirects(consumer: JsonObject, prefix: str) -> list[str]:
         parts = [f"{each[state]:,} {state}" for state in ("unconfirmed", "dead") if each[state]]
         parts.append(f"since {format_time(each['since_us'])}")
         parts += [colorize("new", SeverityColor.WARNING)] if each["new"] else []
-        lines.append(
-            f"{prefix}redirected to {escape_unprintable(each['location'])}: {', '.join(parts)}"
-        )
+        location = escape_unprintable(each["location"])
+        hint = " (a response without a location)" if location == NO_LOCATION else ""
+        lines.append(f"{prefix}redirected to {location}{hint}: {', '.join(parts)}")
     if more := redirects["count"] - len(lines):
         hint = "`crowd dlq list --state unconfirmed` and `crowd dlq list` show all"
         count = format_count(more, "other location" if lines else "location")

@@ -54,6 +54,7 @@ URL_LENGTH_MAX: Final = 200
 _DONE: Final = frozenset({302, 303})
 _PORTS: Final = {"http": 80, "https": 443}
 _FORMS: Final = (b"application/x-www-form-urlencoded", b"multipart/form-data")
+_PAGES: Final = (b"text/html", b"application/xhtml+xml")
 _STATUS_PAGE: Final = re.compile(r"/[45]\d\d(\.[a-z]+)?")
 
 
@@ -124,7 +125,19 @@ class RedirectClassifier:
         listed += [(each, RedirectMeaning.SUCCESS) for each in rules.success]
         listed.sort(key=lambda each: each[0].count("*"))  # the most specific wins, then a failure
         self._patterns = [(parse_pattern(text), meaning) for text, meaning in listed]
-        self._guesses = not rules.success
+        self.has_success_patterns = bool(rules.success)
+
+    def classify_page(
+        self, status: int, headers: Sequence[tuple[bytes, bytes]], message: Message | None
+    ) -> Redirect | None:
+        """Return the meaning of a 2xx, if it is an HTML page in place of a form's redirect.
+
+        Django, Flask-WTF and Spring show an invalid or expired form again with 200.
+        """
+        if status != 200 or not self.has_success_patterns or message is None:
+            return None
+        is_page = _has_media_type(headers, _PAGES) and _has_media_type(message.headers, _FORMS)
+        return Redirect(RedirectMeaning.PROBABLE_SUCCESS) if is_page else None
 
     def classify(
         self, status: int, location_headers: Sequence[bytes], destination: HTTPAddress,
@@ -178,7 +191,7 @@ class RedirectClassifier:
             return None
         if listed is not None:
             return listed, ""
-        if self._guesses:
+        if not self.has_success_patterns:
             return None
         return RedirectMeaning.UNLISTED, "its location is not in `on_redirect.success`"
 
@@ -218,7 +231,7 @@ def _doubtful_words(location: Location) -> set[str]:
 def _guess(
     url: SplitResult, same_host: Sequence[_RequestedUrl], message: Message | None
 ) -> tuple[RedirectMeaning, str]:
-    is_form = message is not None and _is_form_post(message)
+    is_form = message is not None and _has_media_type(message.headers, _FORMS)
     if _LOGIN.search(unquote(url.path).lower()):
         meaning = RedirectMeaning.LOGIN_AFTER_FORM if is_form else RedirectMeaning.LOGIN
         return meaning, "the redirect leads to a login page"
@@ -250,9 +263,9 @@ def _is_https_upgrade(url: SplitResult, same_host: Sequence[_RequestedUrl]) -> b
     )
 
 
-def _is_form_post(message: Message) -> bool:
-    types = [value for name, value in message.headers if name.lower() == b"content-type"]
-    return any(value.strip().lower().startswith(_FORMS) for value in types)
+def _has_media_type(headers: Sequence[tuple[bytes, bytes]], wanted: tuple[bytes, ...]) -> bool:
+    types = [value for name, value in headers if name.lower() == b"content-type"]
+    return any(value.strip().lower().startswith(wanted) for value in types)
 
 
 def _has_same_path_and_query(location: SplitResult, target: str) -> bool:

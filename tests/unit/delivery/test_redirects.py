@@ -194,3 +194,11 @@ def test_message_stays_pending_and_is_not_repeated_if_it_cannot_be_kept(meaning)
     front.store(b"x")
     front.pass_s(30, step=0.1)
     assert (front.received, front.ledger.final_outcome(API, 1)) == ([b"x"], None)
+
+
+def test_form_that_is_shown_again_is_kept_unless_its_client_sees_the_page():
+    front = Front(lambda _: response(200, redirect=Redirect(RedirectMeaning.PROBABLE_SUCCESS)))
+    assert front.call(b"seen") == ("delivered", 200)
+    front.store(b"unseen")
+    front.pass_s(10, step=0.1)
+    assert (front.received, locations(front)) == ([b"seen", b"unseen"], {"none": 1})

@@ -295,3 +295,19 @@ def test_any_location_yields_a_short_printable_url(locations, host, status):
 def test_wildcard_does_not_confirm_a_word_that_suggests_failure(location, meaning):
     rules = RedirectClassifier(RedirectRules(success=("/orders/*", "/orders/edit", "/login?*")))
     assert rules.classify(303, [location], API, b"/order", message()).meaning.name == meaning
+
+
+@pytest.mark.parametrize(
+    ("success", "sent", "status", "received", "is_unconfirmed"),
+    [
+        (("/thanks",), FORM, 200, b"Text/HTML; charset=utf-8", True),
+        (("/thanks",), FORM, 200, b"application/json", False),
+        (("/thanks",), FORM, 201, b"text/html", False),
+        (("/thanks",), "application/json", 200, b"text/html", False),
+        ((), FORM, 200, b"text/html", False),
+    ],
+)
+def test_page_in_place_of_an_expected_redirect(success, sent, status, received, is_unconfirmed):
+    rules = RedirectClassifier(RedirectRules(success=success))
+    found = rules.classify_page(status, [(b"Content-Type", received)], message(Content_Type=sent))
+    assert (found is not None) == is_unconfirmed

@@ -128,6 +128,18 @@ def test_largest_batch_is_stored_as_single_events(nodes, name):
     assert {each for each in delivered_positions(nodes) if each > before} == {before + 1, last}
 
 
+@pytest.mark.parametrize(("headers", "refusal"), [({}, 413), (GZIP, 401)])
+def test_posthogs_documented_maximum_is_refused_as_a_whole(nodes, headers, refusal):
+    """The key is in the body, so a body that expands beyond the limit cannot authenticate."""
+    batch = POSTHOG_7._replace(
+        size=20_000_000, headers={"Content-Type": "application/json"} | headers
+    )
+    before = store_marker(nodes)
+    status, _, body = nodes.post("a", batch.body("too large"), batch.target, batch.headers)
+    assert (status, b"16,777,216" in body) == (refusal, True)
+    assert store_marker(nodes) == before + 1
+
+
 @pytest.mark.parametrize("name", sorted(BATCHES.keys() - {"snowplow"}))
 def test_wrong_key_is_rejected(nodes, name):
     batch = BATCHES[name]

@@ -177,6 +177,12 @@ def test_row_stores_the_providers_largest_request(row, large_nodes):
     )
 
 
+def test_githubs_documented_maximum_is_refused_with_the_limit(large_nodes):
+    status, _, body = send(large_nodes, delivery("github")._replace(size_bytes=25_000_000))
+    assert status == 413
+    assert b"16,777,216" in body
+
+
 def test_handshakes_are_answered(nodes):
     def get(name, query):
         response = requests.get(f"{nodes.nodes['a'].http}/hooks/{name}?{query}", timeout=60)

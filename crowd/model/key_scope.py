@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from uuid import UUID
 
 from crowd.model.header_classes import is_idempotency_key
-from crowd.model.message import KEY_SCOPE_HEADER
+from crowd.model.message import CLAIM_HEADER_PREFIX, KEY_SCOPE_HEADER
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -23,6 +23,15 @@ if TYPE_CHECKING:
 
 def has_idempotency_key(headers: Iterable[tuple[bytes, bytes]]) -> bool:
     return any(is_idempotency_key(name) for name, _ in headers)
+
+
+def key_owner(sender: str, headers: Iterable[tuple[bytes, bytes]]) -> str:
+    """Return whose key a request has: its user or producer, with the claims that its API receives.
+
+    One user can act for several tenants, which only a claim tells apart.
+    """
+    claims = sorted(each for each in headers if each[0].startswith(CLAIM_HEADER_PREFIX))
+    return sender + b"".join(b"\0%b=%b" % each for each in claims).decode("ascii")
 
 
 def key_scope_header(owner: str) -> tuple[bytes, bytes]:

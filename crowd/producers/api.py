@@ -38,6 +38,7 @@ from crowd.model.idempotency import (
     DuplicateOfStoredMessage,
     pack_idempotency_key,
 )
+from crowd.model.key_scope import key_owner
 from crowd.model.message import (
     EVENT_MARK,
     Message,
@@ -616,7 +617,7 @@ def _idempotency_key_namespace(
     A verified user replaces all of these, because tokens and cookies change between retries.
     """
     if admitted.user:
-        return admitted.user
+        return key_owner(admitted.user, admitted.headers)
     producer = admitted.producer_name
     if producer and not may_get_consumer_response:
         return producer

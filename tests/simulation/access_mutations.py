@@ -36,7 +36,7 @@ ACCESS = (
     ),
     Mutation(
         "access shares idempotency keys", "a duplicate never crosses users", API,
-        "    if admitted.user:\n        return admitted.user\n", "",
+        "    if admitted.user:\n        return key_owner(admitted.user, admitted.headers)\n", "",
         test=JWT_TESTS + "test_idempotency_key_belongs_to_the_user_not_the_token",
     ),
     Mutation(

@@ -21,7 +21,7 @@ from crowd.cli.terminal import ExitStatus, print_error
 from crowd.config.loader import load_with_defaults_and_warnings, node_selections
 from crowd.config.shared_file import NodeSelection
 from crowd.model.errors import CrowdError, UsageError
-from crowd.model.key_scope import has_idempotency_key, key_scope_header
+from crowd.model.key_scope import has_idempotency_key, key_owner, key_scope_header
 from crowd.model.message import (
     ISSUER_HEADER,
     PRODUCER_HEADER,
@@ -184,16 +184,16 @@ def _run_as_producer(
     jwt = next((each.jwt for each in configuration.policies if each.path == result.route), None)
     added: list[Header] = []
     replaced = producers_with_replaced_keys(kept_keys(configuration), result.route or "")
-    key_owner = producer if producer in replaced else ""
+    sender = producer if producer in replaced else ""
     if subject and jwt is not None:
-        key_owner = user_id(jwt.issuer, os.fsdecode(subject))
+        sender = user_id(jwt.issuer, os.fsdecode(subject))
         added += claim_headers(jwt)
         added += (ISSUER_HEADER, jwt.issuer.encode()), (SUBJECT_HEADER, subject)
         producer = producer or PRODUCER_NAME
     if producer:
         added.append((PRODUCER_HEADER, producer.encode()))
-    if key_owner and has_idempotency_key(request.headers):
-        added.append(key_scope_header(key_owner))
+    if sender and has_idempotency_key(request.headers):
+        added.append(key_scope_header(key_owner(sender, added)))
     messages = [
         each._replace(message=replace(each.message, headers=(*each.message.headers, *added)))
         for each in result.messages

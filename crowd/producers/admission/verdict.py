@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from crowd.model.key_scope import has_idempotency_key, key_scope_header
+from crowd.model.key_scope import has_idempotency_key, key_owner, key_scope_header
 from crowd.model.message import PRODUCER_HEADER
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ class AuthenticatedProducer(msgspec.Struct, frozen=True, gc=False):
             return self.headers
         headers = [*self.headers, (PRODUCER_HEADER, self.name.encode())]
         if (self.user or self.name in replaces_keys_of) and has_idempotency_key(headers):
-            headers.append(key_scope_header(self.user or self.name))
+            headers.append(key_scope_header(key_owner(self.user or self.name, headers)))
         return headers
 
 

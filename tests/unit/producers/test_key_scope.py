@@ -110,3 +110,16 @@ def test_derived_key_is_the_same_in_every_version():
     assert scoped_key(scope, b"order-1") == b"c0dd0682-34eb-492f-a8a0-8dcc1989ba44"
     assert scoped_key(scope, b'"order-1"') == b'"c0dd0682-34eb-492f-a8a0-8dcc1989ba44"'
     assert [scoped_key(scope, each) for each in (b"", b'""')] == [b"", b'""']
+
+
+@pytest.mark.parametrize("settings", ["", PASS_THROUGH])
+def test_one_users_keys_differ_between_tenants(tmp_path, settings):
+    node = Node(tmp_path, JWT + 'jwt.claim_to_headers.org = "Crowd-Claim-Org"\n' + settings)
+    first, other, retry = (
+        key_at_api(node, bearer(org=org, jti=str(number)), ORDER)
+        for number, org in enumerate("aba")
+    )
+    assert first == retry != other
+    if not settings:
+        first, other, retry = node.log.keys
+        assert first == retry != other

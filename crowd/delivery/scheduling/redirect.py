@@ -45,7 +45,7 @@ ERROR_WORDS: Final = (
 /500.html, is also an error page; /orders/500 is not.
 """
 
-FORM_WORDS: Final = ("new", "edit", "create", "fail*", "invalid")
+FORM_WORDS: Final = ("new", "edit", "create")
 """Words that identify a form that is shown again, as in /orders/new."""
 
 URL_LENGTH_MAX: Final = 200
@@ -65,7 +65,7 @@ def _compile_word_pattern(words: Sequence[str]) -> re.Pattern[str]:
 
 _LOGIN: Final = _compile_word_pattern(LOGIN_WORDS)
 _ERROR: Final = _compile_word_pattern(ERROR_WORDS)
-_DOUBTFUL: Final = _compile_word_pattern((*LOGIN_WORDS, *ERROR_WORDS, *FORM_WORDS))
+_DOUBTFUL: Final = _compile_word_pattern((*LOGIN_WORDS, *ERROR_WORDS, "fail*", "invalid"))
 
 
 class RedirectMeaning(Enum):
@@ -221,11 +221,17 @@ def _resolve(
 
 
 def _doubtful_words(location: Location) -> set[str]:
-    """Return the segments, names and values that consist of a login, error or form word."""
-    parts = (*location.segments, *chain(*location.parameters), location.fragment)
-    return {
-        each for each in parts if len(each) <= URL_LENGTH_MAX and _DOUBTFUL.fullmatch(each.lower())
-    }
+    """Return the words in a location that suggest a login page, an error page or a form."""
+    parts = [
+        each.lower()
+        for each in (*location.segments, *chain(*location.parameters), location.fragment)
+    ]
+    words = set(_DOUBTFUL.findall("/".join(parts)))
+    for part in parts:
+        name, dot, _ = part.partition(".")
+        if name in FORM_WORDS or (dot and _STATUS_PAGE.fullmatch(f"/{part}")):
+            words.add(name)
+    return words
 
 
 def _guess(

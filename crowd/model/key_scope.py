@@ -1,4 +1,8 @@
-"""Scoping of the ``Idempotency-Key`` that is sent to an API. No I/O.
+"""Parsing of ``Idempotency-Key``, and scoping of the key that is sent to an API. No I/O.
+
+draft-ietf-httpapi-idempotency-key-header defines the value as a quoted string (RFC 9651, section
+3.3.3). Most producers send arbitrary unquoted text, which is treated as the same key as its quoted
+form.
 
 An API tells its clients' keys apart by their credentials. Once crowd has removed those, two clients
 that both send ``order-1`` look like one client that retries: the API drops the second order, or
@@ -10,15 +14,30 @@ Invariant: the derivation never changes, because attempts by different versions 
 
 from __future__ import annotations
 
+import re
 from hashlib import sha256
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 from uuid import UUID
 
 from crowd.model.header_classes import is_idempotency_key
 from crowd.model.message import CLAIM_HEADER_PREFIX, KEY_SCOPE_HEADER
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
+
+_STRING: Final = re.compile(rb'"((?:[^"\\]|\\.)*+)"\Z', re.DOTALL)
+_ESCAPED: Final = re.compile(rb'\\(["\\])')
+
+
+def parse_idempotency_key(values: Sequence[bytes]) -> bytes:
+    """Return the idempotency key from the header values, or empty bytes if there is none.
+
+    `values` are the trimmed values of all Idempotency-Key headers. An empty value is not a key: all
+    requests of a producer that forgot to set it would be duplicates.
+    """
+    value = values[0] if len(values) == 1 else b", ".join(filter(None, dict.fromkeys(values)))
+    quoted = _STRING.match(value)
+    return value if quoted is None else _ESCAPED.sub(rb"\1", quoted[1])
 
 
 def has_idempotency_key(headers: Iterable[tuple[bytes, bytes]]) -> bool:

@@ -38,7 +38,7 @@ from crowd.model.idempotency import (
     DuplicateOfStoredMessage,
     pack_idempotency_key,
 )
-from crowd.model.key_scope import key_owner
+from crowd.model.key_scope import key_owner, parse_idempotency_key
 from crowd.model.message import (
     EVENT_MARK,
     Message,
@@ -62,7 +62,6 @@ from crowd.producers.idempotency import (
     idempotency_sender_hash,
     pack_event_id_digests,
     pack_key_and_request_digests,
-    parse_idempotency_key,
 )
 from crowd.producers.proxy.reverse_proxy import NO_PATH_REPLY, READ_METHODS, ReverseProxyRoute
 from crowd.producers.replies import (

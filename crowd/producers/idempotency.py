@@ -1,10 +1,6 @@
-"""Parsing of ``Idempotency-Key``, and the digests that identify keys and requests. No I/O.
+"""The digests that identify idempotency keys and requests. No I/O.
 
 The ledger detects duplicates by these digests (``crowd.ledger.idempotency``).
-
-draft-ietf-httpapi-idempotency-key-header defines the value as a quoted string (RFC 9651, section
-3.3.3). Most producers send arbitrary unquoted text, which is treated as the same key as its quoted
-form.
 
 The key digest is SHA-256 over the CBOR array of route path, namespace (the sender) and key. The
 array's framing ensures that different triples have different encodings. The request digest is
@@ -23,31 +19,12 @@ duplicate whatever its content. A provider's id is hashed in the same way
 
 from __future__ import annotations
 
-import re
 from functools import lru_cache
 from hashlib import sha256
-from typing import TYPE_CHECKING, Final
 
 from crowd.model.codec import cbor_byte_string_header, pack
 from crowd.model.idempotency import DIGEST_BYTES, EVENT_REQUEST_DIGEST, KEY_ID_BYTES
 from crowd.producers.admission.rate_limit import ipv4_or_ipv6_64_prefix
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-_STRING: Final = re.compile(rb'"((?:[^"\\]|\\.)*+)"\Z', re.DOTALL)
-_ESCAPED: Final = re.compile(rb'\\(["\\])')
-
-
-def parse_idempotency_key(values: Sequence[bytes]) -> bytes:
-    """Return the idempotency key from the header values, or empty bytes if there is none.
-
-    `values` are the trimmed values of all Idempotency-Key headers. An empty value is not a key: all
-    requests of a producer that forgot to set it would be duplicates.
-    """
-    value = values[0] if len(values) == 1 else b", ".join(filter(None, dict.fromkeys(values)))
-    quoted = _STRING.match(value)
-    return value if quoted is None else _ESCAPED.sub(rb"\1", quoted[1])
 
 
 def pack_key_and_request_digests(

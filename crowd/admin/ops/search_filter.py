@@ -18,10 +18,10 @@ from crowd.model.body_search import (
 )
 from crowd.model.content_encoding import DECODED_BYTES_MAX, TooLargeError, coding_of, decompress
 from crowd.model.header_classes import IDEMPOTENCY_KEY
+from crowd.model.key_scope import parse_idempotency_key
 from crowd.model.message import INTERNAL_HEADER_NAMES, decode_message
 from crowd.model.struct import INTEGER_MAX
 from crowd.model.tombstone import is_tombstone
-from crowd.producers.idempotency import parse_idempotency_key
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -133,6 +133,8 @@ def _charset_parameter(request: RequestToCheck, body: bytes) -> bytes | None:
     content_type = b"".join(request.header_values(b"content-type")[:1])
     label = header_parameters(content_type).get(b"charset", b"")
     codec = find_codec(label)
+    if codec and codec.startswith("iso2022") and b"\x1b" in body:  # valid UTF-8 too
+        return None
     if codec == UTF8 or is_utf8(body):
         return b""
     return b"; charset=" + label if codec and is_single_byte(codec) else None

@@ -15,6 +15,7 @@ import msgspec
 
 from crowd.model.cloudevent import EVENT_MEDIA_TYPE, decode_header_value
 from crowd.model.header_classes import IDEMPOTENCY_KEY
+from crowd.model.key_scope import parse_idempotency_key
 from crowd.producers.admission.content import decompress_body
 from crowd.producers.admission.json_boundaries import UnbalancedError, select_value
 from crowd.producers.admission.verdict import RejectionReason, RequestRejection
@@ -43,7 +44,7 @@ def read_cloudevent_ids(
     The result is also empty if there is an Idempotency-Key, which takes precedence. An event
     without a source or id is rejected.
     """
-    if request.header_values(IDEMPOTENCY_KEY):
+    if parse_idempotency_key(request.header_values(IDEMPOTENCY_KEY)):
         return ()
     if elements is not None:
         if elements.content_type != EVENT_MEDIA_TYPE:

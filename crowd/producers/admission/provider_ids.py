@@ -24,6 +24,7 @@ from msgspec.msgpack import encode as pack  # unambiguous like CBOR, and faster
 
 from crowd.model.header_classes import IDEMPOTENCY_KEY
 from crowd.model.json_source import json_to_text
+from crowd.model.key_scope import parse_idempotency_key
 from crowd.model.message_view import MessageView
 from crowd.model.request_path import without_session_id
 from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
@@ -85,9 +86,14 @@ class WebhookEventIdReader:
         bodies = [request.body] if elements is None else map(bytes, elements.bodies)
         count = 1 if elements is None else len(elements.bodies)
         scan_budget = None if elements is None else WorkBudget(ID_WORK_MAX)
+        keys = view.header_values(IDEMPOTENCY_KEY)
+        # Stored digests are of the header's own spelling.
+        key = parse_idempotency_key(keys) and b",".join(filter(None, keys))
+        has_charset = elements is not None and b"charset" in elements.content_type
+        headers = [(b"Content-Type", elements.content_type)] if elements and has_charset else []
         found = []
         for index, body in enumerate(bodies):
-            element = view if elements is None else MessageView(b"", (), body)
+            element = view if elements is None else MessageView(b"", headers, body)
             element.cache.budget = view.cache.budget
             values = _read_selector_values(element, self.body_selectors, scan_budget)
             if head is not None and values is not None and not _BOOLEANS.issuperset(head + values):
@@ -95,7 +101,7 @@ class WebhookEventIdReader:
                 # the count, a longer request under the same id does not lose its first messages.
                 part = values or (index, count)
                 found.append((self._source, sha256(prefix + pack(part)).digest()))
-            elif key := b",".join(filter(None, view.header_values(IDEMPOTENCY_KEY))):
+            elif key:
                 # Recognize an identical retry. Any other request is a new message, not a conflict.
                 digest = sha256(prefix + pack((key, request.target, index)) + body).digest()
                 found.append((NO_PROVIDER_ID, digest))

@@ -15,11 +15,8 @@ from crowd.model.idempotency import (
     KEY_ID_BYTES,
     DuplicateOfStoredMessage,
 )
-from crowd.producers.idempotency import (
-    idempotency_sender_hash,
-    pack_key_and_request_digests,
-    parse_idempotency_key,
-)
+from crowd.model.key_scope import parse_idempotency_key
+from crowd.producers.idempotency import idempotency_sender_hash, pack_key_and_request_digests
 
 UUID = b"8e03978e-40d5-43dd-bc93-6894a57f9324"
 

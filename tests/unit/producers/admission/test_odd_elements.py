@@ -128,3 +128,23 @@ def test_compressed_lines_without_content_encoding_are_one_message(compress):
     body = compress(b"".join(b'{"n":%d}\n' % (index * 7_919) for index in range(2_000)))
     assert b"\n" in body
     assert check("bulk = true", body, b"application/x-ndjson").elements is None
+
+
+@pytest.mark.parametrize("value", [b"", b'""'])
+def test_empty_idempotency_key_is_no_key_beside_other_ids(value):
+    key = b"Idempotency-Key", value
+    admitted = check('idempotency = "json:/id"', b"{}", b"application/json", key)
+    assert admitted.event_ids == [(NO_PROVIDER_ID, b"")]
+    event = b'{"source":"/s","id":"1"}', b"application/cloudevents+json"
+    assert check('idempotency = "event"', *event, key).event_ids == ((b"/s", b"1"),)
+
+
+def test_id_is_read_in_the_declared_charset():
+    settings, text = 'bulk = true\nidempotency = "json:/id"', '[{"id":"Kö1"}]'
+    admitted = check(settings, text.encode("latin-1"), b"application/json; charset=iso-8859-1")
+    assert admitted.event_ids == check(settings, text.encode()).event_ids
+
+
+def test_iso_2022_is_one_message():
+    body = '[{"c":"あ"}]'.encode("iso2022_jp")
+    assert check("bulk = true", body, b"application/json; charset=ISO-2022-JP").elements is None

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from base64 import b64decode
+from codecs import BOM_UTF8
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -152,7 +153,7 @@ def _parse_structured(message: Message) -> PostedEvent | None:
     try:
         body = decompress(message.body, coding_of(message.headers), DECODED_BYTES_MAX, budget)
         charge_for_reformatting(body, budget)
-        compact = compact_json(body) or b""
+        compact = compact_json(body.removeprefix(BOM_UTF8)) or b""
         if not compact.startswith(b"{"):
             return None
         members = split_json(compact, len(compact), budget)

@@ -18,7 +18,7 @@ from crowd.delivery.formats.cloudevents import (
     to_structured_event,
 )
 from crowd.http.client.request import DeliveryMetadata
-from crowd.model.message import Message, Position
+from crowd.model.message import EVENT_MARK, Message, Position
 
 METADATA = DeliveryMetadata("0123abcd-0000000000000007", Position(7), 2)
 JSON = ((b"Host", b"leads.example:2104"), (b"Content-Type", b"application/json"))
@@ -204,3 +204,9 @@ def test_any_message_encodes_to_a_valid_event_with_its_body(body, headers, targe
     other = read(to_binary_event(stored, METADATA))
     for name in ("id", "source", "type", "subject", "time"):
         assert getattr(event, f"get_{name}")() == getattr(other, f"get_{name}")()
+
+
+def test_event_with_a_byte_order_mark_keeps_its_identity():
+    body = b'\xef\xbb\xbf{"specversion":"1.0","type":"sale","source":"/s","id":"2"}'
+    posted = message(body, [(b"Content-Type", b"application/cloudevents+json"), EVENT_MARK])
+    assert {(b"ce-id", b"2"), (b"ce-type", b"sale")} <= {*to_binary_event(posted, METADATA).headers}

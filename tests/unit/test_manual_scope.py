@@ -1,6 +1,6 @@
 """A user of the manual needs neither crowd's history nor its internals.
 
-Log formats and older releases are explained in operate/upgrading.md and reference/older-names.md.
+Log formats and older releases are explained only in `PAGES_ABOUT_VERSIONS`.
 Behavior that users rely on is specified in docs/reference/, not in docs/internals/.
 """
 
@@ -13,7 +13,7 @@ import pytest
 
 DOCS = Path(__file__).parents[2] / "docs"
 GROUPS = ("start", "receive", "deliver", "operate", "reference")
-PAGES_ABOUT_VERSIONS = {"operate/upgrading.md", "reference/older-names.md"}
+PAGES_ABOUT_VERSIONS = {"operate/upgrading.md", "reference/versions.md", "reference/older-names.md"}
 PAGES = sorted(
     {path.relative_to(DOCS).as_posix() for group in GROUPS for path in (DOCS / group).glob("*.md")}
     - PAGES_ABOUT_VERSIONS

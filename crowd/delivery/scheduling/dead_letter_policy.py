@@ -1,6 +1,6 @@
 """Dead-letter policy: which failures count against a message, and when to give up.
 
-`Backoff` applies the configured limits. The rules are tabulated in docs/deliver/retries.md.
+`Backoff` applies the configured limits. The rules are in docs/reference/delivery-rules.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Defines which responses deliver a message, how long a rejected message is retried, and which
 failures are independent of the message. Status codes follow RFC 9110, section 15, and Retry-After
-follows section 10.2.3. The rules are tabulated in docs/deliver/retries.md.
+follows section 10.2.3. The rules are in docs/reference/delivery-rules.md.
 
 Queues and tables have no rules of their own. An error in response to a message may concern that
 message or all of them, so it is treated as an HTTP status (`http_status_or_equivalent`), and the

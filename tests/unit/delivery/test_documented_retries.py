@@ -1,4 +1,4 @@
-"""The dispatcher retries and dead-letters as the tables in docs/deliver/retries.md say."""
+"""The dispatcher retries and dead-letters as the tables in docs/reference/delivery-rules.md say."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from crowd.delivery.scheduling.outcome import (
 from crowd.http.client.failure import FailureKind
 from tests.unit.delivery.rig import OK, Cluster, Node
 
-PAGE = (Path(__file__).parents[3] / "docs/deliver/retries.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/reference/delivery-rules.md").read_text("utf-8")
 FAILURES, LIMITS = (
     [line.strip("| ").split(" | ") for line in table.splitlines()[2:]]
-    for table in PAGE.partition("## Redirects")[0].split("\n\n")
+    for table in PAGE.partition("### When retries end")[2].partition("\n#")[0].split("\n\n")
     if table.startswith("| ")
 )
 HOUR_S, DAY_S = 3_600, 86_400

@@ -1,4 +1,4 @@
-"""Runs every row of docs/receive/webhook-providers.md against a real node.
+"""Runs every row of docs/reference/webhook-providers.md against a real node.
 
 The providers' SDKs take over 80 MB, so they are not test dependencies. To compare the imitated
 requests with them too, install stripe, twilio, hubspot-api-client, paddle-python-sdk and squareup.
@@ -25,7 +25,7 @@ from tests.integration import webhook_providers as providers
 from tests.integration.cluster import Nodes, eventually, free_ports
 from tests.integration.webhook_providers import Delivery
 
-PAGE = (Path(__file__).parents[2] / "docs/receive/webhook-providers.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/reference/webhook-providers.md").read_text("utf-8")
 SECRET = "crowd_secret"
 
 

@@ -1,4 +1,4 @@
-"""The tokens of each provider in docs/receive/signed-in-users.md, with the settings given there.
+"""The tokens of each provider in docs/reference/jwt.md, with the settings given there.
 
 The claims follow each provider's documented default token, and are signed by a fake issuer.
 """
@@ -12,7 +12,7 @@ import pytest
 
 from tests.unit.producers.access_control import ISSUER, Node, bearer, problem_of
 
-PAGE = (Path(__file__).parents[3] / "docs/receive/signed-in-users.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/reference/jwt.md").read_text("utf-8")
 ROWS = {
     provider: (issuer, re.findall(r"`(\w+ = .*?)`", settings))
     for provider, issuer, settings in re.findall(

@@ -64,7 +64,7 @@ _encode_json_lines: Final = msgspec.json.Encoder().encode_lines
 
 
 class AccessLogEntry(msgspec.Struct, gc=False):
-    """One line of the access log. The fields are documented in docs/operate/logging.md.
+    """One line of the access log. The fields are documented in docs/reference/logs.md.
 
     Bytes from the client are decoded as Latin-1, which cannot fail and loses nothing.
     """

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING
 
 from cluster.deployer.machine import DeployError, Machine
 from cluster.systemd.installer import ASSIGNMENT, CONFIG_DIR, ENVIRONMENT
+from crowd.cli.cluster_files.configs import LOOPBACK
+from crowd.cli.cluster_files.directory import CA_KEY_FILE
 from crowd.cli.commands.check import check_file
-from crowd.cli.commands.init import CA_KEY_FILE, LOOPBACK
 from crowd.config.value_types import admin_url, split_address
 from crowd.model.errors import ConfigurationError
 

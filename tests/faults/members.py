@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from crowd.cli.commands.init import assign_node_names_and_ports, build_node_config
+from crowd.cli.cluster_files.configs import assign_node_names_and_ports, build_node_config
 from crowd.cli.toml_text import format_toml
 from crowd.peers.certificates import create_node_certificate
 from tests.checker import Outage

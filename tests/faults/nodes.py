@@ -19,8 +19,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
+from crowd.cli.cluster_files.configs import NewClusterSettings
+from crowd.cli.cluster_files.new_cluster import write_cluster_files
 from crowd.cli.cluster_status import fetch_node_status
-from crowd.cli.commands.init import NewClusterSettings, write_cluster_files
 from crowd.config.loader import load_file
 from crowd.config.value_types import admin_url
 from tests.faults.waiting import FaultError, eventually

@@ -13,8 +13,8 @@ from http.client import HTTPConnection
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from crowd.cli.cluster_files.configs import NewClusterSettings
 from crowd.cli.cluster_status import fetch_statuses_concurrently
-from crowd.cli.commands.init import NewClusterSettings
 from crowd.cli.dev.local_cluster import (
     is_running,
     list_config_files,

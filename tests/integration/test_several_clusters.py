@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from crowd.cli.commands.init import PORT_STRIDE
+from crowd.cli.cluster_files.configs import PORT_STRIDE
 from tests.integration.cluster import Nodes, eventually, free_ports
 
 FILE = Path(__file__).parents[2] / "cluster/haproxy/several-clusters.cfg"

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from crowd.cli.commands.init import NewClusterSettings, write_cluster_files
+from crowd.cli.cluster_files.configs import NewClusterSettings
+from crowd.cli.cluster_files.new_cluster import write_cluster_files
 from tests.integration.cluster import eventually, free_ports
 from tests.integration.single_node import ROOT
 

@@ -25,8 +25,8 @@ from urllib.parse import urlsplit
 import msgspec
 
 from crowd.cli.arguments import parse_port
+from crowd.cli.cluster_files.configs import PORT_STRIDE, NewClusterSettings
 from crowd.cli.cluster_status import fetch_statuses_concurrently
-from crowd.cli.commands.init import PORT_STRIDE, NewClusterSettings
 from crowd.cli.dev.local_cluster import (
     LocalNode,
     is_port_free,

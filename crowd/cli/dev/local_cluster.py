@@ -26,13 +26,13 @@ from urllib.parse import urlsplit
 import msgspec
 
 from crowd.cli.arguments import parse_port
-from crowd.cli.cluster_status import fetch_statuses_concurrently
-from crowd.cli.commands.init import (
+from crowd.cli.cluster_files.configs import (
     DEFAULT_PORT,
     NewClusterSettings,
     assign_node_names_and_ports,
-    write_cluster_files,
 )
+from crowd.cli.cluster_files.new_cluster import write_cluster_files
+from crowd.cli.cluster_status import fetch_statuses_concurrently
 from crowd.config.encoding import decode_text_file
 from crowd.config.loader import load_file, node_selections
 from crowd.config.value_types import admin_url

@@ -9,11 +9,8 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-from crowd.cli.commands.init import (
-    NewClusterSettings,
-    assign_node_names_and_ports,
-    write_cluster_files,
-)
+from crowd.cli.cluster_files.configs import NewClusterSettings, assign_node_names_and_ports
+from crowd.cli.cluster_files.new_cluster import write_cluster_files
 from crowd.config.loader import load_file
 from tests import released
 from tests.bench.peers.client import call

@@ -10,8 +10,9 @@ import pytest
 from crowd.cli import main
 from crowd.cli.backup_file import read_backup_file_metadata, read_frames
 from crowd.cli.backup_folder import BackupRetentionPolicy
+from crowd.cli.cluster_files.configs import NewClusterSettings
+from crowd.cli.cluster_files.new_cluster import write_cluster_files
 from crowd.cli.commands.backup import take_backup
-from crowd.cli.commands.init import NewClusterSettings, write_cluster_files
 from crowd.cli.commands.restore import write_checkpoint
 from crowd.ledger import Ledger
 from crowd.model.command import (

@@ -10,14 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crowd.cli import main
-from crowd.cli.commands.init import (
+from crowd.cli.cluster_files.certificates import renew_node_certificates
+from crowd.cli.cluster_files.configs import (
     NewClusterSettings,
     assign_node_names_and_ports,
     deep_merge,
-    renew_node_certificates,
-    write_cluster_files,
-    write_new_node_files,
 )
+from crowd.cli.cluster_files.new_cluster import write_cluster_files
+from crowd.cli.cluster_files.new_node import write_new_node_files
 from crowd.cli.node_configs import load_token_sources_by_admin_url
 from crowd.cli.toml_text import format_toml
 from crowd.config.loader import load_file

@@ -11,8 +11,9 @@ import sys
 
 import pytest
 
+from crowd.cli.cluster_files.configs import NewClusterSettings
+from crowd.cli.cluster_files.new_cluster import write_cluster_files
 from crowd.cli.cluster_status import fetch_statuses_concurrently
-from crowd.cli.commands.init import NewClusterSettings, write_cluster_files
 from crowd.cli.dev.demo import find_free_base_port
 from crowd.cli.dev.local_cluster import (
     NodeNotReadyError,

@@ -13,8 +13,9 @@ import pytest
 from crowd.cli import main
 from crowd.cli.admin_client import AdminClientError, AdminEndpoint, endpoints_from_config_directory
 from crowd.cli.change_poller import ClusterChangePoller
+from crowd.cli.cluster_files.configs import NewClusterSettings
+from crowd.cli.cluster_files.new_cluster import write_cluster_files
 from crowd.cli.cluster_status import fetch_statuses_concurrently
-from crowd.cli.commands.init import NewClusterSettings, write_cluster_files
 from crowd.cli.commands.member import MemberChange, change_membership, format_members, list_members
 from crowd.model.errors import ConfigurationError, CrowdError, DataDirectoryError
 from tests.unit.cli.fake_admin import use_fake_time

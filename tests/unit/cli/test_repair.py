@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from crowd.cli import main
-from crowd.cli.commands.init import NewClusterSettings, write_cluster_files
+from crowd.cli.cluster_files.configs import NewClusterSettings
+from crowd.cli.cluster_files.new_cluster import write_cluster_files
 from crowd.model.errors import CorruptDataError
 from crowd.raft.membership import ConfiguredMember, RaftConfiguration, encode_raft_config
 from crowd.storage.checkpoints import LastIncludedEntry

@@ -11,8 +11,9 @@ import pytest
 
 from crowd.cli import main
 from crowd.cli.backup_file import read_backup_file_metadata
+from crowd.cli.cluster_files.configs import NewClusterSettings
+from crowd.cli.cluster_files.new_cluster import write_cluster_files
 from crowd.cli.commands import restore
-from crowd.cli.commands.init import NewClusterSettings, write_cluster_files
 from crowd.cli.offline import select_member_addresses
 from crowd.config.loader import from_text, load_file
 from crowd.model.command import (

@@ -7,12 +7,13 @@ from contextlib import ExitStack
 import pytest
 
 from crowd.cli.admin_client import AdminEndpoint, endpoints_from_config_directory
+from crowd.cli.cluster_files.configs import NewClusterSettings
+from crowd.cli.cluster_files.new_cluster import write_cluster_files
 from crowd.cli.cluster_status import (
     fetch_cluster_status,
     fetch_node_status,
     fetch_statuses_concurrently,
 )
-from crowd.cli.commands.init import NewClusterSettings, write_cluster_files
 from crowd.cli.commands.status import format_status
 from crowd.cli.split_cluster import report_duplicates
 from crowd.config.value_types import admin_url

@@ -10,7 +10,8 @@ from twisted.internet.defer import Deferred
 from twisted.logger import capturedLogs
 
 from crowd import service
-from crowd.cli.commands.init import NewClusterSettings, write_cluster_files
+from crowd.cli.cluster_files.configs import NewClusterSettings
+from crowd.cli.cluster_files.new_cluster import write_cluster_files
 from crowd.config.loader import load_file, load_with_defaults_and_warnings
 from crowd.model.errors import ConfigurationError
 from crowd.node.reload import ConfigReloader

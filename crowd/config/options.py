@@ -634,7 +634,7 @@ _RETRY.add_field("max_interval", DELAY, "5 min", """
     Maximum delay between retries. Must be at least `retry.initial_interval`.""", "max_interval_us")
 CONSUMER.add_superseded_key("retry.max_elapsed_time", DELAY, "24 h")
 CONSUMER.add_option("retry.max_duration", DELAY, None, """
-    How long a message is retried, [excluding consumer outages](../deliver/retries.md#exponential-backoff). If it is not set, the
+    How long a message is retried, [excluding consumer outages](delivery-rules.md#when-retries-end). If it is not set, the
     limit is 24 hours, and applies only to a message that fails while others are delivered.""")
 CONSUMER.add_superseded_key("retry.attempts", integer_type(0, 1_000_000, "a whole number, or 0 for no limit"), 0)
 CONSUMER.add_option("retry.max_attempts", integer_type(1, 1_000_000), None, """

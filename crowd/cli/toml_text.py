@@ -18,11 +18,11 @@ def format_toml(content: dict[str, Any]) -> str:
     """
     scalars, tables = {}, []
     for key, value in content.items():
-        if key == "nodes":
+        if key == "nodes" and isinstance(value, dict) and _are_tables(list(value.values())):
             tables += [(f"[nodes.{_format_key(name)}]", table) for name, table in value.items()]
         elif isinstance(value, dict):
             tables.append((f"[{_format_key(key)}]", value))
-        elif isinstance(value, list) and value and all(isinstance(item, dict) for item in value):
+        elif isinstance(value, list) and _are_tables(value):
             tables += [(f"[[{_format_key(key)}]]", table) for table in value]
         else:
             scalars[key] = value
@@ -30,6 +30,10 @@ def format_toml(content: dict[str, Any]) -> str:
         "\n".join([header, *format_pairs(table, quote_for_file)]) for header, table in tables
     ]
     return "\n\n".join([*format_pairs(scalars, quote_for_file), *sections]) + "\n"
+
+
+def _are_tables(values: list[Any]) -> bool:
+    return bool(values) and all(isinstance(value, dict) for value in values)
 
 
 def _format_key(key: str) -> str:

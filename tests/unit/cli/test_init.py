@@ -267,6 +267,11 @@ def test_toml_output_round_trips(content):
     assert tomllib.loads(format_toml(content)) == content
 
 
+@pytest.mark.parametrize("nodes", [{}, False, [{}], {"a": 1}])
+def test_toml_output_round_trips_if_nodes_holds_no_node_tables(nodes):
+    assert tomllib.loads(format_toml({"nodes": nodes})) == {"nodes": nodes}
+
+
 def test_merge_recurses_into_tables_and_replaces_other_values():
     under = {"a": {"x": 1, "y": [1]}, "b": 1, "c": {"z": 1}}
     over = {"a": {"y": [2]}, "b": {"x": 2}, "d": 4}

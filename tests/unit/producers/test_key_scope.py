@@ -121,5 +121,5 @@ def test_one_users_keys_differ_between_tenants(tmp_path, settings):
     )
     assert first == retry != other
     if not settings:
-        first, other, retry = node.log.keys
+        first, other, retry = node.log.digests
         assert first == retry != other

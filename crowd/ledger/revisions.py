@@ -18,6 +18,7 @@ Invariant: an outdated file never replaces a definition. For example:
 
 A reload that another revision overtook, as in a partition, counts as a restart.
 A member on a new disk has no previous file, so it only adds what the cluster never had.
+A member's first revision counts as having missed every table that another revision has applied.
 See docs/internals/decisions/0023-configuration-revisions.md.
 """
 
@@ -87,6 +88,8 @@ class RevisionTable:
         self.in_force: Revision | None = None
         """The last revision whose edits were all applied."""
         self.files: dict[str, MemberFile] = {}
+        self.applied_labels: set[str] = set()
+        """The tables of the members' files that a revision has put in force."""
         self._versions: dict[bytes, int] = {}  # by table digest, oldest first
 
     @property
@@ -153,10 +156,16 @@ class RevisionTable:
             proposal.file_hash, proposal.journal_id, proposal.variables, proposal.has_routes,
             tuple(plan.digests.items()),
         )  # fmt: skip
+        self.applied_labels.update(plan.applied_labels)
+        self._forget_unused_labels()
         self._forget_oldest()
 
     def forget_member(self, node: str) -> None:
         self.files.pop(node, None)
+        self._forget_unused_labels()
+
+    def _forget_unused_labels(self) -> None:
+        self.applied_labels &= {label for each in self.files.values() for label, _ in each.tables}
 
     def version_number(self, digest: bytes | None) -> int:
         """Return the last revision in which a table had this digest and was in force, or 0."""
@@ -179,6 +188,7 @@ class RevisionTable:
             self.in_force,
             sorted(self.files.items()),
             list(self._versions.items()),
+            sorted(self.applied_labels),
         ]
         return list(msgspec.to_builtins(state, builtin_types=(bytes,)))
 
@@ -186,6 +196,7 @@ class RevisionTable:
         self.history = {each.file_hash: each for each in snapshot.history}
         self.in_force, self.files = snapshot.in_force, dict(snapshot.files)
         self._versions = dict(snapshot.versions)
+        self.applied_labels = set(snapshot.applied_labels)
         numbers = [each.number for each in snapshot.history]
         require_consistent_snapshot(
             numbers == sorted(set(numbers)),
@@ -231,6 +242,8 @@ class _Edits:
         number = self._table.version_number
         previous = self._previous.get(label)
         old = self._previous_number if previous is None else number(previous)
+        if self._proposal.node not in self._table.files and label in self._table.applied_labels:
+            old = 0  # the member was edited before it joined, and so perhaps before that revision
         others = [number(each.get(label)) for each in self._other_digests]
         return self._may_apply(old, number(self._digests[label]), others)
 

@@ -307,6 +307,7 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     in_force: Revision | None
     files: Annotated[tuple[tuple[Name, MemberFile], ...], Meta(max_length=MEMBERS_MAX)]
     versions: Annotated[tuple[tuple[Bytes16, Counted], ...], Meta(max_length=TABLE_VERSIONS_MAX)]
+    applied_labels: Annotated[tuple[str, ...], Meta(max_length=MEMBERS_MAX * TABLES_MAX)]
     promises: Annotated[
         tuple[tuple[Name, _Mask, _MaskByConsumer], ...], Meta(max_length=MEMBERS_MAX)
     ]

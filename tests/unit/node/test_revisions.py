@@ -7,6 +7,7 @@ import pytest
 from twisted.logger import LogLevel, capturedLogs
 
 from crowd.ledger import Ledger
+from crowd.ledger.revisions import DefinitionsInForce
 from crowd.ledger.route_coverage import kept_subscriptions
 from crowd.ledger.snapshot_header import REVISIONS_MAX
 from crowd.model.command import (
@@ -389,3 +390,19 @@ def test_cluster_remembers_what_a_replaced_disk_has_lost(monkeypatch, text):
     replace_disk(cluster, cluster.followers[0], text).run_until(lambda: cluster.fatal, 20)
     assert RefusedConfigurationError.__name__ in repr(cluster.fatal)
     assert cluster.run(1).ledger.revisions.snapshot_state() == before
+
+
+# --- Members without a revision ---
+
+
+def test_first_revision_of_a_member_does_not_undo_an_edit_that_it_missed():
+    cluster = roll_out(start(file()), file(crm=3))
+    ledger, name = cluster.ledger, cluster.followers[0]
+    proposal = cluster.proposers[name]._revisions.build_command(parse(file(crm=2), "d"))
+    proposal = msgspec.structs.replace(proposal, edited=("consumer crm",), reloaded_after=0)
+    restored = Ledger()
+    restored.restore(ledger.take_snapshot())
+    consumers = [each.definition for each in ledger.consumers.values()]
+    in_force = DefinitionsInForce({}, consumers, (), ledger.idempotency.limits)
+    for each in (ledger, restored):
+        assert each.revisions.plan(proposal, in_force, 4).changes.consumers == ()

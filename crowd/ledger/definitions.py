@@ -16,6 +16,7 @@ from crowd.config.codec import decode_consumer
 from crowd.config.replays import inherit_consumer_settings
 from crowd.ledger.consumers import ALL_ROUTES, Consumer
 from crowd.ledger.promises import FilePromises, PromiseTable
+from crowd.ledger.restored_filters import RestoredFilters
 from crowd.ledger.revisions import RevisionTable, consumer_label
 from crowd.ledger.snapshot_header import (
     RemovedConsumer,
@@ -72,6 +73,7 @@ class RoutesAndConsumers:
         self.file_hashes: dict[str, bytes] = {}
         self.revisions = RevisionTable()
         self.promises = PromiseTable()
+        self._restored_filters = RestoredFilters()
         self._served_routes: dict[str, frozenset[RouteId]] = {}  # cache, by member
         self._last_route = 0  # highest route id assigned
         self._accepted_on_removed_routes = 0
@@ -115,6 +117,7 @@ class RoutesAndConsumers:
                 route_ids = {self.routes[route.path].id for route in config.routes}
                 self._route_mask_by_node[config.node] = sum(1 << each for each in route_ids)
         for definition in config.consumers:
+            self._restored_filters.forget_consumer(definition.name)
             consumer_id = self.consumer_ids.get(definition.name)
             if consumer_id is None:
                 self._add_consumer(definition, resolve_start)
@@ -140,6 +143,20 @@ class RoutesAndConsumers:
                 consumer = self.consumers[self.consumer_ids[name]]
                 defined = self.route_bitmask_for_paths(consumer.definition.routes)
                 self.promises.end(name, masks[name] & ~consumer.route_mask & ~defined)
+        self._record_filter_conflicts(file)
+
+    def on_cluster_restored(self) -> None:
+        """Call before the files of the old cluster's members are forgotten."""
+        self._restored_filters.on_cluster_restored(self.consumer_ids, self.revisions.files.values())
+
+    def _record_filter_conflicts(self, file: ProposeRevision) -> None:
+        self._restored_filters.forget_file(file.node)
+        digests = dict(self.revisions.files[file.node].tables)
+        for table in file.consumers:
+            if table.name in self.consumer_ids:
+                in_force = self.consumers[self.consumer_ids[table.name]].definition
+                digest = digests[consumer_label(table.name)]
+                self._restored_filters.record_table(file.node, table, digest, in_force)
 
     def override_promises(
         self,
@@ -163,7 +180,9 @@ class RoutesAndConsumers:
         if node not in self._served_routes and node in self.promises.files:
             mask = self.promises.files[node].stored
             for each in self.consumers.values():
-                mask &= ~self.promises.broken(node, each.definition.name, each.route_mask)
+                name = each.definition.name
+                received = 0 if self._restored_filters.has_conflict(node, name) else each.route_mask
+                mask &= ~self.promises.broken(node, name, received)
             ids = (route.id for route in self.routes.values())
             self._served_routes[node] = frozenset(each for each in ids if mask >> each & 1)
         return self._served_routes.get(node)
@@ -234,6 +253,7 @@ class RoutesAndConsumers:
         self.file_hashes.pop(node, None)
         self._route_mask_by_node.pop(node, None)
         self.revisions.forget_member(node)
+        self._restored_filters.forget_file(node)
         self.promises.files.pop(node, None)
         self._served_routes.pop(node, None)
 
@@ -285,6 +305,7 @@ class RoutesAndConsumers:
         definition = consumer.definition
         del self.consumers[consumer.id], self.consumer_ids[definition.name]
         self.promises.forget_consumer(definition.name)
+        self._restored_filters.forget_consumer(definition.name)
         self._served_routes.clear()
         keeps_count = consumer.replay_of is not None and log_format >= REPLAYED_FILTERED_SINCE
         self.removed[consumer.id] = RemovedConsumer(
@@ -306,6 +327,7 @@ class RoutesAndConsumers:
         ]
         removed = [self.last_consumer, tombstones]
         revisions = [*self.revisions.snapshot_state(), *self.promises.snapshot_state()]
+        revisions.append(self._restored_filters.snapshot_state())
         if self._route_mask_by_node or self._last_route != len(self.routes) or any(revisions):
             masks = [[node, f"{mask:x}"] for node, mask in sorted(self._route_mask_by_node.items())]
             removed.append([self._last_route, self._accepted_on_removed_routes, masks])
@@ -364,6 +386,7 @@ class RoutesAndConsumers:
             require_consistent_snapshot(header.format >= REVISIONS_SINCE, part="log format")
             self.revisions.restore(revisions, set(self.file_hashes))
             self.promises.restore(revisions)
+            self._restored_filters.restore(revisions)
 
     def _restore_removed_consumers(self, header: SnapshotHeader) -> None:
         before = Index(0)

@@ -49,6 +49,11 @@ class FilterText(NamedTuple):
 NO_FILTER: Final = FilterText()
 
 
+def may_exclude_more(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
+    """Return whether `new` may exclude a message that passes the filter of `old`."""
+    return FilterText.of(new) != NO_FILTER and changes_filter(old, new)
+
+
 def changes_filter(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
     """Return whether `new` may exclude other messages: its filter differs, or reads other text."""
     if FilterText.of(old) != FilterText.of(new):

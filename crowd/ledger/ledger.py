@@ -414,6 +414,8 @@ class Ledger(LedgerQueries):
 
     def _replace_cluster_id_and_members(self, command: BootstrapFromExistingLog) -> None:
         """Replace the cluster's name, message id prefix and members after a restore or recovery."""
+        if self.format >= REVISIONS_SINCE:
+            self._definitions.on_cluster_restored()
         for name in self.members:
             self._forget_member(name)
         assert self.tag is not None

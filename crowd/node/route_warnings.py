@@ -65,7 +65,7 @@ def promise_warnings(
             WarningKind.ROUTE_REFUSED,
             "A node rejects messages because its file is outdated",
             f"node {node} responds 503 on {abbreviate_names(refused)}, because its file subscribes "
-            "a consumer that does not receive those messages",
+            "a consumer that does not receive those messages, or has another filter from a backup",
             "give the node the current file and reload; "
             "to use this file's consumers instead, run `crowd consumer apply` with it",
         )

@@ -45,6 +45,10 @@ _HASHED_TABLES_MAX: Final = 2_048
 """Maximum tables that `reconstruct_baseline` hashes in all, because it blocks the reactor."""
 
 
+def digest_table(table: object) -> bytes:
+    return hashlib.blake2b(msgspec.msgpack.encode(table), digest_size=12).digest()
+
+
 def digest_tables(config: Configuration, earlier: Sequence[FileDigests] = ()) -> FileDigests:
     """Digest the parsed tables, so that comments, layout and spelling do not count as edits.
 
@@ -57,10 +61,7 @@ def digest_tables(config: Configuration, earlier: Sequence[FileDigests] = ()) ->
         **{f"consumer {each.name}": each for each in config.consumers},
         _LIMITS: config.idempotency,
     }
-    digests = {
-        label: hashlib.blake2b(msgspec.msgpack.encode(table), digest_size=12).digest()
-        for label, table in tables.items()
-    }
+    digests = {label: digest_table(table) for label, table in tables.items()}
     previous = earlier[-1] if earlier else FileDigests(b"", {})
     variables, lost_variables = {}, {}
     for name, uses in config.consumer_variables:

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 from twisted.logger import Logger
 
+from crowd.ledger.revisions import consumer_label
 from crowd.model.command import REVISIONS_SINCE, UpgradeLogFormat
 from crowd.model.errors import ConfigurationError, UpgradeRequiredError
 from crowd.node.config_edits import (
@@ -20,6 +22,7 @@ from crowd.node.config_edits import (
     ends_subscription,
     reconstruct_baseline,
 )
+from crowd.node.config_outdated import outdated_tables, with_promised_routes
 from crowd.node.definition_log import DefinitionChangeLogger
 from crowd.node.file_warnings import warnings_since
 from crowd.node.revision_proposer import RevisionProposer
@@ -30,7 +33,7 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
     from crowd.model.command import ApplyConfig
-    from crowd.node.config_record import ConfigRecord
+    from crowd.node.config_record import ConfigRecord, FileDigests
     from crowd.replica.engine import RaftEngine
 
     LostVariables = Mapping[str, tuple[str, ...]]
@@ -60,14 +63,15 @@ class ConfigFileProposer:
         self._record = record
         self._startup_hash = self._last_applied_hash = configuration.file_hash
         self._may_be_upgrade = False  # the data directory had a log, but no record
-        self._revisions = RevisionProposer(
-            engine, configuration, lambda: self._edited_tables(self.configuration)
-        )
+        self._is_rollback = False  # the node started with a file that it had loaded before
+        self._hashes_at_reload: set[bytes] = set()  # of the members' files
+        self._revisions = RevisionProposer(engine, configuration, self._edits_of_first_revision)
 
     def start(self) -> None:
         """Record the file, and start to propose it. Call right after the engine has started."""
         engine, record = self._engine, self._record
         record.load()
+        self._is_rollback = record.has_file(self._startup_hash)
         if record.files:
             self._last_applied_hash = record.files[-1].file_hash
             for warning in warnings_since(record.files[-1], self.configuration):
@@ -105,6 +109,9 @@ class ConfigFileProposer:
         return is_edited and formats.prevents_downgrade(self._build_command(configuration))
 
     def replace_configuration(self, configuration: Configuration) -> None:
+        if configuration.file_hash != self.configuration.file_hash:
+            self._is_rollback = False
+            self._hashes_at_reload = {*self._engine.ledger.config_hash_by_node.values()}
         self.configuration = configuration
         self._record.add_newest(digest_tables(configuration, self._record.files))
         self._revisions.replace_configuration(configuration)
@@ -162,17 +169,37 @@ class ConfigFileProposer:
         if ledger.format >= REVISIONS_SINCE:
             return self._revisions.build_command(configuration)
         applied_hash = ledger.config_hash_by_node.get(configuration.node.name)
+        edited, outdated = self._select_edits(configuration)
         command = build_command(
-            configuration, ledger, self._edited_tables(configuration),
+            configuration, ledger, edited,
             has_baseline=self._record.has_file(applied_hash),
             is_ledger_final=engine.housekeeper.is_only_unapplied_change(_PROPOSAL),
         )  # fmt: skip
+        widened = with_promised_routes(configuration, ledger, outdated)
+        consumers = {each.name: each for each in (*command.consumers, *widened)}
+        command = msgspec.structs.replace(command, consumers=tuple(consumers.values()))
         if ends_subscription(command, ledger) and not engine.formats.exceeds_limits(command):
             return UpgradeLogFormat(REVISIONS_SINCE)
         return command
 
-    def _edited_tables(self, configuration: Configuration) -> set[str]:
-        """Return the labels of the tables that were edited since the file was last applied."""
+    def _edits_of_first_revision(self) -> set[str]:
+        edited, outdated = self._select_edits(self.configuration)
+        # In an unedited table, the ledger would attribute a missing route to an operator's command.
+        widened = with_promised_routes(self.configuration, self._engine.ledger, outdated)
+        return edited | {consumer_label(each.name) for each in widened}
+
+    def _select_edits(self, configuration: Configuration) -> tuple[set[str], set[str]]:
+        """Return the labels of the edited tables: those that may apply, and the outdated ones."""
+        ledger, files = self._engine.ledger, self._files_since_applied(configuration)
+        edited = edited_tables(files)
+        has_served = configuration.node.name in ledger.config_hash_by_node
+        if not has_served or self._is_current_reload(configuration):
+            return edited, set()
+        outdated = {*outdated_tables(configuration, ledger, files, is_rollback=self._is_rollback)}
+        return edited - outdated, edited & outdated
+
+    def _files_since_applied(self, configuration: Configuration) -> tuple[FileDigests, ...]:
+        """Return the versions of the file from the last applied one to `configuration`."""
         applied_hash = self._engine.ledger.config_hash_by_node.get(configuration.node.name)
         if applied_hash is None:
             # The ledger forgets the hash in a recovery, and when the member is removed.
@@ -183,7 +210,14 @@ class ConfigFileProposer:
             # An older release or another disk applied a later file than any in the record.
             since_hash = self._startup_hash
         newest = digest_tables(configuration, self._record.files)
-        return edited_tables((*self._record.files_since(since_hash), newest))
+        return (*self._record.files_since(since_hash), newest)
+
+    def _is_current_reload(self, configuration: Configuration) -> bool:
+        """Return whether `configuration` comes from a reload that no other file has overtaken."""
+        if configuration.file_hash != self.configuration.file_hash:
+            return True  # the reload is still being checked
+        hashes = {*self._engine.ledger.config_hash_by_node.values()}
+        return hashes <= self._hashes_at_reload | {configuration.file_hash}
 
     def _on_entries_applied(self) -> None:
         """Propose this node's configuration again if it is not committed.

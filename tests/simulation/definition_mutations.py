@@ -88,6 +88,21 @@ DEFINITIONS = (
         PROPOSER, "if is_start and (refusals", "if False and (refusals", profile="files", seeds=150,
     ),
     Mutation(
+        "revision: a joining member missed nothing", "a first revision does not undo a later edit",
+        REVISIONS, "and label in self._table.applied_labels:", "and False:",
+        test=REVISION_TESTS + "first_revision_of_a_member_does_not_undo_an_edit_that_it_missed",
+    ),
+    Mutation(
+        "revision: a backup's filter is served", "a restored filter drops nothing that a file promises",
+        "crowd/ledger/restored_filters.py", "self._conflicting_nodes[table.name].add(node)", "pass",
+        test="tests/unit/ledger/test_restored_filters.py::test_route_is_refused_until_the_operator_chooses_a_filter",
+    ),
+    Mutation(
+        "revision: an old format reverts an edit", "a returning member withholds outdated tables",
+        SYNC, "return edited - outdated,", "return edited,",
+        test="tests/unit/node/test_outdated_files.py::test_member_that_missed_an_edit_changes_nothing",
+    ),
+    Mutation(
         "file proposes unedited consumers", "a file changes a consumer only if its table was edited",
         EDITS, "tuple(filter(is_proposed, config.consumers))", "config.consumers",
         test=TESTS + "only_edited_tables_are_applied",

@@ -1,0 +1,80 @@
+"""Detection of outdated edits below log format 5, where the log does not order the files.
+
+This approximates the rule of `crowd.ledger.revisions` from what older formats have: each member's
+file hash, and this node's record. It writes nothing new, so a downgrade stays possible.
+
+Members whose files differ on purpose look the same. So only edits that can lose messages are
+withheld: another filter or URL, or fewer routes.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from crowd.config.codec import decode_consumer
+from crowd.ledger.filter_history import may_exclude_more
+from crowd.ledger.revisions import consumer_label
+from crowd.model.definition import LIST_ITEMS_MAX
+from crowd.node.config_edits import consumers_in_force, digest_table
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Iterator, Sequence
+
+    from crowd.config.loader import Configuration
+    from crowd.ledger import Ledger
+    from crowd.model.definition import ConsumerDefinition
+    from crowd.node.config_record import FileDigests
+
+
+def outdated_tables(
+    config: Configuration, ledger: Ledger, since_baseline: Sequence[FileDigests], *,
+    is_rollback: bool,
+) -> Iterator[str]:  # fmt: skip
+    """Yield the labels of the consumers that a restart with `config` must leave unchanged.
+
+    `since_baseline` are the node's files from the last applied one on. `is_rollback` means that the
+    node had loaded `config` before that one.
+    """
+    others = [x for node, x in ledger.config_hash_by_node.items() if node != config.node.name]
+    if 2 * (1 + others.count(config.file_hash)) > len(ledger.members):
+        return  # a majority has this file
+    has_missed_file = bool({*others} - {each.file_hash for each in since_baseline})
+    is_minority_rollback = is_rollback and since_baseline[0].file_hash in others
+    in_force = consumers_in_force(ledger)
+    for table in config.consumers:
+        label, current = consumer_label(table.name), in_force.get(table.name)
+        if current is None or not _may_lose_messages(current, table):
+            continue
+        own_versions = {each.tables.get(label) for each in since_baseline}
+        # Unless a member has another file, the difference comes from an operator's command.
+        has_missed_edit = has_missed_file and digest_table(current) not in own_versions
+        if has_missed_edit or is_minority_rollback:
+            yield label
+
+
+def _may_lose_messages(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
+    is_moved = decode_consumer(current).urls != decode_consumer(table).urls
+    return is_moved or may_exclude_more(current, table) or _lacks_routes(table, current)
+
+
+def _lacks_routes(consumer: ConsumerDefinition, other: ConsumerDefinition) -> bool:
+    """Return whether `other` has a route that `consumer` lacks. No routes means all of them."""
+    return bool(consumer.routes) and not (other.routes and {*other.routes} <= {*consumer.routes})
+
+
+def with_promised_routes(
+    config: Configuration, ledger: Ledger, outdated: Container[str]
+) -> Iterator[ConsumerDefinition]:
+    """Yield the definitions in force that lack routes of an `outdated` table, with those added.
+
+    The node serves these routes, and older formats cannot record its promise in another way.
+    """
+    in_force = consumers_in_force(ledger)
+    for table in config.consumers:
+        if consumer_label(table.name) in outdated and _lacks_routes(in_force[table.name], table):
+            current = in_force[table.name]
+            routes = tuple(dict.fromkeys((*current.routes, *table.routes)))
+            needs_all = not table.routes or len(routes) > LIST_ITEMS_MAX
+            yield msgspec.structs.replace(current, routes=() if needs_all else routes)

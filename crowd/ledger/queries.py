@@ -283,6 +283,9 @@ class LedgerQueries:
         )
         return "delivered" if is_certain else "settled"
 
+    def may_have_forgotten_rejection(self, position: Position) -> bool:
+        return position <= self._rejections.horizon
+
     def _has_dead_letter_with_response(self, position: Position) -> bool:
         letters = self.dead_letters
         numbers = (letters.find_dead_letter_number(each, position) for each in self.consumers)

@@ -115,6 +115,8 @@ class _Subscription(msgspec.Struct):
     """Each client's timeout and deadline."""
     phase: Phase = Phase.SUBSCRIBED
     release_retry: Timer | None = None
+    is_rejectable: bool = False
+    """Whether a rejection that no client here has seen could have dropped the write."""
 
 
 class WaitingClientRegistry:
@@ -175,6 +177,10 @@ class WaitingClientRegistry:
         timer = self._clock.callLater(within_s, self._on_wait_timeout, key, pending)
         known = self._subscriptions.get(key)
         subscription = self._subscriptions[key] = known or _Subscription()
+        # A rejection frees the key, so a duplicate of a settled write needs no such caution.
+        subscription.is_rejectable |= self._may_be_rejected(key) or (
+            not fingerprint and self._engine.ledger.may_have_forgotten_rejection(position)
+        )
         subscription.waits[pending] = timer, self._clock.seconds() + within_s
         self.in_flight += 1
         if (known and known.phase.is_releasing) or self._try_subscribe_to_delivery(key, within_s):
@@ -202,7 +208,9 @@ class WaitingClientRegistry:
             return succeed(REJECTION_UNKNOWN)
         pending: Deferred[WaitingClientResult | None] = Deferred()
         timer = self._clock.callLater(RELEASE_TIMEOUT_S, self._end_wait, key)
-        subscription = self._subscriptions[key] = known_subscription or _Subscription()
+        subscription = self._subscriptions[key] = known_subscription or _Subscription(
+            is_rejectable=True
+        )
         subscription.waits[pending] = timer, self._clock.seconds()
         self.in_flight += 1
         self._end_wait(key)
@@ -382,6 +390,8 @@ class WaitingClientRegistry:
         if subscription is None:
             return
         _cancel_if_active(subscription.release_retry)
+        if subscription.is_rejectable and not result.status:
+            result = self._unless_rejection_forgotten(key, result)
         self.in_flight -= len(subscription.waits)
         for pending, (timer, _) in subscription.waits.items():
             counter = result.state if timer.active() else "late"
@@ -389,9 +399,25 @@ class WaitingClientRegistry:
             setattr(self.counters, counter, getattr(self.counters, counter) + 1)
             pending.callback(None if result == UNKNOWN else result)
 
+    def _unless_rejection_forgotten(
+        self, key: _WaitKey, result: WaitingClientResult
+    ) -> WaitingClientResult:
+        """Replace crowd's 200 if compaction may have removed the record of the write's rejection."""
+        (position, consumer), ledger = key, self._engine.ledger
+        if result.state not in {"settled", "unknown"} or consumer not in ledger.consumers:
+            return result
+        local = ledger.final_outcome(consumer, position)
+        is_forgotten_here = local == "settled" and ledger.may_have_forgotten_rejection(position)
+        may_be_forgotten_by_leader = result.state == "settled" and local in {None, "rejected"}
+        return REJECTION_UNKNOWN if is_forgotten_here or may_be_forgotten_by_leader else result
+
     def _on_wait_timeout(self, key: _WaitKey, result: Deferred[WaitingClientResult | None]) -> None:
         subscription = self._subscriptions[key]
-        if subscription.phase.is_releasing or self._may_be_rejected(key):
+        if (
+            subscription.is_rejectable
+            or subscription.phase.is_releasing
+            or self._may_be_rejected(key)
+        ):
             self._end_wait(key)  # also for a retry with the same key, which shares the subscription
             return
         del subscription.waits[result]

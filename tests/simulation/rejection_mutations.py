@@ -241,6 +241,12 @@ FRONT = (
         test="tests/unit/waiting/test_results_table.py::test_client_and_log_get_what_the_table_says[upstream: 422, after a 504]",
     ),
     Mutation(
+        "acknowledge a forgotten rejection", "a compacted rejection does not become crowd's 200",
+        "crowd/waiting/registry.py", "if subscription.is_rejectable and not result.status:", "if False:",
+        test="tests/unit/waiting/test_release_without_waiting.py"
+        "::test_outcome_that_was_compacted_during_a_partition_is_not_acknowledged",
+    ),
+    Mutation(
         "share a response between users", "a duplicate gets only its own client's response",
         "crowd/waiting/registry.py", "None if is_same else KEY_OF_ANOTHER_CLIENT", "None",
         test="tests/unit/waiting/test_duplicates.py::test_another_user_gets_neither_the_response_nor_the_id",

@@ -7,6 +7,7 @@ from twisted.internet.defer import Deferred
 
 from crowd.delivery.scheduling.outcome import AttemptFailure
 from crowd.http.client.failure import FailureKind
+from crowd.model.command import AllowCompaction
 from crowd.model.message import ConsumerId, Position
 from crowd.waiting.client import HALF_CLOSED_S
 from crowd.waiting.registry import WAITS_MAX
@@ -110,3 +111,17 @@ def test_late_duplicate_of_a_timed_out_write_gets_an_error_like_the_first_reques
     site.cluster.run(CACHE_TTL_S + 1, step=0.05)
     (duplicate,) = site.post().client.responses
     assert (duplicate.status, duplicate.fields[b"crowd-state"]) == (502, b"dead")
+
+
+@pytest.mark.parametrize(("status", "expected"), [(422, 503), (201, 502)])
+def test_outcome_that_was_compacted_during_a_partition_is_not_acknowledged(status, expected):
+    site, attempt = in_flight()
+    site.post()
+    site.cluster.wires.partition(site.follower)
+    attempt.callback(response(status))
+    site.cluster.run(0.2)
+    site.leader.try_propose(AllowCompaction(site.leader.ledger.applied_index))
+    site.cluster.run(0.1)
+    site.cluster.wires.heal()
+    site.cluster.run(35, step=0.05)
+    assert site.client.statuses == [expected]

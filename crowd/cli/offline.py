@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
+from crowd.cli.restored_definitions import required_log_format
 from crowd.config.shared_file import NodeSelection
 from crowd.model.errors import DataDirectoryError, UsageError
 from crowd.model.message import Position
@@ -120,7 +121,11 @@ def new_cluster_peer_addresses(
 
 
 def bootstrap_cluster_with_new_id(
-    node: OfflineNode, state: StateAfterApplyingLog, members: Mapping[str, str], audit: Audit
+    node: OfflineNode,
+    state: StateAfterApplyingLog,
+    members: Mapping[str, str],
+    audit: Audit,
+    configuration: Configuration,
 ) -> ClusterId:
     """Make a stopped node the first member of a new cluster; return the new cluster's ID.
 
@@ -128,7 +133,8 @@ def bootstrap_cluster_with_new_id(
     """
     tag = secrets.token_hex(4)
     commands = plan_first_commands(node, state.ledger, audit)
-    node.force_new_cluster(state, members, tag, time.time_ns() // 1_000, commands)
+    log_format = required_log_format(configuration, state.ledger)
+    node.force_new_cluster(state, members, tag, time.time_ns() // 1_000, commands, log_format)
     return tag
 
 

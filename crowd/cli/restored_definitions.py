@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from crowd.config.codec import decode_consumer
 from crowd.config.options import CONSUMER
+from crowd.ledger.filter_history import may_exclude_more
+from crowd.model.command import REVISIONS_SINCE
 from crowd.model.units import format_count
 from crowd.node.config_edits import (
     consumers_in_force,
@@ -45,6 +47,14 @@ def record_file_as_baseline(configuration: Configuration, directory: Path) -> No
         write_first_record(disk, str(directory), digest_tables(configuration))
 
 
+def required_log_format(configuration: Configuration, ledger: Ledger) -> int:
+    """Return the oldest format in which the data's filters drop nothing that the file promises."""
+    in_force = _definitions_at_startup(configuration, ledger)
+    tables = (each for each in configuration.consumers if each.name in in_force)
+    has_conflict = any(may_exclude_more(each, in_force[each.name]) for each in tables)
+    return REVISIONS_SINCE if has_conflict else 1
+
+
 def report_definitions(
     configuration: Configuration, ledger: Ledger, report: Callable[[str], None]
 ) -> dict[str, Any]:
@@ -62,6 +72,11 @@ def report_definitions(
             "`crowd consumer apply FILE` BEFORE traffic returns, or consumers may miss messages; "
             "`crowd replay NAME --since TIME` delivers any that were missed. "
             "To apply a table before the first delivery, edit it before you start the node."
+        )
+    if (log_format := required_log_format(configuration, ledger)) > ledger.format:
+        report(
+            f"WARNING: because a filter differs, the new cluster has log format {log_format}, which "
+            "rules out a downgrade. To keep the format, use a file with the data's filters."
         )
     expired = _count_expired_dead_letters(ledger, at_startup)
     for name, count in expired.items():

@@ -213,6 +213,7 @@ class OfflineNode:
         new_message_id_prefix: str,
         now_us: int,
         first_commands: Iterable[Command] = (),
+        log_format_min: int = 1,
     ) -> None:
         """Start a new cluster with this node as its only voter, and the other members as learners.
 
@@ -232,7 +233,7 @@ class OfflineNode:
             )
         prefix = REGULAR + encode_entry_timestamp(max(state.ledger.log_time_us, now_us))
         index = journal.last_index + 2
-        raised = prefix + encode_command(UpgradeLogFormat(log_format))
+        raised = prefix + encode_command(UpgradeLogFormat(max(log_format, log_format_min)))
         self.append_entries(
             [(raised, index - 1, term), (prefix + encode_command(fork), index, term)]
         )

@@ -27,6 +27,7 @@ from crowd.model.command import (
     OpenProposalSession,
     PurgeDeadLetters,
     RemoveConsumer,
+    UpgradeLogFormat,
 )
 from crowd.node.config_edits import digest_tables
 from crowd.node.config_record import read_recorded_files
@@ -245,6 +246,16 @@ def test_tables_that_will_not_be_in_force_are_reported(tmp_path, capsys, text, w
         assert (f"shop differs; the file would change {warning}" in output) == bool(warning)
         assert ("`crowd consumer apply FILE` BEFORE traffic returns" in output) == bool(warning)
         assert "secret" not in output
+
+
+@pytest.mark.parametrize(("kind", "log_format"), [("a", 4), ("b", 5)])
+def test_only_a_conflicting_filter_raises_the_format(tmp_path, capsys, kind, log_format):
+    old = from_text(shop('filter = {"json:/t" = "a"}'), "old.toml")
+    edit = UpgradeLogFormat(4), ApplyConfig("a", old.file_hash, old.routes, old.consumers)
+    _, output = restore_shop(tmp_path, capsys, shop(f'filter = {{"json:/t" = "{kind}"}}'), *edit)
+    assert ("downgrade" in output) == (log_format == 5)
+    with OfflineNode(str(tmp_path / "a"), cluster="crowd", node="crowd") as node:
+        assert node.replay_log().ledger.format == log_format
 
 
 def test_removed_consumer_is_reported_with_its_expired_dead_letters(tmp_path, capsys):

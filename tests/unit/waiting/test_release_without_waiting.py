@@ -122,6 +122,7 @@ def test_outcome_that_was_compacted_during_a_partition_is_not_acknowledged(statu
     site.cluster.run(0.2)
     site.leader.try_propose(AllowCompaction(site.leader.ledger.applied_index))
     site.cluster.run(0.1)
+    site.cluster.crash(site.cluster.leader)  # with its copy of the response
     site.cluster.wires.heal()
     site.cluster.run(35, step=0.05)
     assert site.client.statuses == [expected]

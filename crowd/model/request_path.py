@@ -50,8 +50,8 @@ _FOLDED: Final = re.compile(r"(?:/[a-z0-9_~@:,=+-]+)+\Z")
 _PADDING: Final = "".join(map(chr, range(0x21))) + "\x7f\x85\ufeff"
 """Characters that some routers trim from a segment."""
 
-_FRONT_CONTROLLER: Final = "/index.php/"
-"""PHP frameworks serve every path under this prefix too."""
+_FRONT_CONTROLLER: Final = "/index.php"
+"""PHP frameworks serve every path under this prefix too. Symfony needs no slash after it."""
 
 _DECODED_LENGTH_MAX: Final = 16 * 1024
 """Limits the total length of a path's decodings, and so the work of routing it. Each kind of
@@ -147,7 +147,7 @@ def folded_spellings(texts: Sequence[str]) -> Collection[str]:
         spellings["/" + "/".join(each or "_" for each in segments)] = None
     for spelling in list(spellings):
         if spelling.startswith(_FRONT_CONTROLLER):
-            spellings[spelling[len(_FRONT_CONTROLLER) - 1 :]] = None
+            spellings[with_one_leading_slash(spelling.removeprefix(_FRONT_CONTROLLER))] = None
     for spelling in list(spellings):  # Rails and older Spring read a suffix as the format
         parent, _, last = spelling.rpartition("/")
         for stem in (last.partition(".")[0], last.rpartition(".")[0]):

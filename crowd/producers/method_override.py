@@ -54,22 +54,22 @@ _FORM_NAME: Final = re.compile(
 _FORM_NAME_STARTS: Final = (b"&", b";", b" ", b"+", b"[", b"]", b"%20", b"%5b", b"%5d", b"\xbb\xbf")
 _JSON_NAME: Final = re.compile(b'"%b"' % _escapable(b"_method", rb"\\u00"))
 _JSON_VALUE: Final = re.compile(rb'\s*+(?::[^",}]*+(?:"[^"]*+)?|\Z)')
-_PART_NAME: Final = re.compile(
-    rb"""(?:\bname\*?\s*+=|content-id:)(?:[\w-]*+'[\w-]*+')?[\s"'\[\]]*+[_.]method(?![\w-])"""
-)
+# Parsers disagree on the syntax around a part's name, so it counts anywhere in the headers.
+_PART_NAME: Final = re.compile(rb"(?<![\w-])[_.]method(?![\w.-])")
 # Folded lines, RFC 2047 words and RFC 2231 names could each hide a name.
 _PART_HEAD: Final = re.compile(rb"(?:\r\n[\w-]++:[^\r\n]*+)*+")
 _ENCODED_PART_NAME: Final = re.compile(rb"\bname(?:\*|\s*+=[^;=\r]*+=\?)")
 _ENCODED_PART: Final = re.compile(rb"content-transfer-encoding:\s*+(?![78]bit|binary)")
 _MULTIPART: Final = re.compile(
     rb"""(?ix) multipart/[\w-]++ (?: ;\ *+ (?:charset|type|start|start-info) = [\w"/+<>@.-]++ )*+
-    ;\ *+ boundary=("?) [\w'()+./:=?*-]{1,200}+ \1 (?: ;(?!.*boundary).* )?"""
+    ;\ *+ boundary=(?: [\w'()+./:=?*-]{1,200}+ | "(?!\ ) [\w'()+./:=?*\ -]{1,200}+ (?<!\ )" )
+    (?: ;(?!.*boundary).* )?"""
 )
 _OTHER_CHARSET: Final = re.compile(
     rb'charset\s*+=[\s"]*+'
     rb"(?!utf-?8|(?:us-)?ascii|iso-?8859|latin|windows-|cp125|shift.jis|euc-|gb|big5|koi8)"
 )
-_METHOD_NAME: Final = re.compile(rb"[A-Z-]+")
+_METHOD_NAME: Final = re.compile(rb"[A-Z]++(?:-[A-Z]++)*+")  # Rack ends a value at "--" too
 _INCOMPLETE_METHODS: Final = frozenset(
     each[:length].encode() for each in USUAL_METHODS for length in range(len(each))
 )

@@ -123,7 +123,8 @@ class RouteMatcher:
             each not in applied for each in self.guards_of(requested.endpoint).checks
         ):
             raise BadPathError(
-                "The request overrides its method with one that has other checks; send that method itself"
+                "The request overrides its method with one that has other checks; send that method "
+                "itself, or give POST the same checks"
             )
 
     def has_guarded_override(self, endpoint: str, target: bytes) -> bool:

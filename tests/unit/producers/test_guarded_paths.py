@@ -71,6 +71,7 @@ class Server(Node):
         ("POST /leads.json", "proxied", 400, 400),
         ("POST /leads%20", "proxied", 400, 400),
         ("POST /index.php/leads", "proxied", 400, 400),
+        ("POST /index.phpleads", "proxied", 400, 400),
         ("POST /leads/7", "proxied", "proxied", "proxied"),
         ("POST /leadsheet", "proxied", "proxied", "proxied"),
         ("GET /leads", "proxied", "proxied", "proxied"),
@@ -281,11 +282,13 @@ def random_override(rng, method):
     padding, method = "x" * rng.randrange(300), rng.choice([method, method.lower()])
     name = rng.choice(["_method", ".method", "  _method", "_method[]", "[_method]"])
     field = "=".join(escape(each, "%{:02X}") for each in (name, method))
-    part_name = rng.choice([f'"{name}"', "_method", "'_method'", r'"_me\thod"'])
+    part_name = rng.choice([f'"{name}"', "_method", "==_method", "'_method'", r'"_me\thod"'])
     key = escape("_method", r"\u{:04x}")
     return rng.choice([
         (rng.choice([FORM, FORM.upper(), "A: b"]), f"_method=post&pay_method=delete&{padding}&{field}"),
         (MULTIPART, PART.format("a", padding) + PART.format(part_name, method) + "--b--\r\n"),
+        (MULTIPART, PART.format(part_name, method).removesuffix("\r\n") + "--b--\r\n"),
+        (MULTIPART[:-1] + '"b c"', (PART.format(part_name, method) + "--b--").replace("--b", "--b c")),
         ("Content-Type: application/ld+json", f'{{"a": "{padding}", "{key}" : "{method}"}}'),
     ])  # fmt: skip
 

@@ -58,6 +58,8 @@ _TOO_LARGE: Final = re.compile("index row (size|requires) |row is too big|string
 transaction ID wraparound, concern every row.
 """
 
+_PARAMETER_CONTEXT: Final = re.compile(r"^unnamed portal parameter \$", re.MULTILINE)
+
 _SQLSTATE: Final = re.compile("[0-9A-Z]{5}")
 
 _READ_ONLY: Final = "the server is read-only"
@@ -116,11 +118,15 @@ def _classify_server_error(error: asyncpg.PostgresError) -> AttemptFailure:
     # asyncpg has a class for each condition in appendix A. A trigger may raise any other code.
     code = f"SQLSTATE {sqlstate}" if _SQLSTATE.fullmatch(sqlstate) else "invalid SQLSTATE"
     public = f"{code} ({type(error).__name__}){advice}"
-    failure_type = FinalRejection if _exceeds_size_or_depth(error) else AttemptFailure
+    failure_type = FinalRejection if _can_never_store_row(error) else AttemptFailure
     return failure_type(kind, ErrorText(f"{reason}{advice} ({sqlstate})", public=public))
 
 
-def _exceeds_size_or_depth(error: asyncpg.PostgresError) -> bool:
+def _can_never_store_row(error: asyncpg.PostgresError) -> bool:
+    if error.sqlstate == "22P02":
+        # Invalid JSON in a parameter. A trigger's failed cast, which may concern every row, has
+        # another context.
+        return bool(_PARAMETER_CONTEXT.search(error.context or ""))
     if error.sqlstate == "54001":
         # A recursive trigger or function also exhausts the stack, but for every row. Its context
         # has a line for each call, while that of deeply nested JSON names at most the parameter.

@@ -268,6 +268,14 @@ def test_body_that_never_fits_its_column_is_rejected_finally(harness, column, bo
     assert harness.attempt(sender, body) is CONFIRMED
 
 
+def test_invalid_json_is_final_unless_a_trigger_made_it(harness):
+    harness.make("jsonb")
+    assert outcome_of(harness.attempt(harness.sender(), b'{"v": NaN}')) is Outcome.DEAD
+    add_trigger(harness, "PERFORM NEW.id::jsonb; RETURN NEW")
+    result = harness.attempt(harness.sender(), b"0")
+    assert ("22P02" in result.reason, outcome_of(result)) == (True, Outcome.RETRY)
+
+
 def test_recursive_trigger_is_not_blamed_on_the_message(harness):
     harness.make("jsonb")
     add_trigger(harness, "INSERT INTO leads VALUES (NEW.*); RETURN NEW")

@@ -499,7 +499,8 @@ _CONTENT.add_field("max_headers", integer_type(4, 128), 128, """
 
 ADMISSION.add_field("bulk", policy_types.BULK, False, """
     Whether one request may contain [multiple messages](../receive/bulk-requests.md#bulk-requests). A selector, such as
-    `"json:/batch"`, splits [an array inside an object](../receive/bulk-requests.md#split-an-array-inside-an-object). Nodes without
+    `"json:/batch"`, splits [an array inside an object](../receive/bulk-requests.md#split-an-array-inside-an-object).
+    `"ndjson"` splits lines whatever the `Content-Type`. Nodes without
     this setting store the whole body as one message.""", "many")
 ADMISSION.add_field("idempotency", policy_types.IDEMPOTENCY_SOURCE, "header", """
     Source of the deduplication key. `"header"` uses `Idempotency-Key`. `"event"` falls back to a

@@ -77,6 +77,8 @@ def _parse_idempotency_source(value: Any) -> str | tuple[str, ...]:
 
 
 def _parse_bulk(value: Any) -> bool | str:
+    if value == "ndjson":
+        return "ndjson"
     if type(value) is bool:
         return value
     selector = MessageFieldSelector.parse(value)
@@ -148,7 +150,7 @@ API_KEY_SOURCES: Final[ValueType[tuple[str, ...]]] = ValueType(
     json_schema=STRINGS_SCHEMA,
 )
 BULK: Final[ValueType[bool | str]] = ValueType(
-    'true, false, or the selector of an array, such as "json:/batch", without a * step',
+    'true, false, "ndjson", or the selector of an array, such as "json:/batch", without a * step',
     False,
     _parse_bulk,
     interpolation=Interpolation.NOWHERE,

@@ -63,7 +63,7 @@ class RejectedRequest(msgspec.Struct, frozen=True, gc=False):
 
 
 class BulkSelection(msgspec.Struct, frozen=True):
-    """Whether a route's ``bulk`` selector found an array in an admitted request."""
+    """Whether a route's ``bulk`` split an admitted request. `selector` is "" for ``bulk = true``."""
 
     route: str
     selector: str

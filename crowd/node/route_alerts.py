@@ -89,10 +89,10 @@ def bulk_selector_alerts(matches: Iterable[tuple[str, str, bool]]) -> list[Alert
     return [
         Alert(
             UNCLAIMED, route, f"Route {route} has not split a request yet",
-            f'bulk = "{selector}" found no array, so each request was stored as one message, '
+            f"`bulk` ({selector or 'true'}) found no batch, so each request was stored as one message, "
             "which a filter for single events may drop",
-            "Unless these were single events, correct the selector, send the nodes SIGHUP, and "
-            "post the stored batches again",
+            "Unless these were single events, set `bulk` to the selector of their array or to "
+            '"ndjson", send the nodes SIGHUP, and post the stored batches again',
         )
         for route, selector, _ in sorted(seen)
         if (route, selector, True) not in seen

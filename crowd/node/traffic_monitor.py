@@ -149,14 +149,14 @@ class TrafficMonitor:
             self._add_bulk_selection(selection)
 
     def _is_of_current_selector(self, selection: BulkSelection) -> bool:
-        return self._bulk_selectors.get(selection.route) == selection.selector
+        return self._bulk_selectors.get(selection.route) == (selection.selector or True)
 
     def _add_bulk_selection(self, selection: BulkSelection) -> None:
         if not selection.is_found and selection not in self._bulk_selections:
             self._log.warn(
-                'bulk = "{selector}" found no array in a request to route {route}, so it was not '
-                "split; unless it was a single event, correct the selector (logged once)",
-                selector=selection.selector, route=selection.route,
+                "`bulk` ({selector}) did not split a request to route {route}; unless it was a single "
+                'event, set `bulk` to the selector of its array, or to "ndjson" (logged once)',
+                selector=selection.selector or "true", route=selection.route,
             )  # fmt: skip
         self._bulk_selections.add(selection)
 

@@ -15,7 +15,7 @@ from crowd.http.server.headers import preflight_method
 from crowd.http.server.response import NO_CONTENT, make_reply
 from crowd.http.server.trusted_proxies import identify_client
 from crowd.model.traffic import BulkSelection
-from crowd.producers.admission.bulk_split import is_single_cloudevent
+from crowd.producers.admission.bulk_split import is_single_cloudevent, looks_like_batch
 from crowd.producers.admission.checks import merge_body_validation
 from crowd.producers.admission.jwt import KEYS_UNAVAILABLE
 from crowd.producers.admission.provider_ids import NO_PROVIDER_ID
@@ -108,14 +108,14 @@ class AdmissionChecksByRoute:
         body_check = admission.body_check
         if self.validation_queue is None or body_check.is_cheap_enough_for_reactor(request):
             result = body_check.validate(request)
-            if body_check.bulk_selector:
+            if body_check.settings.many:
                 self._record_bulk_selection(result, admission, request)
             return merge_body_validation(verdict, result)
         producer = (
             verdict.user or verdict.producer_name or str(ipv4_or_ipv6_64_prefix(request.client))
         )
         checked = self.validation_queue.submit(body_check, request, producer)
-        if body_check.bulk_selector:
+        if body_check.settings.many:
             checked.addCallback(self._record_bulk_selection, admission, request)
         return checked.addCallback(partial(merge_body_validation, verdict))
 
@@ -123,12 +123,13 @@ class AdmissionChecksByRoute:
         self, result: ValidatedBody | RequestRejection, admission: RouteAdmissionChecker,
         request: RequestToCheck,
     ) -> ValidatedBody | RequestRejection:  # fmt: skip
-        """Record whether the route's ``bulk`` selector found an array, and return `result`."""
+        """Record whether the route's ``bulk`` split a request, and return `result`."""
         if isinstance(result, RequestRejection):
             return result
         is_found = result.elements is not None
-        if is_found or (request.body and not is_single_cloudevent(request)):
-            selector = admission.body_check.bulk_selector
+        selector = admission.body_check.bulk_selector
+        is_expected = is_found or (request.body if selector else looks_like_batch(request))
+        if is_expected and not is_single_cloudevent(request):
             self.counters.bulk_selections.add(BulkSelection(admission.path, selector, is_found))
         return result
 

@@ -81,7 +81,9 @@ class RouteBodyValidator:
         self.content = ContentPolicyChecker(settings.content) if settings.content else None
         self._validates_json = settings.content is not None and settings.content.json
         self.bulk_selector = settings.many if isinstance(settings.many, str) else ""
-        self._bulk_pointer = self.bulk_selector and MessageFieldSelector.parse(settings.many).name
+        self._is_ndjson = settings.many == "ndjson"
+        has_pointer = self.bulk_selector and not self._is_ndjson
+        self._bulk_pointer = MessageFieldSelector.parse(settings.many).name if has_pointer else ""
         self._id_reader = None
         if settings.id_selectors:
             self._id_reader = WebhookEventIdReader(
@@ -98,7 +100,7 @@ class RouteBodyValidator:
 
     def is_cheap_enough_for_reactor(self, request: RequestToCheck) -> bool:
         settings = self.settings
-        reads_all = self._validates_json or bool(self._bulk_pointer)
+        reads_all = self._validates_json or bool(self.bulk_selector)
         reads_all = reads_all or (
             self._id_reader is not None and bool(self._id_reader.body_selectors)
         )
@@ -116,7 +118,11 @@ class RouteBodyValidator:
         elements = None
         if self.settings.many:
             elements = split_bulk_body(
-                request, bytes_max, self._bulk_pointer, is_strict=self._validates_json
+                request,
+                bytes_max,
+                self._bulk_pointer,
+                is_strict=self._validates_json,
+                is_ndjson=self._is_ndjson,
             )
         if isinstance(elements, RequestRejection):
             return elements

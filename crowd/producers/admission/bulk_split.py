@@ -58,6 +58,9 @@ _NDJSON_TYPES: Final = frozenset(
 BULK_MEDIA_TYPES: Final = _NDJSON_TYPES | {JSON, BATCH_MEDIA_TYPE}
 
 _ARRAY: Final = re.compile(rb"[ \t\r\n]*\[")
+_BRACKET: Final = re.compile(rb"\[")
+_SEVERAL_OBJECTS: Final = re.compile(rb"[\[}]\s*+\{")
+_SAMPLE_BYTES: Final = 16 << 10
 _SPACE: Final = b" \t\r"
 _SPACES: Final = re.compile(r"[ \t\r\n]*")
 _UTF_16_OR_32: Final = re.compile(
@@ -86,14 +89,22 @@ class TooManyElementsError(Exception): ...
 
 
 def split_bulk_body(
-    request: RequestToCheck, decoded_bytes_max: int, pointer: str = "", *, is_strict: bool = False
+    request: RequestToCheck,
+    decoded_bytes_max: int,
+    pointer: str = "",
+    *,
+    is_strict: bool = False,
+    is_ndjson: bool = False,
 ) -> BulkMessageBodies | RequestRejection | None:
     """Split a request's body into messages; return None if it is a single message.
 
     `pointer` locates the array in a JSON body. It applies whatever the media type, because browsers
-    send JSON as ``text/plain``, except to NDJSON and to CloudEvents.
+    send JSON as ``text/plain``, except to CloudEvents. In NDJSON it applies to each line.
+    `is_ndjson` is for senders that mislabel it.
     """
     media = request.media_type()
+    if is_ndjson and media != BATCH_MEDIA_TYPE:
+        media = b"application/x-ndjson"
     if not _may_be_bulk(request, media, pointer):
         return None
     body = decompress_body(request, decoded_bytes_max)
@@ -114,6 +125,12 @@ def _may_be_bulk(request: RequestToCheck, media_type: bytes, pointer: str) -> bo
     if media_type == BATCH_MEDIA_TYPE:
         return True
     return not is_single_cloudevent(request) and (bool(pointer) or media_type in BULK_MEDIA_TYPES)
+
+
+def looks_like_batch(request: RequestToCheck) -> bool:
+    """Guess whether a body that was not split has several events. This is only for a warning."""
+    body = request.body
+    return body.startswith(_COMPRESSED) or bool(_SEVERAL_OBJECTS.search(body, 0, _SAMPLE_BYTES))
 
 
 def is_single_cloudevent(request: RequestToCheck) -> bool:
@@ -147,6 +164,8 @@ def _split_or_reject(
     try:
         if media_type in _NDJSON_TYPES:
             bodies = split_ndjson(body) if is_strict else _find_lines(body)
+            if pointer:
+                bodies = _unwrap_lines(bodies, pointer)
         elif pointer and media_type != BATCH_MEDIA_TYPE:
             bodies = _split_array(_select(body, pointer, is_strict=is_strict), is_strict=is_strict)
         else:
@@ -161,6 +180,18 @@ def _split_or_reject(
         return RequestRejection(RejectionReason.MALFORMED, detail)
     if bodies is not None and not bodies:
         return RequestRejection(RejectionReason.MALFORMED, "The bulk request contains no messages")
+    return bodies
+
+
+def _unwrap_lines(lines: Sequence[Raw], pointer: str) -> Sequence[Raw]:
+    """Replace each line that has an array at `pointer` by its elements. Raises TooManyElementsError."""
+    bodies: list[Raw] = []
+    for line in lines:
+        array = _select(bytes(line), pointer, is_strict=False) if _BRACKET.search(line) else b""
+        elements = _find_elements(array) if _ARRAY.match(array) else None
+        bodies += elements or [line]
+        if len(bodies) > ELEMENTS_MAX:
+            raise TooManyElementsError
     return bodies
 
 

@@ -380,9 +380,8 @@ def test_body_without_the_selected_array_is_one_message(body):
     assert admit(body, JSON, many="json:/batch").elements is None
 
 
-def test_selector_does_not_apply_to_lines_or_cloudevents():
+def test_selector_does_not_apply_to_cloudevents():
     body, selector = b'{"data": [1, 2]}', "json:/data"
-    assert exact(admit(body, LINES, many=selector).elements.bodies) == [body]
     assert exact(admit(b"[%b]" % body, BATCH, many=selector).elements.bodies) == [body]
     assert admit(body, STRUCTURED, many=selector).elements is None
     assert admit(body, JSON, (b"ce-specversion", b"1.0"), many=selector).elements is None

@@ -148,3 +148,15 @@ def test_id_is_read_in_the_declared_charset():
 def test_iso_2022_is_one_message():
     body = '[{"c":"あ"}]'.encode("iso2022_jp")
     assert check("bulk = true", body, b"application/json; charset=ISO-2022-JP").elements is None
+
+
+def test_selector_applies_to_each_line():
+    body = b'{"batch":[1,NaN]}\n{"other":[3]}\n{"batch":[4\n{"batch":[5]}\n'
+    bodies = check(BATCH, body, b"application/x-ndjson").elements.bodies
+    assert [*map(bytes, bodies)] == [b"1", b"NaN", b'{"other":[3]}', b'{"batch":[4', b"5"]
+
+
+@pytest.mark.parametrize("media_type", [b"text/plain", b"application/json", b""])
+def test_route_can_declare_mislabelled_ndjson(media_type):
+    elements = check('bulk = "ndjson"', b'{"a":1}\n{"a":2}\n', media_type).elements
+    assert [*map(bytes, elements.bodies)] == [b'{"a":1}', b'{"a":2}']

@@ -46,6 +46,9 @@ allow_from = ["203.0.113.1/32"]
 path = "/contact"
 content.types = ["application/json"]
 [[route]]
+path = "/plain"
+bulk = true
+[[route]]
 path = "/batch"
 bulk = "json:/batch"
 [[route]]
@@ -62,7 +65,7 @@ class Node(Proxy):
         self.clock, self.log, self.access_log = Clock(), FakeMessageLog(), b""
         self.clock.advance(1)
         self.log.routes = {"/leads": 1, "/hooks/<name>": 2, "/office": 3, "/contact": 4}
-        self.log.routes["/batch"] = 5
+        self.log.routes.update({"/batch": 5, "/plain": 6})
         self.log.log_format_version = FORMAT
         upstreams = UpstreamRegistry(self.clock, 1, b"node", lambda *_: self.endpoint)
         dependencies = RequestHandlerDependencies(self.log, None, lambda *_: None)

@@ -49,3 +49,16 @@ def test_alert_survives_a_reload_until_the_selector_changes():
     assert routes_with_alerts(node) == ["/batch"]
     node.monitor.configure(from_text(text.replace("json:/batch", "json:/Batch"), "test"))
     assert routes_with_alerts(node) == []
+
+
+def test_route_without_a_selector_reports_only_what_looks_like_a_batch():
+    for body, routes in [
+        (b'{"level": 30}', []),
+        (b'[{"level": 30}]', []),
+        (b'{"logs": [{"level": 30}]}', ["/plain"]),
+        (b'{"level": 30}\n{"level": 30}', ["/plain"]),
+    ]:
+        node = Node()
+        node.post(b"/plain", b"Content-Type: application/json", body=body)
+        node.wait(1)
+        assert routes_with_alerts(node) == routes, body

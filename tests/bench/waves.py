@@ -64,6 +64,13 @@ WORKLOADS = {
 }
 
 
+def readable(sockets: list[socket.socket], timeout_s: float) -> list[socket.socket]:
+    poll, by_descriptor = select.poll(), {each.fileno(): each for each in sockets}
+    for each in by_descriptor:
+        poll.register(each, select.POLLIN)
+    return [by_descriptor[each] for each, _ in poll.poll(timeout_s * 1000)]
+
+
 class Node:
     """A single-node cluster, with the sockets of its clients and of its API."""
 
@@ -141,7 +148,7 @@ class Node:
     def _latency_s(self) -> float:
         request, started_s = self._traffic.request(), time.perf_counter()
         self._clients[0].sendall(request)
-        select.select([self._listener, *self._api], [], [], TIMEOUT_S)
+        readable([self._listener, *self._api], TIMEOUT_S)
         elapsed_s = time.perf_counter() - started_s
         self._in_flight = self._receive(self._api, 1)
         self._send_responses()
@@ -173,7 +180,7 @@ class Node:
             with suppress(BlockingIOError):
                 while True:
                     self._api.append(self._listener.accept()[0])
-            for each in select.select(sockets, [], [], 0)[0]:
+            for each in readable(sockets, 0):
                 if data := each.recv(1 << 16):
                     assert data.startswith((b"POST ", b"GET ", b"HTTP/1.1 200")), data
                     found.append(each)

@@ -43,6 +43,8 @@ class Candidate:
 
 def describe_python():
     is_optimized = "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
+    # Debian's sysconfig describes its shared library, not the separately optimized interpreter.
+    is_optimized |= "deb_system" in sysconfig.get_scheme_names()
     build = "with" if is_optimized else "WITHOUT"
     return f"Python {platform.python_version()}, built {build} profile-guided optimization"
 

@@ -21,6 +21,7 @@ from contextlib import closing, suppress
 from http.client import HTTPException
 from itertools import count
 from pathlib import Path
+from statistics import median
 
 from crowd.cli import main as crowd
 from tests.integration.cluster import Nodes, eventually
@@ -61,16 +62,24 @@ def record_count(kafka, topic):
     return sum(each.result().offset for each in kafka.admin().list_offsets(wanted).values())
 
 
-def measure_rates(kafka, nodes, total):
+def measure_rates(kafka, nodes, total, rounds):
+    ratios = [measure_round(kafka, nodes, total, number * total) for number in range(rounds)]
+    print(f"median ratio: {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
+
+
+def measure_round(kafka, nodes, total, earlier):
+    """Return crowd's rate relative to the reference. The topic already has `earlier` records."""
     where = ("--directory", str(nodes.directory / "nodes"))
     assert crowd(["consumer", "pause", "rate", *where]) == 0
-    for first in range(0, total, BULK):
+    for first in range(earlier, earlier + total, BULK):
         post_bulk(nodes, "/rate", first)
     assert crowd(["consumer", "resume", "rate", *where]) == 0
     eventually(
-        "the backlog", lambda: time.sleep(1) or record_count(kafka, "rate") >= total, WITHIN_S
+        "the backlog",
+        lambda: time.sleep(1) or record_count(kafka, "rate") >= earlier + total,
+        WITHIN_S,
     )
-    times_ms = [record.timestamp()[1] for record in kafka.records("rate")]
+    times_ms = sorted(record.timestamp()[1] for record in kafka.records("rate"))[-total:]
     rate = total / (max(times_ms) - min(times_ms)) * 1000
     output = run_java(
         "org.apache.kafka.tools.ProducerPerformance", "--bootstrap-server", kafka.addresses(),
@@ -80,6 +89,7 @@ def measure_rates(kafka, nodes, total):
     reference = float(re.findall(r"([\d.]+) records/sec", output)[-1])
     print(f"crowd: {rate:,.0f} messages/s; kafka-producer-perf-test: {reference:,.0f} records/s")
     print(f"ratio: {rate / reference:.2f}; load average: {os.getloadavg()[0]:.1f}", flush=True)
+    return rate / reference
 
 
 def inject_faults(kafka, nodes):
@@ -149,7 +159,10 @@ def check(records, ids):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--messages", type=int, default=100_000)
-    total = parser.parse_args().messages
+    parser.add_argument("--rounds", type=int, default=1, help="of the rate measurement")
+    parser.add_argument("--no-faults", action="store_true", help="only measure the rates")
+    options = parser.parse_args()
+    total = options.messages
     if reason := missing_requirement():
         sys.exit(reason)
     with tempfile.TemporaryDirectory() as name, closing(KafkaCluster(Path(name))) as kafka:
@@ -164,7 +177,9 @@ def main():
         ]  # fmt: skip
         with closing(Nodes(name, extra={"route": routes, "consumer": consumers})) as nodes:
             nodes.frozen = set()
-            measure_rates(kafka, nodes, total)
+            measure_rates(kafka, nodes, total, options.rounds)
+            if options.no_faults:
+                return 0
             ids = post_during_faults(kafka, nodes, total)
 
             def has_all():

@@ -128,6 +128,7 @@ class BufferedExchange(HTTPExchange):
             self._buffer_body(connection)
         if connection.is_complete:
             response = self._build_response(connection)
+            connection.headers = []  # freed now, while they are in the CPU's cache
             connection.release_to_pool()  # may start the next exchange at once
             self.succeed(response)
         elif connection.protocol_error:

@@ -82,6 +82,17 @@ def test_a_response_is_charged_its_cpu_time():
     assert charged_s == [0.0005]
 
 
+def test_sampled_responses_are_charged_their_total_time():
+    clock, endpoint, charged_s, server = ContendedClock(), Endpoint(Transport), [], None
+    pool = Pool(clock, endpoint, 15.0, secure=False, record_time=charged_s.append)
+    for _ in range(160):
+        pool.send(copy(REQUEST)).addCallback(lambda _: clock.work(0.0005))
+        server = server or endpoint.succeed()
+        server.answer(b"HTTP/1.1 204 No Content\r\n\r\n")
+    assert len(charged_s) < 40
+    assert sum(charged_s) == pytest.approx(160 * 0.0005)
+
+
 def test_responses_are_charged_by_the_next_run():
     cluster = Cluster(consumer("c"))
     cluster.clock = ContendedClock()

@@ -9,7 +9,7 @@ from functools import cached_property, partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from twisted.internet.defer import fail
+from twisted.internet.defer import fail, maybeDeferred
 
 from crowd.delivery.filter_scanner import UndeliverableByFilterError
 from crowd.delivery.formats.cloudevents_parser import estimate_event_work
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
     from twisted.internet.defer import Deferred
 
+    from crowd.delivery.formats.batch import BatchItems
     from crowd.delivery.interfaces import MessageSender
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.delivery.scheduling.retry_state import ScheduledAttempt
@@ -48,16 +49,17 @@ class BatchPipeline(DeliveryPipeline):
     def _batched_messages(self) -> dict[Position, Message]:
         return {}
 
-    def try_start_next_attempt(self, now_s: float) -> bool:
+    def try_start_attempts(self, now_s: float, count_max: int = 1) -> bool:
         """Start a due request or fill the pending batch; return whether any work was done."""
         sender, scheduler = self.senders.current, self.scheduler
         if sender is None or self.is_superseded or not self._deps.memory.has_capacity_for(self):
             return False
         if scheduler.breaker.is_open:
-            return super().try_start_next_attempt(now_s)
+            return super().try_start_attempts(now_s, count_max)
         letter = scheduler.next_dead_letter_attempt(now_s)
         if letter is not None:
-            self._start_dead_letter_attempt(letter, sender)
+            if loaded := self._load_attempt(letter, now_s):
+                self._send_group([loaded], sender)
             return True
         if not scheduler.is_full:
             if self._try_add_due_messages_to_batch(now_s):
@@ -143,10 +145,11 @@ class BatchPipeline(DeliveryPipeline):
         deferred.addCallback(self._on_batch_results, positions, size, started_s, received_us)
         deferred.addErrback(self._on_handler_error)
 
-    def _send_message(
-        self, sender: MessageSender, message: Message, metadata: DeliveryMetadata
-    ) -> Deferred[AttemptResult]:
-        return sender.attempt_batch([(message, metadata)]).addCallback(lambda results: results[0])
+    def _attempt_each(
+        self, sender: MessageSender, items: BatchItems
+    ) -> list[Deferred[AttemptResult]]:
+        batches = [maybeDeferred(sender.attempt_batch, [item]) for item in items]
+        return [each.addCallback(lambda results: results[0]) for each in batches]
 
     def _on_batch_results(
         self, results: Sequence[AttemptResult], positions: Sequence[Position], size_bytes: int,

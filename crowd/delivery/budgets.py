@@ -38,13 +38,18 @@ class InFlightMemoryBudget:
         self._used_by: dict[object, int] = {}
 
     def has_capacity_for(self, consumer: object) -> bool:
-        if 2 * self.used_bytes < self.limit_bytes:
-            return True
-        return 2 * self.consumer_count * self._used_by.get(consumer, 0) < self.limit_bytes
+        return self.bytes_left_for(consumer) > 0
+
+    def bytes_left_for(self, consumer: object) -> float:
+        """Return how much a consumer may reserve. Its last request may exceed that."""
+        half = self.limit_bytes / 2
+        own_left = half / self.consumer_count - self._used_by.get(consumer, 0)
+        return max(half - self.used_bytes, own_left)
 
     def reserve(self, consumer: object, size_bytes: int) -> None:
-        self.used_bytes += size_bytes
-        self._used_by[consumer] = self._used_by.get(consumer, 0) + size_bytes
+        if size_bytes:  # an entry that is never released would keep its pipeline alive
+            self.used_bytes += size_bytes
+            self._used_by[consumer] = self._used_by.get(consumer, 0) + size_bytes
 
     def release(self, consumer: object, size_bytes: int) -> None:
         if consumer not in self._used_by:

@@ -12,6 +12,7 @@ Every call into a pipeline is a boundary for exceptions: see ``crowd.delivery.co
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Final
 
 from twisted.application.service import Service
@@ -29,7 +30,12 @@ from crowd.delivery.containment import (
     PipelineFailure,
 )
 from crowd.delivery.dead_letter_expiry import DeadLetterExpiry
-from crowd.delivery.message_reader import LONG_WORK_S, LogEntryMessageCache, ParsedMessageCache
+from crowd.delivery.message_reader import (
+    LONG_WORK_S,
+    LogEntryMessageCache,
+    ParsedMessageCache,
+    SharedMessageCache,
+)
 from crowd.delivery.pipeline import DeliveryPipeline, PipelineDependencies
 from crowd.delivery.scheduling.attempt_history import AttemptHistory
 from crowd.delivery.status import consumer_progress
@@ -57,6 +63,12 @@ several long ones could otherwise follow each other before the reactor reads fro
 
 TIME_SLICE_S: Final = 0.005
 """Maximum length of a run: the same as for applying entries, and a tenth of a heartbeat."""
+
+GROUP_MAX: Final = 32
+"""Attempts that start together: the default `concurrency`."""
+
+ATTEMPT_START_S: Final = 0.0001
+"""Approximate time to start an attempt, so that a group fits into the rest of its time slice."""
 
 LEASE_POLL_S: Final = 0.05
 """Polling interval while the leader lease is not valid: at most one heartbeat interval."""
@@ -114,7 +126,8 @@ class Dispatcher(Service):
         self._deps = PipelineDependencies(
             clock, rng, ledger, leadership, entries, senders, waiting.for_pipeline, self.attempts,
             self.memory, self._request_dispatch_run, self._is_dispatch_run_due,
-            self._on_pipeline_error, ParsedMessageCache(ledger), self._may_have_reached_others,
+            self._on_pipeline_error, ParsedMessageCache(ledger), SharedMessageCache(ledger),
+            self._may_have_reached_others,
         )  # fmt: skip
         self._pipelines: dict[ConsumerId, DeliveryPipeline] = {}
         self._has_superseded_pipeline = False
@@ -266,6 +279,7 @@ class Dispatcher(Service):
         self.failures.clear()
         self._deps.entries.clear()
         self._deps.views.clear()
+        self._deps.shared.clear()
         self.awaited.clear()
         self.attempts.clear()
         self._cancel_scheduled_run()
@@ -522,8 +536,8 @@ class Dispatcher(Service):
 
         Every consumer may start one attempt. The time left until `slice_ends_s` goes to the
         smallest backlogs, so a shortage only slows consumers that are already behind. Replays come
-        last. The lease is checked before every attempt (I4). Once the slice is overrun by
-        `LONG_WORK_S`, the other consumers wait for the next run.
+        last. The lease is checked before every group of attempts (I4). Once the slice is overrun
+        by `LONG_WORK_S`, the other consumers wait for the next run.
         """
         may_start, active = not self._draining, []
         self._ran_out_of_time = False
@@ -540,7 +554,7 @@ class Dispatcher(Service):
                     now_s = self._clock.seconds()
                     continue
                 may_start = may_start and self._leadership.lease.is_valid()
-                if may_start and (pipeline.is_replay or pipeline.try_start_next_attempt(now_s)):
+                if may_start and (pipeline.is_replay or pipeline.try_start_attempts(now_s)):
                     active.append(pipeline)
             except Exception as error:  # noqa: BLE001  only this consumer is affected
                 self._on_pipeline_error(pipeline, error)
@@ -554,8 +568,9 @@ class Dispatcher(Service):
             while now_s < slice_ends_s:
                 if not self._leadership.lease.is_valid():
                     return False
+                count_max = min(GROUP_MAX, math.ceil((slice_ends_s - now_s) / ATTEMPT_START_S))
                 try:
-                    if not pipeline.try_start_next_attempt(now_s):
+                    if not pipeline.try_start_attempts(now_s, count_max):
                         break
                 except Exception as error:  # noqa: BLE001  only this consumer is affected
                     self._on_pipeline_error(pipeline, error)

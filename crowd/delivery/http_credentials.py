@@ -7,16 +7,15 @@ idempotent.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
-from twisted.internet.defer import fail, succeed
+from twisted.internet.defer import fail, maybeDeferred, succeed
 
 from crowd.credentials.http_auth import HTTPAuthCredentials
 from crowd.delivery.oauth2 import TokenSource
-from crowd.model.errors import SecretUnreadableError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from twisted.internet.defer import Deferred
 
@@ -25,11 +24,13 @@ if TYPE_CHECKING:
     from crowd.credentials.signing import Secret
     from crowd.delivery.oauth2 import AccessToken
 
+T = TypeVar("T")
+
 UNAUTHORIZED: Final = frozenset({401, 403})
 """Statuses after which new credentials may help. Some gateways send 403 for an expired token."""
 
-_SendWithAuthHeaders: TypeAlias = "Callable[[Fields], Deferred[Any]]"
-"""Sends a request with the given authentication headers, and fires with treq's response."""
+_SendEach: TypeAlias = "Callable[[Sequence[T], Fields], list[Deferred[Any]]]"
+"""Sends requests with the given authentication headers. Each fires with treq's response."""
 
 
 class ConsumerCredentials:
@@ -60,45 +61,61 @@ class ConsumerCredentials:
             self._tokens.close()
 
     def send_authenticated(
-        self, send: _SendWithAuthHeaders, *, may_resend: bool = True
-    ) -> Deferred[Any]:
-        """Call `send` with credentials, and again after a 401 or 403. Fails if they are unavailable."""
-        try:
-            if not self._adds_headers:
-                return send(())
-            if self._tokens is None:
-                return self._send_with_token(None, send, may_resend=may_resend)
-        except SecretUnreadableError as error:
-            return fail(error)
-        return self._tokens.get_token().addCallback(
-            self._send_with_token, send, may_resend=may_resend
-        )
+        self, send: _SendEach[T], requests: Sequence[T], *, may_resend: bool = True
+    ) -> list[Deferred[Any]]:
+        """Send each request with credentials, and again after a 401 or 403.
+
+        The requests fail if the credentials are unavailable.
+        """
+        if not self._adds_headers:
+            return send(requests, ())
+        if self._tokens is None:
+            return self._send_with_token(None, send, requests, may_resend=may_resend)
+
+        def on_token(token: AccessToken, request: T) -> Deferred[Any]:
+            return self._send_with_token(token, send, [request], may_resend=may_resend)[0]
+
+        return [
+            maybeDeferred(self._tokens.get_token).addCallback(on_token, each) for each in requests
+        ]
 
     def _send_with_token(
-        self, token: AccessToken | None, send: _SendWithAuthHeaders, *, may_resend: bool
-    ) -> Deferred[Any]:
-        headers, tokens = self._login.auth_headers(), self._tokens
+        self, token: AccessToken | None, send: _SendEach[T], requests: Sequence[T],
+        *, may_resend: bool,
+    ) -> list[Deferred[Any]]:  # fmt: skip
+        try:
+            headers = self._login.auth_headers()
+        except Exception:  # noqa: BLE001  usually SecretUnreadableError
+            return [fail() for _ in requests]
+        bearer = () if token is None else ((b"Authorization", b"Bearer " + token.value.reveal()),)
+        responses = send(requests, headers + bearer)
+        if may_resend:
+            for response, request in zip(responses, requests, strict=True):
+                response.addCallback(self._resend_if_unauthorized, send, request, headers, token)
+        return responses
 
-        def resend_if_unauthorized(response: Any) -> Any:
-            if response.original.code not in UNAUTHORIZED or not may_resend or self._is_closed:
-                return response
-            self._login.reload_on_next_use()
-            replaced = (
-                succeed(False)
-                if tokens is None or token is None
-                else tokens.replace_rejected_token(token)
-            )
-            return replaced.addCallback(resend_if_credentials_changed, response)
-
-        def resend_if_credentials_changed(has_new_token: bool, response: Any) -> Any:  # noqa: FBT001  a Deferred's result
-            if self._is_closed or not (has_new_token or self._login.auth_headers() != headers):
-                return response
-            return self.send_authenticated(send, may_resend=False).addCallback(report_success)
-
-        def report_success(response: Any) -> Any:
-            if tokens is not None and response.original.code < 400:
-                tokens.record_replacement_helped()
+    def _resend_if_unauthorized(
+        self, response: Any, send: _SendEach[T], request: T, headers: Fields,
+        token: AccessToken | None,
+    ) -> Any:  # fmt: skip
+        if response.original.code not in UNAUTHORIZED or self._is_closed:
             return response
 
-        bearer = () if token is None else ((b"Authorization", b"Bearer " + token.value.reveal()),)
-        return send((*headers, *bearer)).addCallback(resend_if_unauthorized)
+        def resend_if_credentials_changed(has_new_token: bool) -> Any:  # noqa: FBT001  a Deferred's result
+            if self._is_closed or not (has_new_token or self._login.auth_headers() != headers):
+                return response
+            (resent,) = self.send_authenticated(send, [request], may_resend=False)
+            return resent.addCallback(self._report_if_resend_helped)
+
+        self._login.reload_on_next_use()
+        replaced = (
+            succeed(False)
+            if self._tokens is None or token is None
+            else self._tokens.replace_rejected_token(token)
+        )
+        return replaced.addCallback(resend_if_credentials_changed)
+
+    def _report_if_resend_helped(self, response: Any) -> Any:
+        if self._tokens is not None and response.original.code < 400:
+            self._tokens.record_replacement_helped()
+        return response

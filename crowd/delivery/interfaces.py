@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Protocol, TypeAlias, runtime_checkable
 
 if TYPE_CHECKING:
@@ -83,6 +84,22 @@ class MessageSender(Protocol):
 
     def abort(self) -> None:
         """Abort the attempts in flight."""
+
+
+class GroupSender(ABC):
+    """A `MessageSender` for which attempts are cheaper if they start together.
+
+    This is a base class because ``isinstance`` is too slow with a Protocol.
+    """
+
+    @abstractmethod
+    def attempt_each(
+        self, items: Sequence[tuple[Message, DeliveryMetadata]]
+    ) -> list[Deferred[AttemptResult]]:
+        """Make an `attempt` for each message, in order. An error fails only that attempt.
+
+        The lease may expire meanwhile, so the sender must check it before each write.
+        """
 
 
 @runtime_checkable

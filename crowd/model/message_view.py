@@ -160,13 +160,6 @@ class MessageView:
             content_encoding.coding_of(self.headers)
         )
 
-    @property
-    def raw_request_size_bytes(self) -> int:
-        size = len(self._raw_body) + len(self.target)
-        for name, value in self.headers:
-            size += len(name) + len(value)
-        return size
-
     def select_text(self, selector: MessageFieldSelector) -> str | None:
         """Return the value that `selector` names as text, or None if it is absent or JSON's null.
 

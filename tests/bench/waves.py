@@ -29,9 +29,9 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from crowd.cli.commands.init import NewClusterSettings, write_cluster_files
+from tests import released
 from tests.bench.peers.rounds import describe_python, print_table
 from tests.bench.traffic import Traffic, response
-from tests import released
 
 WAVES_PER_ROUND = 4
 WARM_UP_ROUNDS = 2

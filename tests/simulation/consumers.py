@@ -8,8 +8,9 @@ the sending process dies.
 from __future__ import annotations
 
 import msgspec
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, maybeDeferred, succeed
 
+from crowd.delivery.interfaces import GroupSender
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
 from crowd.delivery.scheduling.redirect import Redirect, RedirectMeaning
 from crowd.delivery.scheduling.retry_state import dead_letter_number
@@ -219,7 +220,7 @@ STALL_S = 0.006
 """How long a node loses the CPU right after a send, as to the consumer that the request wakes."""
 
 
-class SimulatedSender:
+class SimulatedSender(GroupSender):
     """Sender from one process to one simulated consumer."""
 
     def __init__(self, process, service, settings, checks):
@@ -235,6 +236,11 @@ class SimulatedSender:
             return succeed(AttemptFailure(FailureKind.FENCED, "the leader lease is stale"))
         sent = self._send(((message, metadata),))
         return sent.addCallback(lambda responses: _with_body(responses[0], metadata))
+
+    def attempt_each(self, items):
+        """Start a group. The process may stall, and lose its lease, between any two requests."""
+        self._checks.group_started(self, items)
+        return [maybeDeferred(self.attempt, *item) for item in items]
 
     def attempt_batch(self, items):
         """Send several messages in one request."""

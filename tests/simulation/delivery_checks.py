@@ -161,6 +161,11 @@ class AtLeastOnce(Check):
 class OnlyWhatWasSent(Check):
     """I9: consumers get only messages that producers sent, unchanged and at their position."""
 
+    def group_started(self, sender, items):
+        for message, metadata in items:
+            if metadata.stored and metadata.stored != encode_message(message):
+                self.fail(f"{sender.process.name} pairs {metadata.position} with another message")
+
     def attempted(self, request):
         for message, metadata in request.items:
             known = self.truth.positions.get(metadata.position)

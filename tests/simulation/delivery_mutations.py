@@ -11,6 +11,7 @@ OF_BATCHES = "tests/unit/delivery/test_batches.py::"
 OF_EXACT_LIMITS = "tests/unit/delivery/scheduling/test_exact_limits.py::"
 OF_BALANCING = "tests/unit/http/client/test_balancing.py::"
 POOL = "crowd/http/client/pool.py"
+OF_GROUPS = "tests/unit/delivery/test_groups.py::"
 OF_PLAN = "tests/unit/delivery/scheduling/test_scheduler.py::"
 
 DELIVERY = (
@@ -125,11 +126,40 @@ DELIVERY = (
         test="tests/unit/delivery/test_body_conversion.py::"
         "test_token_outage_uses_up_neither_attempts_nor_retry_time",
     ),
+    # --- Groups of attempts -----------------------------------------------------------------------
+    Mutation(
+        "group swaps results", "each attempt of a group gets its own result",
+        "crowd/delivery/pipeline.py", "zip(deferreds, in_flight,", "zip(deferreds, in_flight[::-1],",
+    ),
+    Mutation(
+        "group keeps one stored message", "a redirect is classified with its own message",
+        "crowd/delivery/pipeline.py", "else each.stored\n", "else decoded[0][0].stored\n",
+    ),
+    Mutation(
+        "group ignores the memory limit", "a group exceeds the limit by at most one request",
+        "crowd/delivery/pipeline.py", "min(bytes_left, GROUP_BYTES_MAX)", "GROUP_BYTES_MAX",
+        test=OF_GROUPS + "test_group_is_limited_in_bytes",
+    ),
+    Mutation(
+        "group of compressed bodies", "a group decompresses at most one body",
+        "crowd/delivery/pipeline.py", "if self._may_decompress and", "if False and",
+        test=OF_GROUPS + "test_message_that_may_be_decompressed_ends_its_group",
+    ),
+    Mutation(
+        "group outlives the lease", "the lease is checked before every write",
+        POOL, "if self._may_send is None or self._may_send():", "if True:",
+        test=OF_GROUPS + "test_lease_is_checked_before_every_write_of_a_group",
+    ),
+    Mutation(
+        "shared cache returns its oldest message", "consumers share only equal messages",
+        "crowd/delivery/message_reader.py", "        entry = self._entries.get(encoded)\n",
+        "        entry = self._entries.get(encoded := next(iter(self._entries), encoded))\n",
+    ),
     # --- Fairness between consumers ---------------------------------------------------------------
     Mutation(
         "no round-robin", "each consumer gets one attempt before any gets two",
         "crowd/delivery/dispatcher.py",
-        "            if may_start and (pipeline.is_replay or pipeline.try_start_next_attempt(now_s)):\n                    active.append(pipeline)\n",
+        "            if may_start and (pipeline.is_replay or pipeline.try_start_attempts(now_s)):\n                    active.append(pipeline)\n",
         "            active.append(pipeline)\n",
         test=OF_DISPATCHER + "test_every_consumer_gets_a_turn_then_smallest_backlog_has_priority",
     ),
@@ -680,7 +710,7 @@ DELIVERY = (
     Mutation(
         "replayed letters are not marked", "a replayed letter carries Crowd-Replay",
         "crowd/delivery/pipeline.py",
-        'replay = letter.state == "replay"', "replay = False",
+        ' or letter.state == "replay"', "",
         profile="letters",
     ),
     Mutation(

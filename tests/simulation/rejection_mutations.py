@@ -179,7 +179,7 @@ FRONT = (
     ),
     Mutation(
         "no memory budget", "messages in flight share a limit", "crowd/delivery/budgets.py",
-        "if 2 * self.used_bytes < self.limit_bytes:", "if True:",
+        "max(half - self.used_bytes, own_left)", "half",
         test="tests/unit/delivery/test_memory_budget.py::test_slow_consumers_stay_within_the_limit_and_get_every_message",
     ),
     Mutation(

@@ -54,7 +54,7 @@ REPLAYS = (
     Mutation(
         "replayed messages are not marked", "a replay's requests carry Crowd-Replay",
         "crowd/delivery/pipeline.py",
-        "        is_replay = is_replay or self.is_replay\n", "",
+        "stored, position, self.is_replay)", "stored, position, False)",
         profile="replays", seeds=20,
     ),
     Mutation(

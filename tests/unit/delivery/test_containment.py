@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from twisted.internet.defer import Deferred, fail
+from twisted.internet.defer import Deferred, fail, maybeDeferred
 from twisted.internet.testing import MemoryReactorClock
 from twisted.logger import capturedLogs
 
@@ -157,8 +157,11 @@ def test_every_sender_blames_an_encoding_error_on_the_message(destination):
         MemoryReactorClock(), decode_consumer(definition), lambda: True, lambda _: None
     )
     item = Message(None, b"/", (), None, 1, b"", b"http"), DeliveryMetadata("id", 1, 1)
+    failures = []
+    call = (sender.attempt_batch, [item]) if definition.batch else (sender.attempt, *item)
+    maybeDeferred(*call).addErrback(failures.append)  # `MessageSender` may raise or fail
     with pytest.raises(MessageProcessingError, match="cannot encode"):
-        sender.attempt_batch([item]) if definition.batch else sender.attempt(*item)
+        failures[0].raiseException()
 
 
 def test_message_whose_ordering_key_raises_is_not_sent_out_of_order():

@@ -31,7 +31,15 @@ class _Entry(msgspec.Struct, gc=False):
 
 
 class DecodeCache:
-    __slots__ = ("_earlier_work_max", "_entries", "_is_shared", "budget", "on_growth", "size_bytes")
+    __slots__ = (
+        "_earlier_work_max",
+        "_entries",
+        "_is_shared",
+        "budget",
+        "on_growth",
+        "ordering_key",
+        "size_bytes",
+    )
 
     def __init__(self, work_limit: int) -> None:
         self._entries: dict[str, _Entry] = {}
@@ -39,6 +47,8 @@ class DecodeCache:
         self._is_shared = False
         self.budget = WorkBudget(work_limit)
         """The budget of the current evaluation."""
+        self.ordering_key: tuple[object, bytes | None] = (None, None)
+        """The last extractor that read a short JSON key, and that key. No evaluation uses it."""
         self.size_bytes = 0
         """Approximate memory of all decoded forms."""
         self.on_growth: Callable[[DecodeCache, int], None] | None = None

@@ -16,11 +16,11 @@ import math
 import re
 import socket
 import time
-from functools import partial
+from functools import lru_cache, partial
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, Final
 
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, maybeDeferred, succeed
 from twisted.logger import Logger
 
 from crowd.config.destinations.kafka import (
@@ -37,6 +37,7 @@ from crowd.delivery.destinations.sender import (
     QueueOrTableSender,
     error_to_failure,
 )
+from crowd.delivery.interfaces import GroupSender
 from crowd.delivery.oauth2 import AccessToken, TokenSource
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
 from crowd.http.client.egress_filter import EgressFilter
@@ -67,7 +68,10 @@ _BROKER_WAIT_MAX_S: Final = 5.0
 
 _Login = tuple[str, str] | AccessToken | None
 
-_EVENT_PREFIX: Final = re.compile(r"\Ace-")
+
+@lru_cache(maxsize=256)  # records have few distinct names
+def _kafka_header_name(name: str) -> str:
+    return re.sub(r"\Ace-", "ce_", name)
 
 
 def to_kafka_record(record: QueueRecord, *, is_backdated: bool = False) -> KafkaRecord:
@@ -84,9 +88,9 @@ def to_kafka_record(record: QueueRecord, *, is_backdated: bool = False) -> Kafka
     if record.replay:
         headers.append(("crowd-replay", b"1"))
     for name, value in record.headers:
-        headers.append((_EVENT_PREFIX.sub("ce_", name.lower()), value.encode("latin-1")))
+        headers.append((_kafka_header_name(name.lower()), value.encode("latin-1")))
     for name, value in record.attributes:
-        headers.append((_EVENT_PREFIX.sub("ce_", name), value.encode()))
+        headers.append((_kafka_header_name(name), value.encode()))
     timestamp_ms = max(record.accepted_us // 1000, 1) if is_backdated else 0
     return KafkaRecord(record.body, record.key, headers, timestamp_ms)
 
@@ -171,7 +175,7 @@ def _resend_selected(
     return send([records[each] for each in selected]).addCallback(merge_results)
 
 
-class KafkaSender(QueueOrTableSender):
+class KafkaSender(QueueOrTableSender, GroupSender):
     _log = Logger()
 
     def _configure_destination(self, settings: ConsumerSettings) -> None:
@@ -204,6 +208,10 @@ class KafkaSender(QueueOrTableSender):
 
     def _recent_secrets(self) -> list[Secret]:
         return (self._tokens or self._login).recent_secrets()
+
+    def attempt_each(self, items: BatchItems) -> list[Deferred[AttemptResult]]:
+        # Not as one batch: a slow partition would delay the results of the others.
+        return [maybeDeferred(self.attempt, *item) for item in items]
 
     def _send_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
         if self._is_closed:

@@ -5,6 +5,8 @@ The encoding is pure, so every attempt sends the same bytes.
 
 from __future__ import annotations
 
+from functools import partial
+from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote_to_bytes
 
@@ -14,6 +16,7 @@ from crowd.config.settings import QUEUE_HEADERS
 from crowd.delivery.formats.cloudevents import EVENT_CONVERTER_BY_FORM
 from crowd.delivery.formats.cloudevents_parser import binary_event_attributes
 from crowd.delivery.scheduling.order import ALL, OrderingKeyExtractor
+from crowd.http.client.header_templates import HeaderNames, HeaderTemplateCache
 from crowd.http.client.request import to_origin_form
 from crowd.model.header_classes import is_event_attribute, is_reserved
 from crowd.model.message import producer_name, verified_claims, verified_user
@@ -22,11 +25,13 @@ from crowd.model.units import format_timestamp
 from crowd.model.work_budget import WORK_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable
 
     from crowd.config.settings import ConsumerSettings
     from crowd.http.client.request import DeliveryMetadata
     from crowd.model.message import Message, Position
+
+_NAME: Final = itemgetter(0)
 
 _ATTRIBUTE_NAME_MAX: Final = 240
 """With a prefix, a longer name exceeds what AMQP and SQS allow. CloudEvents recommends 20."""
@@ -76,6 +81,14 @@ def combine_repeated_headers(headers: Iterable[tuple[str, str]]) -> dict[str, st
     return combined
 
 
+class _HeaderLayout(msgspec.Struct, frozen=True):
+    """Indexes of the headers that a record needs, in any message with a given list of names."""
+
+    passed: list[tuple[int, str, bool]]  # with the name, and whether the value is percent-encoded
+    content_types: list[int]
+    codings: list[int]
+
+
 class QueueRecordEncoder:
     def __init__(self, settings: ConsumerSettings) -> None:
         """Set up a consumer's record encoding; raise ValueError if its ``order`` is invalid."""
@@ -85,11 +98,12 @@ class QueueRecordEncoder:
             name.lower().encode() for name in (QUEUE_HEADERS if forwarded is None else forwarded)
         }
         # Content-Encoding and crowd's own headers are sent as attributes.
-        self._passed_headers = {name for name in passed if not is_reserved(name)} - {
-            b"content-encoding"
-        }
+        as_headers = {name for name in passed if not is_reserved(name)} - {b"content-encoding"}
         self._default_charset = settings.default_charset
         self._to_event = EVENT_CONVERTER_BY_FORM.get(settings.format)
+        self._layouts = HeaderTemplateCache(
+            partial(_build_layout, as_headers, is_event=self._to_event is not None)
+        )
         # Like its content type, an event's attributes say what the body is. A consumer that lists
         # some of them gets only those.
         self._adds_event_attributes = (
@@ -103,41 +117,45 @@ class QueueRecordEncoder:
         attributes = _request_metadata_headers(message)
         if self._adds_event_attributes and (event := binary_event_attributes(message)):
             attributes += _event_attribute_headers(event)
-        passed = self._passed_headers
         if self._to_event is not None:
             message = self._to_event(message, metadata)
-            passed = passed | {b"content-type"}
-        headers = tuple(
-            (name.decode("latin-1"), value.decode("latin-1"))
-            for name, value in self._record_headers(message, passed)
-        )
+        source = message.headers
+        layout = self._layouts[tuple(map(_NAME, source))]
+        headers = tuple([
+            (name, (_unquote(source[index][1]) if is_quoted else source[index][1]).decode("latin-1"))
+            for index, name, is_quoted in layout.passed
+        ])  # fmt: skip
         content_type = b""
-        codings = []
-        for name, value in message.headers:
-            if (lowered := name.lower()) == b"content-encoding":
-                codings.append(value.decode("latin-1"))
-            elif lowered == b"content-type":
-                content_type = content_type or value
-        if any(codings):
-            attributes.insert(0, ("content-encoding", ", ".join(codings)))
+        for index in layout.content_types:
+            content_type = content_type or source[index][1]
+        if layout.codings and any(codings := [source[index][1] for index in layout.codings]):
+            attributes.insert(0, ("content-encoding", b", ".join(codings).decode("latin-1")))
         return QueueRecord(
             metadata.id, metadata.position, key, headers, message.body, metadata.replay,
             tuple(attributes), content_type, self._default_charset, work_left_for(message),
             message.received_us,
         )  # fmt: skip
 
-    def _record_headers(
-        self, message: Message, passed: set[bytes]
-    ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the `passed` headers, and the attributes of a converted event as plain UTF-8."""
-        for name, value in message.headers:
-            lowered = name.lower()
-            if self._to_event is not None and lowered.startswith(b"ce-"):
-                # Of the CloudEvents bindings, only the one for HTTP has percent-encoding.
-                # CloudEvents forbids NUL in a string, and PostgreSQL would reject it.
-                yield name, unquote_to_bytes(value).replace(b"\0", "\ufffd".encode())
-            elif lowered in passed:
-                yield name, value
+
+def _build_layout(passed: set[bytes], names: HeaderNames, *, is_event: bool) -> _HeaderLayout:
+    """Select the `passed` headers, and the content type and attributes of a converted event."""
+    layout = _HeaderLayout([], [], [])
+    for index, name in enumerate(names):
+        lowered = name.lower()
+        is_attribute = is_event and lowered.startswith(b"ce-")
+        if is_attribute or lowered in passed or (is_event and lowered == b"content-type"):
+            layout.passed.append((index, name.decode("latin-1"), is_attribute))
+        if lowered == b"content-type":
+            layout.content_types.append(index)
+        elif lowered == b"content-encoding":
+            layout.codings.append(index)
+    return layout
+
+
+def _unquote(attribute: bytes) -> bytes:
+    """Return an attribute as plain UTF-8. Only CloudEvents' HTTP binding has percent-encoding."""
+    # CloudEvents forbids NUL in a string, and PostgreSQL would reject it.
+    return unquote_to_bytes(attribute).replace(b"\0", "\ufffd".encode())
 
 
 def _event_attribute_headers(event: dict[str, str]) -> list[tuple[str, str]]:

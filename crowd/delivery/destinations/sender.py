@@ -6,19 +6,20 @@ from abc import ABC, abstractmethod
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
-from twisted.internet.defer import Deferred
-
 from crowd.credentials.http_auth import clean_single_line_secret
 from crowd.credentials.secrets import SecretKeyring
 from crowd.delivery.destinations.record import QueueRecordEncoder
 from crowd.delivery.redaction import redact_results
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
 from crowd.http.client.failure import FailureKind
+from crowd.http.client.fused_deferred import FusedDeferred
 from crowd.model.disclosure import own_text
 from crowd.model.errors import AttemptFailedError, MessageProcessingError, SecretUnreadableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+
+    from twisted.internet.defer import Deferred
 
     from crowd.config.settings import ConsumerSettings
     from crowd.credentials.signing import Secret
@@ -135,7 +136,7 @@ class InFlightRecords(Generic[T]):
     def __init__(self, items: Sequence[T]) -> None:
         self.items = items
         self.deadline_s = 0.0
-        self.completed: Deferred[list[AttemptResult]] = Deferred()
+        self.completed: Deferred[list[AttemptResult]] = FusedDeferred()
         self._results: list[AttemptResult] = [CONFIRMED] * len(items)
         self._remaining = len(items)
 

@@ -16,7 +16,7 @@ import msgspec
 from crowd.config.destinations import destination_of
 from crowd.delivery.scheduling.retry_state import dead_letter_number
 from crowd.model.content_encoding import coding_of
-from crowd.model.message_view import MessageView
+from crowd.model.message_view import MessageView, MessageWithParseCache
 from crowd.model.request_path import decode_path, normalize_path
 from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
 from crowd.model.work_budget import WorkBudget, WorkLimitError
@@ -32,6 +32,9 @@ if TYPE_CHECKING:
 _CONTAINER_BYTE_WORK: Final = 80
 _NESTED_CONTAINER_WORK: Final = 300
 """Work to normalize a key that is a JSON object or array: per byte, and per container in it."""
+
+_CACHED_KEY_BYTES_MAX: Final = 128
+"""A longer key would have to count towards the size of the cache."""
 
 KEY_BYTES: Final = 16
 """Size of a key's digest, so that memory use does not depend on the value's length. A collision is
@@ -120,6 +123,10 @@ class OrderingKeyExtractor(msgspec.Struct, frozen=True):
         None if it is absent or unreadable, or if `order` is ``none`` or ``all``. Message brokers
         partition by this value, so its bytes must not change between versions.
         """
+        if type(message) is MessageWithParseCache:
+            extractor, key = message.view.cache.ordering_key
+            if extractor == self:  # it was read when the message was queued
+                return key
         try:
             return self.read_key(message)
         except UnreadableBodyError:
@@ -156,7 +163,10 @@ class OrderingKeyExtractor(msgspec.Struct, frozen=True):
                 raise
         if raw and raw[0] in b"[{":
             return view.cache.get(f"key {selector}", self._key_from_container, raw, view.cache)
-        return self._key_from_json(raw) if raw else None
+        key = self._key_from_json(raw) if raw else None
+        if len(key or b"") <= _CACHED_KEY_BYTES_MAX:
+            view.cache.ordering_key = self, key
+        return key
 
     def _key_from_container(self, raw: bytes, cache: DecodeCache) -> bytes | None:
         cache.budget.charge(_CONTAINER_BYTE_WORK * len(raw))

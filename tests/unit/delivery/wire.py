@@ -10,13 +10,13 @@ import random
 import sys
 
 from twisted.internet.address import IPv4Address
+from twisted.internet.testing import StringTransport
 
 import crowd
 from crowd.config.loader import from_text
 from crowd.delivery.http_sender import HTTPSender
 from crowd.model.command import UpgradeLogFormat
 from crowd.model.message import Message, encode_message
-from tests.bench.cost import FakeSocket
 from tests.unit.delivery.rig import Cluster, Node
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
@@ -72,8 +72,11 @@ class WireNode(Node):
         def on_write(data):
             self.writes.append((port, data))
             clock.callLater(0.001, protocol.dataReceived, self.reply(data))
+            return len(data)
 
-        clock.callLater(0, protocol.makeConnection, FakeSocket(host, on_write))
+        transport = StringTransport()
+        transport.writeSomeData = on_write
+        clock.callLater(0, protocol.makeConnection, transport)
 
 
 def random_message(rng: random.Random) -> bytes:

@@ -63,7 +63,7 @@ class Request:
         self.definition = definition_of(self.pipeline.settings)  # the sender may be older
         self.term = process.term
         plan = self.pipeline.scheduler
-        self.schedule_key = next(reversed(plan._in_flight))
+        self.schedule_key = list(plan._in_flight)[-1 - sender.later_in_group]
         flight = plan._in_flight[self.schedule_key]
         self.letter = dead_letter_number(self.schedule_key)
         self.started_s = flight.started_s
@@ -230,6 +230,8 @@ class SimulatedSender(GroupSender):
         self._timeout_s = settings.timeout_us / 1e6
         self._checks = checks
         self._in_flight = {}
+        self.later_in_group = 0
+        """How many attempts the scheduler has started after the one that is being sent."""
 
     def attempt(self, message, metadata):
         if not self.process.engine.lease.is_valid():
@@ -240,7 +242,11 @@ class SimulatedSender(GroupSender):
     def attempt_each(self, items):
         """Start a group. The process may stall, and lose its lease, between any two requests."""
         self._checks.group_started(self, items)
-        return [maybeDeferred(self.attempt, *item) for item in items]
+        attempts = []
+        for number, item in enumerate(items, 1):
+            self.later_in_group = len(items) - number
+            attempts.append(maybeDeferred(self.attempt, *item))
+        return attempts
 
     def attempt_batch(self, items):
         """Send several messages in one request."""

@@ -96,6 +96,16 @@ def test_redirect_is_classified_with_the_stored_message():
     assert small.result == large.result
 
 
+def test_page_in_place_of_a_redirect_is_classified_with_the_stored_message():
+    page = b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: 0\r\n\r\n"
+    node = WireNode('on_redirect.success = ["/thanks"]', reply=lambda _: page)
+    form = ((b"Content-Type", b"application/x-www-form-urlencoded"),)
+    node.cluster.accept(stored(b"x", headers=form), stored(b"x" * 9_000, headers=form))
+    node.pass_s(1)
+    letters = node.cluster.ledger.dead_letters.values()
+    assert [each.state for each in letters] == ["unconfirmed"] * 2
+
+
 def test_shared_message_is_kept_until_its_last_reader():
     cache = SharedMessageCache(Cluster(consumer("a"), consumer("b", routes=("/b",))).ledger)
     assert cache.decode(stored(b"x"), 2) is cache.decode(stored(b"x"), 2)

@@ -197,13 +197,14 @@ class Ledger(LedgerQueries):
         if command.node in self.members:
             self.sessions.open(SessionId(self.applied_index), command.node, command.nonce)
 
+    def _definitions_and_route_masks(self) -> dict[ConsumerId, tuple[ConsumerDefinition, int]]:
+        return {each.id: (each.definition, each.route_mask) for each in self.non_replay_consumers()}
+
     def _apply_config(self, config: ApplyConfig) -> None:
         if config.node not in self.members:
             return
         last_consumer = self._definitions.last_consumer
-        before = {
-            each.id: (each.definition, each.route_mask) for each in self.non_replay_consumers()
-        }
+        before = self._definitions_and_route_masks()
         if isinstance(config, ProposeRevision) and self.format >= REVISIONS_SINCE:
             merged = self._merge_revision(config)
         else:
@@ -406,7 +407,9 @@ class Ledger(LedgerQueries):
         if changed and isinstance(command, RemoveMember):
             self._forget_member(command.name)
             if self.format >= REVISIONS_SINCE:  # end the subscriptions that were kept for its file
+                before = self._definitions_and_route_masks()
                 self._definitions.update_subscriptions(self.format)
+                self.missed.on_config_applied(self, before)  # a subscription may also have begun
 
     def _forget_member(self, name: str) -> None:
         self.sessions.remove_node_sessions(name)

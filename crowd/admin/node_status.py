@@ -166,6 +166,8 @@ class NodeStatusReporter:
         proposer = self.engine.proposer
         refusals = [proposer.refusal] if proposer.refusal is not None else []
         reasons = {each.reason for each in refusals or proposer.refusals.values()}
+        warnings = self.sources.config_warnings()
+        reasons.update(each.why for each in warnings if each.kind is WarningKind.ROUTE_REFUSED)
         if not reasons:
             return ReadinessCheck("accepting", True, "yes")
         detail = "; ".join(sorted(reasons))

@@ -12,17 +12,18 @@ from typing import TYPE_CHECKING, Any, Final
 
 from crowd.config.codec import decode_consumer
 from crowd.config.options import CONSUMER
-from crowd.ledger.filter_history import may_exclude_more
 from crowd.model.command import REVISIONS_SINCE
 from crowd.model.units import format_count
 from crowd.node.config_edits import (
     consumers_in_force,
     digest_tables,
     edited_tables,
+    is_served_file,
     with_new_routes,
 )
 from crowd.node.config_record import read_recorded_files, write_first_record
 from crowd.node.definition_diff import changed_options
+from crowd.node.route_gate import routes_with_broken_promises
 from crowd.storage.journal import DiskFileSystem
 
 if TYPE_CHECKING:
@@ -48,11 +49,15 @@ def record_file_as_baseline(configuration: Configuration, directory: Path) -> No
 
 
 def required_log_format(configuration: Configuration, ledger: Ledger) -> int:
-    """Return the oldest format in which the data's filters drop nothing that the file promises."""
-    in_force = _definitions_at_startup(configuration, ledger)
-    tables = (each for each in configuration.consumers if each.name in in_force)
-    has_conflict = any(may_exclude_more(each, in_force[each.name]) for each in tables)
-    return REVISIONS_SINCE if has_conflict else 1
+    """Return the oldest format in which the new cluster drops nothing that the file promises."""
+    return REVISIONS_SINCE if _has_broken_promises(configuration, ledger) else 1
+
+
+def _has_broken_promises(configuration: Configuration, ledger: Ledger) -> bool:
+    if is_served_file(configuration, ledger):
+        return False  # the old cluster had overridden it
+    at_startup = _definitions_at_startup(configuration, ledger)
+    return bool(routes_with_broken_promises(configuration, at_startup))
 
 
 def report_definitions(
@@ -69,14 +74,14 @@ def report_definitions(
     if differences:
         report(
             "The new cluster does not use these tables. If they are current, start the nodes and run "
-            "`crowd consumer apply FILE` BEFORE traffic returns, or consumers may miss messages; "
-            "`crowd replay NAME --since TIME` delivers any that were missed. "
+            "`crowd consumer apply FILE` BEFORE traffic returns. Until then, a node may respond 503 "
+            "on the routes of a consumer that was removed, or whose table has a wider filter. "
             "To apply a table before the first delivery, edit it before you start the node."
         )
     if (log_format := required_log_format(configuration, ledger)) > ledger.format:
         report(
-            f"WARNING: because a filter differs, the new cluster has log format {log_format}, which "
-            "rules out a downgrade. To keep the format, use a file with the data's filters."
+            f"WARNING: because the file promises more, the new cluster has log format {log_format}, which "
+            "rules out a downgrade. To keep the format, use a file with the data's consumers."
         )
     expired = _count_expired_dead_letters(ledger, at_startup)
     for name, count in expired.items():

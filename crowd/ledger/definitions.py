@@ -8,15 +8,18 @@ file references it and it has no retained messages.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import reduce
+from operator import or_
 from typing import TYPE_CHECKING, TypeAlias
 
 import msgspec
 
 from crowd.config.codec import decode_consumer
 from crowd.config.replays import inherit_consumer_settings
+from crowd.ledger.conflicts import ConflictTable
 from crowd.ledger.consumers import ALL_ROUTES, Consumer
+from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.promises import FilePromises, PromiseTable
-from crowd.ledger.restored_filters import RestoredFilters
 from crowd.ledger.revisions import RevisionTable, consumer_label
 from crowd.ledger.snapshot_header import (
     RemovedConsumer,
@@ -37,7 +40,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
 
     from crowd.ledger.position_index import PositionIndex
-    from crowd.ledger.snapshot_header import SnapshotHeader
+    from crowd.ledger.snapshot_header import MemberFile, SnapshotHeader
     from crowd.model.command import ApplyConfig, ProposeRevision
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
@@ -73,7 +76,7 @@ class RoutesAndConsumers:
         self.file_hashes: dict[str, bytes] = {}
         self.revisions = RevisionTable()
         self.promises = PromiseTable()
-        self._restored_filters = RestoredFilters()
+        self._conflicts = ConflictTable(self.revisions)
         self._served_routes: dict[str, frozenset[RouteId]] = {}  # cache, by member
         self._last_route = 0  # highest route id assigned
         self._accepted_on_removed_routes = 0
@@ -117,8 +120,12 @@ class RoutesAndConsumers:
                 route_ids = {self.routes[route.path].id for route in config.routes}
                 self._route_mask_by_node[config.node] = sum(1 << each for each in route_ids)
         for definition in config.consumers:
-            self._restored_filters.forget_consumer(definition.name)
             consumer_id = self.consumer_ids.get(definition.name)
+            old = None if consumer_id is None else self.consumers[consumer_id].definition
+            if config.file_hash == NO_FILE_HASH:
+                self._conflicts.on_command(definition.name)
+            elif old is None or changes_filter(old, definition):
+                self._conflicts.on_filter_edited(definition.name)
             if consumer_id is None:
                 self._add_consumer(definition, resolve_start)
             else:
@@ -126,37 +133,27 @@ class RoutesAndConsumers:
         return True
 
     def record_promises(
-        self, file: ProposeRevision, applied: Iterable[ConsumerDefinition], *, is_first: bool
+        self,
+        file: ProposeRevision,
+        applied: Iterable[ConsumerDefinition],
+        previous: MemberFile | None,
     ) -> None:
-        """Record what a member's merged file promises. `applied` are the tables that it put in force.
-
-        `is_first` means that the member has served since before the format was raised. The ledger
-        did not record an operator's commands then, so they explain any difference from its file.
-        """
+        """Record what a member's merged file promises. `applied` are the tables that it put in force."""
         stored = sum({1 << self.routes[each.path].id for each in file.routes})
         masks = {x.name: self.route_bitmask_for_paths(x.routes) & stored for x in file.consumers}
         self.promises.files[file.node] = FilePromises(stored, masks)
         for each in applied:
             self.promises.on_defined_by_file(each.name, self.route_bitmask_for_paths(each.routes))
-        for name in masks.keys() & self.consumer_ids.keys() if is_first else ():
-            if consumer_label(name) not in file.edited:
+        for name in masks if previous is None else ():
+            if consumer_label(name) not in file.overridden:
+                continue
+            self._conflicts.on_command(name, [file.node])
+            if name in self.consumer_ids:
                 consumer = self.consumers[self.consumer_ids[name]]
                 defined = self.route_bitmask_for_paths(consumer.definition.routes)
                 self.promises.end(name, masks[name] & ~consumer.route_mask & ~defined)
-        self._record_filter_conflicts(file)
-
-    def on_cluster_restored(self) -> None:
-        """Call before the files of the old cluster's members are forgotten."""
-        self._restored_filters.on_cluster_restored(self.consumer_ids, self.revisions.files.values())
-
-    def _record_filter_conflicts(self, file: ProposeRevision) -> None:
-        self._restored_filters.forget_file(file.node)
-        digests = dict(self.revisions.files[file.node].tables)
-        for table in file.consumers:
-            if table.name in self.consumer_ids:
-                in_force = self.consumers[self.consumer_ids[table.name]].definition
-                digest = digests[consumer_label(table.name)]
-                self._restored_filters.record_table(file.node, table, digest, in_force)
+        in_force = {each.definition.name: each.definition for each in self.consumers.values()}
+        self._conflicts.on_file_loaded(file.node, file.consumers, previous, in_force)
 
     def override_promises(
         self,
@@ -178,14 +175,25 @@ class RoutesAndConsumers:
     def served_routes(self, node: str) -> frozenset[RouteId] | None:
         """Return the routes on which a member may accept messages; None if it has no revision."""
         if node not in self._served_routes and node in self.promises.files:
-            mask = self.promises.files[node].stored
-            for each in self.consumers.values():
-                name = each.definition.name
-                received = 0 if self._restored_filters.has_conflict(node, name) else each.route_mask
-                mask &= ~self.promises.broken(node, name, received)
+            mask = self.promises.files[node].stored & ~self._broken_promises(node)
             ids = (route.id for route in self.routes.values())
             self._served_routes[node] = frozenset(each for each in ids if mask >> each & 1)
         return self._served_routes.get(node)
+
+    def _broken_promises(self, node: str) -> int:
+        broken = 0
+        for name in self.promises.files[node].by_consumer:
+            if self._conflicts.has(node, name):
+                kept = 0
+            elif name in self.consumer_ids:
+                kept = self.consumers[self.consumer_ids[name]].route_mask
+            else:
+                # A removal does not stop the routes that stay in use. One that was retired with its
+                # consumer is left only in outdated files, and nothing would get its messages.
+                received = (each.route_mask for each in self.consumers.values())
+                kept = reduce(or_, received, self.promises.stored_by_all)
+            broken |= self.promises.broken(node, name, kept)
+        return broken
 
     def update_subscriptions(self, log_format: int) -> None:
         """Resolve each consumer's route paths to ids, and pass its settings on to its replays.
@@ -253,7 +261,7 @@ class RoutesAndConsumers:
         self.file_hashes.pop(node, None)
         self._route_mask_by_node.pop(node, None)
         self.revisions.forget_member(node)
-        self._restored_filters.forget_file(node)
+        self._conflicts.forget_member(node)
         self.promises.files.pop(node, None)
         self._served_routes.pop(node, None)
 
@@ -305,7 +313,7 @@ class RoutesAndConsumers:
         definition = consumer.definition
         del self.consumers[consumer.id], self.consumer_ids[definition.name]
         self.promises.forget_consumer(definition.name)
-        self._restored_filters.forget_consumer(definition.name)
+        self._conflicts.on_command(definition.name)
         self._served_routes.clear()
         keeps_count = consumer.replay_of is not None and log_format >= REPLAYED_FILTERED_SINCE
         self.removed[consumer.id] = RemovedConsumer(
@@ -327,7 +335,7 @@ class RoutesAndConsumers:
         ]
         removed = [self.last_consumer, tombstones]
         revisions = [*self.revisions.snapshot_state(), *self.promises.snapshot_state()]
-        revisions.append(self._restored_filters.snapshot_state())
+        revisions += self._conflicts.snapshot_state()
         if self._route_mask_by_node or self._last_route != len(self.routes) or any(revisions):
             masks = [[node, f"{mask:x}"] for node, mask in sorted(self._route_mask_by_node.items())]
             removed.append([self._last_route, self._accepted_on_removed_routes, masks])
@@ -386,7 +394,7 @@ class RoutesAndConsumers:
             require_consistent_snapshot(header.format >= REVISIONS_SINCE, part="log format")
             self.revisions.restore(revisions, set(self.file_hashes))
             self.promises.restore(revisions)
-            self._restored_filters.restore(revisions)
+            self._conflicts.restore(revisions)
 
     def _restore_removed_consumers(self, header: SnapshotHeader) -> None:
         before = Index(0)

@@ -51,7 +51,14 @@ NO_FILTER: Final = FilterText()
 
 def may_exclude_more(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
     """Return whether `new` may exclude a message that passes the filter of `old`."""
-    return FilterText.of(new) != NO_FILTER and changes_filter(old, new)
+    if FilterText.of(new) == NO_FILTER or not changes_filter(old, new):
+        return False
+    if stored_json(old, "default_charset") != stored_json(new, "default_charset"):
+        return True
+    try:
+        return not FilterText.of(new).parse().passes_all_of(FilterText.of(old).parse())
+    except ValueError:
+        return True
 
 
 def changes_filter(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:

@@ -244,7 +244,7 @@ class Ledger(LedgerQueries):
         session = self.sessions.next_session_and_proposal_number(node)
         if session is not None and session[0] > proposal.session:
             return None  # the member has since restarted or reloaded
-        is_first = node in self.config_hash_by_node and node not in self.revisions.files
+        previous = self.revisions.files.get(node)
         in_force = DefinitionsInForce(
             {path: route.definition for path, route in self.routes.items()},
             [each.definition for each in self.consumers.values()],
@@ -255,7 +255,7 @@ class Ledger(LedgerQueries):
         if not self._try_merge(plan.changes):
             return None
         self.revisions.record(proposal, plan, self.log_time_us)
-        self._definitions.record_promises(proposal, plan.changes.consumers, is_first=is_first)
+        self._definitions.record_promises(proposal, plan.changes.consumers, previous)
         return plan.changes
 
     def _try_merge(self, config: ApplyConfig) -> bool:
@@ -417,8 +417,6 @@ class Ledger(LedgerQueries):
 
     def _replace_cluster_id_and_members(self, command: BootstrapFromExistingLog) -> None:
         """Replace the cluster's name, message id prefix and members after a restore or recovery."""
-        if self.format >= REVISIONS_SINCE:
-            self._definitions.on_cluster_restored()
         for name in self.members:
             self._forget_member(name)
         assert self.tag is not None

@@ -298,15 +298,11 @@ class MemberFile(CborStruct, frozen=True):
 # A negative mask has the bits of all future routes.
 _SignedMask = Annotated[str, Meta(pattern="^-?[0-9a-f]+$", max_length=ROUTE_IDS_MAX // 4 + 3)]
 _MaskByConsumer = Annotated[tuple[tuple[Name, _SignedMask], ...], Meta(max_length=CONSUMERS_MAX)]
-_RestoredFilter = tuple[
-    Name,
-    Annotated[tuple[Bytes16, ...], Meta(max_length=MEMBERS_MAX)],
-    Annotated[tuple[Name, ...], Meta(max_length=MEMBERS_MAX)],
-]
+_ConsumerNames = Annotated[tuple[Name, ...], Meta(max_length=CONSUMERS_MAX)]
 
 
 class RevisionsSnapshot(CborStruct, frozen=True):
-    """Snapshot of `RevisionTable`, `PromiseTable` and `RestoredFilters` (log format 5)."""
+    """Snapshot of `RevisionTable`, `PromiseTable` and `ConflictTable` (log format 5)."""
 
     history: Annotated[tuple[Revision, ...], Meta(max_length=REVISIONS_MAX)]
     in_force: Revision | None
@@ -317,7 +313,8 @@ class RevisionsSnapshot(CborStruct, frozen=True):
         tuple[tuple[Name, _Mask, _MaskByConsumer], ...], Meta(max_length=MEMBERS_MAX)
     ]
     ended: _MaskByConsumer
-    restored_filters: Annotated[tuple[_RestoredFilter, ...], Meta(max_length=CONSUMERS_MAX)]
+    conflicts: Annotated[tuple[tuple[Name, _ConsumerNames], ...], Meta(max_length=MEMBERS_MAX)]
+    overridden: Annotated[tuple[Bytes16, ...], Meta(max_length=MEMBERS_MAX * TABLES_MAX)]
 
 
 class RemovedConsumersSnapshot(CborStruct, frozen=True):

@@ -282,6 +282,8 @@ class ProposeRevision(ApplyConfig, frozen=True, tag=28):
       environment variables in its routes and consumers that were set.
     - ``edited``: the labels of the tables that the node knows to be edited. They count only if the
       ledger lacks its previous file: after the format was raised, or after a restore.
+    - ``overridden``: those of the tables that it served before the format was raised. Only an
+      operator's command, which the ledger did not record then, can explain a difference from them.
     """
 
     session: Annotated[SessionId, Meta(ge=0, le=INTEGER_MAX)] = SessionId(0)
@@ -290,6 +292,7 @@ class ProposeRevision(ApplyConfig, frozen=True, tag=28):
     has_routes: bool = True
     variables: VariableNames = ()
     edited: Annotated[tuple[str, ...], Meta(max_length=TABLES_MAX)] = ()
+    overridden: Annotated[tuple[str, ...], Meta(max_length=TABLES_MAX)] = ()
 
 
 class PromoteLearner(CborStruct, frozen=True, tag=6):

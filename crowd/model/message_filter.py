@@ -143,6 +143,10 @@ def conditions_imply(
     )
 
 
+def _each_implies_any(tables: AnyOfConditionSets, others: AnyOfConditionSets) -> bool:
+    return all(any(conditions_imply(table, other) for other in others) for table in tables)
+
+
 class MessageFilter(msgspec.Struct, frozen=True):
     only: AnyOfConditionSets = ()
     unless: AnyOfConditionSets = ()
@@ -179,6 +183,14 @@ class MessageFilter(msgspec.Struct, frozen=True):
         if unknown is not None:
             raise UnreadableBodyError(unknown)
         return None
+
+    def passes_all_of(self, other: MessageFilter) -> bool:
+        """Return True if this excludes no message that passes `other`; False if unsure.
+
+        The ledger records the result, so another result for the same filters needs a log format.
+        """
+        is_wider = not self.only or _each_implies_any(other.only or ((),), self.only)
+        return is_wider and _each_implies_any(self.unless, other.unless)
 
     def describe_exclusion(self, view: MessageView) -> str:
         """Return a sentence on why the filter excludes a message, or "" if the message passes."""

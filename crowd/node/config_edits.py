@@ -95,6 +95,14 @@ def consumers_in_force(ledger: Ledger) -> dict[str, ConsumerDefinition]:
     return {each.definition.name: each.definition for each in ledger.non_replay_consumers()}
 
 
+def is_served_file(config: Configuration, ledger: Ledger) -> bool:
+    """Return whether a member has logged this file, and no revision since."""
+    return any(
+        logged in {config.file_hash, config.legacy_file_hash} and node not in ledger.revisions.files
+        for node, logged in ledger.config_hash_by_node.items()
+    )
+
+
 def build_command(
     config: Configuration, ledger: Ledger, edited: Container[str], *, has_baseline: bool,
     is_ledger_final: bool = False,

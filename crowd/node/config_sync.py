@@ -1,8 +1,8 @@
 """Proposes this node's configuration file.
 
 From log format 5 on it is a revision (`crowd.node.revision_proposer`). Below that, the node proposes
-the edits that `crowd.node.config_edits` selects. An edit that ends a subscription waits until the
-format is raised, because only revisions keep the other members' promises.
+the edits that `crowd.node.config_edits` selects. A file that ends a subscription, or promises more
+than those edits deliver, waits until the format is raised: only revisions keep members' promises.
 """
 
 from __future__ import annotations
@@ -17,15 +17,18 @@ from crowd.model.command import REVISIONS_SINCE, UpgradeLogFormat
 from crowd.model.errors import ConfigurationError, UpgradeRequiredError
 from crowd.node.config_edits import (
     build_command,
+    consumers_in_force,
     digest_tables,
     edited_tables,
     ends_subscription,
+    is_served_file,
     reconstruct_baseline,
 )
 from crowd.node.config_outdated import outdated_tables, with_promised_routes
 from crowd.node.definition_log import DefinitionChangeLogger
 from crowd.node.file_warnings import warnings_since
 from crowd.node.revision_proposer import RevisionProposer
+from crowd.node.route_gate import FileRouteGate, PendingFile, routes_with_broken_promises
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -33,6 +36,7 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
     from crowd.model.command import ApplyConfig
+    from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import ConfigRecord, FileDigests
     from crowd.replica.engine import RaftEngine
 
@@ -41,9 +45,9 @@ if TYPE_CHECKING:
 
 _PROPOSAL: Final = "configuration"
 
-_ENDS_SUBSCRIPTION: Final = (
-    "this file takes a route from a consumer, and {reason}. To end the subscription now, although "
-    "other members still accept messages for it, run `crowd consumer apply` first"
+_NEEDS_REVISIONS: Final = (
+    "this file takes a route from a consumer or conflicts with its definition, and {reason}. To use "
+    "its consumers now, whatever other members accept, run `crowd consumer apply` first"
 )
 
 
@@ -65,7 +69,9 @@ class ConfigFileProposer:
         self._may_be_upgrade = False  # the data directory had a log, but no record
         self._is_rollback = False  # the node started with a file that it had loaded before
         self._hashes_at_reload: set[bytes] = set()  # of the members' files
-        self._revisions = RevisionProposer(engine, configuration, self._edits_of_first_revision)
+        self._revisions = RevisionProposer(engine, configuration, self._labels_of_first_revision)
+        self._pending: PendingFile | None = None  # cache
+        self.route_gate = FileRouteGate(engine, self._revisions, self._pending_file)
 
     def start(self) -> None:
         """Record the file, and start to propose it. Call right after the engine has started."""
@@ -86,6 +92,10 @@ class ConfigFileProposer:
         engine.installer.installed_hooks.append(changes.on_snapshot_installed)
         engine.applied_hooks.append(self._on_entries_applied)
         engine.leading_hooks.append(self._on_leadership_changed)
+        engine.applier.define_hooks.append(self._forget_pending_file)
+        engine.applier.remove_hooks.append(self._forget_pending_file)
+        engine.installer.installed_hooks.append(self._forget_pending_file)
+        engine.proposer.route_gate = self.route_gate
         self._revisions.start()
 
     def require_log_format_supports_config(self, configuration: Configuration) -> None:
@@ -98,7 +108,7 @@ class ConfigFileProposer:
         formats, command = self._engine.formats, self._build_command(configuration)
         if reason := formats.rejection_reason(command):
             if isinstance(command, UpgradeLogFormat):
-                reason = _ENDS_SUBSCRIPTION.format(reason=reason)
+                reason = _NEEDS_REVISIONS.format(reason=reason)
             error = ConfigurationError if formats.exceeds_limits(command) else UpgradeRequiredError
             raise error((reason,))
 
@@ -114,6 +124,7 @@ class ConfigFileProposer:
             self._hashes_at_reload = {*self._engine.ledger.config_hash_by_node.values()}
         self.configuration = configuration
         self._record.add_newest(digest_tables(configuration, self._record.files))
+        self._forget_pending_file()
         self._revisions.replace_configuration(configuration)
         self._propose_edits()
 
@@ -149,6 +160,7 @@ class ConfigFileProposer:
         if self._may_be_upgrade:
             self._may_be_upgrade = False
             self._record_file_of_older_release()
+            self._forget_pending_file()
         self._engine.housekeeper.propose_until(
             _PROPOSAL,
             lambda ledger: not self._should_propose(ledger),
@@ -178,15 +190,49 @@ class ConfigFileProposer:
         widened = with_promised_routes(configuration, ledger, outdated)
         consumers = {each.name: each for each in (*command.consumers, *widened)}
         command = msgspec.structs.replace(command, consumers=tuple(consumers.values()))
-        if ends_subscription(command, ledger) and not engine.formats.exceeds_limits(command):
+        broken = self._broken_promises(configuration, consumers_in_force(ledger) | consumers)
+        needs_revisions = broken or ends_subscription(command, ledger)
+        if needs_revisions and not engine.formats.exceeds_limits(command):
             return UpgradeLogFormat(REVISIONS_SINCE)
         return command
 
-    def _edits_of_first_revision(self) -> set[str]:
-        edited, outdated = self._select_edits(self.configuration)
-        # In an unedited table, the ledger would attribute a missing route to an operator's command.
-        widened = with_promised_routes(self.configuration, self._engine.ledger, outdated)
-        return edited | {consumer_label(each.name) for each in widened}
+    def _pending_file(self) -> PendingFile | None:
+        own, ledger = self.configuration, self._engine.ledger
+        if ledger.format >= REVISIONS_SINCE or self.is_file_applied() or not self._is_caught_up:
+            return None
+        if self._pending is None:
+            broken = self._broken_promises(own, consumers_in_force(ledger))
+            self._pending = PendingFile(self._build_command(own), broken)
+        return self._pending
+
+    def _forget_pending_file(self, *_: object) -> None:
+        self._pending = None
+
+    def _broken_promises(
+        self, configuration: Configuration, definitions: Mapping[str, ConsumerDefinition]
+    ) -> set[str]:
+        overridden = self._served_tables(configuration)
+        return routes_with_broken_promises(configuration, definitions, overridden)
+
+    def _served_tables(self, configuration: Configuration) -> set[str]:
+        """Return the labels of the consumer tables that a member has served below format 5.
+
+        If such a table is not in force, a later command or edit has overridden it.
+        """
+        ledger = self._engine.ledger
+        hashes = ledger.config_hash_by_node
+        is_served = (
+            self._record.has_file(hashes.get(configuration.node.name))
+            or is_served_file(configuration, ledger)
+            # A restore forgets the hashes, but raises the format unless the file had been served.
+            or (not hashes and ledger.format < REVISIONS_SINCE)
+        )
+        labels = {consumer_label(each.name) for each in configuration.consumers if is_served}
+        return labels - edited_tables(self._files_since_applied(configuration))
+
+    def _labels_of_first_revision(self) -> tuple[set[str], set[str]]:
+        edited, _ = self._select_edits(self.configuration)
+        return edited, self._served_tables(self.configuration)
 
     def _select_edits(self, configuration: Configuration) -> tuple[set[str], set[str]]:
         """Return the labels of the edited tables: those that may apply, and the outdated ones."""

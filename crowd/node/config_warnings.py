@@ -14,7 +14,12 @@ from crowd.node.config_sync import is_file_applied
 from crowd.node.consumer_warnings import ConsumerWarningTracker
 from crowd.node.definition_diff import changed_options
 from crowd.node.key_warnings import cluster_key_warnings
-from crowd.node.route_warnings import abbreviate_names, promise_warnings, route_warnings
+from crowd.node.route_warnings import (
+    abbreviate_names,
+    kept_subscription_warnings,
+    refusal_warnings,
+    route_warnings,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -45,14 +50,18 @@ class ConfigMonitor:
     def warnings(self) -> list[ConfigWarning]:
         """Return warnings about routes without consumers, leftover consumers and overridden tables."""
         own, ledger = self._file.configuration, self._engine.ledger
+        gate = self._file.route_gate
+        is_settled = self._engine.proposer.has_open_session and gate.is_open
+        served = gate.served_routes() if is_settled else None
+        refusals = list(refusal_warnings(ledger, own.node.name, own.routes, served))
         if not is_file_applied(own, ledger):
-            return []
+            return refusals
         about_consumers = self._consumers.current_warnings(own)
         overridden = overridden_table_warnings(own, ledger, self._file.lost_variables)
-        promises = promise_warnings(ledger, own.node.name, own.routes)
+        kept = kept_subscription_warnings(ledger)
         about_routes = route_warnings(ledger, own.routes)
         keys = cluster_key_warnings(own, (x.settings for x in ledger.non_replay_consumers()))
-        return [*promises, *about_routes, *keys, *about_consumers, *overridden]
+        return [*refusals, *kept, *about_routes, *keys, *about_consumers, *overridden]
 
     def warnings_including_drift(self) -> list[ConfigWarning]:
         """Return route and consumer warnings, and first one if the nodes' configurations differ."""

@@ -31,7 +31,10 @@ _PROPOSAL: Final = "revision"
 
 
 class RevisionProposer:
-    """Proposes the node's file until the ledger has it. `edited` is as in `ProposeRevision`."""
+    """Proposes the node's file until the ledger has it.
+
+    `first_labels` returns ``edited`` and ``overridden`` of the first `ProposeRevision` from a disk.
+    """
 
     _log = Logger()
 
@@ -39,15 +42,14 @@ class RevisionProposer:
         self,
         engine: RaftEngine,
         configuration: Configuration,
-        edited: Callable[[], Iterable[str]],
+        first_labels: Callable[[], tuple[Iterable[str], Iterable[str]]],
     ) -> None:
-        self._engine, self._edited = engine, edited
+        self._engine, self._first_labels = engine, first_labels
         self._reloaded_after: int | None = None
         self._is_reported = False
         self._set_configuration(configuration)
 
     def start(self) -> None:
-        self._engine.proposer.route_gate = self
         self._engine.applied_hooks.append(self._on_entries_applied)
 
     def replace_configuration(self, configuration: Configuration) -> None:
@@ -61,13 +63,14 @@ class RevisionProposer:
 
     def build_command(self, configuration: Configuration) -> ProposeRevision:
         engine = self._engine
+        edited, overridden = self._first_labels() if self._logged_file is None else ((), ())
         return ProposeRevision(
             configuration.node.name, configuration.file_hash, configuration.routes,
             configuration.consumers, configuration.idempotency,
             session=engine.proposer.session or SessionId(0), journal_id=engine.journal.journal_id,
             reloaded_after=self._reloaded_after, has_routes=configuration.has_routes,
             variables=configuration.set_variables,
-            edited=() if self._logged_file is not None else tuple(sorted(self._edited())),
+            edited=tuple(sorted(edited)), overridden=tuple(sorted(overridden)),
         )  # fmt: skip
 
     def _set_configuration(self, configuration: Configuration) -> None:

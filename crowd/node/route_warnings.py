@@ -23,10 +23,11 @@ from crowd.ledger.route_coverage import (
 from crowd.model.warning import ConfigWarning, WarningKind
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Container, Iterator, Sequence
 
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.definition import RouteDefinition
+    from crowd.model.message import RouteId
 
 NAMES_SHOWN_MAX: Final = 3
 """Maximum routes or consumers named in a warning, to keep it on one line."""
@@ -53,22 +54,27 @@ def route_warnings(
         yield missing_route_warning(affected, sorted(set().union(*missing.values())))
 
 
-def promise_warnings(
-    ledger: LedgerQueries, node: str, routes: Sequence[RouteDefinition]
+def refusal_warnings(
+    ledger: LedgerQueries,
+    node: str,
+    routes: Sequence[RouteDefinition],
+    served: Container[RouteId] | None,
 ) -> Iterator[ConfigWarning]:
-    """Yield what the members' differing files mean for producers and consumers."""
-    served = ledger.served_routes(node)
+    """Warn of the node's `routes` that are not among the `served` ones; None means all."""
     if served is None:
         return
     if refused := [each.path for each in routes if ledger.route_id(each.path) not in served]:
         yield ConfigWarning(
             WarningKind.ROUTE_REFUSED,
-            "A node rejects messages because its file is outdated",
-            f"node {node} responds 503 on {abbreviate_names(refused)}, because its file subscribes "
-            "a consumer that does not receive those messages, or has another filter from a backup",
-            "give the node the current file and reload; "
-            "to use this file's consumers instead, run `crowd consumer apply` with it",
+            "A node rejects messages because its file is not in force",
+            f"node {node} responds 503 on {abbreviate_names(refused)}, because its file promises "
+            "messages to a consumer that would not get them",
+            "if the file is outdated, give the node the current one and reload; "
+            "otherwise, run `crowd consumer apply` with it",
         )
+
+
+def kept_subscription_warnings(ledger: LedgerQueries) -> Iterator[ConfigWarning]:
     if kept := kept_subscriptions(ledger):
         names = [f"{name} ({abbreviate_names(paths)})" for name, paths in kept.items()]
         yield ConfigWarning(

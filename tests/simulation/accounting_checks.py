@@ -82,6 +82,9 @@ class Accounting(Check):
         intended = self._files and self._files.reverted.get(definitions[0])
         if intended and verdict(intended, message) == "passes":
             self.fail(f"{position} is filtered for {consumer.name} by an outdated or damaged file")
+        promised = self._files and self._files.tables.get((position, consumer.name))
+        if promised and verdict(promised, message) == "passes":
+            self.fail(f"{position} is filtered for {consumer.name}, but passes its node's file")
 
     def _definitions_that_may_filter(self, consumer, position):
         """Return the definition at a message's acceptance, and the documented exceptions.

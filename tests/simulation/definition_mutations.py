@@ -16,6 +16,7 @@ PROMISES = "crowd/ledger/promises.py"
 PROPOSER = "crowd/node/revision_proposer.py"
 REFUSALS = "crowd/node/startup_refusals.py"
 REVISION_TESTS = "tests/unit/node/test_revisions.py::test_"
+CONFLICT_TESTS = "tests/unit/node/test_conflicts.py::test_"
 
 DEFINITIONS = (
     Mutation(
@@ -51,7 +52,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: an old format ends a subscription", "such an edit waits for every member",
-        "crowd/node/config_sync.py", "if ends_subscription(command, ledger) and not", "if False and not",
+        "crowd/node/config_sync.py", " or ends_subscription(command, ledger)", "",
         test=REVISION_TESTS + "edit_that_ends_a_subscription_waits_for_an_absent_member",
     ),
     Mutation(
@@ -93,9 +94,28 @@ DEFINITIONS = (
         test=REVISION_TESTS + "first_revision_of_a_member_does_not_undo_an_edit_that_it_missed",
     ),
     Mutation(
-        "revision: a backup's filter is served", "a restored filter drops nothing that a file promises",
-        "crowd/ledger/restored_filters.py", "self._conflicting_nodes[table.name].add(node)", "pass",
-        test="tests/unit/ledger/test_restored_filters.py::test_route_is_refused_until_the_operator_chooses_a_filter",
+        "revision: a conflict is served", "a filter drops nothing that a newer file promises",
+        "crowd/ledger/conflicts.py", "conflicts.add(table.name)", "pass", profile="files", seeds=60,
+    ),
+    Mutation(
+        "revision: a retired route is served", "an absent member's route without a consumer responds 503",
+        "crowd/ledger/definitions.py", "received, self.promises.stored_by_all)", "received, -1)",
+        test=CONFLICT_TESTS + "absent_member_refuses_a_route_that_was_retired_with_its_consumer",
+    ),
+    Mutation(
+        "revision: a deferred file is served", "a file that waits for a member breaks no promise",
+        "crowd/node/route_gate.py", " if path not in file.broken_paths}", "}",
+        test=CONFLICT_TESTS + "file_that_waits_for_an_absent_member_is_refused_where_it_promises_more",
+    ),
+    Mutation(
+        "revision: an old format hides a conflict", "a conflict raises the format",
+        SYNC, "needs_revisions = broken or ", "needs_revisions = ",
+        test=CONFLICT_TESTS + "new_disk_that_promises_more_is_refused_until_a_command",
+    ),
+    Mutation(
+        "revision: a removal hides a subscription", "an event that no consumer received can be resent",
+        "crowd/ledger/ledger.py", "self.missed.on_config_applied(self, before)  # a sub", "pass  # a sub",
+        test=REVISION_TESTS + "subscription_that_a_removal_begins_is_recorded",
     ),
     Mutation(
         "revision: an old format reverts an edit", "a returning member withholds outdated tables",

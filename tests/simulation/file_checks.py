@@ -16,6 +16,10 @@ class FilePromises:
         """By position: the names of the consumers to which a 200 for that message is a promise."""
         self.reverted = {}
         """By consumer name and outdated definition: the definition that it replaced."""
+        self.tables = {}
+        """By position and consumer name: the accepting node's table, unless it was overridden."""
+        self._newer_tables = {}
+        """By node and consumer name: a table that was loaded after the last change of the filter."""
         self._in_force, self._edition_number, self._logged = {}, {}, {}
 
     def request_received(self, process, attempt):
@@ -28,6 +32,9 @@ class FilePromises:
         subscribers = [each.subscribers(attempt.post.spec.path) for each in editions]
         storing = [each for each in subscribers if each is not None]
         self.recipients[position] = set.intersection(*storing) if storing else set()
+        for (node, name), table in self._newer_tables.items():
+            if node == attempt.process.name and name in self.recipients[position]:
+                self.tables[position, name] = table
 
     def command_applied(self, command, ledger):
         if not isinstance(command, ProposeRevision):
@@ -35,12 +42,17 @@ class FilePromises:
         previous = self._logged.get(command.node)
         if ledger.config_hash_by_node.get(command.node) == command.file_hash:
             self._logged[command.node] = command
+            for table in {*command.consumers} - {*(previous.consumers if previous else ())}:
+                self._newer_tables[command.node, table.name] = table
         is_same_disk = previous is not None and previous.journal_id == command.journal_id
         for consumer in ledger.non_replay_consumers():
             new = consumer.definition
             old, self._in_force[new.name] = self._in_force.get(new.name), new
             if old == new:
                 continue
+            if old is None or dict(old.options).get("only") != dict(new.options).get("only"):
+                for node in self._logged:
+                    self._newer_tables.pop((node, new.name), None)
             is_edit_of_old = is_same_disk and old in previous.consumers
             if self._is_outdated(old, new, ledger, is_edit_of_old=is_edit_of_old):
                 self.reverted[new] = old

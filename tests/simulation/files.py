@@ -240,6 +240,18 @@ class Files:
         node.start_in(0.6 + fault.for_s / 2)
         return None
 
+    def _widen_on_new_disk(self, fault, node, rng):
+        """Roll out a filter. Then remove it from the file, by replacing one machine."""
+        name = rng.choice(list(self.editions[-1].consumers))
+        self._set_filter(name, rng.choice(FILTERS[2:4]), self._cluster.present())
+        self._cluster.world.after(0.3, self._replace_without_filter, fault, node, name)
+
+    def _replace_without_filter(self, fault, node, name):
+        if self._cluster.world.now < START_S + FAULTS_S and not node.is_gone:
+            self._set_filter(name, None, ())
+            self._machine(node).edition = self.editions[-1]
+            self._restart_or_replace(msgspec.structs.replace(fault, power=True), node)
+
     def _set_filter(self, name, keys, nodes):
         if self._cluster.world.now < START_S + FAULTS_S:
             self._publish(self.editions[-1].with_table(name, keys=keys))
@@ -311,5 +323,6 @@ FAULTS = {
     "file-missed": Files._miss_an_edit,
     "file-truncated": Files._truncate,
     "file-variable": Files._lose_variable,
+    "file-new-image": Files._widen_on_new_disk,
     "file-old-image": Files._restore_old_image,
 }

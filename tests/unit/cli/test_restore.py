@@ -258,6 +258,21 @@ def test_only_a_conflicting_filter_raises_the_format(tmp_path, capsys, kind, log
         assert node.replay_log().ledger.format == log_format
 
 
+@pytest.mark.parametrize(
+    ("text", "commands", "is_raised"),
+    [
+        (shop('routes = ["/orders", "/old"]'), (), True),
+        (shop(""), (), True),
+        (shop('routes = ["/orders"]\nconcurrency = 3'), (RemoveConsumer(1, "drop"),), True),
+        (shop(), (RemoveConsumer(1, "drop"),), False),  # the command overrode this very file
+    ],
+)
+def test_file_that_promises_more_raises_the_format(tmp_path, capsys, text, commands, is_raised):
+    restore_shop(tmp_path, capsys, text, *commands)
+    with OfflineNode(str(tmp_path / "a"), cluster="crowd", node="crowd") as node:
+        assert (node.replay_log().ledger.format == 5) == is_raised
+
+
 def test_removed_consumer_is_reported_with_its_expired_dead_letters(tmp_path, capsys):
     _, output = restore_shop(tmp_path, capsys, shop(), RemoveConsumer(1, "drop"))
     assert "consumer shop is in the file, but was removed from the cluster" in output

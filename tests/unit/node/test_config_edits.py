@@ -171,8 +171,6 @@ def shop(routes, concurrency=1, served=("/old",)):
     [
         (["/leads"], ["/leads", "/new"], ["/leads", "/new"]),
         (["/leads"], ["/new"], ["/leads", "/new"]),  # never narrowed
-        (["/leads"], ["/leads", "/old", "/new"], ["/leads", "/new"]),  # an operator ended /old
-        (["/leads"], [], ["/leads"]),
         ([], ["/new"], []),
     ],
 )
@@ -183,6 +181,18 @@ def test_node_without_a_baseline_subscribes_to_the_routes_that_it_adds(in_force,
     wipe_disk(cluster, shop(table, served=("/old", "/new")))
     definition = consumers_in_force(cluster.sync().ledger)["shop"]
     assert (sorted(definition.routes), definition.concurrency) == (expected, 9)
+
+
+@pytest.mark.parametrize("table", [["/leads", "/old", "/new"], []])
+def test_node_without_a_baseline_does_not_renew_a_subscription_that_an_operator_ended(table):
+    cluster = UpgradedCluster()
+    cluster.files = dict.fromkeys(cluster.names, shop(["/leads", "/old"]))
+    cluster.start().sync().apply(shop(["/leads"], concurrency=9))
+    wipe_disk(cluster, shop(table, served=("/old", "/new")))
+    ledger = cluster.sync().run(1).ledger
+    consumer = ledger.consumers[ledger.consumer_id("shop")]
+    assert consumer.route_mask == ledger.route_bitmask_for_paths(["/leads", "/new"])
+    assert consumer.definition.concurrency == 9
 
 
 def test_node_that_is_catching_up_does_not_take_a_consumer_for_new(cluster):

@@ -21,10 +21,11 @@ from crowd.model.errors import ConfigurationError, RouteNotReplicatedError, Upgr
 from crowd.model.warning import WarningKind
 from crowd.node.config_edits import digest_tables
 from crowd.node.config_record import FileDigests, write_first_record
-from crowd.node.route_warnings import promise_warnings, route_warnings
+from crowd.node.route_warnings import kept_subscription_warnings, refusal_warnings, route_warnings
 from crowd.node.startup_refusals import RefusedConfigurationError, require_safe_start
 from crowd.replica.status import describe_revisions
 from crowd.storage.journal import DiskFileSystem
+from tests.unit.ledger.history import digests
 from tests.unit.node.configured_cluster import ConfiguredCluster, file, parse
 
 RELOAD, RESTART = ConfiguredCluster.reload, ConfiguredCluster.restart
@@ -193,7 +194,9 @@ def post(cluster, name, path):
 
 def kinds(cluster, name):
     ledger, routes = cluster.ledger, parse(cluster.files[name]).routes
-    found = *promise_warnings(ledger, name, routes), *route_warnings(ledger, routes)
+    served = cluster.proposers[name].route_gate.served_routes()
+    found = [*refusal_warnings(ledger, name, routes, served), *kept_subscription_warnings(ledger)]
+    found += route_warnings(ledger, routes)
     return {each.kind for each in found}
 
 
@@ -220,6 +223,20 @@ def test_removing_a_member_ends_the_subscriptions_of_its_file():
     assert kept_subscriptions(roll_out(cluster, UNSUBSCRIBED, leader).ledger) == {"shop": ["/b"]}
     roll_out(cluster, UNSUBSCRIBED, cluster.followers).remove_member(lost, leader).run(2)
     assert kept_subscriptions(cluster.ledger) == {}
+
+
+def test_subscription_that_a_removal_begins_is_recorded():
+    cluster = start(UNSUBSCRIBED)
+    leader, (lost, other) = cluster.leader, cluster.followers
+    roll_out(cluster, shop(["/a"], ["/a"]), leader)
+    replace_disk(cluster, other, BOTH).sync().run(15)
+    ledger, route = cluster.ledger, cluster.ledger.route_id("/b")
+    cluster.engines[lost].proposer.accept_message(route, b"m", digests("event"))
+    cluster.run(1).crash(lost)
+    cluster.remove_member(lost, leader).run(2)
+    assert post(cluster, other, "/b") is True
+    consumer = ledger.consumers[ledger.consumer_id("shop")]
+    assert [ledger.missed.was_missed(consumer, route, each) for each in (1, 2)] == [True, False]
 
 
 def test_outdated_file_gets_503_instead_of_renewing_a_subscription():

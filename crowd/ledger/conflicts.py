@@ -1,0 +1,92 @@
+"""Conflicts between a member's file and the filters and removals that are in force.
+
+A table that the ledger does not apply may be outdated. But it may also be newer than the cluster's
+definition: on a new disk, after a restore, or at the start of a rollback. Its filter can therefore
+neither be applied nor ignored. Invariant: a member accepts no message for a consumer while its
+table is in *conflict*, which means that it promises messages that the cluster would drop.
+
+Only loading a table starts a conflict. A later decision overrides the tables that members already
+have, so neither a command nor a rollout causes 503s:
+
+    1. Member a reloads a narrower filter. It applies to b and c too, which keep serving.
+    2. c gets that file. Later, it starts on a new disk with the wider filter, and responds 503.
+    3. The conflict ends when c loads the current file, or a command or an edit decides the filter.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from crowd.ledger.filter_history import may_exclude_more
+from crowd.ledger.revisions import consumer_label
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from crowd.ledger.revisions import RevisionTable
+    from crowd.ledger.snapshot_header import MemberFile, RevisionsSnapshot, SnapshotFields
+    from crowd.model.definition import ConsumerDefinition
+
+
+def drops_promised_messages(table: ConsumerDefinition, in_force: ConsumerDefinition | None) -> bool:
+    """Return whether a message that passes the filter of `table` may not reach its consumer."""
+    return in_force is None or may_exclude_more(table, in_force)
+
+
+class ConflictTable:
+    def __init__(self, revisions: RevisionTable) -> None:
+        self._revisions = revisions
+        self._consumers_by_node: dict[str, set[str]] = {}
+        self._overridden: set[bytes] = set()
+        """Digests of the tables that a command overrode. That also holds for a member that joins
+        with such a table, and after a restore."""
+
+    def has(self, node: str, consumer: str) -> bool:
+        return consumer in self._consumers_by_node.get(node, ())
+
+    def on_file_loaded(
+        self,
+        node: str,
+        tables: Iterable[ConsumerDefinition],
+        previous: MemberFile | None,
+        in_force: Mapping[str, ConsumerDefinition],
+    ) -> None:
+        """Find the conflicts of a file that the revision table has just recorded."""
+        files = self._revisions.files
+        digests, loaded = dict(files[node].tables), dict(previous.tables if previous else ())
+        conflicts = set()
+        for table in tables:
+            label = consumer_label(table.name)
+            was_served = loaded.get(label) == digests[label] and not self.has(node, table.name)
+            is_overridden = was_served or digests[label] in self._overridden
+            if not is_overridden and drops_promised_messages(table, in_force.get(table.name)):
+                conflicts.add(table.name)
+        self._consumers_by_node[node] = conflicts
+        self._overridden &= {digest for each in files.values() for _, digest in each.tables}
+
+    def on_command(self, consumer: str, nodes: Iterable[str] | None = None) -> None:
+        """Let a command that names `consumer` override its table on `nodes`; by default, on all."""
+        for node in self._revisions.files if nodes is None else nodes:
+            self._overridden |= self._end_conflict(node, consumer)
+
+    def on_filter_edited(self, consumer: str) -> None:
+        """Let a file's new filter override the other members' tables, and earlier commands."""
+        for node in self._revisions.files:
+            self._overridden -= self._end_conflict(node, consumer)
+
+    def _end_conflict(self, node: str, consumer: str) -> set[bytes]:
+        """Return the digest of the member's table, if it has one."""
+        self._consumers_by_node.get(node, set()).discard(consumer)
+        label = consumer_label(consumer)
+        return {digest for each, digest in self._revisions.files[node].tables if each == label}
+
+    def forget_member(self, node: str) -> None:
+        self._consumers_by_node.pop(node, None)
+
+    def snapshot_state(self) -> SnapshotFields:
+        conflicts = [[node, sorted(x)] for node, x in sorted(self._consumers_by_node.items()) if x]
+        return [conflicts, sorted(self._overridden)]
+
+    def restore(self, snapshot: RevisionsSnapshot) -> None:
+        self._consumers_by_node = {node: set(names) for node, names in snapshot.conflicts}
+        self._overridden = set(snapshot.overridden)

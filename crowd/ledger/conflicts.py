@@ -21,7 +21,7 @@ from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.revisions import consumer_label
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Container, Iterable, Mapping
 
     from crowd.ledger.revisions import RevisionTable
     from crowd.ledger.snapshot_header import MemberFile, RevisionsSnapshot, SnapshotFields
@@ -50,19 +50,33 @@ class ConflictTable:
         tables: Iterable[ConsumerDefinition],
         previous: MemberFile | None,
         in_force: Mapping[str, ConsumerDefinition],
+        served_before_revisions: Container[str] | None,
     ) -> None:
-        """Find the conflicts of a file that the revision table has just recorded."""
+        """Find the conflicts of a file that the revision table has just recorded.
+
+        For a member whose previous file is from an older format, only the labels in
+        `served_before_revisions` are overridden. That format does not record whether a command or
+        this member's own edit overrode the other members' tables.
+        """
         files = self._revisions.files
         digests, loaded = dict(files[node].tables), dict(previous.tables if previous else ())
         conflicts = set()
         for table in tables:
             label = consumer_label(table.name)
-            was_served = loaded.get(label) == digests[label] and not self.has(node, table.name)
-            is_overridden = was_served or digests[label] in self._overridden
+            if served_before_revisions is not None:
+                is_overridden = label in served_before_revisions
+            elif loaded.get(label) == digests[label]:
+                is_overridden = not self.has(node, table.name)  # loading it again decides nothing
+            else:
+                is_overridden = digests[label] in self._overridden
             if not is_overridden and drops_promised_messages(table, in_force.get(table.name)):
                 conflicts.add(table.name)
         self._consumers_by_node[node] = conflicts
-        self._overridden &= {digest for each in files.values() for _, digest in each.tables}
+
+    def forget_uncontradicted_commands(self) -> None:
+        """Keep an override only while a member has the table. After a restore, none is known yet."""
+        if files := self._revisions.files:
+            self._overridden &= {digest for each in files.values() for _, digest in each.tables}
 
     def on_command(self, consumer: str, nodes: Iterable[str] | None = None) -> None:
         """Let a command that names `consumer` override its table on `nodes`; by default, on all."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import reduce
-from operator import or_
+from operator import and_, or_
 from typing import TYPE_CHECKING, TypeAlias
 
 import msgspec
@@ -137,8 +137,13 @@ class RoutesAndConsumers:
         file: ProposeRevision,
         applied: Iterable[ConsumerDefinition],
         previous: MemberFile | None,
+        *,
+        had_file: bool,
     ) -> None:
-        """Record what a member's merged file promises. `applied` are the tables that it put in force."""
+        """Record what a member's merged file promises. `applied` are the tables that it put in force.
+
+        `had_file` means that the member had logged a file before, in any format.
+        """
         stored = sum({1 << self.routes[each.path].id for each in file.routes})
         masks = {x.name: self.route_bitmask_for_paths(x.routes) & stored for x in file.consumers}
         self.promises.files[file.node] = FilePromises(stored, masks)
@@ -153,7 +158,8 @@ class RoutesAndConsumers:
                 defined = self.route_bitmask_for_paths(consumer.definition.routes)
                 self.promises.end(name, masks[name] & ~consumer.route_mask & ~defined)
         in_force = {each.definition.name: each.definition for each in self.consumers.values()}
-        self._conflicts.on_file_loaded(file.node, file.consumers, previous, in_force)
+        served = file.overridden if had_file and previous is None else None
+        self._conflicts.on_file_loaded(file.node, file.consumers, previous, in_force, served)
 
     def override_promises(
         self,
@@ -188,12 +194,18 @@ class RoutesAndConsumers:
             elif name in self.consumer_ids:
                 kept = self.consumers[self.consumer_ids[name]].route_mask
             else:
-                # A removal does not stop the routes that stay in use. One that was retired with its
-                # consumer is left only in outdated files, and nothing would get its messages.
-                received = (each.route_mask for each in self.consumers.values())
-                kept = reduce(or_, received, self.promises.stored_by_all)
+                kept = self.routes_in_use()
             broken |= self.promises.broken(node, name, kept)
         return broken
+
+    def routes_in_use(self) -> int:
+        """Return the mask of the routes that a consumer receives, or that every member stores.
+
+        A consumer's removal does not stop those. A route that was retired with its consumer is left
+        only in outdated files, and nothing would get its messages.
+        """
+        stored_by_all = reduce(and_, self._route_mask_by_node.values(), ALL_ROUTES)
+        return reduce(or_, (each.route_mask for each in self.consumers.values()), stored_by_all)
 
     def update_subscriptions(self, log_format: int) -> None:
         """Resolve each consumer's route paths to ids, and pass its settings on to its replays.
@@ -216,6 +228,7 @@ class RoutesAndConsumers:
                 updated = inherit_consumer_settings(consumer.definition, target.definition)
                 if updated != consumer.definition:
                     consumer.redefine(updated, log_format)
+        self._conflicts.forget_uncontradicted_commands()
         if are_all_known:
             self.promises.forget_uncontradicted_commands()
 

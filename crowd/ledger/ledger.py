@@ -244,7 +244,7 @@ class Ledger(LedgerQueries):
         session = self.sessions.next_session_and_proposal_number(node)
         if session is not None and session[0] > proposal.session:
             return None  # the member has since restarted or reloaded
-        previous = self.revisions.files.get(node)
+        previous, had_file = self.revisions.files.get(node), node in self.config_hash_by_node
         in_force = DefinitionsInForce(
             {path: route.definition for path, route in self.routes.items()},
             [each.definition for each in self.consumers.values()],
@@ -255,7 +255,9 @@ class Ledger(LedgerQueries):
         if not self._try_merge(plan.changes):
             return None
         self.revisions.record(proposal, plan, self.log_time_us)
-        self._definitions.record_promises(proposal, plan.changes.consumers, previous)
+        self._definitions.record_promises(
+            proposal, plan.changes.consumers, previous, had_file=had_file
+        )
         return plan.changes
 
     def _try_merge(self, config: ApplyConfig) -> bool:

@@ -149,6 +149,11 @@ class LedgerQueries:
         """Return the routes on which a member may accept messages; None if it has no revision."""
         return self._definitions.served_routes(node)
 
+    def retired_paths(self) -> set[str]:
+        """Return the routes that no consumer receives, and that some member does not store."""
+        in_use = self._definitions.routes_in_use()
+        return {path for path, route in self.routes.items() if not in_use >> route.id & 1}
+
     def accepted_on_route(self, path: str) -> int:
         """Return the number of messages ever accepted on a route; 0 if it does not exist."""
         route = self._definitions.routes.get(path)

@@ -28,7 +28,12 @@ from crowd.node.config_outdated import outdated_tables, with_promised_routes
 from crowd.node.definition_log import DefinitionChangeLogger
 from crowd.node.file_warnings import warnings_since
 from crowd.node.revision_proposer import RevisionProposer
-from crowd.node.route_gate import FileRouteGate, PendingFile, routes_with_broken_promises
+from crowd.node.route_gate import (
+    BrokenPromises,
+    FileRouteGate,
+    retired_routes,
+    routes_with_broken_promises,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -70,8 +75,8 @@ class ConfigFileProposer:
         self._is_rollback = False  # the node started with a file that it had loaded before
         self._hashes_at_reload: set[bytes] = set()  # of the members' files
         self._revisions = RevisionProposer(engine, configuration, self._labels_of_first_revision)
-        self._pending: PendingFile | None = None  # cache
-        self.route_gate = FileRouteGate(engine, self._revisions, self._pending_file)
+        self._broken: BrokenPromises | None = None  # cache
+        self.route_gate = FileRouteGate(engine, self._revisions, self._own_broken_promises)
 
     def start(self) -> None:
         """Record the file, and start to propose it. Call right after the engine has started."""
@@ -92,9 +97,9 @@ class ConfigFileProposer:
         engine.installer.installed_hooks.append(changes.on_snapshot_installed)
         engine.applied_hooks.append(self._on_entries_applied)
         engine.leading_hooks.append(self._on_leadership_changed)
-        engine.applier.define_hooks.append(self._forget_pending_file)
-        engine.applier.remove_hooks.append(self._forget_pending_file)
-        engine.installer.installed_hooks.append(self._forget_pending_file)
+        engine.applier.define_hooks.append(self._forget_broken_promises)
+        engine.applier.remove_hooks.append(self._forget_broken_promises)
+        engine.installer.installed_hooks.append(self._forget_broken_promises)
         engine.proposer.route_gate = self.route_gate
         self._revisions.start()
 
@@ -124,7 +129,7 @@ class ConfigFileProposer:
             self._hashes_at_reload = {*self._engine.ledger.config_hash_by_node.values()}
         self.configuration = configuration
         self._record.add_newest(digest_tables(configuration, self._record.files))
-        self._forget_pending_file()
+        self._forget_broken_promises()
         self._revisions.replace_configuration(configuration)
         self._propose_edits()
 
@@ -160,7 +165,7 @@ class ConfigFileProposer:
         if self._may_be_upgrade:
             self._may_be_upgrade = False
             self._record_file_of_older_release()
-            self._forget_pending_file()
+            self._forget_broken_promises()
         self._engine.housekeeper.propose_until(
             _PROPOSAL,
             lambda ledger: not self._should_propose(ledger),
@@ -196,17 +201,23 @@ class ConfigFileProposer:
             return UpgradeLogFormat(REVISIONS_SINCE)
         return command
 
-    def _pending_file(self) -> PendingFile | None:
+    def _own_broken_promises(self) -> BrokenPromises | None:
+        """Return this file's broken promises, unless it has none or the ledger records them."""
         own, ledger = self.configuration, self._engine.ledger
-        if ledger.format >= REVISIONS_SINCE or self.is_file_applied() or not self._is_caught_up:
+        is_revision = ledger.format >= REVISIONS_SINCE and not self._revisions.is_blocked
+        if is_revision or not self._is_caught_up:
             return None
-        if self._pending is None:
-            broken = self._broken_promises(own, consumers_in_force(ledger))
-            self._pending = PendingFile(self._build_command(own), broken)
-        return self._pending
+        is_applied = self.is_file_applied()  # this member's removal changes it without a hook
+        if self._broken is None or is_applied != (self._broken.command is None):
+            paths, command = retired_routes(own, ledger), None
+            if not is_applied:
+                paths |= self._broken_promises(own, consumers_in_force(ledger))
+                command = self._build_command(own)
+            self._broken = BrokenPromises(paths, command)
+        return self._broken if self._broken.paths else None
 
-    def _forget_pending_file(self, *_: object) -> None:
-        self._pending = None
+    def _forget_broken_promises(self, *_: object) -> None:
+        self._broken = None
 
     def _broken_promises(
         self, configuration: Configuration, definitions: Mapping[str, ConsumerDefinition]
@@ -221,9 +232,12 @@ class ConfigFileProposer:
         """
         ledger = self._engine.ledger
         hashes = ledger.config_hash_by_node
+        own_hash = hashes.get(configuration.node.name)
+        # A member that had another file may be rolling back the edit that overrode this one.
+        is_unchanged = own_hash in {None, configuration.file_hash, configuration.legacy_file_hash}
         is_served = (
-            self._record.has_file(hashes.get(configuration.node.name))
-            or is_served_file(configuration, ledger)
+            self._record.has_file(own_hash)
+            or (is_unchanged and is_served_file(configuration, ledger))
             # A restore forgets the hashes, but raises the format unless the file had been served.
             or (not hashes and ledger.format < REVISIONS_SINCE)
         )

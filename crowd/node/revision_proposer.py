@@ -104,7 +104,12 @@ class RevisionProposer:
     @property
     def is_open(self) -> bool:
         # A file that can never be logged must not stop the routes that the node served before.
-        return not self._is_due or bool(self._exceeds_limits)
+        return not self._is_due or self.is_blocked
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the file is not logged because the cluster would exceed a limit."""
+        return bool(self._exceeds_limits) and self._is_due
 
     def served_routes(self) -> Container[RouteId] | None:
         return self._engine.ledger.served_routes(self._configuration.node.name)

@@ -3,6 +3,7 @@
 From format 5 on, the ledger knows (`crowd.node.revision_proposer`). Older formats record no
 promises, so there a file is logged only if the cluster then keeps them all. Until it is, the
 promises that are not kept yet delay messages, or cause 503s if the file must wait for a member.
+In any format, they also cause 503s while the file exceeds the cluster's limits.
 """
 
 from __future__ import annotations
@@ -11,11 +12,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from crowd.ledger.conflicts import drops_promised_messages
 from crowd.ledger.revisions import consumer_label
+from crowd.model.command import REVISIONS_SINCE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Mapping
 
     from crowd.config.loader import Configuration
+    from crowd.ledger import Ledger
     from crowd.model.command import Command
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import RouteId
@@ -42,11 +45,18 @@ def routes_with_broken_promises(
     return broken
 
 
-class PendingFile(NamedTuple):
-    """A file that is not logged yet below format 5: its next command, and its broken promises."""
+def retired_routes(config: Configuration, ledger: Ledger) -> set[str]:
+    """Return the file's paths that were retired with a consumer that it still has."""
+    existing = {consumer_label(each.definition.name) for each in ledger.non_replay_consumers()}
+    return routes_with_broken_promises(config, {}, existing) & ledger.retired_paths()
 
-    command: Command
-    broken_paths: set[str]
+
+class BrokenPromises(NamedTuple):
+    """The paths of a file that is not logged as a revision, on which messages would be dropped."""
+
+    paths: set[str]
+    command: Command | None
+    """The next command that logging the file takes; None if it is logged."""
 
 
 class FileRouteGate:
@@ -56,20 +66,23 @@ class FileRouteGate:
         self,
         engine: RaftEngine,
         revisions: RevisionProposer,
-        pending_file: Callable[[], PendingFile | None],
+        broken_promises: Callable[[], BrokenPromises | None],
     ) -> None:
-        self._engine, self._revisions, self._pending_file = engine, revisions, pending_file
+        self._engine, self._revisions, self._broken_promises = engine, revisions, broken_promises
 
     @property
     def is_open(self) -> bool:
-        file = self._pending_file()
-        if file is None or not file.broken_paths:
+        if self._engine.ledger.format >= REVISIONS_SINCE:
             return self._revisions.is_open
-        return bool(self._engine.formats.rejection_reason(file.command))
+        broken = self._broken_promises()
+        if broken is None or broken.command is None:
+            return True
+        return bool(self._engine.formats.rejection_reason(broken.command))
 
     def served_routes(self) -> Container[RouteId] | None:
-        file = self._pending_file()
-        if file is None or not file.broken_paths:
-            return self._revisions.served_routes()
+        served, broken = self._revisions.served_routes(), self._broken_promises()
+        if broken is None:
+            return served
         routes = self._engine.ledger.routes
-        return {each.id for path, each in routes.items() if path not in file.broken_paths}
+        kept = {each.id for path, each in routes.items() if path not in broken.paths}
+        return {each for each in kept if served is None or each in served}

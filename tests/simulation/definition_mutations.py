@@ -67,7 +67,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: messages precede their file", "messages wait until the ledger has the node's file",
-        PROPOSER, "return not self._is_due or bool(self._exceeds_limits)", "return True",
+        PROPOSER, "not self._is_due or self.is_blocked", "True",
         profile="files", seeds=60,
     ),
     Mutation(
@@ -99,12 +99,27 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a retired route is served", "an absent member's route without a consumer responds 503",
-        "crowd/ledger/definitions.py", "received, self.promises.stored_by_all)", "received, -1)",
+        "crowd/ledger/definitions.py", ", stored_by_all)", ", -1)",
         test=CONFLICT_TESTS + "absent_member_refuses_a_route_that_was_retired_with_its_consumer",
     ),
     Mutation(
+        "revision: an override outlives its table", "a table that returns makes a new promise",
+        "crowd/ledger/definitions.py", "self._conflicts.forget_uncontradicted_commands()", "pass",
+        test=CONFLICT_TESTS + "override_ends_with_the_last_member_that_has_the_table",
+    ),
+    Mutation(
+        "revision: an old format hides a rollback", "a member that had another file makes a new promise",
+        "crowd/ledger/conflicts.py", "if served_before_revisions is not None:", "if False:",
+        test=CONFLICT_TESTS + "rollback_of_one_member_on_a_new_disk_is_refused",
+    ),
+    Mutation(
+        "revision: an oversized file is served", "a file beyond the limits breaks no promise",
+        SYNC, " and not self._revisions.is_blocked", "",
+        test=CONFLICT_TESTS + "file_beyond_the_consumer_limit_is_refused_where_it_promises_more",
+    ),
+    Mutation(
         "revision: a deferred file is served", "a file that waits for a member breaks no promise",
-        "crowd/node/route_gate.py", " if path not in file.broken_paths}", "}",
+        "crowd/node/route_gate.py", " if path not in broken.paths}", "}",
         test=CONFLICT_TESTS + "file_that_waits_for_an_absent_member_is_refused_where_it_promises_more",
     ),
     Mutation(

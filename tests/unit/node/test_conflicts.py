@@ -7,6 +7,7 @@ import pytest
 from crowd.ledger import Ledger
 from crowd.ledger.filter_history import may_exclude_more
 from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE, UpgradeLogFormat
+from crowd.model.definition import CONSUMERS_MAX
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.model.warning import WarningKind
 from tests.unit.node.configured_cluster import parse
@@ -124,15 +125,46 @@ def test_old_image_with_a_removed_consumer_is_refused(log_format):
     assert refused(replace_disk(cluster, name, WIDE).sync(), name) == ["/a"]
 
 
-def test_absent_member_refuses_a_route_that_was_retired_with_its_consumer():
+@FORMATS
+@pytest.mark.parametrize("name", "abc")
+def test_rollback_of_one_member_on_a_new_disk_is_refused(log_format, name):
+    cluster = roll_out(start(WIDE, first_format=log_format), NARROW, name).run(15)
+    assert refused(replace_disk(cluster, name, WIDE).sync(), name) == ["/a"]
+    assert refused(roll_out(cluster, WIDE + '[[route]]\npath = "/c"\n', name), name) == ["/a"]
+    assert refused(cluster.apply(WIDE), name) == []
+
+
+@FORMATS
+def test_override_ends_with_the_last_member_that_has_the_table(log_format):
+    cluster = start(WIDE, size=5, first_format=log_format).apply(NARROW)
+    lost, name, *_ = cluster.followers
+    cluster.crash(lost)
+    roll_out(cluster, NARROW, list(cluster.engines)).run(15)
+    cluster.remove_member(lost, cluster.leader).run(15)
+    assert refused(replace_disk(cluster, name, WIDE).sync(), name) == ["/a"]
+
+
+@FORMATS
+def test_file_beyond_the_consumer_limit_is_refused_where_it_promises_more(log_format):
+    others = (f'[[consumer]]\nname = "c{x}"\nurl = "http://c"\n' for x in range(CONSUMERS_MAX - 2))
+    cluster = start(UNSUBSCRIBED, size=1, first_format=log_format)
+    cluster.apply(UNSUBSCRIBED + "".join(others))
+    renamed = UNSUBSCRIBED.replace('"shop"', '"store"')
+    assert refused(cluster.restart("a", renamed).run(3), "a") == ["/a"]
+    assert refused(cluster.remove("shop").sync(), "a") == []
+
+
+@FORMATS
+def test_absent_member_refuses_a_route_that_was_retired_with_its_consumer(log_format):
     def table(name):
         consumer = f'[[consumer]]\nname = "{name}"\nurl = "http://{name}"\nroutes = ["/{name}"]\n'
         return f'[[route]]\npath = "/{name}"\n{consumer}'
 
-    cluster = start(table("kept") + table("retired"))
+    cluster = start(table("kept") + table("retired"), first_format=log_format)
     cluster.crash("c")
     roll_out(cluster, table("kept"), "ab").remove("retired")
     assert refused(cluster.start("c").sync(), "c") == ["/retired"]
+    assert cluster.ledger.format == log_format
 
 
 def test_file_that_waits_for_an_absent_member_is_refused_where_it_promises_more():

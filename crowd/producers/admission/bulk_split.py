@@ -201,7 +201,8 @@ def _select(body: bytes, pointer: str, *, is_strict: bool) -> bytes:
         if is_strict:
             _check_syntax(body)
             body.decode("utf-8")
-        return select_value(body, pointer)
+        # The rest is not stored, so /scopes/0/spans would lose the spans of a second scope.
+        return select_value(body, pointer, only_sole=True)
     except (UnbalancedError, RecursionError, ValueError):  # msgspec's errors are ValueErrors
         return b""
 

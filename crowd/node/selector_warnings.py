@@ -115,6 +115,13 @@ def _reason_of_route(selector: MessageFieldSelector, policy: AdmissionPolicy) ->
     is_kept = selector.source != "header" or selector.name == "content-type"  # with a new value
     if policy.many and not is_kept and belongs_to_whole_request(selector.name.encode()):
         return f"route {policy.path} removes that header when it splits a bulk request"
+    if isinstance(policy.many, str) and (
+        in_item := re.fullmatch(rf"{re.escape(policy.many)}/(?:\*|\d+)(/.*)", str(selector))
+    ):
+        return (
+            f"route {policy.path} stores each item of {policy.many} as its own message; "
+            f"select json:{in_item[1]} instead"
+        )
     return ""
 
 

@@ -65,3 +65,12 @@ def test_selector_that_misses_its_value_gets_one_warning(consumer, route, warnin
 )
 def test_selector_that_works_gets_no_warning(consumer, route, node):
     assert warnings(consumer, route, node) == []
+
+
+@pytest.mark.parametrize(
+    ("pointer", "count"),
+    [("/data/*/id", 1), ("/data/0/id", 1), ("/data/id", 0), ("/data/0a", 0), ("/id", 0)],
+)
+def test_selector_into_the_array_that_bulk_splits_gets_a_warning(pointer, count):
+    found = warnings(f'filter = {{ "json:{pointer}" = 1 }}', 'bulk = "json:/data"')
+    assert [each.endswith("select json:/id instead") for each in found] == [True] * count

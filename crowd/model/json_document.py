@@ -51,6 +51,7 @@ _ITEM_BYTES: Final = 64
 
 _JSON_IN_STRING: Final = re.compile(rb'\s*+"(?:[ \[]|\\++(?:[nrt"]|ufeff)|\xef\xbb\xbf)*+\{')
 _NON_EMPTY_CONTAINER: Final = re.compile(rb"[\[{]\s*+[^\]}]")
+_UNESCAPED_KEY: Final = re.compile(r"[\w.@$-]+", re.ASCII)  # encoders escape none of these
 _CONTAINER_ERROR: Final = "the value is an object or a nested array; select a value in it"
 
 
@@ -140,6 +141,40 @@ class JsonDocument:
                 return SelectedTexts(() if text is None else (text,))
             found = _Items([found])
         return self._cache.get(f"texts{pointer}", self._decode_texts, found)
+
+    def select_in_arrays(self, pointer: str) -> SelectedTexts:
+        """Like `select_texts`, but apply `pointer` to the items of every array, at any depth."""
+        steps = json_pointer_steps(pointer)
+        if not steps or b"[" not in self._source:
+            return SelectedTexts(())
+        root = steps[0].pointer.replace("/", "\n")  # no selector has a newline, so it is unique
+        array = self._cache.get(f"array{root}", self._items_with_key, steps[0].object_key)
+        if not array:
+            return SelectedTexts(())
+        document = JsonDocument(array, root, self._cache)
+        return document.select_texts(f"{root}/{ANY_ITEM}{pointer.removeprefix(self._root)}")
+
+    def _items_with_key(self, key: str) -> bytes:
+        """Return one array of all array items that are objects with `key`, or no bytes."""
+        quoted = f'"{key}"'.encode() if _UNESCAPED_KEY.fullmatch(key) else b'"'
+        budget, found = self._cache.budget, []
+        pending: list[tuple[Any, bool]] = [(self._source, False)]
+        while pending:
+            raw, is_item = pending.pop()
+            budget.charge(len(raw))
+            if quoted not in bytes(raw):
+                continue
+            self._charge_scan(len(raw))
+            members = json_source.split_json(raw, self._commas, budget)
+            budget.charge(_SLOW_ITEM_WORK * (2 + len(members)))
+            is_array = isinstance(members, list)
+            if is_item and not is_array and key in members:
+                found.append(raw)
+            values = members.values() if isinstance(members, dict) else members
+            pending += [(each, is_array) for each in values if _NON_EMPTY_CONTAINER.match(each)]
+        array = self._join(found) if found else b""
+        self._cache.add_size(len(array))
+        return array
 
     def _readable_values(self, items: _Items, item_work: int) -> list[Any]:
         if items.error:

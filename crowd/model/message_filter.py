@@ -11,6 +11,10 @@ One consumer may receive several providers' messages, and exclude some of one pr
 condition of ``exclude`` is false, not unknown, if the body is readable and lacks the selector's key
 altogether. For ``filter`` it stays unknown, because there a false condition drops the message.
 
+A batch that ``bulk`` did not split lacks the values of its events. So ``filter`` is also unknown if
+it fails only for absent values that an array's items have: ``json:/type`` = "paid" does not drop
+``{"events": [{"type": "paid"}]}``.
+
 Text in another character set may contain UTF-8, as when a script adds a field to an old page's form.
 In Windows-1252, ``name=M%FCller&town=K%C3%B6ln`` has the town "KÃ¶ln", but "Köln" may be meant. A
 condition is unknown if its result depends on that choice.
@@ -49,6 +53,11 @@ _GLOB_PART_WORK: Final = 350
 _MIXED_CHARSETS: Final = (
     "the message seems to mix UTF-8 with another character set, and the result depends on which "
     "is meant; make its sender use only one"
+)
+
+_UNSPLIT_BATCH: Final = (
+    "the value is absent, but the body may be a batch with matching events; split it with the "
+    "route's `bulk`, or add a * step to select from its items"
 )
 
 _WILDCARD: Final = re.compile(r"(?<!\\)\*")
@@ -173,7 +182,10 @@ class MessageFilter(msgspec.Struct, frozen=True):
             failed.append(condition)
         else:
             if failed and unknown is None:
-                return "only", failed
+                # Only now, so that the search uses no budget of a message that passes.
+                unknown = _unsplit_batch_error(self.only, failed, view)
+                if unknown is None:
+                    return "only", failed
         for table in self.unless:
             try:
                 if _first_failed_condition(table, view, is_exclusion=True) is None:
@@ -225,6 +237,32 @@ def _first_failed_condition(
     if unknown is not None:
         raise UnreadableBodyError(unknown)
     return None
+
+
+def _unsplit_batch_error(
+    tables: AnyOfConditionSets, failed: Sequence[FilterCondition], view: MessageView
+) -> str | None:
+    """Return the reason to keep a message although each table has a `failed` condition, if any."""
+    for table, condition in zip(tables, failed, strict=True):
+        try:
+            if _holds_only_in_array(condition, view) and all(
+                _evaluate(each, view, is_exclusion=False)[0] or _holds_only_in_array(each, view)
+                for each in table
+                if each is not condition
+            ):
+                return f"cannot evaluate {condition.selector}: {_UNSPLIT_BATCH}"
+        except UnreadableBodyError as error:
+            return f"cannot evaluate {condition.selector}: {_UNSPLIT_BATCH} ({error})"
+    return None
+
+
+def _holds_only_in_array(condition: FilterCondition, view: MessageView) -> bool:
+    if not condition.selector.reads_json or view.select_values_as_text(condition.selector):
+        return False
+    texts, _, has_container = view.select_in_arrays(condition.selector)
+    if has_container and ANY_VALUE in condition.globs:
+        return True
+    return condition.matches_within(texts, view.cache.budget)
 
 
 def _evaluate(

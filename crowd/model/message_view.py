@@ -200,6 +200,10 @@ class MessageView:
         """
         return self._document(selector).select_texts(_pointer(selector))
 
+    def select_in_arrays(self, selector: MessageFieldSelector) -> SelectedTexts:
+        """Return the JSON values that `selector` would give if each array item were a message."""
+        return self._document(selector).select_in_arrays(_pointer(selector))
+
     def select_json(self, selector: MessageFieldSelector, *, single: bool = False) -> bytes | None:
         """Return the selected value as JSON, or None if absent. Non-JSON sources give strings.
 

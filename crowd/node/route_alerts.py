@@ -90,7 +90,7 @@ def bulk_selector_alerts(matches: Iterable[tuple[str, str, bool]]) -> list[Alert
         Alert(
             UNCLAIMED, route, f"Route {route} has not split a request yet",
             f"`bulk` ({selector or 'true'}) found no batch, so each request was stored as one message, "
-            "which a filter for single events may drop",
+            "which a filter for single events cannot evaluate",
             "Unless these were single events, set `bulk` to the selector of their array or to "
             '"ndjson", send the nodes SIGHUP, and post the stored batches again',
         )

@@ -114,6 +114,11 @@ FILTERS = (
         profile="filters", seeds=10,
     ),
     Mutation(
+        "filter: an unsplit batch is dropped", "a batch with a matching event is kept",
+        "crowd/model/message_filter.py", "_unsplit_batch_error(self.only, failed, view)", "None",
+        test="tests/unit/model/test_message_filter.py::test_unsplit_batch_with_a_matching_event_is_kept",
+    ),
+    Mutation(
         "charset: consumers share one view", "each consumer reads text in its own default charset",
         "crowd/delivery/message_reader.py", "key = position, default_charset", "key = position, None",
         profile="filters", seeds=10,

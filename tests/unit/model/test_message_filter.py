@@ -234,3 +234,43 @@ def test_no_grouping_or_escaping_hides_an_excluded_key():
         with pytest.raises(UnreadableBodyError):
             exclusion(unless={f"json:/{key.replace('/', '~1')}": True}, body=body)
         assert not exclusion(unless={"json:/other": True}, body=body)
+
+
+@pytest.mark.parametrize(
+    ("only", "body"),
+    [
+        (PAID, b' {"events": [1, {"type": "a.void"}, {"type": "a.paid"}]}'),
+        (PAID | SHOP, b'{"a": {"b": [{"type": "group", "c": [[{"type": "a.paid"}]]}]}}'),
+        ([VOID, PAID | {"json:/v": 1}], b'{"v": 1, "events": [{"type": "a.paid"}]}'),
+        ({"json:/app/id": 1}, b'{"app": {}, "events": [{"app": {"id": 1}}]}'),
+        ({"json:/app": "*"}, b'{"events": [{"app": {"id": 1}}]}'),
+        ({"json:/ö~1": 1}, rb'{"events": [{"\u00f6\/": 1}]}'),
+        ({"form-json:p/id": 1}, b'p={"events": [{"id": 1}]}'),
+    ],
+)
+def test_unsplit_batch_with_a_matching_event_is_kept(only, body):
+    content_type = b"application/x-www-form-urlencoded"
+    with pytest.raises(UnreadableBodyError, match="`bulk`"):
+        exclusion(only, None, body, content_type)
+    assert "`exclude`" in exclusion(only, SHOP, body, content_type)
+
+
+@pytest.mark.parametrize(
+    ("only", "body"),
+    [
+        (PAID, b'{"events": [{"type": "a.void"}]}'),
+        (PAID, b'{"type": "a.void", "history": [{"type": "a.paid"}]}'),
+        (PAID, b'{"previous": {"type": "a.paid"}, "changed": ["type"]}'),
+        (PAID | OTHER_SHOP, b'{"events": [{"type": "a.paid"}]}'),
+        (PAID | {"json:/v": 1}, b'{"v": 2, "events": [{"type": "a.paid"}]}'),
+    ],
+)
+def test_array_without_a_wanted_event_is_filtered_out(only, body):
+    assert "`filter`" in exclusion(only, None, body)
+
+
+def test_search_for_events_cannot_withhold_a_message_that_passes():
+    body = b'{"v": 1, "events": [%b]}' % b",".join([b'{"type": 1}'] * 80_000)
+    assert not exclusion([PAID, {"json:/v": 1}], VOID, body)
+    with pytest.raises(UnreadableBodyError, match="work"):
+        exclusion(PAID, None, body)

@@ -29,6 +29,7 @@ from crowd.model.command import ApplyConfig
 from crowd.model.definition import LIST_ITEMS_MAX
 from crowd.node.auth_warnings import required_auth
 from crowd.node.config_record import FileDigests
+from crowd.node.key_scope_warnings import key_scopes
 from crowd.producers.shared_keys import kept_keys
 from crowd.replica.format_version import required_log_format
 
@@ -72,7 +73,7 @@ def digest_tables(config: Configuration, earlier: Sequence[FileDigests] = ()) ->
         variables[label] = (*lost, *(each.name for each in uses if not each.is_default))
     return FileDigests(
         config.file_hash, digests, variables, lost_variables, required_auth(config),
-        config.has_routes, config.set_variables, kept_keys(config),
+        config.has_routes, config.set_variables, kept_keys(config), key_scopes(config),
     )  # fmt: skip
 
 

@@ -7,7 +7,7 @@ before it is proposed, like a write-ahead log, so a crash at any point leaves th
 From log format 5 on, the ledger has those digests itself (`crowd.ledger.revisions`). The record then
 serves only a node's first revision, and the checks that precede its contact with the cluster.
 
-The record is local, holds no configuration values, and may be lost: `crowd.node.config_edits` then
+The record is local, holds no secrets, and may be lost: `crowd.node.config_edits` then
 keeps the cluster's definitions. Releases before 0.4.0 ignore it.
 """
 
@@ -35,14 +35,25 @@ is applied, which is more than one only while the node has no quorum.
 _READ_ERRORS: Final = (OSError, msgspec.MsgspecError, UnicodeDecodeError)
 
 
+class KeyScope(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The settings that scope a route's idempotency keys (`crowd.node.key_scope_warnings`)."""
+
+    is_stored: bool = False
+    has_producers: bool = False
+    replaces_keys: bool = False
+    has_cookies: bool = False
+    issuer: str = ""
+    claims: tuple[tuple[str, str], ...] = ()
+
+
 class FileDigests(msgspec.Struct, frozen=True):
     """One version of a configuration file: its hash, and the digest of each table by its label.
 
     ``variables`` names the environment variables that were set for each consumer's table, and
     ``lost_variables`` those of them that no longer are (see `config_edits.digest_tables`).
     ``required_auth`` is as in `crowd.node.auth_warnings`, ``kept_keys`` as in
-    `crowd.producers.shared_keys`, and the two between are for `crowd.node.startup_refusals`. These
-    four are absent from a record of 0.4.0.
+    `crowd.producers.shared_keys`, and the two between are for `crowd.node.startup_refusals`. A
+    record of 0.4.0 ends with ``lost_variables``.
     """
 
     file_hash: bytes
@@ -53,6 +64,7 @@ class FileDigests(msgspec.Struct, frozen=True):
     has_routes: bool = False
     set_variables: tuple[str, ...] = ()
     kept_keys: dict[str, dict[str, bool]] | None = None
+    key_scopes: dict[str, KeyScope] = {}
 
 
 class _Contents(msgspec.Struct, frozen=True):

@@ -19,6 +19,7 @@ from crowd.ledger.route_coverage import routes_without_consumer
 from crowd.model.errors import SecretUnreadableError
 from crowd.node.auth_warnings import lost_auth_warnings, shared_credential_warnings
 from crowd.node.config_record import read_recorded_files
+from crowd.node.key_scope_warnings import first_claims_warnings, scope_change_warnings
 from crowd.node.key_warnings import key_change_warnings, shared_key_warnings, unreplaced_keys
 from crowd.node.record_warnings import lost_header_warnings
 from crowd.node.route_warnings import no_consumer_warning_text
@@ -83,8 +84,11 @@ def warnings_since(last: FileDigests, configuration: Configuration) -> Iterator[
         yield from _keepalive_warnings(configuration)
         yield from _unchecked_bulk_warnings(configuration)
         yield from _login_redirect_warnings(configuration)
+        yield from first_claims_warnings(configuration)
     else:
-        yield from key_change_warnings(last.kept_keys, configuration, "when it loads this file")
+        when = "when it loads this file"
+        yield from key_change_warnings(last.kept_keys, configuration, when)
+        yield from scope_change_warnings(last.key_scopes, configuration, when)
 
 
 def _lost_burst_warnings(configuration: Configuration) -> Iterator[str]:

@@ -20,6 +20,7 @@ from crowd.credentials.files import credential_files
 from crowd.model.errors import ConfigurationError
 from crowd.node.auth_warnings import lost_auth_warnings, required_auth
 from crowd.node.file_warnings import startup_warnings
+from crowd.node.key_scope_warnings import key_scopes, scope_change_warnings
 from crowd.node.key_warnings import key_change_warnings
 from crowd.node.reload_result import (
     CHANGING_KEYS,
@@ -160,12 +161,13 @@ class ConfigReloader:
         return result + REMOVING_AUTH if lost_auth else result
 
     def _warn_of_key_changes(self, old: Configuration, effective: Configuration) -> bool:
-        """Log the undeclared changes of idempotency keys, and return whether there are any."""
+        """Log the changes of idempotency keys, and return whether there are any."""
         self._pending_key_changes = list(
             key_change_warnings(kept_keys(effective), self._file, "after the next restart")
         )
         applied = key_change_warnings(kept_keys(old), effective, "from now on")
-        warnings = [*applied, *self._pending_key_changes]
+        rescoped = scope_change_warnings(key_scopes(old), effective, "from now on")
+        warnings = [*applied, *rescoped, *self._pending_key_changes]
         for warning in warnings:
             self._log.warn("configuration reloaded: {warning}", warning=warning)
         return bool(warnings)

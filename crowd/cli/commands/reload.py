@@ -128,8 +128,8 @@ def _reload(pid: int) -> None:
         print_error("WARNING: this change raises the log format, which rules out a downgrade")
     if CHANGING_KEYS in result:
         print_error(
-            "WARNING: this file changes the Idempotency-Key that an API receives; "
-            "set keep_idempotency_keys as the node's log says"
+            "WARNING: this file changes how an Idempotency-Key is matched, so a retry can run twice; "
+            "the node's log names the routes and the remedy"
         )
     if REMOVING_AUTH in result:
         print_error("WARNING: this change removes authentication; the node's log names the routes")

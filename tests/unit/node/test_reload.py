@@ -128,7 +128,10 @@ def test_changed_policy_is_applied_and_logged(node, file):
         file.write_text(text)
         logged = ("info", "configuration reloaded: policy of route /leads changed")
         opens = ("warn", "configuration reloaded: route /leads no longer requires authentication")
-        assert node.reload_and_log() == [*([opens] if text == FILE else []), logged]
+        lines = node.reload_and_log()
+        if text == keyed:
+            assert "scopes idempotency keys differently" in lines.pop()[1]
+        assert lines == [*([opens] if text == FILE else []), logged]
         assert len(node.used) == count
 
 

@@ -7,7 +7,12 @@ from typing import TYPE_CHECKING
 from crowd.config.toml_values import format_value
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.route_warnings import abbreviate_names
-from crowd.producers.shared_keys import changed_decisions, colliding_producers, kept_keys
+from crowd.producers.shared_keys import (
+    changed_decisions,
+    colliding_producers,
+    kept_keys,
+    open_route_collisions,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -45,6 +50,13 @@ def shared_key_warnings(configuration: Configuration) -> Iterator[str]:
                 "keep_idempotency_keys to the producer whose own keys the API already knows, or "
                 "else to []"
             )
+    for path, open_paths in sorted(open_route_collisions(configuration).items()):
+        yield (
+            f"route {path} keeps its producer's Idempotency-Key at an API that the clients of "
+            f"{abbreviate_names(sorted(open_paths))} reach without authentication, so the API may "
+            "take one's request for a retry of another's; set keep_idempotency_keys = [] to keep "
+            f"them apart, or {format_value(list(decisions[path]))} to leave the keys as they are"
+        )
 
 
 def cluster_key_warnings(

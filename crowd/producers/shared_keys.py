@@ -109,6 +109,23 @@ def colliding_producers(
     return _shared_apis(configuration, keepers, receivers, _host_of if by_host else _api_of)
 
 
+def open_route_collisions(configuration: Configuration) -> dict[str, set[str]]:
+    """Map each route that keeps keys without declaring it to the open routes of the same API."""
+    decisions, policies = kept_keys(configuration), configuration.policies
+    writable = {x.path for x in (*configuration.routes, *configuration.pass_through) if x.methods}
+    open_paths = writable - {x.path for x in policies if x.requires_auth}
+    undeclared = writable & {x.path for x in policies if x.keep_idempotency_keys is None}
+    keeping = {path for path in undeclared if any(decisions.get(path, {}).values())}
+    # A queue or table gets the client's own key, whatever the route declares.
+    apis = (x for x in configuration.consumer_settings if x.url.lower().startswith("http"))
+    collisions: defaultdict[str, set[str]] = defaultdict(set)
+    for paths in _routes_of_each_api(configuration, filter(_may_receive_keys, apis), _api_of):
+        if rivals := paths & open_paths:
+            for path in paths & keeping:
+                collisions[path] |= rivals
+    return collisions
+
+
 def _may_receive_keys(consumer: ConsumerSettings) -> bool:
     names = consumer.forward_headers
     return names is None or any(is_idempotency_key(each.encode()) for each in names)
@@ -124,19 +141,28 @@ def _api_of(url: str) -> str:
     return _host_of(url) + url.removeprefix(url_origin(url)).rstrip("/")
 
 
-def _shared_apis(
-    configuration: Configuration, producers: Mapping[str, set[str]],
-    consumers: Iterable[ConsumerSettings], api_of: Callable[[str], str],
-) -> Iterator[tuple[set[str], set[str]]]:  # fmt: skip
-    """Yield the routes and the producers of each API that several of `producers` can reach."""
+def _routes_of_each_api(
+    configuration: Configuration,
+    consumers: Iterable[ConsumerSettings],
+    api_of: Callable[[str], str],
+) -> Iterable[set[str]]:
     stored = [each.path for each in configuration.routes]
     paths_by_url: defaultdict[str, set[str]] = defaultdict(set)
     for consumer in consumers:
         paths_by_url[api_of(consumer.url)].update(consumer.routes or stored)
     for route in configuration.pass_through:
         paths_by_url[api_of(route.upstream or "")].add(route.path)
+    return paths_by_url.values()
+
+
+def _shared_apis(
+    configuration: Configuration, producers: Mapping[str, set[str]],
+    consumers: Iterable[ConsumerSettings], api_of: Callable[[str], str],
+) -> Iterator[tuple[set[str], set[str]]]:  # fmt: skip
+    """Yield the routes and the producers of each API that several of `producers` can reach."""
+    apis = _routes_of_each_api(configuration, consumers, api_of)
     # A route also counts alone, because its consumer may be defined outside this file.
-    for paths in (*paths_by_url.values(), *({path} for path in producers)):
+    for paths in (*apis, *({path} for path in producers)):
         names = {name for path in paths for name in producers.get(path, ())}
         if len(names) > 1:
             yield paths, names

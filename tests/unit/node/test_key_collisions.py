@@ -10,7 +10,7 @@ from crowd.model.warning import WarningKind
 from crowd.node.key_warnings import cluster_key_warnings
 from crowd.producers.shared_keys import kept_keys
 from crowd.storage.journal.opening import LOCK_NAME
-from tests.unit.node.test_kept_keys import KEEP_A, Node, check, passed
+from tests.unit.node.test_kept_keys import KEEP_A, Node, check, passed, stored
 from tests.unit.producers.test_key_scope import api_keys
 
 KEEP_NONE = "keep_idempotency_keys = []\n"
@@ -87,3 +87,26 @@ def test_upgrade_from_a_release_that_replaced_no_key_is_reported(tmp_path, decla
     assert not check(tmp_path, passed("a") + declaration)
     (tmp_path / LOCK_NAME).touch()
     assert len(check(tmp_path, passed("a") + declaration)) == is_warned
+
+
+OPEN = '[[route]]\npath = "/open"\n'
+OPEN_PROXY = OPEN + 'store = false\nupstream = "http://api.test"\n'
+
+
+@pytest.mark.parametrize(
+    ("text", "is_warned"),
+    [
+        (OPEN_PROXY + passed("a"), True),
+        (OPEN_PROXY + producer_of("a", "http://api.test"), True),
+        (OPEN + stored("a"), True),
+        (OPEN + stored("ab"), False),
+        (OPEN + stored("a").replace("url =", "forward_headers = []\nurl ="), False),
+        (OPEN_PROXY + passed("a") + KEEP_A, False),
+        (OPEN_PROXY + passed("a") + KEEP_NONE, False),
+        (OPEN_PROXY + passed("a", host="other"), False),
+        (OPEN_PROXY + 'methods = []\nreads = "proxy"\n' + passed("a"), False),
+    ],
+)
+def test_undeclared_keys_at_the_api_of_an_open_route_are_reported(tmp_path, text, is_warned):
+    warnings = check(tmp_path, text)
+    assert ["/open" in x and "keep_idempotency_keys" in x for x in warnings] == [True] * is_warned

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from crowd.config.value_types import is_secret_reference
+from crowd.model.route_pattern import parse_route_pattern
 from crowd.node.route_warnings import abbreviate_names
 
 if TYPE_CHECKING:
@@ -52,7 +53,8 @@ def lost_auth_warnings(before: RequiredAuth, configuration: Configuration) -> It
     paths = {each.path for each in (*configuration.routes, *configuration.pass_through)}
     # The requests of a removed route may now match a route with a variable, such as a catch-all.
     patterns = [after.get(path, ()) for path in paths if "<" in path]
-    for path, credentials in before.items():
+    for old_path, credentials in before.items():
+        path = old_path if old_path in paths else _renamed(old_path, paths - before.keys())
         current = [after.get(path, ())] if path in paths else patterns
         if _ADDRESS in credentials and not all(_ADDRESS in each for each in current):
             yield f"route {path} no longer has allow_from"
@@ -62,6 +64,13 @@ def lost_auth_warnings(before: RequiredAuth, configuration: Configuration) -> It
             for each in credentials:
                 if each in _CREDENTIAL_NAMES and each not in after[path]:
                     yield f"route {path} no longer requires {_CREDENTIAL_NAMES[each]}"
+
+
+def _renamed(path: str, candidates: set[str]) -> str:
+    """Return the only candidate that differs from `path` just in its variables' names, or `path`."""
+    shape = parse_route_pattern(path).shape
+    matches = [each for each in candidates if parse_route_pattern(each).shape == shape]
+    return matches[0] if len(matches) == 1 else path
 
 
 def shared_credential_warnings(configuration: Configuration) -> Iterator[str]:

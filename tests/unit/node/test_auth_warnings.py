@@ -142,3 +142,10 @@ def test_reload_command_warns_while_a_change_needs_a_restart(tmp_path, capsys):
             path.write_text(limits + ORDERS)
             assert main(["reload", str(node.pid)]) == 0
             assert ("only after a restart" in capsys.readouterr().err) == bool(limits)
+
+
+@pytest.mark.parametrize(("guards", "count"), [(KEY + JWT, 0), (KEY, 1), ("", 1)])
+def test_route_with_a_renamed_variable_is_compared_with_itself(guards, count):
+    before = required_auth(from_text(f'{REST}[[route]]\npath = "/a/<x>"\n{KEY}{JWT}', "test"))
+    after = from_text(f'{REST}[[route]]\npath = "/a/<y>"\n{guards}', "test")
+    assert len(list(lost_auth_warnings(before, after))) == count

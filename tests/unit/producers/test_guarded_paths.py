@@ -44,12 +44,12 @@ class Server(Node):
 
     def result_of(self, line, *headers, **options):
         """Return the route that stored a request, "proxied", or the status of its rejection."""
-        count = len(self.log.submitted)
+        count = len(self.log.submitted) + len(self.log.groups)
         client = self.send(*headers, line=line, **options)
         if self.upstream.connecting_to:
             self.forwarded = self.proxied_request()
             result = "proxied"
-        elif len(self.log.submitted) > count:
+        elif len(self.log.submitted) + len(self.log.groups) > count:
             result = self.stored_on[-1]
             self.log.accept_all()
         else:
@@ -340,3 +340,33 @@ def test_override_does_not_pass_the_allow_from_of_a_wider_route(tmp_path):
     assert server.result_of("POST /leads", OUTSIDER) == "/leads"
     assert server.result_of("POST /leads?_method=DELETE", OUTSIDER) == 400
     assert server.result_of("POST /leads", OUTSIDER, body=b"_method=DELETE") == 400
+
+
+@pytest.mark.parametrize("coding", ["identity", "gzip"])
+@pytest.mark.parametrize(
+    ("bulk", "media_type", "template"),
+    [
+        ("true", "application/json", "[{}, %s]"),
+        ("true", "application/x-ndjson", "{}\n%s\n"),
+        ('"ndjson"', "text/plain", "{}\n%s\n"),
+        ('"ndjson"', "application/x-www-form-urlencoded", "{}\n%s\n"),
+        ('"json:/batch"', "text/plain", '{"batch": [{}, %s]}'),
+    ],
+)
+def test_no_message_of_a_bulk_request_reaches_a_guarded_method(
+    tmp_path, bulk, media_type, template, coding
+):
+    """Each message is delivered as JSON, whatever the type of the request."""
+    server = Server(tmp_path, KEYED_DELETE + stored("/<path:rest>", f"bulk = {bulk}\n"))
+
+    def post(path, method, *headers):
+        body = (template % f'{{"_method": "{method}"}}').encode()
+        body = gzip.compress(body) if coding == "gzip" else body
+        headers += (f"Content-Type: {media_type}", f"Content-Encoding: {coding}")
+        return server.result_of(f"POST {path}", *headers, body=body)
+
+    assert post("/leads", "DELETE") == 400
+    assert post("/leads?_method=DELETE", "PATCH") == 400
+    assert post("/leads", "PATCH", "X-HTTP-Method-Override: DELETE") == 400
+    assert post("/leads", "PATCH") == post("/other", "DELETE") == "/<path:rest>"
+    assert [len(each) for each in server.log.groups] == [2, 2]

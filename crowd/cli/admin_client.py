@@ -232,20 +232,39 @@ def endpoints_from_config_directory(directory: Path) -> list[AdminEndpoint]:
     """
     files = sorted(directory.glob("*.toml"))
     if not files and (directory / TOKEN_FILE).is_file():
-        sibling = Path(f"{directory}.toml")  # the layout that `crowd init` creates
-        if sibling.is_file():
-            return _endpoints_from_config_files([sibling])
-        token = (directory / TOKEN_FILE).absolute()
-        shared = _endpoints_from_config_files(
-            [directory.parent / "cluster.toml"], ignore_foreign=True
-        )
-        own = [each for each in shared if each.token_file == token]
-        return own or [AdminEndpoint(DEFAULT_ADMIN_URL, directory / TOKEN_FILE)]
+        return _endpoints_from_data_directory(directory)
     if not files:
         raise ConfigurationError(
             (f"{directory}: found no *.toml file; expected a configuration file for each node",)
         )
     return _endpoints_from_config_files(files)
+
+
+def _endpoints_from_data_directory(directory: Path) -> list[AdminEndpoint]:
+    """Never assumes the default URL, at which another node may listen."""
+    from crowd.cli.node_configs import recorded_admin_url  # noqa: PLC0415  slow to load
+
+    token = directory / TOKEN_FILE
+    sibling = Path(f"{directory}.toml")  # the layout that `crowd init` creates
+    if sibling.is_file():
+        configured = _endpoints_from_config_files([sibling])
+    else:
+        shared = _endpoints_from_config_files(
+            [directory.parent / "cluster.toml"], ignore_foreign=True
+        )
+        configured = [each for each in shared if each.token_file == token.absolute()]
+    urls = {each.admin for each in configured}
+    # A file also gives the default URL if the node's address comes from `crowd run --admin`.
+    recorded = recorded_admin_url(directory) if urls <= {DEFAULT_ADMIN_URL} else None
+    if recorded and recorded not in urls:
+        return [AdminEndpoint(recorded, token)]
+    if not configured:
+        problem = (
+            f"{directory}: found no readable record of the node's admin address, which 0.4.0 and "
+            f"earlier do not write; pass --admin URL --token-file {token}"
+        )
+        raise ConfigurationError((problem,))
+    return configured
 
 
 def _endpoints_from_config_files(

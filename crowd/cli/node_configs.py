@@ -16,6 +16,8 @@ from crowd.config.file_schema import file_schema
 from crowd.config.loader import load_node_settings
 from crowd.config.value_types import admin_url, split_address
 from crowd.model.errors import ConfigurationError
+from crowd.node.config_record import read_recorded_files
+from crowd.storage.journal import DiskFileSystem
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -66,6 +68,12 @@ def load_token_sources_by_admin_url(
         for problem in problems:
             print_error(f"WARNING: skipping a node: {problem}")
     return sources
+
+
+def recorded_admin_url(data_dir: Path) -> str | None:
+    """Return the admin URL with which a node last ran, if known. Raises ValueError unless TCP."""
+    files = read_recorded_files(DiskFileSystem(), str(data_dir))
+    return admin_url(files[-1].admin) if files and files[-1].admin else None
 
 
 def _seems_to_configure_a_node(file: Path) -> bool:

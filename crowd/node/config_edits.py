@@ -74,6 +74,7 @@ def digest_tables(config: Configuration, earlier: Sequence[FileDigests] = ()) ->
     return FileDigests(
         config.file_hash, digests, variables, lost_variables, required_auth(config),
         config.has_routes, config.set_variables, kept_keys(config), key_scopes(config),
+        config.node.admin,
     )  # fmt: skip
 
 

@@ -65,6 +65,8 @@ class FileDigests(msgspec.Struct, frozen=True):
     set_variables: tuple[str, ...] = ()
     kept_keys: dict[str, dict[str, bool]] | None = None
     key_scopes: dict[str, KeyScope] = {}
+    admin: str = ""
+    """The node's admin endpoint, for a command that is given only the data directory."""
 
 
 class _Contents(msgspec.Struct, frozen=True):

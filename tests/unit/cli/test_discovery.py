@@ -12,7 +12,11 @@ from crowd.cli.admin_client import (
     describe_connection_error,
     discover_endpoints,
 )
+from crowd.config.loader import from_text
 from crowd.model.errors import ConfigurationError
+from crowd.node.config_edits import digest_tables
+from crowd.node.config_record import write_first_record
+from crowd.storage.journal import DiskFileSystem
 
 NODE = """
 [node]
@@ -96,14 +100,26 @@ def test_default_admin_port_is_used_without_a_configuration():
     assert discover_endpoints(None, None, None) == [AdminEndpoint(DEFAULT_ADMIN_URL, None)]
 
 
-def test_token_is_found_in_the_data_directory():
+def record_node(directory, port):
+    digests = digest_tables(from_text(NODE.format(port=port), "test"))
+    write_first_record(DiskFileSystem(), directory, digests)
+
+
+@pytest.mark.parametrize("port", [2106, 2306])
+def test_data_directory_leads_only_to_its_own_node(port):
     Path("leads-data").mkdir()
     with pytest.raises(ConfigurationError, match="found no"):
         discover_endpoints(None, "leads-data", None)
     Path("leads-data/token").write_text("x", "utf-8")
+    with pytest.raises(ConfigurationError, match="--admin URL --token-file leads-data/token"):
+        discover_endpoints(None, "leads-data", None)
+    record_node("leads-data", port)
+    url = f"http://127.0.0.1:{port}"
     assert discover_endpoints(None, "leads-data", None) == [
-        AdminEndpoint(DEFAULT_ADMIN_URL, Path("leads-data/token"))
+        AdminEndpoint(url, Path("leads-data/token"))
     ]
+    Path("leads-data.toml").write_text("", "utf-8")  # the node got its address from --admin
+    assert [each.admin for each in discover_endpoints(None, "leads-data", None)] == [url]
 
 
 def test_options_take_precedence_over_the_environment(monkeypatch):
@@ -111,6 +127,7 @@ def test_options_take_precedence_over_the_environment(monkeypatch):
     monkeypatch.setenv("CROWD_TOKEN_FILE", "own")
     Path("data").mkdir()
     Path("data/token").write_text("x", "utf-8")
+    record_node("data", 2106)
     assert discover_endpoints(None, None, None) == [
         AdminEndpoint("http://127.0.0.1:1", Path("own"))
     ]

@@ -241,7 +241,7 @@ def endpoints_from_config_directory(directory: Path) -> list[AdminEndpoint]:
 
 
 def _endpoints_from_data_directory(directory: Path) -> list[AdminEndpoint]:
-    """Never assumes the default URL, at which another node may listen."""
+    """Assumes the default URL only for a node of 0.4.0 or earlier, which records no address."""
     from crowd.cli.node_configs import recorded_admin_url  # noqa: PLC0415  slow to load
 
     token = directory / TOKEN_FILE
@@ -258,13 +258,7 @@ def _endpoints_from_data_directory(directory: Path) -> list[AdminEndpoint]:
     recorded = recorded_admin_url(directory) if urls <= {DEFAULT_ADMIN_URL} else None
     if recorded and recorded not in urls:
         return [AdminEndpoint(recorded, token)]
-    if not configured:
-        problem = (
-            f"{directory}: found no readable record of the node's admin address, which 0.4.0 and "
-            f"earlier do not write; pass --admin URL --token-file {token}"
-        )
-        raise ConfigurationError((problem,))
-    return configured
+    return configured or [AdminEndpoint(DEFAULT_ADMIN_URL, token)]
 
 
 def _endpoints_from_config_files(

@@ -111,8 +111,9 @@ def test_data_directory_leads_only_to_its_own_node(port):
     with pytest.raises(ConfigurationError, match="found no"):
         discover_endpoints(None, "leads-data", None)
     Path("leads-data/token").write_text("x", "utf-8")
-    with pytest.raises(ConfigurationError, match="--admin URL --token-file leads-data/token"):
-        discover_endpoints(None, "leads-data", None)
+    assert discover_endpoints(None, "leads-data", None) == [
+        AdminEndpoint(DEFAULT_ADMIN_URL, Path("leads-data/token"))
+    ]
     record_node("leads-data", port)
     url = f"http://127.0.0.1:{port}"
     assert discover_endpoints(None, "leads-data", None) == [

@@ -83,6 +83,7 @@ def warnings_since(last: FileDigests, configuration: Configuration) -> Iterator[
         yield from _lost_burst_warnings(configuration)
         yield from _keepalive_warnings(configuration)
         yield from _unchecked_bulk_warnings(configuration)
+        yield from _unsplit_batch_warnings(configuration)
         yield from _login_redirect_warnings(configuration)
         yield from first_claims_warnings(configuration)
     else:
@@ -142,6 +143,16 @@ def _unchecked_bulk_warnings(configuration: Configuration) -> Iterator[str]:
             yield (
                 f"route {policy.path}: a bulk request with invalid JSON is now stored; to reject "
                 "it with 400, as 0.4.0 did, set content.json = true"
+            )
+
+
+def _unsplit_batch_warnings(configuration: Configuration) -> Iterator[str]:
+    for consumer in configuration.consumer_settings:
+        if any(each.selector.reads_json for table in consumer.filter or () for each in table):
+            yield (
+                f"consumer {consumer.name}: a message that lacks the value of its filter now becomes "
+                "a dead letter if an item of one of its arrays matches; to drop such messages, as "
+                "0.4.0 did, match them in `exclude`"
             )
 
 

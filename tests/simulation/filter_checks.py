@@ -8,6 +8,7 @@ from tests.simulation.consumer_settings import definition_of
 from tests.simulation.filters import (
     exceeds_work_limit_for_key,
     is_expensive,
+    is_unsplit_batch,
     verdict,
     without_charset,
 )
@@ -89,7 +90,8 @@ class WorkLimitKeepsMessages(Check):
         del older
         if "work limit" in letter_payload.detail:
             self.dead_letter_count += 1
-            if not is_expensive(decode_message(self.truth.positions[letter.position][1])):
+            message = decode_message(self.truth.positions[letter.position][1])
+            if not (is_expensive(message) or is_unsplit_batch(message)):
                 self.fail(
                     f"{letter.position} is within the work limit, but is dead-lettered for it"
                 )

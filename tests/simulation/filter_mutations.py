@@ -116,7 +116,7 @@ FILTERS = (
     Mutation(
         "filter: an unsplit batch is dropped", "a batch with a matching event is kept",
         "crowd/model/message_filter.py", "_unsplit_batch_error(self.only, failed, view)", "None",
-        test="tests/unit/model/test_message_filter.py::test_unsplit_batch_with_a_matching_event_is_kept",
+        profile="filters", seeds=10,
     ),
     Mutation(
         "charset: consumers share one view", "each consumer reads text in its own default charset",

@@ -21,7 +21,7 @@ TABLES = (
 CHARSETS = (None, "cp1252", "cp1251")
 
 WORK_MAX = 1_500
-"""The work budget in this profile, which only `expensive_body` exceeds."""
+"""The work budget in this profile, which only `expensive_body` and the search of a batch exceed."""
 
 _EXTRA_MEMBERS = b"".join(b',"%d":0' % number for number in range(8))
 
@@ -37,12 +37,17 @@ def unusual_body(number, key):
         1: b'[{"a":%d}]' % key,  # another provider's array
         3: b'{"text": "\xfc"}',  # in a character set that it does not name
         4: b'[{"key":%d}]' % key,  # grouped events
+        6: b'{"b":[{"key":%d}]}' % key,  # a batch that was not split
         7: expensive_body(number, key),
     }.get(number % 11)
 
 
 def is_expensive(message):
     return _EXTRA_MEMBERS in message.body
+
+
+def is_unsplit_batch(message):
+    return message.body.startswith(b'{"b":[')
 
 
 def exceeds_work_limit_for_key(definition, message):
@@ -80,7 +85,8 @@ def verdict(definition, message):
 def _matches(table, message, text, for_foreign_array):
     """Return True, False, or None if the result depends on a body that cannot be read.
 
-    `for_foreign_array` is a condition's result for an array in which no item has the key.
+    `for_foreign_array` is a condition's result for an array in which no item has the key, and for
+    an unsplit batch whose items have it.
     """
     results = set()
     for selector, patterns in json.loads(table).items():
@@ -97,6 +103,9 @@ def _matches(table, message, text, for_foreign_array):
                 continue
             if isinstance(parsed, list):
                 results.add(None if any(key in each for each in parsed) else for_foreign_array)
+                continue
+            if is_unsplit_batch(message) and key in parsed["b"][0]:
+                results.add(for_foreign_array)
                 continue
             if (value := parsed.get(key)) == "\N{REPLACEMENT CHARACTER}":
                 results.add(None)

@@ -181,3 +181,13 @@ def test_upgrade_from_0_4_0_warns_of_keepalive(tmp_path, scheme, setting, record
     text = f'[[route]]\npath = "/a"\nstore = false\nupstream = "{scheme}://api.test"\n{setting}\n'
     warnings = check(tmp_path, text, text, kept_keys=record)
     assert ["keepalive" in each for each in warnings] == [True] * is_warned
+
+
+@pytest.mark.parametrize(
+    ("selector", "record", "is_warned"),
+    [("json:/type", None, True), ("json:/type", {}, False), ("header:X-Type", None, False)],
+)
+def test_upgrade_from_0_4_0_warns_of_kept_batches(tmp_path, selector, record, is_warned):
+    text = f'[[route]]\npath = "/a"\n{API}filter."{selector}" = "paid"'
+    warnings = check(tmp_path, text, text, kept_keys=record)
+    assert ["`exclude`" in each for each in warnings] == [True] * is_warned

@@ -18,6 +18,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
 
+from crowd.http.client.proxy_headers import has_header
 from crowd.http.client.request import to_origin_form
 from crowd.model.redirect_location import NO_LOCATION, Location, label_of, matches, parse_pattern
 
@@ -55,6 +56,7 @@ _DONE: Final = frozenset({302, 303})
 _PORTS: Final = {"http": 80, "https": 443}
 _FORMS: Final = (b"application/x-www-form-urlencoded", b"multipart/form-data")
 _PAGES: Final = (b"text/html", b"application/xhtml+xml")
+_HTMX_REDIRECTS: Final = frozenset({b"hx-redirect", b"hx-location"})
 _STATUS_PAGE: Final = re.compile(r"/[45]\d\d(\.[a-z]+)?")
 
 
@@ -117,27 +119,41 @@ class _RequestedUrl(NamedTuple):
     target: str
 
 
+def is_page(status: int, headers: Sequence[tuple[bytes, bytes]]) -> bool:
+    """Return whether a response is a 200 that shows an HTML page, or has htmx load one."""
+    if status != 200:
+        return False
+    for name, value in headers:  # one pass, because this runs for most deliveries
+        lowered = name.lower()
+        if lowered in _HTMX_REDIRECTS or (
+            lowered == b"content-type" and value.strip().lower().startswith(_PAGES)
+        ):
+            return True
+    return False
+
+
 class RedirectClassifier:
     """Applies one consumer's ``on_redirect``."""
 
-    def __init__(self, rules: RedirectRules) -> None:
+    def __init__(self, rules: RedirectRules, forward_headers: Sequence[str] | None = None) -> None:
         listed = [(each, RedirectMeaning.FAILURE) for each in rules.failure]
         listed += [(each, RedirectMeaning.SUCCESS) for each in rules.success]
         listed.sort(key=lambda each: each[0].count("*"))  # the most specific wins, then a failure
         self._patterns = [(parse_pattern(text), meaning) for text, meaning in listed]
-        self.has_success_patterns = bool(rules.success)
+        self._has_success_patterns = bool(rules.success)
+        self._sends_cookies = forward_headers is None or "cookie" in map(str.lower, forward_headers)
 
-    def classify_page(
-        self, status: int, headers: Sequence[tuple[bytes, bytes]], message: Message | None
-    ) -> Redirect | None:
-        """Return the meaning of a 2xx, if it is an HTML page in place of a form's redirect.
+    def classify_page(self, message: Message | None) -> Redirect | None:
+        """Return the meaning of a response that `is_page`, or None if it confirms the delivery.
 
-        Django, Flask-WTF and Spring show an invalid or expired form again with 200.
+        Django, Flask-WTF and Spring show an invalid or expired form again with 200. So a page is
+        doubtful if success is a redirect, or if the form's session may have ended in the backlog.
         """
-        if status != 200 or not self.has_success_patterns or message is None:
+        if message is None or not _has_media_type(message.headers, _FORMS):
             return None
-        is_page = _has_media_type(headers, _PAGES) and _has_media_type(message.headers, _FORMS)
-        return Redirect(RedirectMeaning.PROBABLE_SUCCESS) if is_page else None
+        has_session = self._sends_cookies and has_header(message.headers, b"cookie")
+        is_doubtful = self._has_success_patterns or has_session
+        return Redirect(RedirectMeaning.PROBABLE_SUCCESS) if is_doubtful else None
 
     def classify(
         self, status: int, location_headers: Sequence[bytes], destination: HTTPAddress,
@@ -191,7 +207,7 @@ class RedirectClassifier:
             return None
         if listed is not None:
             return listed, ""
-        if not self.has_success_patterns:
+        if not self._has_success_patterns:
             return None
         return RedirectMeaning.UNLISTED, "its location is not in `on_redirect.success`"
 

@@ -106,6 +106,28 @@ def test_page_in_place_of_a_redirect_is_classified_with_the_stored_message():
     assert [each.state for each in letters] == ["unconfirmed"] * 2
 
 
+@pytest.mark.parametrize(
+    ("options", "sent", "received", "copies"),
+    [
+        ("", b"Cookie", b"Content-Type: text/html", 1),
+        ("", b"Cookie", b"HX-Redirect: /login", 1),
+        ("", b"Cookie", b"Content-Type: application/json", 0),
+        ("", b"X-Other", b"Content-Type: text/html", 0),
+        ("forward_headers = []", b"Cookie", b"Content-Type: text/html", 0),
+        ('forward_headers = ["Cookie"]', b"cookie", b"Content-Type: text/html", 1),
+        ('on_redirect.success = ["/thanks"]', b"X-Other", b"hx-location: /login", 1),
+    ],
+)
+def test_form_is_kept_if_its_200_may_be_a_login_page(options, sent, received, copies):
+    page = b"HTTP/1.1 200 OK\r\n%s\r\nContent-Length: 0\r\n\r\n" % received
+    node = WireNode(options, reply=lambda _: page)
+    form = ((b"Content-Type", b"application/x-www-form-urlencoded"), (sent, b"id=1"))
+    node.cluster.accept(stored(b"x", headers=form))
+    node.pass_s(1)
+    letters = node.cluster.ledger.dead_letters.values()
+    assert [each.state for each in letters] == ["unconfirmed"] * copies
+
+
 def test_shared_message_is_kept_until_its_last_reader():
     cache = SharedMessageCache(Cluster(consumer("a"), consumer("b", routes=("/b",))).ledger)
     assert cache.decode(stored(b"x"), 2) is cache.decode(stored(b"x"), 2)

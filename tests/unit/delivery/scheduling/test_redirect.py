@@ -16,6 +16,7 @@ from crowd.delivery.scheduling.redirect import (
     URL_LENGTH_MAX,
     RedirectClassifier,
     RedirectMeaning,
+    is_page,
 )
 from crowd.http.client.request import parse_destination
 from crowd.model.message import Message
@@ -313,5 +314,5 @@ def test_wildcard_does_not_confirm_a_word_that_suggests_failure(location, meanin
 )
 def test_page_in_place_of_an_expected_redirect(success, sent, status, received, is_unconfirmed):
     rules = RedirectClassifier(RedirectRules(success=success))
-    found = rules.classify_page(status, [(b"Content-Type", received)], message(Content_Type=sent))
-    assert (found is not None) == is_unconfirmed
+    found = rules.classify_page(message(Content_Type=sent))
+    assert (is_page(status, [(b"Content-Type", received)]) and found is not None) == is_unconfirmed

@@ -1,0 +1,60 @@
+"""Redaction and excerpt of an HTTP consumer's error body, which may be compressed.
+
+A delivery carries the producer's ``Accept-Encoding``, so the producer chooses the coding.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from crowd.delivery.redaction import redact_secrets
+from crowd.delivery.waiting_hooks import BODY_BYTES_MAX
+from crowd.http.client.buffered_exchange import ERROR_BODY_BYTES_MAX
+from crowd.model.content_encoding import (
+    CONTENT_ENCODING,
+    DECOMPRESS_CHUNK_BYTES,
+    TooLargeError,
+    coding_of,
+    decompress_chunks,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from crowd.credentials.signing import Secret
+    from crowd.http.client.buffered_exchange import BufferedResponse
+
+UNREADABLE: Final = b"(a compressed body that crowd cannot read)"
+
+
+def redact_error_body(response: BufferedResponse, secrets: Sequence[Secret]) -> bytes:
+    """Redact `response` in place, for a waiting client, and return an excerpt of its text.
+
+    A compressed body is replaced by its text only if it contains a secret.
+    """
+    text, is_complete = response.body, response.is_complete
+    if text and (coding := coding_of(response.raw_headers)):
+        bytes_max = BODY_BYTES_MAX if secrets else DECOMPRESS_CHUNK_BYTES
+        text, is_decoded = _decompress_start(text, coding, bytes_max)
+        if not (text or is_decoded):  # it may be plain text with a wrong header
+            response.body = redact_secrets(response.body, secrets, is_truncated=not is_complete)
+            return response.body[:ERROR_BODY_BYTES_MAX] if response.body.isascii() else UNREADABLE
+        is_complete = is_complete and is_decoded
+    redacted = redact_secrets(text, secrets, is_truncated=not is_complete)
+    if redacted != text:
+        response.body, response.is_complete = redacted, is_complete
+        response.raw_headers = [
+            each for each in response.raw_headers if each[0].lower() != CONTENT_ENCODING
+        ]
+    return redacted[:ERROR_BODY_BYTES_MAX]
+
+
+def _decompress_start(body: bytes, coding: bytes, bytes_max: int) -> tuple[bytes, bool]:
+    """Return as much of `body` as can be decompressed, and whether that is all of it."""
+    text = bytearray()
+    try:
+        for chunk in decompress_chunks(body, coding, bytes_max):
+            text += chunk
+    except (ValueError, TooLargeError):
+        return bytes(text), False
+    return bytes(text), True

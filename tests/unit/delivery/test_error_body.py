@@ -1,0 +1,41 @@
+"""A consumer's compressed error is readable, and has no secrets."""
+
+import gzip
+from types import SimpleNamespace
+
+from crowd.credentials.signing import Secret
+from crowd.delivery.error_body import UNREADABLE, redact_error_body
+
+SECRETS = [Secret(b"Zq9wYt4Lm7Rb2Vn")]
+ECHO = b"got Zq9wYt4Lm7Rb2Vn here"
+
+
+def error(body, coding=b"gzip", *, is_complete=True):
+    headers = [(b"Content-Encoding", coding)]
+    return SimpleNamespace(body=body, raw_headers=headers, is_complete=is_complete)
+
+
+def test_error_without_a_secret_is_readable_and_relayed_unchanged():
+    body = gzip.compress(b"invalid " * 20_000)
+    for secrets in ([], SECRETS):
+        response = error(body)
+        assert redact_error_body(response, secrets) == b"invalid " * 128
+        assert response == error(body)
+
+
+def test_secret_does_not_reach_a_waiting_client():
+    response = error(gzip.compress(ECHO))
+    assert redact_error_body(response, SECRETS) == response.body == b"got [redacted] here"
+    assert response.is_complete
+    assert not response.raw_headers
+
+
+def test_secret_is_redacted_wherever_the_body_is_cut():
+    body = gzip.compress(ECHO)
+    for size in range(len(body)):
+        assert b"Z" not in redact_error_body(error(body[:size], is_complete=False), SECRETS)
+
+
+def test_unknown_coding_is_shown_only_if_it_is_text():
+    assert redact_error_body(error(b"\x8b\x03\x80", b"br"), SECRETS) == UNREADABLE
+    assert redact_error_body(error(ECHO, b"utf-8"), SECRETS) == b"got [redacted] here"

@@ -46,7 +46,7 @@ from crowd.model.definition import (
 from crowd.model.header_classes import is_configurable, requires_secret_reference
 from crowd.model.idempotency import KEYS_MAX
 from crowd.model.message_filter import AnyOfConditionSets, parse_filter_conditions
-from crowd.model.redirect_location import parse_pattern
+from crowd.model.redirect_location import NO_LOCATION, parse_pattern
 from crowd.model.route_pattern import PLACEHOLDER
 from crowd.model.selector import SYNTAX, MessageFieldSelector
 from crowd.model.struct import INTEGER_MAX
@@ -548,6 +548,11 @@ PAGE: Final = ValueType(
 LOCATION_PATTERNS: Final = array_type(
     'paths or URLs such as "/thanks", "/orders/*" or "https://pay.example/**?*"',
     _parse_location_pattern,
+    length_max=32,
+)
+SUCCESS_LOCATIONS: Final = array_type(
+    f'paths or URLs such as "/thanks", "/orders/*" or "https://pay.example/**?*", or "{NO_LOCATION}"',
+    lambda value: value if value == NO_LOCATION else _parse_location_pattern(value),
     length_max=32,
 )
 REQUEST_PATH: Final = ValueType(

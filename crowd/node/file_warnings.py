@@ -133,7 +133,8 @@ def _login_redirect_warnings(configuration: Configuration) -> Iterator[str]:
             continue
         yield (
             f"route {path}: a form that consumer {api.name} redirects to a login page {change}; "
-            "to keep the behaviour of 0.4.0, list that page in on_redirect.failure"
+            "to keep the behaviour of 0.4.0, list that page in on_redirect.failure. A form with a "
+            'cookie that gets a page with 200 keeps a copy, unless on_redirect.success has "none"'
         )
 
 

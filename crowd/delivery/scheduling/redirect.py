@@ -137,10 +137,11 @@ class RedirectClassifier:
 
     def __init__(self, rules: RedirectRules, forward_headers: Sequence[str] | None = None) -> None:
         listed = [(each, RedirectMeaning.FAILURE) for each in rules.failure]
-        listed += [(each, RedirectMeaning.SUCCESS) for each in rules.success]
+        listed += [(each, RedirectMeaning.SUCCESS) for each in rules.success if each != NO_LOCATION]
         listed.sort(key=lambda each: each[0].count("*"))  # the most specific wins, then a failure
         self._patterns = [(parse_pattern(text), meaning) for text, meaning in listed]
         self._has_success_patterns = bool(rules.success)
+        self._accepts_pages = NO_LOCATION in rules.success
         self._sends_cookies = forward_headers is None or "cookie" in map(str.lower, forward_headers)
 
     def classify_page(self, message: Message | None) -> Redirect | None:
@@ -148,11 +149,13 @@ class RedirectClassifier:
 
         Django, Flask-WTF and Spring show an invalid or expired form again with 200. So a page is
         doubtful if success is a redirect, or if the form's session may have ended in the backlog.
+        Other writes need both reasons, because many APIs label every response as HTML.
         """
-        if message is None or not _has_media_type(message.headers, _FORMS):
+        if message is None or self._accepts_pages:
             return None
         has_session = self._sends_cookies and has_header(message.headers, b"cookie")
-        is_doubtful = self._has_success_patterns or has_session
+        reasons = self._has_success_patterns, has_session
+        is_doubtful = any(reasons) if _has_media_type(message.headers, _FORMS) else all(reasons)
         return Redirect(RedirectMeaning.PROBABLE_SUCCESS) if is_doubtful else None
 
     def classify(

@@ -113,6 +113,7 @@ def test_page_in_place_of_a_redirect_is_classified_with_the_stored_message():
         ("", b"Cookie", b"HX-Redirect: /login", 1),
         ("", b"Cookie", b"Content-Type: application/json", 0),
         ("", b"X-Other", b"Content-Type: text/html", 0),
+        ('on_redirect.success = ["none"]', b"Cookie", b"Content-Type: text/html", 0),
         ("forward_headers = []", b"Cookie", b"Content-Type: text/html", 0),
         ('forward_headers = ["Cookie"]', b"cookie", b"Content-Type: text/html", 1),
         ('on_redirect.success = ["/thanks"]', b"X-Other", b"hx-location: /login", 1),

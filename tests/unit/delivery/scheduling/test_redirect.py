@@ -316,3 +316,10 @@ def test_page_in_place_of_an_expected_redirect(success, sent, status, received, 
     rules = RedirectClassifier(RedirectRules(success=success))
     found = rules.classify_page(message(Content_Type=sent))
     assert (is_page(status, [(b"Content-Type", received)]) and found is not None) == is_unconfirmed
+
+
+@pytest.mark.parametrize(("success", "is_kept"), [((), False), (("/thanks",), True)])
+def test_page_for_a_sessions_json_write(success, is_kept):
+    write = message(Content_Type="application/json", Cookie="id=1")
+    found = RedirectClassifier(RedirectRules(success=success)).classify_page(write)
+    assert (found is not None) == is_kept

@@ -44,6 +44,16 @@ class ConflictTable:
     def has(self, node: str, consumer: str) -> bool:
         return consumer in self._consumers_by_node.get(node, ())
 
+    def tables_served_by_all(self, nodes: Iterable[str]) -> set[bytes]:
+        """Return the digests that all `nodes` have, without a conflict or an overriding command."""
+        served = []
+        for node in nodes:
+            if (file := self._revisions.files.get(node)) is None:
+                return set()
+            refused = set(map(consumer_label, self._consumers_by_node.get(node, ())))
+            served.append({digest for label, digest in file.tables if label not in refused})
+        return set.intersection(*served) - self._overridden if served else set()
+
     def on_file_loaded(
         self,
         node: str,

@@ -178,6 +178,9 @@ class RoutesAndConsumers:
             new = self.route_bitmask_for_paths(each.routes)
             self.promises.on_defined_by_operator(each.name, old, current, new)
 
+    def tables_served_by_all(self, nodes: Iterable[str]) -> set[bytes]:
+        return self._conflicts.tables_served_by_all(nodes)
+
     def served_routes(self, node: str) -> frozenset[RouteId] | None:
         """Return the routes on which a member may accept messages; None if it has no revision."""
         if node not in self._served_routes and node in self.promises.files:

@@ -250,6 +250,7 @@ class Ledger(LedgerQueries):
             [each.definition for each in self.consumers.values()],
             [each.name for each in self.removed_consumers.values()],
             self.idempotency.limits,
+            self._definitions.tables_served_by_all(each for each in self.members if each != node),
         )
         plan = self.revisions.plan(proposal, in_force, len(self.members))
         if not self._try_merge(plan.changes):

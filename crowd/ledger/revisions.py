@@ -17,7 +17,9 @@ Invariant: an outdated file never replaces a definition. For example:
        rollback, and the file comes into force as revision 4.
 
 A reload that another revision overtook, as in a partition, counts as a restart.
-A member on a new disk has no previous file, so it only adds what the cluster never had.
+A member on a new disk has no previous file, so it only adds what the cluster never had. The exception
+is a narrower filter that only its lost disk had. If it returns with the table that all others still
+serve, that is a rollback: no file is left that could undo the edit.
 A member's first revision counts as having missed every table that another revision has applied.
 See docs/internals/decisions/0023-configuration-revisions.md.
 """
@@ -29,6 +31,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.snapshot_header import (
     REVISIONS_MAX,
     TABLE_VERSIONS_MAX,
@@ -42,7 +45,7 @@ from crowd.model.command import ApplyConfig
 from crowd.model.definition import definition_as_cbor_values
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Container, Iterable, Mapping, Sequence
 
     from crowd.ledger.snapshot_header import RevisionsSnapshot
     from crowd.model.command import ProposeRevision
@@ -64,6 +67,8 @@ class DefinitionsInForce(NamedTuple):
     consumers: Iterable[ConsumerDefinition]
     removed_names: Iterable[str]
     limits: IdempotencyKeyLimits
+    served_by_others: Container[bytes] = ()
+    """Digests of the tables that all other members serve, and that no command overrode."""
 
 
 class RevisionPlan(NamedTuple):
@@ -114,10 +119,21 @@ class RevisionTable:
         agreeing = [label for label, table in tables.items() if in_force.get(label) == table]
         differing = [label for label, table in tables.items() if in_force.get(label) != table]
         proposed = [label for label in differing if edits.has(label) or not edits.has_baseline]
+        abandoned = {
+            label
+            for label in differing
+            if label != LIMITS_LABEL
+            and label in in_force
+            and digests[label] in definitions.served_by_others
+            and edits.previously_had(in_force[label])
+            and may_exclude_more(tables[label], in_force[label])
+        }
         applied = [
             label
             for label in proposed
-            if label not in known or (edits.has(label) and edits.may_apply_table(label))
+            if label not in known
+            or label in abandoned
+            or (edits.has(label) and edits.may_apply_table(label))
         ]
         is_current = bool(applied) or edits.may_apply_file()
         comes_into_force = self.in_force is None or (applied == proposed and is_current)
@@ -238,6 +254,11 @@ class _Edits:
     def has(self, label: str) -> bool:
         return label in self._labels
 
+    def previously_had(self, table: ConsumerDefinition) -> bool:
+        """Return whether the member's previous file had this table, even on another disk."""
+        digest = _digest(definition_as_cbor_values(table))
+        return self._previous.get(consumer_label(table.name)) == digest
+
     def may_apply_table(self, label: str) -> bool:
         number = self._table.version_number
         previous = self._previous.get(label)
@@ -287,4 +308,8 @@ def _digest_tables(proposal: ProposeRevision) -> dict[str, bytes]:
         values[consumer_label(each.name)] = definition_as_cbor_values(each)
     if proposal.keys is not None:
         values[LIMITS_LABEL] = msgspec.to_builtins(proposal.keys)
-    return {label: hashlib.sha256(pack(value)).digest()[:16] for label, value in values.items()}
+    return {label: _digest(value) for label, value in values.items()}
+
+
+def _digest(value: object) -> bytes:
+    return hashlib.sha256(pack(value)).digest()[:16]

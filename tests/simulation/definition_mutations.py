@@ -30,6 +30,11 @@ DEFINITIONS = (
         "not edits.has_baseline or edits.may_apply_table(label)", profile="files", seeds=60,
     ),
     Mutation(
+        "revision: a lost disk's filter stays", "a filter that no file has any more is rolled back",
+        REVISIONS, "or label in abandoned", "or False",
+        test="tests/unit/node/test_abandoned_edits.py::test_replacing_the_only_edited_member_rolls_back",
+    ),
+    Mutation(
         "revision: an overtaken reload applies", "a reload in a partition does not undo a later edit",
         REVISIONS, "reloaded_after == self._table.last_number:", "reloaded_after is not None:",
         test=REVISION_TESTS + "reload_in_a_partition_does_not_undo_a_later_edit",

@@ -1,0 +1,43 @@
+"""Rollback of a filter that only one member had, after that member has lost its disk."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.model.command import REVISIONS_SINCE, UpgradeLogFormat
+from crowd.node.config_edits import consumers_in_force
+from tests.unit.node.configured_cluster import parse
+from tests.unit.node.test_conflicts import FORMATS, NARROW, WIDE, keys, refused
+from tests.unit.node.test_revisions import numbers, replace_disk, roll_out, start
+
+
+def is_in_force(cluster, text):
+    return consumers_in_force(cluster.ledger)["shop"] == parse(text).consumers[-1]
+
+
+@FORMATS
+def test_replacing_the_only_edited_member_rolls_back(log_format):
+    cluster = start(WIDE, first_format=log_format)
+    cluster.engines[cluster.leader].try_propose(UpgradeLogFormat(REVISIONS_SINCE))
+    roll_out(cluster.run(2), NARROW, "c")
+    assert is_in_force(replace_disk(cluster, "c", WIDE).sync(), WIDE)
+    assert numbers(cluster) == (3, [3, 3, 3])
+    assert [refused(cluster, name) for name in cluster.names] == [[]] * 3
+
+
+@pytest.mark.parametrize("applied", [NARROW, keys(3)])
+def test_new_disk_does_not_undo_a_command(applied):
+    cluster = roll_out(start(WIDE), NARROW, "c").apply(applied)
+    assert is_in_force(replace_disk(cluster, "c", WIDE).sync(), applied)
+
+
+def test_new_disk_does_not_narrow_a_filter():
+    cluster = roll_out(start(NARROW), WIDE, "c")
+    assert is_in_force(replace_disk(cluster, "c", NARROW).sync(), WIDE)
+
+
+@pytest.mark.parametrize("names", ["bc", "abc"])
+def test_old_images_do_not_undo_an_edit_that_several_members_had(names):
+    cluster = roll_out(start(WIDE), NARROW, names)
+    for name in names:
+        assert is_in_force(replace_disk(cluster.run(15), name, WIDE).sync(), NARROW)

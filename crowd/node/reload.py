@@ -17,7 +17,7 @@ from twisted.logger import Logger
 from crowd.config.codec import decode_upstream
 from crowd.config.loader import CATCH_ALL_PATH, ROUTES_PART, load_with_defaults_and_warnings
 from crowd.credentials.files import credential_files
-from crowd.model.errors import ConfigurationError
+from crowd.model.errors import ConfigurationError, UpgradeRequiredError
 from crowd.node.auth_warnings import lost_auth_warnings, required_auth
 from crowd.node.file_warnings import startup_warnings
 from crowd.node.key_scope_warnings import key_scopes, scope_change_warnings
@@ -25,6 +25,8 @@ from crowd.node.key_warnings import key_change_warnings
 from crowd.node.reload_result import (
     CHANGING_KEYS,
     NEEDING_RESTART,
+    NEEDS_EVERY_MEMBER,
+    NOT_IN_FORCE,
     RAISING_FORMAT,
     REJECTED,
     RELOADED,
@@ -144,7 +146,7 @@ class ConfigReloader:
                 self._log.error(
                     "a node reads its environment at startup; restart it to change that"
                 )
-            return REJECTED
+            return NEEDS_EVERY_MEMBER if isinstance(error, UpgradeRequiredError) else REJECTED
         self._file = read
         self.loaded, self.failure = checked._replace(configuration=effective), None
         for warning in startup_warnings(checked):
@@ -158,6 +160,8 @@ class ConfigReloader:
             result += CHANGING_KEYS
         if any(changed_keys_needing_restart(old, read)):
             result += NEEDING_RESTART
+        if read.file_hash == old.file_hash and self.overridden_consumers():
+            result += NOT_IN_FORCE
         return result + REMOVING_AUTH if lost_auth else result
 
     def _warn_of_key_changes(self, old: Configuration, effective: Configuration) -> bool:

@@ -14,10 +14,12 @@ from typing import Final
 
 RELOADED: Final = b"reloaded"
 REJECTED: Final = b"rejected"
+NEEDS_EVERY_MEMBER: Final = b"rejected, needing every member"
 
 RAISING_FORMAT: Final = b", raising the log format"
 CHANGING_KEYS: Final = b", changing idempotency keys"
 NEEDING_RESTART: Final = b", needing a restart"
+NOT_IN_FORCE: Final = b", not in force"
 REMOVING_AUTH: Final = b", removing authentication"
 """Warnings, which may follow `RELOADED`."""
 

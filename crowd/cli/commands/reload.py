@@ -18,6 +18,8 @@ from crowd.model.errors import CrowdError, UsageError
 from crowd.node.reload_result import (
     CHANGING_KEYS,
     NEEDING_RESTART,
+    NEEDS_EVERY_MEMBER,
+    NOT_IN_FORCE,
     RAISING_FORMAT,
     RELOADED,
     REMOVING_AUTH,
@@ -117,11 +119,21 @@ def _reload(pid: int) -> None:
         ) from None
     except OSError as error:
         raise CrowdError(f"cannot reload process {pid}: {error.strerror}") from None
+    if result == NEEDS_EVERY_MEMBER:
+        raise CrowdError(
+            "the node rejected the file, and keeps its previous configuration: the change needs a "
+            "member that is unreachable or too old. The node's log names it"
+        )
     if not result.startswith(RELOADED):
         raise CrowdError(
             "the node rejected the file, and keeps its previous configuration; its log says why"
         )
     print_line("reloaded")
+    if NOT_IN_FORCE in result:
+        print_error(
+            "WARNING: the file is unchanged, and the cluster keeps definitions that differ from it; "
+            "the node's log names them. To use the file's consumers, run `crowd consumer apply FILE`"
+        )
     if NEEDING_RESTART in result:
         print_error("WARNING: some changes apply only after a restart; the node's log names them")
     if RAISING_FORMAT in result:

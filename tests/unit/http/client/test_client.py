@@ -66,25 +66,24 @@ class Server:
 
 @EXCHANGES
 @pytest.mark.parametrize(
-    ("method", "target", "url_target"),
+    ("method", "target"),
     [
-        (b"POST", b"/leads?shop=7", None),
-        (b"DELETE", b"/a/../b/./%2e%2E//c;d", None),
-        (b"PUT", b"//other.example/x?", None),
-        (b"GET", b'/%zz%/[a]{b}|\\^"<>`?a=b=c&&+%#one#two', None),
-        (b"m-Search", b"/", None),
-        (b"PATCH", b"/caf\xc3\xa9/%41?\xff", b"/caf%C3%A9/%41?%FF"),
+        (b"POST", b"/leads?shop=7"),
+        (b"DELETE", b"/a/../b/./%2e%2E//c;d"),
+        (b"PUT", b"//other.example/x?"),
+        (b"GET", b'/%zz%/[a]{b}|\\^"<>`?a=b=c&&+%#one#two'),
+        (b"m-Search", b"/"),
+        (b"PATCH", b"/caf\xc3\xa9/%41?\xff"),
     ],
 )
-def test_treq_gets_method_and_url_and_the_server_gets_the_original_bytes(
-    make_exchange, method, target, url_target
+def test_treq_gets_method_and_origin_and_the_server_gets_the_original_bytes(
+    make_exchange, method, target
 ):
     server = Server()
     head = b"%b %b HTTP/1.1\r\nx-b: 1\r\nX-A: \xff\r\nX-B: 2\r\nContent-Length: 2\r\n\r\n"
     head %= method, target
     received, response = server.round_trip(make_exchange(head, b"\x00\xff"))
-    url = b"http://api.example:8080" + (url_target or target)
-    assert server.pool.last_request == (method.upper(), url)
+    assert server.pool.last_request == (method.upper(), b"http://api.example:8080")
     assert received == head + b"\x00\xff"
     assert response.code == 204
 
@@ -107,7 +106,7 @@ def test_hosts_that_are_not_dns_names_are_accepted(host, authority):
     assert Pool(Clock(), endpoint, 5.0, secure=True).origin == f"https://{authority}"
     server = Server(endpoint.authority)
     assert server.round_trip(BufferedExchange(GET, b""))[0] == GET
-    assert server.pool.last_request == (b"GET", f"http://{authority}/account".encode())
+    assert server.pool.last_request == (b"GET", f"http://{authority}".encode())
 
 
 @EXCHANGES

@@ -102,6 +102,9 @@ class PathRule:
             body += "/?"
         elif text.endswith("/"):
             body = body[:-1] + "(?<!/)/?"
+        elif body.endswith(".*?)"):
+            # A final ``<path:...>`` takes the rest anyway, which a greedy match does in one step.
+            body = body.removesuffix("?)") + ")"
         self.regex = re.compile(body, re.DOTALL)
 
     @cached_property

@@ -55,6 +55,8 @@ whitespace, and UTF-8 or Latin-1 octets in the target.
 _CONTROLS: Final = bytes({*range(1, 32), 127} - set(b"\t\r\n"))
 """Control characters, which only lenient llhttp accepts in a header."""
 
+_CONTROLS_TO_NUL: Final = bytes.maketrans(_CONTROLS, bytes(len(_CONTROLS)))
+
 _SYNTHETIC_LINES: Final = (b"POST / HTTP/1.1\r\n", b"POST / HTTP/1.0\r\n")
 """Placeholder request lines for llhttp. Only the version affects the framing of a request."""
 
@@ -218,7 +220,7 @@ class RequestParser:
         llhttp_input = chunk if self._line_read else self._parse_request_line()
         if llhttp_input:
             # `translate` finds control characters ten times as fast as a regex.
-            if self._lenient or len(llhttp_input.translate(None, _CONTROLS)) != len(llhttp_input):
+            if self._lenient or llhttp_input.translate(_CONTROLS_TO_NUL) != llhttp_input:
                 self._allow_control_characters(new_head_bytes=len(chunk))
             try:
                 self._parser.feed_data(llhttp_input)

@@ -18,6 +18,7 @@ import socket
 import time
 from functools import lru_cache, partial
 from ipaddress import ip_address
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, maybeDeferred, succeed
@@ -44,7 +45,7 @@ from crowd.http.client.egress_filter import EgressFilter
 from crowd.http.client.endpoint import CONNECT_TIMEOUT_S
 from crowd.http.client.failure import FailureKind
 from crowd.model.disclosure import own_text
-from crowd.model.errors import AttemptFailedError, SecretUnreadableError
+from crowd.model.errors import AttemptFailedError, MessageProcessingError, SecretUnreadableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -210,19 +211,29 @@ class KafkaSender(QueueOrTableSender, GroupSender):
         return (self._tokens or self._login).recent_secrets()
 
     def attempt_each(self, items: BatchItems) -> list[Deferred[AttemptResult]]:
+        try:
+            records = self._encode_records(items)
+        except MessageProcessingError:  # only the message at fault may fail
+            return [maybeDeferred(self.attempt, *item) for item in items]
         # Not as one batch: a slow partition would delay the results of the others.
-        return [maybeDeferred(self.attempt, *item) for item in items]
+        sent = [maybeDeferred(self._send_records, [each]) for each in records]
+        return [self._redacted(each).addCallback(itemgetter(0)) for each in sent]
 
     def _send_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
+        return self._send_records(self._encode_records(items))
+
+    def _encode_records(self, items: BatchItems) -> list[KafkaRecord]:
+        is_backdated = self.settings.kafka.timestamp == "acceptance"
+        return self._encode_batch(items, partial(to_kafka_record, is_backdated=is_backdated))
+
+    def _send_records(self, records: list[KafkaRecord]) -> Deferred[list[AttemptResult]]:
         if self._is_closed:
-            return succeed([STOPPED] * len(items))
+            return succeed([STOPPED] * len(records))
         throttled_s = self._throttled_until_s - self.reactor.seconds()
         if throttled_s > _broker_wait_s(self.settings):
             # The request would time out unread, and its retries would prolong the throttling.
             reason = own_text(f"topic {self._topic}: throttled by a producer quota")
-            return succeed([AttemptFailure(FailureKind.BUSY, reason)] * len(items))
-        is_backdated = self.settings.kafka.timestamp == "acceptance"
-        records = self._encode_batch(items, partial(to_kafka_record, is_backdated=is_backdated))
+            return succeed([AttemptFailure(FailureKind.BUSY, reason)] * len(records))
         sent = self._send(records, one_record_per_batch=False)
         send_one_by_one = partial(self._send, one_record_per_batch=True)
         return sent.addCallback(_resend_selected, records, _is_refused, send_one_by_one)

@@ -83,12 +83,13 @@ class QueueOrTableSender(ABC):
         """Return the secrets that the destination may repeat in an error."""
 
     def attempt_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
-        return self._send_batch(items).addCallback(
-            redact_results, self._recent_secrets, self.reactor
-        )
+        return self._redacted(self._send_batch(items))
 
     def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[AttemptResult]:
         return self.attempt_batch(((message, metadata),)).addCallback(itemgetter(0))
+
+    def _redacted(self, sent: Deferred[list[AttemptResult]]) -> Deferred[list[AttemptResult]]:
+        return sent.addCallback(redact_results, self._recent_secrets, self.reactor)
 
     def _encode_batch(self, items: BatchItems, convert: Callable[[QueueRecord], T]) -> list[T]:
         """Encode messages as records, and `convert` those. Raises MessageProcessingError."""

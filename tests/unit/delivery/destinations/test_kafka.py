@@ -24,6 +24,7 @@ from crowd.delivery.sender_factory import create_sender
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.definition import ConsumerDefinition, EgressRules, RetryPolicy, TlsFiles
+from crowd.model.errors import MessageProcessingError
 from crowd.model.message import Message, Position
 from crowd.model.units import format_timestamp
 from crowd.peers.certificates import create_cluster_ca, create_node_certificate
@@ -121,6 +122,17 @@ def test_event_attributes_follow_the_cloudevents_kafka_binding(reactor, brokers,
     assert record.key() is None
     assert headers["ce_id"] == metadata().id.encode()
     assert headers["content-type"] == b"application/json"
+
+
+@pytest.mark.parametrize(
+    ("method", "result"), [(b"PUT", CONFIRMED), (None, MessageProcessingError)]
+)
+def test_each_attempt_of_a_group_has_its_own_result(reactor, sender, method, result):
+    messages, results = (MESSAGE, msgspec.structs.replace(MESSAGE, method=method), MESSAGE), []
+    for each in sender().attempt_each([(message, metadata()) for message in messages]):
+        until(reactor, lambda each=each: each.called)
+        each.addErrback(lambda failure: failure.type).addCallback(results.append)
+    assert results == [CONFIRMED, result, CONFIRMED]
 
 
 def test_replayed_record_has_crowd_replay_header():

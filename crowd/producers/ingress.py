@@ -25,6 +25,7 @@ from crowd.http.server.proxy_protocol import ProxyProtocolFactory
 from crowd.http.server.trusted_proxies import TrustedProxies
 from crowd.model.errors import ConfigurationError, SecretUnreadableError
 from crowd.producers.admission.checks import RouteAdmissionChecker
+from crowd.producers.admission.rate_limit import ProducerRateLimiter
 from crowd.producers.admission.signatures import secret_parser_for_scheme
 from crowd.producers.api import ProducerAPI
 from crowd.producers.handshakes import challenge_responders_by_route
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from crowd.config.loader import Configuration
+    from crowd.config.policy import AdmissionPolicy
     from crowd.http.server.tls import ProducerTLS
     from crowd.model.instance_status import InstanceStatus
     from crowd.model.warning import ReadinessCheck
@@ -198,6 +200,8 @@ class RouterBuilder:
         self._limiter = pass_through_limiter or PassThroughConnectionLimiter(1, 1)
         spawn = partial(spawn_helper_process, reactor, "crowd.producers.validation_process")
         self._validation_queue = ValidationQueue(reactor, spawn) if uses_helper_process else None
+        self._policies: tuple[AdmissionPolicy, ...] = ()
+        self._rate_limiters: dict[str, ProducerRateLimiter] = {}
 
     def build_router(self, configuration: Configuration) -> KleinRouter:
         """Build a router for `configuration`. Raises ConfigurationError for an invalid route."""
@@ -215,6 +219,11 @@ class RouterBuilder:
         key_caches = self.signing_keys.caches_by_route(configuration)
         kept = kept_keys(configuration)
         work_limits_us = _highest_work_limits_us(configuration)
+        if policies != self._policies:  # a router is also rebuilt just to reread its secrets
+            self._policies = policies
+            self._rate_limiters = {
+                each.path: ProducerRateLimiter(each.rate) for each in policies if each.rate
+            }
         try:
             by_route = {
                 policy.path: RouteAdmissionChecker(
@@ -223,6 +232,7 @@ class RouterBuilder:
                     key_caches[policy.path].current_keys if policy.jwt else tuple,
                     replaces_keys_of=producers_with_replaced_keys(kept, policy.path),
                     work_limit_us=work_limits_us.get(policy.path),
+                    rate_limiter=self._rate_limiters.get(policy.path),
                 )
                 for policy in policies
                 if not policy.admits_every_request

@@ -194,6 +194,23 @@ def test_webhook_signature_is_verified_across_secret_rotation(open_node, tmp_pat
     assert all("X-Hub-Signature-256" in each for each in names)
 
 
+def test_rate_limit_survives_the_rotation_of_a_secret(open_node, tmp_path):
+    secret = tmp_path / "github"
+    secret.write_text("old secret")
+    signature = {"type": "github", "secrets": [f"file:{secret}"]}
+    node = open_node(route(signature=signature, rate="1/h")).nodes["a"]
+
+    def post(key):
+        headers = {"X-Hub-Signature-256": "sha256=" + hmac.digest(key, b"x", "sha256").hex()}
+        return requests.post(node.http + "/leads", "x", headers=headers, timeout=60).status_code
+
+    assert post(b"old secret") == 200
+    secret.write_text("new secret")
+    os.kill(node.pid, signal.SIGHUP)
+    eventually("the old secret is rejected", lambda: post(b"old secret") == 403)
+    assert post(b"new secret") == 429
+
+
 def test_invalid_requests_are_rejected_before_storage(open_node, tmp_path):
     """Covers the media type, JSON syntax, schema, body size and rate limit."""
     schema = tmp_path / "lead.json"

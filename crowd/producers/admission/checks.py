@@ -68,6 +68,7 @@ class RouteAdmissionChecker:
         *,
         replaces_keys_of: frozenset[str] = frozenset(),
         work_limit_us: int | None = None,
+        rate_limiter: ProducerRateLimiter | None = None,
     ) -> None:
         self.path = policy.path
         self.guards = RouteGuards.of(policy)
@@ -92,7 +93,7 @@ class RouteAdmissionChecker:
         self._cors = CorsChecker(policy.cors, policy.methods) if policy.cors else None
         self.body_check = RouteBodyValidator(body_validator_settings(policy))
         self._content = self.body_check.content
-        self._rate = ProducerRateLimiter(policy.rate) if policy.rate else None
+        self._rate = (rate_limiter or ProducerRateLimiter(policy.rate)) if policy.rate else None
         route_bytes_max = policy.content.body_bytes_max if policy.content else EARLY_BYTES
         self.early_check_bytes = min(EARLY_BYTES, route_bytes_max)
         signatures = None

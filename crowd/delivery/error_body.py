@@ -16,6 +16,7 @@ from crowd.model.content_encoding import (
     TooLargeError,
     coding_of,
     decompress_chunks,
+    decompress_raw_deflate,
 )
 
 if TYPE_CHECKING:
@@ -56,5 +57,7 @@ def _decompress_start(body: bytes, coding: bytes, bytes_max: int) -> tuple[bytes
         for chunk in decompress_chunks(body, coding, bytes_max):
             text += chunk
     except (ValueError, TooLargeError):
+        if coding == b"deflate" and (raw := decompress_raw_deflate(body, bytes_max)):
+            return raw, True
         return bytes(text), False
     return bytes(text), True

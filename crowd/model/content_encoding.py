@@ -114,3 +114,16 @@ def decompress_chunks(body: bytes, coding: bytes, bytes_max: int) -> Iterator[by
         if window != GZIP:
             raise ValueError("unexpected data after the end of the compressed stream")
     raise ValueError(f"it has more than {MEMBERS_MAX} gzip members; compress it as one stream")
+
+
+def decompress_raw_deflate(body: bytes, bytes_max: int) -> bytes | None:
+    """Decompress ``deflate`` without the zlib wrapper, which some servers omit (RFC 9110, 8.4.1.2).
+
+    Returns None unless `body` is one complete stream, because plain text can begin like one.
+    """
+    decoder = zlib.decompressobj(-ZLIB)
+    try:
+        text = decoder.decompress(body, bytes_max)
+    except zlib.error:
+        return None
+    return text if decoder.eof and not decoder.unused_data else None

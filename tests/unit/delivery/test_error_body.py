@@ -1,6 +1,7 @@
 """A consumer's compressed error is readable, and has no secrets."""
 
 import gzip
+import zlib
 from types import SimpleNamespace
 
 from crowd.credentials.signing import Secret
@@ -39,3 +40,20 @@ def test_secret_is_redacted_wherever_the_body_is_cut():
 def test_unknown_coding_is_shown_only_if_it_is_text():
     assert redact_error_body(error(b"\x8b\x03\x80", b"br"), SECRETS) == UNREADABLE
     assert redact_error_body(error(ECHO, b"utf-8"), SECRETS) == b"got [redacted] here"
+
+
+def test_deflate_without_the_zlib_wrapper_is_redacted():
+    body = zlib.compress(ECHO, wbits=-zlib.MAX_WBITS)
+    response = error(body, b"deflate")
+    redact_error_body(response, [])
+    assert response == error(body, b"deflate")
+    assert redact_error_body(response, SECRETS) == response.body == b"got [redacted] here"
+    assert response.is_complete
+    assert not response.raw_headers
+
+
+def test_text_that_is_labelled_as_deflate_is_redacted():
+    for first in range(128):
+        response = error(bytes([first]) + ECHO, b"deflate")
+        redact_error_body(response, SECRETS)
+        assert response.body[1:] == b"got [redacted] here"

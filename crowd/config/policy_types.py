@@ -84,6 +84,9 @@ def _parse_bulk(value: Any) -> bool | str:
     selector = MessageFieldSelector.parse(value)
     if selector.source != "json" or selector.has_wildcard:
         raise ValueError
+    # The rest of a body is not stored, so /scopes/0/spans would lose the spans of a second scope.
+    if any(step.isdecimal() for step in selector.name.split("/")):
+        raise ValueError
     return str(selector)
 
 
@@ -150,7 +153,7 @@ API_KEY_SOURCES: Final[ValueType[tuple[str, ...]]] = ValueType(
     json_schema=STRINGS_SCHEMA,
 )
 BULK: Final[ValueType[bool | str]] = ValueType(
-    'true, false, "ndjson", or the selector of an array, such as "json:/batch", without a * step',
+    'true, false, "ndjson", or the selector of an array, such as "json:/batch", without a * step or an index',
     False,
     _parse_bulk,
     interpolation=Interpolation.NOWHERE,

@@ -201,8 +201,7 @@ def _select(body: bytes, pointer: str, *, is_strict: bool) -> bytes:
         if is_strict:
             _check_syntax(body)
             body.decode("utf-8")
-        # The rest is not stored, so /scopes/0/spans would lose the spans of a second scope.
-        return select_value(body, pointer, only_sole=True)
+        return select_value(body, pointer)
     except (UnbalancedError, RecursionError, ValueError):  # msgspec's errors are ValueErrors
         return b""
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import re
-from itertools import accumulate, islice
+from itertools import accumulate
 from typing import TYPE_CHECKING, Final
 
 from crowd.model.json_source import json_pointer_steps
@@ -77,23 +77,16 @@ def _split_at_commas(container: bytes) -> Iterator[bytes]:
         raise UnbalancedError
 
 
-def select_value(
-    document: bytes, pointer: str, budget: WorkBudget | None = None, *, only_sole: bool = False
-) -> bytes:
+def select_value(document: bytes, pointer: str, budget: WorkBudget | None = None) -> bytes:
     """Return the value at a JSON pointer (RFC 6901), or no bytes. Raises UnbalancedError.
 
     A repeated key selects nothing, because choosing one of its values would drop the others.
-    With `only_sole`, so does an index if the array has another object or array like that item.
     With a `budget`, it also raises WorkLimitError.
     """
     for step in json_pointer_steps(pointer):
         values = iterate_values(document) if budget is None else _charged_values(document, budget)
         if document.lstrip(_SPACE).startswith(b"["):
             found = [value for index, value in enumerate(values) if index == step.array_index]
-            if only_sole and found:
-                bracket = found[0][:1]
-                alike = (each for each in iterate_values(document) if each.startswith(bracket))
-                found = list(islice(alike, 2))
         else:
             found = list(_values_with_key(values, step.object_key))
         if len(found) != 1:

@@ -1,18 +1,22 @@
-"""The values of a route's ``bulk``."""
+"""A selector in ``bulk`` must lead to all events of a body."""
 
 from __future__ import annotations
 
 import pytest
 
-from crowd.config.policy_types import BULK
+from crowd.config.loader import from_text
+from crowd.model.errors import ConfigurationError
 
 
-@pytest.mark.parametrize("value", [True, False, "json:/batch", "json:/a/0/b~1c"])
-def test_bulk_is_a_flag_or_a_json_selector(value):
-    assert BULK.parse(value) == value
+def bulk(selector):
+    return from_text(f'[[route]]\npath = "/a"\nbulk = "{selector}"', "a.toml").policies[0].many
 
 
-@pytest.mark.parametrize("value", [1, "true", "/batch", "json:", "json:/a/*/b", "form:batch"])
-def test_other_values_are_invalid(value):
-    with pytest.raises(ValueError):  # noqa: PT011  the loader words the error
-        BULK.parse(value)
+@pytest.mark.parametrize("selector", ["json:/scopes/0/spans", "json:/1", "json:/scopes/*/spans"])
+def test_selector_through_an_array_is_refused(selector):
+    with pytest.raises(ConfigurationError):
+        bulk(selector)
+
+
+def test_key_may_contain_digits():
+    assert bulk("json:/v2/events") == "json:/v2/events"

@@ -360,7 +360,7 @@ def test_elements_keep_a_charset_that_they_need():
     [
         ("json:/batch", b' {"sentAt": "],", "batch" : [{"a" : 1}, 2], "x": {"batch": [3]}}\n'),
         ("json:/batch", b'{"b\\u0061tch": [{"a" : 1}, 2]}'),
-        ("json:/a~1b/1/data", b'{"a/b": ["tag", {"data": [{"a" : 1}, 2]}]}'),
+        ("json:/a~1b/1/data", b'{"a/b": [{"data": [0]}, {"data": [{"a" : 1}, 2]}]}'),
     ],
 )
 def test_selector_splits_the_array_that_it_names(selector, body, content):
@@ -438,12 +438,3 @@ def test_no_event_identity_for_non_event_or_with_idempotency_key():
 )  # fmt: skip
 def test_event_without_valid_source_and_id_is_rejected(body, media, fields):
     assert names(body, media, *fields) is RejectionReason.MALFORMED
-
-
-@pytest.mark.parametrize("content", [None, CONTENT])
-def test_index_step_does_not_drop_the_events_of_other_items(content):
-    options = {"many": "json:/scopes/0/spans", "content": content}
-    one, two = b'{"scopes": [{"spans": [1]}]}', b'{"scopes": [{"spans": [2]}, {"spans": [3]}]}'
-    assert admit(two, JSON, **options).elements is None
-    lines = admit(one + b"\n" + two, b"application/x-ndjson", **options)
-    assert exact(lines.elements.bodies) == [b"1", two]

@@ -259,8 +259,8 @@ def _unsplit_batch_error(
 def _holds_only_in_array(condition: FilterCondition, view: MessageView) -> bool:
     if not condition.selector.reads_json or view.select_values_as_text(condition.selector):
         return False
-    texts, _, has_container = view.select_in_arrays(condition.selector)
-    if has_container and ANY_VALUE in condition.globs:
+    texts, error, _ = view.select_in_arrays(condition.selector)
+    if error:  # on its own, that item would not be dropped either
         return True
     return condition.matches_within(texts, view.cache.budget)
 

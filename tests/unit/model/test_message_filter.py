@@ -242,6 +242,7 @@ def test_no_grouping_or_escaping_hides_an_excluded_key():
         (PAID, b' {"events": [1, {"type": "a.void"}, {"type": "a.paid"}]}'),
         (PAID | SHOP, b'{"a": {"b": [{"type": "group", "c": [[{"type": "a.paid"}]]}]}}'),
         ([VOID, PAID | {"json:/v": 1}], b'{"v": 1, "events": [{"type": "a.paid"}]}'),
+        (PAID, rb'{"events": [{"type": "\ud800"}]}'),
         ({"json:/app/id": 1}, b'{"app": {}, "events": [{"app": {"id": 1}}]}'),
         ({"json:/app": "*"}, b'{"events": [{"app": {"id": 1}}]}'),
         ({"json:/ö~1": 1}, rb'{"events": [{"\u00f6\/": 1}]}'),

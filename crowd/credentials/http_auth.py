@@ -50,6 +50,10 @@ class HTTPAuthCredentials:
         self._keyring: SecretKeyring[Secret] = SecretKeyring(
             references, seconds, parse=clean_single_line_secret
         )
+        self._label_references = {
+            *(value for name, value in headers if not is_credential(name.encode())),
+            *(each for each in references if each == self._user),
+        } - {self._password, self._bearer}
         self.adds_headers = bool(references or self._constants)
         self.sends_credentials = bool(references) or any(
             is_credential(name) for name, _ in self._constants
@@ -70,6 +74,10 @@ class HTTPAuthCredentials:
             for user in users
             for password in recent(self._password)
         ]
+
+    def recent_labels(self) -> list[Secret]:
+        """Return the recent secrets that only name something, such as a user or a tenant."""
+        return [x for each in self._label_references for x in self._keyring.recent_secrets(each)]
 
     def auth_headers(self) -> Fields:
         """Return the configured headers, if any. Raises SecretUnreadableError."""

@@ -54,6 +54,9 @@ class ConsumerCredentials:
         tokens = [] if self._tokens is None else self._tokens.recent_secrets()
         return [*self._login.recent_secrets(), *tokens]
 
+    def recent_labels(self) -> list[Secret]:
+        return self._login.recent_labels()
+
     def close(self) -> None:
         """Stop refreshing credentials, and resending requests with them."""
         self._is_closed = True

@@ -45,6 +45,9 @@ PREFIX_BYTES: Final = 16
 DISTINCT_BYTES_MIN: Final = 16
 """A token that starts like a secret is another one only if this much of the secret is left over."""
 
+IN_HEADER_BYTES_MIN: Final = 8
+"""The shortest secret that is redacted from a response header."""
+
 _TAIL_BYTES: Final = 8
 
 MATCHED_BYTES_MAX: Final = 128 << 10
@@ -66,6 +69,18 @@ _AUTH_SCHEME: Final = re.compile(rb"[A-Za-z-]+ +")
 def redact_secrets(text: bytes, secrets: Iterable[Secret], *, is_truncated: bool) -> bytes:
     """Replace the secrets in `text`. If it `is_truncated`, it may end with the start of one."""
     return _redact_forms(text, _all_forms(secrets), is_truncated=is_truncated)
+
+
+def redact_headers(
+    headers: Iterable[tuple[bytes, bytes]], secrets: Iterable[Secret], labels: Iterable[Secret]
+) -> list[tuple[bytes, bytes]]:
+    """Replace the secrets in header values, except short ones and those that are `labels`.
+
+    A client acts on headers, and a tenant's name or a short word can rightly be in a ``Location``.
+    """
+    forms = _all_forms(secrets) - _all_forms(labels)
+    forms = {each for each in forms if len(each) >= IN_HEADER_BYTES_MIN}
+    return [(name, _redact_forms(value, forms, is_truncated=False)) for name, value in headers]
 
 
 def _all_forms(secrets: Iterable[Secret]) -> set[bytes]:

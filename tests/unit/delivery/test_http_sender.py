@@ -291,6 +291,23 @@ def test_401_is_returned_to_producer_unless_crowd_authenticates(
     assert (answer.status, answer.headers_and_body is None) == (401, logs_in)
 
 
+@pytest.mark.parametrize(
+    ("option", "value", "shown"),
+    [
+        ("auth.bearer", '"env:VALUE"', b"[redacted]"),
+        ("headers", '{"X-Api-Key": "env:VALUE"}', b"[redacted]"),
+        ("headers", '{"X-Tenant": "env:VALUE"}', b"northwind"),
+    ],
+)
+def test_credential_in_an_errors_header_is_redacted(
+    reactor, consumer, monkeypatch, option, value, shown
+):
+    monkeypatch.setenv("VALUE", "northwind")
+    echo = b"HTTP/1.1 422 No\r\nX-Echo: northwind\r\nContent-Length: 0\r\n\r\n"
+    headers, _ = awaited(reactor, consumer, echo, options=((option, value),)).headers_and_body
+    assert headers == ((b"X-Echo", shown), (b"Content-Length", b"0"))
+
+
 def test_awaited_response_is_kept_in_full(reactor, consumer):
     """Headers keep their order and case; 1xx headers and trailers are dropped."""
     answer = awaited(

@@ -29,6 +29,7 @@ from crowd.config.value_type import (
 from crowd.config.value_types import CUSTOM_HEADERS_MAX, NAME, parse_header_value, parse_http_token
 from crowd.model.definition import NETWORKS_MAX
 from crowd.model.header_classes import can_carry_api_key, is_configurable_in_reply
+from crowd.model.json_source import json_pointer_steps
 from crowd.model.selector import MessageFieldSelector
 
 if TYPE_CHECKING:
@@ -85,7 +86,7 @@ def _parse_bulk(value: Any) -> bool | str:
     if selector.source != "json" or selector.has_wildcard:
         raise ValueError
     # The rest of a body is not stored, so /scopes/0/spans would lose the spans of a second scope.
-    if any(step.isdecimal() for step in selector.name.split("/")):
+    if any(step.array_index is not None for step in json_pointer_steps(selector.name)):
         raise ValueError
     return str(selector)
 

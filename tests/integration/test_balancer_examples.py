@@ -160,7 +160,13 @@ def test_quiet_websocket_event_stream_and_large_slow_upload_pass(port):
 
 @pytest.mark.parametrize("port", ["one-cluster.cfg"], indirect=True)
 def test_api_gets_the_clients_address_and_no_forged_header(port):
-    names = ("X-Forwarded-For", "X-Real-IP", "X-Forwarded-Host", "X-Forwarded-Prefix")
+    names = (
+        "X-Forwarded-For",
+        "X-Real-IP",
+        "X-Forwarded-Host",
+        "X-Forwarded-Prefix",
+        "SCRIPT_NAME",
+    )
     forged = dict.fromkeys(names, "192.0.2.9") | {"Forwarded": "for=192.0.2.9"}
     with closing(HTTPConnection("127.0.0.1", port, 30, ("127.0.0.7", 0))) as client:
         client.request("PUT", "/api", headers=forged)

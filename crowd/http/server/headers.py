@@ -92,8 +92,10 @@ _FORWARDING_LOOKALIKE: Final = re.compile(
 
 # Only a trusted proxy may state the original host and scheme, from which APIs build links, or the
 # client's address in X-Real-IP, which unlike X-Forwarded-For has no entry from crowd.
+# Gunicorn removes SCRIPT_NAME from the start of the path, so a client could evade a route's guards.
 _PROXY_ONLY_NAMES: Final = re.compile(
     rb"forwarded\Z|x-real-ip\Z|x-forwarded-(?:host|port|prefix|proto|protocol|scheme|ssl)\Z"
+    rb"|script_name\Z"
 )
 
 _FORWARDING_NAMES: Final = re.compile(rb"forwarded\Z|x-real-ip\Z|x-forwarded-")

@@ -17,6 +17,7 @@ CLAIMS = (
     b"X-Forwarded-Scheme: https",
     b"X-Forwarded-Ssl: on",
     b"X-Real-IP: 198.51.100.1",
+    b"SCRIPT_NAME: /other.example",
     b"Forwarded: for=198.51.100.1;host=other.example",
 )
 PLAIN = (b"X-Forwarded-For: 198.51.100.1", b"Via: 1.0 fred", b"X-Forwarded-User: me", b"X-A: b")

@@ -17,6 +17,7 @@ Invariant: an outdated file never replaces a definition. For example:
        rollback, and the file comes into force as revision 4.
 
 A reload that another revision overtook, as in a partition, counts as a restart.
+A table that returns to a file, as after a truncation, is ignored if a member has a later version.
 A member on a new disk has no previous file, so it only adds what the cluster never had. The exception
 is a narrower filter that only its lost disk had. If it returns with the table that all others still
 serve, that is a rollback: no file is left that could undo the edit.
@@ -266,7 +267,10 @@ class _Edits:
         if self._proposal.node not in self._table.files and label in self._table.applied_labels:
             old = 0  # the member was edited before it joined, and so perhaps before that revision
         others = [number(each.get(label)) for each in self._other_digests]
-        return self._may_apply(old, number(self._digests[label]), others)
+        new = number(self._digests[label])
+        if self.has_baseline and previous is None and 0 < new < max(others, default=0):
+            return False  # nothing shows that this member ever had the later version
+        return self._may_apply(old, new, others)
 
     def may_apply_file(self) -> bool:
         new = self._file_number(self._proposal.file_hash)

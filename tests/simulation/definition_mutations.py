@@ -35,6 +35,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_abandoned_edits.py::test_replacing_the_only_edited_member_rolls_back",
     ),
     Mutation(
+        "revision: a returning table rolls back", "an outdated file never replaces a definition",
+        REVISIONS, "previous is None and 0 < new < max(others, default=0):", "False:",
+        test=REVISION_TESTS + "repairing_a_truncated_outdated_file_is_not_a_rollback",
+    ),
+    Mutation(
         "revision: an overtaken reload applies", "a reload in a partition does not undo a later edit",
         REVISIONS, "reloaded_after == self._table.last_number:", "reloaded_after is not None:",
         test=REVISION_TESTS + "reload_in_a_partition_does_not_undo_a_later_edit",

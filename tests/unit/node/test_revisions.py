@@ -126,6 +126,19 @@ def test_new_disk_with_an_old_file_changes_nothing(old_crm):
     assert (cluster.in_force()["crm"], numbers(cluster)[0]) == (2, 2)
 
 
+@pytest.mark.parametrize("truncate", [RELOAD, RESTART, replace_disk])
+def test_repairing_a_truncated_outdated_file_is_not_a_rollback(truncate):
+    cluster = roll_out(start(file()), file(crm=2), "ab")
+    roll_out(cluster, file(crm=None, audit=None), "c", truncate)
+    assert roll_out(cluster, file(), "c").in_force()["crm"] == 2
+    assert roll_out(cluster, file(), "a").in_force()["crm"] == 1
+
+
+def test_earlier_table_applies_once_no_file_has_a_later_one():
+    cluster = roll_out(roll_out(start(file()), file(crm=2)), file(crm=None))
+    assert roll_out(cluster, file(), "c").in_force()["crm"] == 1
+
+
 def test_reload_in_a_partition_does_not_undo_a_later_edit():
     cluster = start(file())
     name, other = cluster.followers

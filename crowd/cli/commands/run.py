@@ -34,6 +34,10 @@ def add_arguments(command: CommandParser) -> None:
 
 
 def run_node(options: argparse.Namespace) -> ExitStatus:
+    # These would kill the process during the slow imports, before the node installs its handlers.
+    for number in (signal.SIGHUP, signal.SIGUSR1):
+        signal.signal(number, signal.SIG_IGN)
+
     from twisted.scripts import twistd  # noqa: PLC0415  slow to import, and `--help` needs none of it
 
     # No PID file: several nodes may run in one directory, and each locks its data directory.
@@ -49,6 +53,5 @@ def run_node(options: argparse.Namespace) -> ExitStatus:
         server.parseOptions(arguments)  # type: ignore[no-untyped-call]  # Twisted's
     except usage.UsageError as error:
         raise UsageError(str(error)) from None
-    signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # until the node installs its handler
     twistd.runApp(server)  # type: ignore[no-untyped-call]  # Twisted's
     return 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 from pathlib import Path
 
 import pytest
@@ -146,7 +147,12 @@ def test_init_warns_without_store(tmp_path, capsys):
     "flags", [[], ["-c", "f", "-u", "http://a"], ["-c", "f", "--log-format", "xml"], ["-c", "f", "--data-dir", ""]]
 )  # fmt: skip
 def test_run_rejects_invalid_flags(flags):
-    assert main(["run", *flags]) == 2
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGHUP, signal.SIGUSR1)}
+    try:
+        assert main(["run", *flags]) == 2
+    finally:  # the subprocesses of later tests would inherit an ignored signal
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
 
 
 def test_json_logs_are_refused_where_they_would_be_lost():

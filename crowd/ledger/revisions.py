@@ -17,6 +17,8 @@ Invariant: an outdated file never replaces a definition. For example:
        rollback, and the file comes into force as revision 4.
 
 A reload that another revision overtook, as in a partition, counts as a restart.
+Even by a reload, a member that missed an edit needs a majority for a new version with another URL or
+a narrower filter, which may be left from its outdated table.
 A table that returns to a file, as after a truncation, is ignored if a member has a later version.
 A member on a new disk has no previous file, so it only adds what the cluster never had. The exception
 is a narrower filter that only its lost disk had. If it returns with the table that all others still
@@ -32,6 +34,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from crowd.config.codec import decode_consumer
 from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.snapshot_header import (
     REVISIONS_MAX,
@@ -61,6 +64,12 @@ def consumer_label(name: str) -> str:
 
 def route_label(path: str) -> str:
     return f"route {path}"
+
+
+def may_divert_messages(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
+    """Return whether `table` may exclude a message of `current`, or send it elsewhere."""
+    is_moved = decode_consumer(current).urls != decode_consumer(table).urls
+    return is_moved or may_exclude_more(current, table)
 
 
 class DefinitionsInForce(NamedTuple):
@@ -120,21 +129,26 @@ class RevisionTable:
         agreeing = [label for label, table in tables.items() if in_force.get(label) == table]
         differing = [label for label, table in tables.items() if in_force.get(label) != table]
         proposed = [label for label in differing if edits.has(label) or not edits.has_baseline]
+        replacing = [x for x in differing if x != LIMITS_LABEL and x in in_force]
         abandoned = {
             label
-            for label in differing
-            if label != LIMITS_LABEL
-            and label in in_force
-            and digests[label] in definitions.served_by_others
+            for label in replacing
+            if digests[label] in definitions.served_by_others
             and edits.previously_had(in_force[label])
             and may_exclude_more(tables[label], in_force[label])
+        }
+        withheld = {
+            label
+            for label in replacing
+            if edits.is_minority_edit_of_outdated_table(label)
+            and may_divert_messages(in_force[label], tables[label])
         }
         applied = [
             label
             for label in proposed
             if label not in known
             or label in abandoned
-            or (edits.has(label) and edits.may_apply_table(label))
+            or (label not in withheld and edits.has(label) and edits.may_apply_table(label))
         ]
         is_current = bool(applied) or edits.may_apply_file()
         comes_into_force = self.in_force is None or (applied == proposed and is_current)
@@ -259,6 +273,15 @@ class _Edits:
         """Return whether the member's previous file had this table, even on another disk."""
         digest = _digest(definition_as_cbor_values(table))
         return self._previous.get(consumer_label(table.name)) == digest
+
+    def is_minority_edit_of_outdated_table(self, label: str) -> bool:
+        """Return whether the table is a new version of one that another member has replaced."""
+        number, digest = self._table.version_number, self._digests[label]
+        others = [each.get(label) for each in self._other_digests]
+        if not self.has_baseline or number(digest):
+            return False
+        is_outdated = max(map(number, others), default=0) > number(self._previous.get(label))
+        return is_outdated and 2 * (1 + others.count(digest)) <= self._member_count
 
     def may_apply_table(self, label: str) -> bool:
         number = self._table.version_number

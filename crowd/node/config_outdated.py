@@ -13,9 +13,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from crowd.config.codec import decode_consumer
-from crowd.ledger.filter_history import may_exclude_more
-from crowd.ledger.revisions import consumer_label
+from crowd.ledger.revisions import consumer_label, may_divert_messages
 from crowd.model.definition import LIST_ITEMS_MAX
 from crowd.node.config_edits import consumers_in_force, digest_table
 
@@ -55,8 +53,7 @@ def outdated_tables(
 
 
 def _may_lose_messages(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
-    is_moved = decode_consumer(current).urls != decode_consumer(table).urls
-    return is_moved or may_exclude_more(current, table) or _lacks_routes(table, current)
+    return may_divert_messages(current, table) or _lacks_routes(table, current)
 
 
 def _lacks_routes(consumer: ConsumerDefinition, other: ConsumerDefinition) -> bool:

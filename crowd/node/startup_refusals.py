@@ -49,8 +49,11 @@ def refusals_from_ledger(configuration: Configuration, ledger: Ledger) -> Iterat
     if (previous := revisions.files.get(name)) is not None:
         yield from _refusals(configuration, previous.variables, had_routes=previous.has_routes)
     elif revisions.in_force is not None and name not in ledger.config_hash_by_node:
-        # A new member. Its variables may differ from the others', such as a local upstream's URL.
-        yield from _refusals(configuration, (), had_routes=revisions.in_force.has_routes)
+        # A new member. Its routes' variables may differ from the others', such as a local
+        # upstream's URL. A consumer has one definition for the cluster.
+        shared = {each.name for _, uses in configuration.consumer_variables for each in uses}
+        were_set = shared.intersection(revisions.in_force.variables)
+        yield from _refusals(configuration, were_set, had_routes=revisions.in_force.has_routes)
 
 
 def _refusals(
@@ -65,7 +68,7 @@ def _refusals(
     for name in sorted({each.name for each in configuration.variables if each.is_default}):
         if name in were_set:
             yield (
-                f"found the environment variable {name} unset or empty, but it was set when this "
-                "node last ran; expected it to be set. To use its default, confirm it by setting "
+                f"found the environment variable {name} unset or empty, but it was set in the previous "
+                "configuration; expected it to be set. To use its default, confirm it by setting "
                 f"{name} to that value, or by writing the value in place of ${{{name}}} in the file"
             )

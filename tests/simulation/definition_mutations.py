@@ -21,12 +21,12 @@ CONFLICT_TESTS = "tests/unit/node/test_conflicts.py::test_"
 DEFINITIONS = (
     Mutation(
         "revision: every edit applies", "an outdated file never changes the cluster",
-        REVISIONS, "(edits.has(label) and edits.may_apply_table(label))", "edits.has(label)",
+        REVISIONS, "(label not in withheld and edits.has(label) and edits.may_apply_table(label))", "edits.has(label)",
         profile="files", seeds=40,
     ),
     Mutation(
         "revision: a new disk applies its file", "a member without a previous file only adds",
-        REVISIONS, "(edits.has(label) and edits.may_apply_table(label))",
+        REVISIONS, "(label not in withheld and edits.has(label) and edits.may_apply_table(label))",
         "not edits.has_baseline or edits.may_apply_table(label)", profile="files", seeds=60,
     ),
     Mutation(
@@ -102,6 +102,11 @@ DEFINITIONS = (
         "revision: a joining member missed nothing", "a first revision does not undo a later edit",
         REVISIONS, "and label in self._table.applied_labels:", "and False:",
         test=REVISION_TESTS + "first_revision_of_a_member_does_not_undo_an_edit_that_it_missed",
+    ),
+    Mutation(
+        "revision: an outdated table is edited", "an edit reverts no filter or URL that its member missed",
+        REVISIONS, "label not in withheld and ", "",
+        test=REVISION_TESTS + "edit_of_an_outdated_table_reverts_no_filter_or_url",
     ),
     Mutation(
         "revision: a conflict is served", "a filter drops nothing that a newer file promises",

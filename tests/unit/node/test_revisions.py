@@ -22,7 +22,11 @@ from crowd.model.warning import WarningKind
 from crowd.node.config_edits import digest_tables
 from crowd.node.config_record import FileDigests, write_first_record
 from crowd.node.route_warnings import kept_subscription_warnings, refusal_warnings, route_warnings
-from crowd.node.startup_refusals import RefusedConfigurationError, require_safe_start
+from crowd.node.startup_refusals import (
+    RefusedConfigurationError,
+    refusals_from_ledger,
+    require_safe_start,
+)
 from crowd.replica.status import describe_revisions
 from crowd.storage.journal import DiskFileSystem
 from tests.unit.ledger.history import digests
@@ -436,3 +440,23 @@ def test_first_revision_of_a_member_does_not_undo_an_edit_that_it_missed():
     in_force = DefinitionsInForce({}, consumers, (), ledger.idempotency.limits)
     for each in (ledger, restored):
         assert each.revisions.plan(proposal, in_force, 4).changes.consumers == ()
+
+
+def test_new_member_without_a_consumers_variable_is_refused(monkeypatch):
+    for text, is_refused in ((file(more=API), True), (file(more=PROXY), False)):
+        monkeypatch.setenv("API_URL", "http://real")
+        ledger = start(text).ledger
+        monkeypatch.delenv("API_URL")
+        assert any(refusals_from_ledger(parse(text, "d"), ledger)) is is_refused
+
+
+@pytest.mark.parametrize(
+    ("first", "missed"),
+    [(BOTH + 'filter."header:X" = 1\n', BOTH), (BOTH, BOTH.replace("//shop", "//moved"))],
+)
+@pytest.mark.parametrize("second_node", "ab")  # one that missed nothing, or a majority
+def test_edit_of_an_outdated_table_reverts_no_filter_or_url(first, missed, second_node):
+    cluster, edited = roll_out(start(first), missed, "a"), first + "concurrency = 3\n"
+    assert roll_out(cluster, edited, "c").in_force()["shop"] != 3
+    assert cluster.warnings("c")
+    assert roll_out(cluster, edited, second_node).in_force()["shop"] == 3

@@ -24,7 +24,7 @@ _REMEDIES: Final = {
     "address-not-allowed": "If `crowd rejected` shows one of your senders, add its address to the route's `allow_from`; if it shows your proxy, add that to `node.trusted_proxies` and restart the nodes",
     "wrong-certificate": "Renew the sender's client certificate, or add its name to the route's `certificate.names`",
     "foreign-page": "If the page is yours, add its origin to the route's `cors.origins`",
-    "body-too-large": "Raise `limits.max_body_size` and restart the nodes, raise the route's `content.max_body_size`, or have the sender split its requests",
+    "body-too-large": "Raise `limits.max_body_size` and restart the nodes, raise the route's `content.max_body_size`, or have the sender split its requests. If a bulk request has too many messages, a higher size limit does not help",
     "head-too-large": "Have the sender send fewer or shorter headers; cookies are the usual cause",
     "unsupported-type": "Fix the sender's Content-Type, or add it to the route's `content.types`",
     "unsupported-coding": "Have the sender use gzip, deflate or no compression",

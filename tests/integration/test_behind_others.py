@@ -43,7 +43,7 @@ def traefik(directory, node, port):
 
 def post(port, body):
     connection = HTTPConnection("127.0.0.1", port, timeout=60)
-    headers = {"Host": "crowd.example", "X-Forwarded-For": "9.9.9.9"}
+    headers = {"Host": "crowd.example", "X-Forwarded-For": "9.9.9.9", "SCRIPT_NAME": "/forged"}
     connection.request("POST", "/leads", body, headers)
     status = connection.getresponse().status
     connection.close()
@@ -84,6 +84,9 @@ def test_documented_balancer_config_forwards_requests_to_node(tmp_path, argument
             assert {forwarded for _, forwarded in received} == {
                 ("127.0.0.1, 127.0.0.1", "crowd.example")
             }
+            # Werkzeug's server drops a header with an underscore, so look at what the node stored.
+            stored = b"".join(each.read_bytes() for each in tmp_path.rglob("*") if each.is_file())
+            assert (b"X-Forwarded-Host" in stored, b"/forged" in stored) == (True, False)
         finally:
             running.terminate()
             running.wait()

@@ -162,7 +162,7 @@ _LISTENER_TLS.add_field("private_key", LOCAL_PATH, REQUIRED, """
     Private key (PEM, unencrypted) of the server certificate.""")
 _LISTENER_TLS.add_field("client_ca_file", LOCAL_PATH, None, """
     CA bundle (PEM) that verifies producers' client certificates (mTLS). If unset, no client certificate is requested.
-    Revocation lists are not supported: to revoke certificates, replace the CA.""", "client_authority")
+    Revocation lists are not supported: to revoke certificates, replace the CA and reload, which closes their connections.""", "client_authority")
 _LISTENER_TLS.add_field("client_certificate", enum_type("require", "ask"), "require", """
     Whether a client certificate is mandatory or optional when `client_ca_file` is set. An invalid or expired certificate is
     always rejected.""")

@@ -2,6 +2,7 @@
 """TLS 1.2 and 1.3 for the producer ports, with optional client certificates (mTLS).
 
 After a reload, new connections use the new files. A reload with invalid files changes nothing.
+Removing a client CA revokes its certificates, so that also closes their connections.
 """
 
 from __future__ import annotations
@@ -27,6 +28,8 @@ from crowd.sockets.tls import (
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from cryptography.x509 import Certificate
 
     from crowd.config.node_tables import ProducerPortTLS
     from crowd.model.clock import Clock
@@ -69,6 +72,8 @@ class ProducerTLS:
         """Contents of the files in use, by path. This includes the private key."""
         self.expires: datetime
         """Expiry time of the certificate presented to new connections."""
+        self._client_cas: list[Certificate] = []
+        self._factories: list[_ServerTLSProtocolFactory] = []
         self._load_files(valid_at=None)
         if self.expires <= utc_now():
             self._log.error(
@@ -77,6 +82,7 @@ class ProducerTLS:
 
     def reload(self) -> None:
         """Reload the files. On error, log the problems and keep the current context."""
+        earlier_cas = self._client_cas
         try:
             self._load_files(valid_at=self._utc_now())
         except ConfigurationError as error:
@@ -88,6 +94,28 @@ class ProducerTLS:
         self._log.info(
             "TLS certificate reloaded; it expires {expires}", expires=self.expires.isoformat()
         )
+        if not all(map(self._is_client_ca, earlier_cas)):
+            self._close_revoked_connections()
+
+    def _is_client_ca(self, ca: Certificate) -> bool:
+        """Compare only the name and key, which a renewed certificate keeps."""
+        namesakes = (each for each in self._client_cas if each.subject == ca.subject)
+        return any(each.public_key() == ca.public_key() for each in namesakes)
+
+    def _close_revoked_connections(self) -> None:
+        connections = (each for factory in self._factories for each in factory.protocols)
+        revoked = [each for each in connections if self._may_be_revoked(each.getHandle())]
+        for each in revoked:
+            each.abortConnection()
+        self._log.info("a client CA was removed; connections closed: {count}", count=len(revoked))
+
+    def _may_be_revoked(self, connection: SSL.Connection) -> bool:
+        if connection.get_peer_finished() is None:
+            return True  # its handshake would finish with the earlier CAs
+        if connection.get_peer_certificate() is None:
+            return False
+        chain = connection.get_verified_chain() or ()
+        return not any(self._is_client_ca(each.to_cryptography()) for each in chain[-1:])
 
     def _load_files(self, valid_at: datetime | None) -> None:
         """Load the certificate, key and client CA for new connections, or change nothing.
@@ -137,12 +165,14 @@ class ProducerTLS:
         context: SSL.Context = options.getContext()
         if trusted is not None and files.client_certificate != "require":
             context.set_verify(SSL.VERIFY_PEER)  # a certificate is optional, but must be valid
-        self._context, self.contents = context, contents
+        self._context, self.contents, self._client_cas = context, contents, list(trusted or ())
         self.expires = chain[0].not_valid_after_utc.astimezone(UTC)
 
     def wrap_factory(self, factory: Any, clock: Clock) -> Any:
         current: Any = ReloadableTLSContext(lambda: self._context)  # zope interfaces are untyped
-        return _ServerTLSProtocolFactory(current, False, factory, cast("Any", clock))
+        wrapper = _ServerTLSProtocolFactory(current, False, factory, cast("Any", clock))
+        self._factories.append(wrapper)
+        return wrapper
 
 
 class _ServerTLSProtocolFactory(TLSMemoryBIOFactory):

@@ -67,6 +67,17 @@ def key_matches_certificate(key: Any, certificate: x509.Certificate) -> bool:
         return False
 
 
+def authority_identity(certificate: x509.Certificate) -> bytes:
+    """Return a CA's name and public key, which its renewed certificate keeps."""
+    try:
+        key = certificate.public_key().public_bytes(
+            serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
+        )
+        return certificate.subject.public_bytes() + key
+    except (UnsupportedAlgorithm, ValueError):  # OpenSSL may still accept it
+        return certificate.public_bytes(serialization.Encoding.DER)
+
+
 def validity_period_error(certificate: x509.Certificate, now: datetime) -> str:
     """Return an error if `certificate` is expired or not yet valid at `now` (UTC), otherwise ""."""
     if certificate.not_valid_after_utc <= now:

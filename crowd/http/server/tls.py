@@ -19,6 +19,7 @@ from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
 from crowd.model.errors import ConfigurationError
 from crowd.sockets.tls import (
     ReloadableTLSContext,
+    authority_identity,
     key_matches_certificate,
     make_certificate_options,
     read_certificates,
@@ -28,8 +29,6 @@ from crowd.sockets.tls import (
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-    from cryptography.x509 import Certificate
 
     from crowd.config.node_tables import ProducerPortTLS
     from crowd.model.clock import Clock
@@ -72,7 +71,7 @@ class ProducerTLS:
         """Contents of the files in use, by path. This includes the private key."""
         self.expires: datetime
         """Expiry time of the certificate presented to new connections."""
-        self._client_cas: list[Certificate] = []
+        self._client_cas: set[bytes] = set()  # see `authority_identity`
         self._factories: list[_ServerTLSProtocolFactory] = []
         self._load_files(valid_at=None)
         if self.expires <= utc_now():
@@ -94,13 +93,8 @@ class ProducerTLS:
         self._log.info(
             "TLS certificate reloaded; it expires {expires}", expires=self.expires.isoformat()
         )
-        if not all(map(self._is_client_ca, earlier_cas)):
+        if earlier_cas - self._client_cas:
             self._close_revoked_connections()
-
-    def _is_client_ca(self, ca: Certificate) -> bool:
-        """Compare only the name and key, which a renewed certificate keeps."""
-        namesakes = (each for each in self._client_cas if each.subject == ca.subject)
-        return any(each.public_key() == ca.public_key() for each in namesakes)
 
     def _close_revoked_connections(self) -> None:
         connections = (each for factory in self._factories for each in factory.protocols)
@@ -114,8 +108,8 @@ class ProducerTLS:
             return True  # its handshake would finish with the earlier CAs
         if connection.get_peer_certificate() is None:
             return False
-        chain = connection.get_verified_chain() or ()
-        return not any(self._is_client_ca(each.to_cryptography()) for each in chain[-1:])
+        chain = connection.get_verified_chain()
+        return not chain or authority_identity(chain[-1].to_cryptography()) not in self._client_cas
 
     def _load_files(self, valid_at: datetime | None) -> None:
         """Load the certificate, key and client CA for new connections, or change nothing.
@@ -165,7 +159,8 @@ class ProducerTLS:
         context: SSL.Context = options.getContext()
         if trusted is not None and files.client_certificate != "require":
             context.set_verify(SSL.VERIFY_PEER)  # a certificate is optional, but must be valid
-        self._context, self.contents, self._client_cas = context, contents, list(trusted or ())
+        self._context, self.contents = context, contents
+        self._client_cas = set(map(authority_identity, trusted or ()))
         self.expires = chain[0].not_valid_after_utc.astimezone(UTC)
 
     def wrap_factory(self, factory: Any, clock: Clock) -> Any:

@@ -13,6 +13,7 @@ import msgspec
 from twisted.logger import Logger
 
 from crowd.ledger.revisions import consumer_label
+from crowd.ledger.route_coverage import routes_without_consumer
 from crowd.model.command import REVISIONS_SINCE, UpgradeLogFormat
 from crowd.model.errors import ConfigurationError, UpgradeRequiredError
 from crowd.node.config_edits import (
@@ -210,11 +211,23 @@ class ConfigFileProposer:
         is_applied = self.is_file_applied()  # this member's removal changes it without a hook
         if self._broken is None or is_applied != (self._broken.command is None):
             paths, command = retired_routes(own, ledger), None
+            refused = set(paths)
             if not is_applied:
                 paths |= self._broken_promises(own, consumers_in_force(ledger))
                 command = self._build_command(own)
-            self._broken = BrokenPromises(paths, command)
+                is_final = self._engine.formats.exceeds_limits(command)
+                refused |= paths if is_final else paths & self._broken_despite_new_consumers()
+            self._broken = BrokenPromises(paths, command, refused)
         return self._broken if self._broken.paths else None
+
+    def _broken_despite_new_consumers(self) -> set[str]:
+        """Return the paths that have no consumer yet, or a broken promise to one that is not new."""
+        own, ledger = self.configuration, self._engine.ledger
+        in_force = consumers_in_force(ledger)
+        removed = {each.name for each in ledger.removed_consumers.values()}
+        tables = {each.name: each for each in own.consumers if each.name not in removed}
+        unconsumed = routes_without_consumer(own.routes, in_force.values())
+        return self._broken_promises(own, tables | in_force).union(unconsumed)
 
     def _forget_broken_promises(self, *_: object) -> None:
         self._broken = None

@@ -98,6 +98,7 @@ class NodeStatusReporter:
     def readiness_checks(self) -> list[ReadinessCheck]:
         """Return the checks of ``/readyz``."""
         engine, sources = self.engine, self.sources
+        warnings = list(sources.config_warnings())
         without_s = engine.seconds_without_leader
         member_state = engine.membership.state
         is_writable = not (engine.backpressure.is_disk_full or engine.journal.disk.is_stalled)
@@ -129,8 +130,8 @@ class NodeStatusReporter:
                 "draining", not self.ingress.draining, "yes" if self.ingress.draining else "no"
             ),
             *self._check_certificates(),
-            self._check_accepting(),
-            self._check_consumers(),
+            self._check_accepting(warnings),
+            self._check_consumers(warnings),
             check_configuration(
                 sources.file_warnings(), sources.reload_failure(), sources.config_drift()
             ),
@@ -161,12 +162,11 @@ class NodeStatusReporter:
         detail = f"{missing} of {len(paths)} not committed yet" if missing else "all committed"
         return ReadinessCheck("routes", not missing or missing < len(paths), detail)
 
-    def _check_accepting(self) -> ReadinessCheck:
+    def _check_accepting(self, warnings: Iterable[ConfigWarning]) -> ReadinessCheck:
         """Report "yes" if this node accepts messages, or else why it rejects them with 503."""
         proposer = self.engine.proposer
         refusals = [proposer.refusal] if proposer.refusal is not None else []
         reasons = {each.reason for each in refusals or proposer.refusals.values()}
-        warnings = self.sources.config_warnings()
         reasons.update(each.why for each in warnings if each.kind is WarningKind.ROUTE_REFUSED)
         if not reasons:
             return ReadinessCheck("accepting", True, "yes")
@@ -175,10 +175,10 @@ class NodeStatusReporter:
         detail = f"{where}{detail}; Retry-After is at least {proposer.retry_after_s} s"
         return ReadinessCheck("accepting", True, detail, WarningKind.REJECTING_MESSAGES)
 
-    def _check_consumers(self) -> ReadinessCheck:
+    def _check_consumers(self, config_warnings: Iterable[ConfigWarning]) -> ReadinessCheck:
         """Report delivery problems. Only the leader knows each consumer's health."""
         is_leader = self.engine.raft.is_leader
-        warnings = [each.one_line_text for each in self.sources.config_warnings()]
+        warnings = [each.one_line_text for each in config_warnings]
         warnings += [
             f"{progress.name}: {condition}"
             for progress in (self.dispatcher.progress_of_consumers() if is_leader else ())

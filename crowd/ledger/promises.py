@@ -44,10 +44,6 @@ class PromiseTable:
         self.files: dict[str, FilePromises] = {}
         self._ended: dict[str, int] = {}  # routes that an operator took from each consumer
 
-    @property
-    def stored_by_all(self) -> int:
-        return reduce(and_, (each.stored for each in self.files.values()), -1)
-
     def route_mask(self, consumer: str, defined: int, current: int, *, are_all_known: bool) -> int:
         """Return the routes that a consumer receives from now on.
 
@@ -76,7 +72,8 @@ class PromiseTable:
         It also ends those that are kept on a route which every member stores. One that is kept for
         a renamed route stays, because only messages that were promised it arrive there.
         """
-        self.end(consumer, (before | current & self.stored_by_all) & ~defined)
+        stored_by_all = reduce(and_, (each.stored for each in self.files.values()), current)
+        self.end(consumer, (before | stored_by_all) & ~defined)
         self._set_ended(consumer, self._ended.get(consumer, 0) & ~defined)
 
     def on_defined_by_file(self, consumer: str, defined: int) -> None:

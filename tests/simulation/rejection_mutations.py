@@ -256,4 +256,9 @@ FRONT = (
         "crowd/http/client/server_queue.py", "if response_s is None or not connection.is_ready:", "if True:",
         test="tests/unit/delivery/test_server_queue.py::test_burst_does_not_time_out_while_the_server_works_through_its_queue",
     ),
+    Mutation(
+        "a session's page confirms a form", "a form that may have reached a login page keeps a copy",
+        "crowd/delivery/scheduling/redirect.py", "any(reasons) if", "self._has_success_patterns if",
+        test="tests/unit/delivery/test_groups.py::test_form_is_kept_if_its_200_may_be_a_login_page",
+    ),
 )  # fmt: skip

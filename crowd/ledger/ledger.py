@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, TypeAlias, TypeVar
 import msgspec
 
 from crowd.ledger.members import MembershipChange
+from crowd.ledger.placeholders import is_placeholder
 from crowd.ledger.queries import LedgerQueries
 from crowd.ledger.relocations import Relocation
 from crowd.ledger.revisions import DefinitionsInForce
@@ -247,7 +248,7 @@ class Ledger(LedgerQueries):
         previous, had_file = self.revisions.files.get(node), node in self.config_hash_by_node
         in_force = DefinitionsInForce(
             {path: route.definition for path, route in self.routes.items()},
-            [each.definition for each in self.consumers.values()],
+            [x.definition for x in self.consumers.values() if not is_placeholder(x.definition)],
             [each.name for each in self.removed_consumers.values()],
             self.idempotency.limits,
             self._definitions.tables_served_by_all(each for each in self.members if each != node),

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.config.codec import with_legacy_key_quoting
+from crowd.ledger.placeholders import is_placeholder
 from crowd.model.command import ApplyConfig
 from crowd.model.definition import LIST_ITEMS_MAX
 from crowd.node.auth_warnings import required_auth
@@ -97,6 +98,10 @@ def consumers_in_force(ledger: Ledger) -> dict[str, ConsumerDefinition]:
     return {each.definition.name: each.definition for each in ledger.non_replay_consumers()}
 
 
+def known_consumer_names(ledger: Ledger) -> set[str]:
+    return consumers_in_force(ledger).keys() | {x.name for x in ledger.removed_consumers.values()}
+
+
 def is_served_file(config: Configuration, ledger: Ledger) -> bool:
     """Return whether a member has logged this file, and no revision since."""
     return any(
@@ -118,11 +123,13 @@ def build_command(
     that are in force, so that the log has the complete file wherever that is safe.
     """
     node, in_force = config.node.name, consumers_in_force(ledger)
-    known = in_force.keys() | {each.name for each in ledger.removed_consumers.values()}
+    known = known_consumer_names(ledger)
     is_upgrade_from_0_2 = ledger.config_hash_by_node.get(node) == config.legacy_file_hash
 
     def is_proposed(consumer: ConsumerDefinition) -> bool:
         if f"consumer {consumer.name}" in edited:
+            return True
+        if consumer.name in in_force and is_placeholder(in_force[consumer.name]):
             return True
         if is_ledger_final and consumer == in_force.get(consumer.name):
             return True

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from crowd.ledger.placeholders import is_placeholder
 from crowd.ledger.revisions import consumer_label, may_divert_messages
 from crowd.model.definition import LIST_ITEMS_MAX
 from crowd.node.config_edits import consumers_in_force, digest_table
@@ -43,7 +44,7 @@ def outdated_tables(
     in_force = consumers_in_force(ledger)
     for table in config.consumers:
         label, current = consumer_label(table.name), in_force.get(table.name)
-        if current is None or not _may_lose_messages(current, table):
+        if current is None or is_placeholder(current) or not _may_lose_messages(current, table):
             continue
         own_versions = {each.tables.get(label) for each in since_baseline}
         # Unless a member has another file, the difference comes from an operator's command.

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from twisted.logger import Logger
 
+from crowd.ledger.conflicts import drops_promised_messages
+from crowd.ledger.placeholders import placeholders_for
 from crowd.ledger.revisions import consumer_label
-from crowd.ledger.route_coverage import routes_without_consumer
-from crowd.model.command import REVISIONS_SINCE, UpgradeLogFormat
+from crowd.model.command import NO_FILE_HASH, REVISIONS_SINCE, ApplyConfig, UpgradeLogFormat
 from crowd.model.errors import ConfigurationError, UpgradeRequiredError
 from crowd.node.config_edits import (
     build_command,
@@ -23,6 +24,7 @@ from crowd.node.config_edits import (
     edited_tables,
     ends_subscription,
     is_served_file,
+    known_consumer_names,
     reconstruct_baseline,
 )
 from crowd.node.config_outdated import outdated_tables, with_promised_routes
@@ -41,7 +43,6 @@ if TYPE_CHECKING:
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
-    from crowd.model.command import ApplyConfig
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import ConfigRecord, FileDigests
     from crowd.replica.engine import RaftEngine
@@ -170,7 +171,7 @@ class ConfigFileProposer:
         self._engine.housekeeper.propose_until(
             _PROPOSAL,
             lambda ledger: not self._should_propose(ledger),
-            lambda: self._build_command(self.configuration),
+            self._next_command,
         )
 
     def _record_file_of_older_release(self) -> None:
@@ -181,11 +182,43 @@ class ConfigFileProposer:
         if (baseline := reconstruct_baseline(own, ledger)) is not None:
             self._record.add_oldest(baseline)
 
+    def _next_command(self) -> ApplyConfig | UpgradeLogFormat:
+        """Return the file's command or, while that waits for a member, one for its new consumers."""
+        own, formats = self.configuration, self._engine.formats
+        command = self._build_command(own)
+        if not formats.rejection_reason(command) or formats.exceeds_limits(command):
+            return command
+        known = known_consumer_names(self._engine.ledger)
+        new = (each for each in self._build_edits(own).consumers if each.name not in known)
+        early = tuple(filter(None, map(self._early_definition, new)))
+        return self._define(*early) if early else command
+
+    def _early_definition(self, table: ConsumerDefinition) -> ConsumerDefinition | None:
+        """Return what can keep a new consumer's messages now: its table, or a placeholder."""
+        for each in (table, *placeholders_for(table)):
+            is_supported = not self._engine.formats.rejection_reason(self._define(each))
+            if is_supported and not drops_promised_messages(table, each):
+                return each
+        return None
+
+    def _define(self, *consumers: ConsumerDefinition) -> ApplyConfig:
+        return ApplyConfig(self.configuration.node.name, NO_FILE_HASH, (), consumers)
+
     def _build_command(self, configuration: Configuration) -> ApplyConfig | UpgradeLogFormat:
         """Return the next command that applying `configuration` takes."""
         engine, ledger = self._engine, self._engine.ledger
         if ledger.format >= REVISIONS_SINCE:
             return self._revisions.build_command(configuration)
+        command = self._build_edits(configuration)
+        definitions = consumers_in_force(ledger) | {each.name: each for each in command.consumers}
+        broken = self._broken_promises(configuration, definitions)
+        needs_revisions = broken or ends_subscription(command, ledger)
+        if needs_revisions and not engine.formats.exceeds_limits(command):
+            return UpgradeLogFormat(REVISIONS_SINCE)
+        return command
+
+    def _build_edits(self, configuration: Configuration) -> ApplyConfig:
+        engine, ledger = self._engine, self._engine.ledger
         applied_hash = ledger.config_hash_by_node.get(configuration.node.name)
         edited, outdated = self._select_edits(configuration)
         command = build_command(
@@ -195,12 +228,7 @@ class ConfigFileProposer:
         )  # fmt: skip
         widened = with_promised_routes(configuration, ledger, outdated)
         consumers = {each.name: each for each in (*command.consumers, *widened)}
-        command = msgspec.structs.replace(command, consumers=tuple(consumers.values()))
-        broken = self._broken_promises(configuration, consumers_in_force(ledger) | consumers)
-        needs_revisions = broken or ends_subscription(command, ledger)
-        if needs_revisions and not engine.formats.exceeds_limits(command):
-            return UpgradeLogFormat(REVISIONS_SINCE)
-        return command
+        return msgspec.structs.replace(command, consumers=tuple(consumers.values()))
 
     def _own_broken_promises(self) -> BrokenPromises | None:
         """Return this file's broken promises, unless it has none or the ledger records them."""
@@ -211,23 +239,11 @@ class ConfigFileProposer:
         is_applied = self.is_file_applied()  # this member's removal changes it without a hook
         if self._broken is None or is_applied != (self._broken.command is None):
             paths, command = retired_routes(own, ledger), None
-            refused = set(paths)
             if not is_applied:
                 paths |= self._broken_promises(own, consumers_in_force(ledger))
-                command = self._build_command(own)
-                is_final = self._engine.formats.exceeds_limits(command)
-                refused |= paths if is_final else paths & self._broken_despite_new_consumers()
-            self._broken = BrokenPromises(paths, command, refused)
+                command = self._next_command()
+            self._broken = BrokenPromises(paths, command)
         return self._broken if self._broken.paths else None
-
-    def _broken_despite_new_consumers(self) -> set[str]:
-        """Return the paths that have no consumer yet, or a broken promise to one that is not new."""
-        own, ledger = self.configuration, self._engine.ledger
-        in_force = consumers_in_force(ledger)
-        removed = {each.name for each in ledger.removed_consumers.values()}
-        tables = {each.name: each for each in own.consumers if each.name not in removed}
-        unconsumed = routes_without_consumer(own.routes, in_force.values())
-        return self._broken_promises(own, tables | in_force).union(unconsumed)
 
     def _forget_broken_promises(self, *_: object) -> None:
         self._broken = None

@@ -4,9 +4,7 @@ From format 5 on, the ledger knows (`crowd.node.revision_proposer`). Older forma
 promises, so there a file is logged only if the cluster then keeps them all. Until it is, the
 promises that are not kept yet delay messages, or cause 503s if the file must wait for a member.
 In any format, they also cause 503s while the file exceeds the cluster's limits.
-
-A new consumer that waits for a member is an exception. It starts when it is created, and must not
-stop the existing consumers' routes during a rolling upgrade.
+A new consumer causes no 503 while it waits: see `crowd.ledger.placeholders`.
 """
 
 from __future__ import annotations
@@ -60,8 +58,6 @@ class BrokenPromises(NamedTuple):
     paths: set[str]
     command: Command | None
     """The next command that logging the file takes; None if it is logged."""
-    refused: set[str]
-    """Those of the `paths` that get 503 if the file has to wait."""
 
 
 class FileRouteGate:
@@ -89,5 +85,5 @@ class FileRouteGate:
         if broken is None:
             return served
         routes = self._engine.ledger.routes
-        kept = {each.id for path, each in routes.items() if path not in broken.refused}
+        kept = {each.id for path, each in routes.items() if path not in broken.paths}
         return {each for each in kept if served is None or each in served}

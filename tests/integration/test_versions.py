@@ -26,6 +26,7 @@ from flask import Flask, request
 from crowd import __version__
 from crowd.cli import main
 from crowd.config.codec import STORED_OPTIONS
+from crowd.ledger.placeholders import PLACEHOLDER_URL
 from crowd.model.command import FORMAT, PREVIOUS_FORMAT
 from tests.integration.applications import serving
 from tests.integration.cluster import Nodes, eventually, free_ports
@@ -225,6 +226,8 @@ def test_rolling_upgrade_is_reversible_until_new_option_is_used(cluster, version
     use_in_file("a", "started")
     for name in "ab":
         replace(name, *new)
+        if name == "a":
+            before_deferral = len(producers.accepted)
         output = cluster.crowd(name, "consumer", "apply", str(audit), status=1)
         assert f"option {NEW_OPTION} of consumer audit" in output
         assert "c runs an older version of crowd; upgrade it first" in output
@@ -238,8 +241,15 @@ def test_rolling_upgrade_is_reversible_until_new_option_is_used(cluster, version
     os.kill(cluster.nodes["b"].pid, signal.SIGHUP)
     refused = f"configuration reload failed: option {NEW_OPTION} of consumer reread"
     eventually("the file is refused", lambda: refused in cluster.log("b"))
+    assert PLACEHOLDER_URL in cluster.crowd("c", "consumer", "list")
+    deferred = len(producers.accepted) - before_deferral
     replace("c", *new)
-    eventually("a's file is applied", lambda: "started" in cluster.crowd("a", "consumer", "list"))
+    eventually(
+        "a's file is applied", lambda: PLACEHOLDER_URL not in cluster.crowd("a", "consumer", "list")
+    )
+    listed = json.loads(cluster.crowd("a", "consumer", "list", "--json"))
+    (started,) = (each for each in listed if each["name"] == "started")
+    assert started["backlog"] > deferred > 0
     os.kill(cluster.nodes["b"].pid, signal.SIGHUP)
     eventually("b's file is applied", lambda: "reread" in cluster.crowd("a", "consumer", "list"))
     assert "consumer audit configured from" in cluster.crowd("c", "consumer", "apply", str(audit))

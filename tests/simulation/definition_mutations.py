@@ -9,6 +9,7 @@ from tests.simulation.mutation import Mutation
 
 EDITS = "crowd/node/config_edits.py"
 SYNC = "crowd/node/config_sync.py"
+PLACEHOLDER_TESTS = "tests/unit/node/test_placeholders.py::test_"
 TESTS = "tests/unit/node/test_config_edits.py::test_"
 LOG_TESTS = "tests/unit/node/test_definition_log.py::test_"
 REVISIONS = "crowd/ledger/revisions.py"
@@ -134,8 +135,18 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a deferred file is served", "a file that waits for a member breaks no promise",
-        "crowd/node/route_gate.py", " if path not in broken.refused}", "}",
+        "crowd/node/route_gate.py", " if path not in broken.paths}", "}",
         test=CONFLICT_TESTS + "file_that_waits_for_an_absent_member_is_refused_where_it_promises_more",
+    ),
+    Mutation(
+        "revision: a deferred consumer has no placeholder", "a file that waits keeps its routes open",
+        SYNC, "(table, *placeholders_for(table))", "(table,)",
+        test=PLACEHOLDER_TESTS + "deferred_consumer_inherits_the_backlog",
+    ),
+    Mutation(
+        "revision: a placeholder stays", "any file's table replaces a placeholder",
+        "crowd/ledger/ledger.py", " if not is_placeholder(x.definition)]", "]",
+        test=PLACEHOLDER_TESTS + "file_on_a_new_disk_replaces_a_placeholder",
     ),
     Mutation(
         "revision: an old format hides a conflict", "a conflict raises the format",

@@ -199,12 +199,3 @@ def test_message_right_after_a_reload_waits_for_its_file_in_an_old_format():
 def test_only_the_narrower_of_two_filters_may_exclude_more(narrow, wide):
     narrow, wide = (parse(BOTH + each).consumers[-1] for each in (narrow, wide))
     assert (may_exclude_more(wide, narrow), may_exclude_more(narrow, wide)) == (True, False)
-
-
-def test_deferred_new_consumer_stops_only_a_route_without_another():
-    first = UNSUBSCRIBED.replace('//audit"\n', '//audit"\nroutes = ["/a"]\n')
-    cluster = start(first, first_format=PREVIOUS_FORMAT)
-    edited, absent = cluster.followers
-    cluster.crash(absent)
-    added = '[[consumer]]\nname = "new"\nurl = "http://new"\nwork_limit = "1 s"\n'
-    assert refused(cluster.restart(edited, first + added).run(3), edited) == ["/b"]

@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.placeholders import is_placeholder
 from crowd.ledger.revisions import consumer_label, may_divert_messages
 from crowd.model.definition import LIST_ITEMS_MAX
-from crowd.node.config_edits import consumers_in_force, digest_table
+from crowd.node.config_edits import consumers_in_force, digest_table, reconstruct_baseline
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator, Sequence
@@ -31,10 +32,10 @@ def outdated_tables(
     config: Configuration, ledger: Ledger, since_baseline: Sequence[FileDigests], *,
     is_rollback: bool,
 ) -> Iterator[str]:  # fmt: skip
-    """Yield the labels of the consumers that a restart with `config` must leave unchanged.
+    """Yield the labels of the consumers that `config` must leave unchanged.
 
     `since_baseline` are the node's files from the last applied one on. `is_rollback` means that the
-    node had loaded `config` before that one.
+    node started with `config`, and had loaded it before that one.
     """
     others = [x for node, x in ledger.config_hash_by_node.items() if node != config.node.name]
     if 2 * (1 + others.count(config.file_hash)) > len(ledger.members):
@@ -51,6 +52,26 @@ def outdated_tables(
         has_missed_edit = has_missed_file and digest_table(current) not in own_versions
         if has_missed_edit or is_minority_rollback:
             yield label
+
+
+def abandoned_tables(config: Configuration, ledger: Ledger) -> set[str]:
+    """Return the labels of the tables that undo a narrower filter of this member's lost disk.
+
+    That holds if all other members have `config`, and the hash of the lost file shows that it had
+    the filter in force. No file is then left that could undo the edit.
+    """
+    hashes, own = ledger.config_hash_by_node, config.node.name
+    if any(hashes.get(each) != config.file_hash for each in ledger.members if each != own):
+        return set()
+    in_force = consumers_in_force(ledger)
+    narrowed = {
+        consumer_label(each.name): digest_table(in_force[each.name])
+        for each in config.consumers
+        if each.name in in_force and may_exclude_more(each, in_force[each.name])
+    }
+    if not narrowed or (lost := reconstruct_baseline(config, ledger)) is None:
+        return set()
+    return {label for label, digest in narrowed.items() if lost.tables.get(label) == digest}
 
 
 def _may_lose_messages(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:

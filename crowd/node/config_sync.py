@@ -27,7 +27,7 @@ from crowd.node.config_edits import (
     known_consumer_names,
     reconstruct_baseline,
 )
-from crowd.node.config_outdated import outdated_tables, with_promised_routes
+from crowd.node.config_outdated import abandoned_tables, outdated_tables, with_promised_routes
 from crowd.node.definition_log import DefinitionChangeLogger
 from crowd.node.file_warnings import warnings_since
 from crowd.node.revision_proposer import RevisionProposer
@@ -75,7 +75,6 @@ class ConfigFileProposer:
         self._startup_hash = self._last_applied_hash = configuration.file_hash
         self._may_be_upgrade = False  # the data directory had a log, but no record
         self._is_rollback = False  # the node started with a file that it had loaded before
-        self._hashes_at_reload: set[bytes] = set()  # of the members' files
         self._revisions = RevisionProposer(engine, configuration, self._labels_of_first_revision)
         self._broken: BrokenPromises | None = None  # cache
         self.route_gate = FileRouteGate(engine, self._revisions, self._own_broken_promises)
@@ -128,7 +127,6 @@ class ConfigFileProposer:
     def replace_configuration(self, configuration: Configuration) -> None:
         if configuration.file_hash != self.configuration.file_hash:
             self._is_rollback = False
-            self._hashes_at_reload = {*self._engine.ledger.config_hash_by_node.values()}
         self.configuration = configuration
         self._record.add_newest(digest_tables(configuration, self._record.files))
         self._forget_broken_promises()
@@ -281,10 +279,13 @@ class ConfigFileProposer:
         """Return the labels of the edited tables: those that may apply, and the outdated ones."""
         ledger, files = self._engine.ledger, self._files_since_applied(configuration)
         edited = edited_tables(files)
-        has_served = configuration.node.name in ledger.config_hash_by_node
-        if not has_served or self._is_current_reload(configuration):
+        applied_hash = ledger.config_hash_by_node.get(configuration.node.name)
+        if applied_hash is None:
             return edited, set()
-        outdated = {*outdated_tables(configuration, ledger, files, is_rollback=self._is_rollback)}
+        if ledger.format < REVISIONS_SINCE and not self._record.has_file(applied_hash):
+            edited |= abandoned_tables(configuration, ledger)
+        is_rollback = self._is_rollback and configuration.file_hash == self._startup_hash
+        outdated = {*outdated_tables(configuration, ledger, files, is_rollback=is_rollback)}
         return edited - outdated, edited & outdated
 
     def _files_since_applied(self, configuration: Configuration) -> tuple[FileDigests, ...]:
@@ -300,13 +301,6 @@ class ConfigFileProposer:
             since_hash = self._startup_hash
         newest = digest_tables(configuration, self._record.files)
         return (*self._record.files_since(since_hash), newest)
-
-    def _is_current_reload(self, configuration: Configuration) -> bool:
-        """Return whether `configuration` comes from a reload that no other file has overtaken."""
-        if configuration.file_hash != self.configuration.file_hash:
-            return True  # the reload is still being checked
-        hashes = {*self._engine.ledger.config_hash_by_node.values()}
-        return hashes <= self._hashes_at_reload | {configuration.file_hash}
 
     def _on_entries_applied(self) -> None:
         """Propose this node's configuration again if it is not committed.

@@ -164,6 +164,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_outdated_files.py::test_member_that_missed_an_edit_changes_nothing",
     ),
     Mutation(
+        "revision: an old format keeps a lost disk's filter", "a filter that no file has any more is rolled back",
+        SYNC, "edited |= abandoned_tables(configuration, ledger)", "pass",
+        test="tests/unit/node/test_abandoned_edits.py::test_replacing_the_only_edited_member_rolls_back_without_revisions",
+    ),
+    Mutation(
         "file proposes unedited consumers", "a file changes a consumer only if its table was edited",
         EDITS, "tuple(filter(is_proposed, config.consumers))", "config.consumers",
         test=TESTS + "only_edited_tables_are_applied",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.model.command import REVISIONS_SINCE, UpgradeLogFormat
+from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE, UpgradeLogFormat
 from crowd.node.config_edits import consumers_in_force
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_conflicts import FORMATS, NARROW, WIDE, keys, refused
@@ -25,19 +25,34 @@ def test_replacing_the_only_edited_member_rolls_back(log_format):
     assert [refused(cluster, name) for name in cluster.names] == [[]] * 3
 
 
+@pytest.mark.parametrize("name", "abc")
+def test_replacing_the_only_edited_member_rolls_back_without_revisions(name):
+    cluster = roll_out(start(WIDE, first_format=PREVIOUS_FORMAT), NARROW, name).run(15)
+    assert is_in_force(replace_disk(cluster, name, WIDE).sync(), WIDE)
+    assert [refused(cluster, each) for each in cluster.names] == [[]] * 3
+    assert cluster.ledger.format == PREVIOUS_FORMAT
+
+
+def test_new_disk_does_not_undo_another_filter_without_revisions():
+    cluster = roll_out(start(WIDE, first_format=PREVIOUS_FORMAT), NARROW, "c").apply(keys(3))
+    assert is_in_force(replace_disk(cluster, "c", WIDE).sync(), keys(3))
+
+
 @pytest.mark.parametrize("applied", [NARROW, keys(3)])
 def test_new_disk_does_not_undo_a_command(applied):
     cluster = roll_out(start(WIDE), NARROW, "c").apply(applied)
     assert is_in_force(replace_disk(cluster, "c", WIDE).sync(), applied)
 
 
-def test_new_disk_does_not_narrow_a_filter():
-    cluster = roll_out(start(NARROW), WIDE, "c")
+@FORMATS
+def test_new_disk_does_not_narrow_a_filter(log_format):
+    cluster = roll_out(start(NARROW, first_format=log_format), WIDE, "c")
     assert is_in_force(replace_disk(cluster, "c", NARROW).sync(), WIDE)
 
 
+@FORMATS
 @pytest.mark.parametrize("names", ["bc", "abc"])
-def test_old_images_do_not_undo_an_edit_that_several_members_had(names):
-    cluster = roll_out(start(WIDE), NARROW, names)
+def test_old_images_do_not_undo_an_edit_that_several_members_had(log_format, names):
+    cluster = roll_out(start(WIDE, first_format=log_format), NARROW, names)
     for name in names:
         assert is_in_force(replace_disk(cluster.run(15), name, WIDE).sync(), NARROW)

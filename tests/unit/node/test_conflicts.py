@@ -129,8 +129,7 @@ def test_old_image_with_a_removed_consumer_is_refused(log_format):
 @pytest.mark.parametrize("name", "abc")
 def test_rollback_of_one_member_on_a_new_disk_is_refused(log_format, name):
     cluster = roll_out(start(WIDE, first_format=log_format), NARROW, name).run(15)
-    if log_format == REVISIONS_SINCE:  # an edit that no other member has is rolled back instead
-        roll_out(cluster, NARROW, "b" if name == "a" else "a")
+    roll_out(cluster, NARROW, "b" if name == "a" else "a")  # otherwise the edit is rolled back
     assert refused(replace_disk(cluster, name, WIDE).sync(), name) == ["/a"]
     assert refused(roll_out(cluster, WIDE + '[[route]]\npath = "/c"\n', name), name) == ["/a"]
     assert refused(cluster.apply(WIDE), name) == []

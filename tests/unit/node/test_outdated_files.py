@@ -39,6 +39,17 @@ def test_member_that_missed_an_edit_changes_nothing(file, loaded_by):
     assert cluster.ledger.format == PREVIOUS_FORMAT
 
 
+@pytest.mark.parametrize("file", [filtered, moved])
+@pytest.mark.parametrize("loaded_by", ["ab", ""])
+def test_reload_of_an_outdated_file_changes_nothing(file, loaded_by):
+    cluster = start(file(1), first_format=PREVIOUS_FORMAT)
+    roll_out(roll_out(cluster, file(2), loaded_by), file(3), "ab")
+    assert is_in_force(roll_out(cluster, file(2), "c"), file(3))
+    assert cluster.warnings("c")
+    assert is_in_force(roll_out(cluster, file(2), "a"), file(2))  # a rollback
+    assert cluster.ledger.format == PREVIOUS_FORMAT
+
+
 def test_reload_before_catching_up_does_not_undo_a_later_edit():
     cluster = roll_out(start_without_c(filtered(1)), filtered(3), "ab")
     assert is_in_force(cluster.start("c").reload("c", filtered(2)).sync(), filtered(3))

@@ -8,6 +8,7 @@ Invariants:
 - The chosen route covers every reading of the path, so a request cannot leave its route.
 - A request passes the guards of each more specific route that the API might take its path for.
   ``allow_from`` guards a path for every method, and the other guards only their route's methods.
+- The path without a request's ``SCRIPT_NAME`` is one more reading (`check_script_name`).
 
 With ``/leads``, which stores POST, beside a catch-all ``/<path:rest>``:
 
@@ -78,6 +79,7 @@ class RouteMatcher:
             if most_specific is None or each.pattern.specificity <= most_specific
         }
         named = frozenset({OTHER_METHOD}.union(*(each.methods or () for each in endpoints)))
+        self._named_methods = named
         self.overridable: dict[str, set[bytes]] = {}
         """By endpoint: the methods that may have more guards than POST on some of its paths."""
         for each in endpoints:
@@ -108,16 +110,67 @@ class RouteMatcher:
             normalize_path(text)
         )
 
-    def check_method_override(self, method: bytes, target: bytes, override: bytes) -> None:
+    def check_script_name(
+        self, endpoint: str, method: bytes, target: bytes, script_name: bytes
+    ) -> tuple[str, ...]:
+        """Return the routes whose ``allow_from`` applies to the path that follows `script_name`.
+
+        Raises BadPathError if that path has a check that `endpoint` lacks. Gunicorn serves it in
+        place of `target`, and crowd cannot tell a proxy's header from one that it only passed on.
+        """
+        path = target.partition(b"?")[0]
+        if not (script_name and path.startswith(script_name)):
+            return ()
+        rest, applied = path.removeprefix(script_name), self.guards_of(endpoint).checks
+        rest = rest if rest.startswith(b"/") else b"/" + rest
+        try:
+            served = self.match(method, rest)
+        except HTTPException:
+            return self._check_unrouted_path(method.upper(), without_session_id(rest), applied)
+        guards = self.guards_of(served.endpoint)
+        required = guards.checks
+        # A catch-all also matches the shortened paths of an API that really is mounted there. As
+        # for other readings, a less specific route then adds only its access checks.
+        if any(each.name == served.endpoint for each in self._table.matches(decode_path(path))):
+            required = () if guards.authentication is None else (guards.authentication,)
+        if any(each not in applied for each in required):
+            raise _script_name_skips(served.route)
+        return tuple(filter(self.has_allowlist, (served.route, *served.restricted_by)))
+
+    def _check_unrouted_path(
+        self, method: bytes, path: bytes, applied: tuple[object, ...]
+    ) -> tuple[str, ...]:
+        """Do `check_script_name` for a shortened `path` that only the API may have a route for."""
+        readings = path_readings(path)
+        restricted_by: list[str] = []
+        for spelling in folded_spellings([*readings, *split_readings(path, readings)]):
+            found = list(self._guarded.matches(spelling))
+            if bypassed := self._first_with_other_checks(method, found, applied):
+                raise _script_name_skips(bypassed.route)
+            restricted_by += [each.route for each in found if self.has_allowlist(each.route)][:1]
+        return tuple(restricted_by)
+
+    def check_method_override(
+        self, method: bytes, target: bytes, override: bytes, script_name: bytes = b""
+    ) -> None:
         """Raise BadPathError if a request would have further guards with the method `override`."""
         try:
-            actual, requested = self.match(method, target), self.match(override.upper(), target)
+            actual = self.match(method, target)
         except HTTPException:
             return
+        try:
+            requested = self.match(override.upper(), target)
+        except HTTPException:
+            requested = actual
         applied = self.guards_of(actual.endpoint).checks
-        skipped = {requested.route, *requested.restricted_by} - {
+        skipped = {
+            requested.route,
+            *requested.restricted_by,
+            *self.check_script_name(actual.endpoint, override.upper(), target, script_name),
+        } - {
             actual.route,
             *actual.restricted_by,
+            *self.check_script_name(actual.endpoint, method, target, script_name),
         }
         if any(map(self.has_allowlist, skipped)) or any(
             each not in applied for each in self.guards_of(requested.endpoint).checks
@@ -127,16 +180,16 @@ class RouteMatcher:
                 "itself, or give POST the same checks"
             )
 
-    def has_guarded_override(self, endpoint: str, target: bytes) -> bool:
+    def has_guarded_override(self, endpoint: str, target: bytes, script_name: bytes = b"") -> bool:
         """Return whether `check_method_override` rejects any method for a POST to `endpoint`."""
-        return endpoint in self.overridable and self._probe_cached(
-            endpoint, target.partition(b"?")[0]
+        return (endpoint in self.overridable or bool(script_name)) and self._probe_cached(
+            endpoint, target.partition(b"?")[0], script_name
         )
 
-    def _probe_overrides(self, endpoint: str, path: bytes) -> bool:
+    def _probe_overrides(self, endpoint: str, path: bytes, script_name: bytes) -> bool:
         try:
-            for method in self.overridable[endpoint]:
-                self.check_method_override(b"POST", path, method)
+            for method in self._named_methods if script_name else self.overridable[endpoint]:
+                self.check_method_override(b"POST", path, method, script_name)
         except BadPathError:
             return True
         return False
@@ -254,6 +307,13 @@ class RouteMatcher:
     def guards_of(self, endpoint: str) -> RouteGuards:
         """Return an endpoint's guards. Those of a stored route's reads and OPTIONS have none."""
         return self._guards.get(endpoint, _UNGUARDED)
+
+
+def _script_name_skips(route: str) -> BadPathError:
+    return BadPathError(
+        "The path is ambiguous: without the prefix in the SCRIPT_NAME header, it belongs to the route "
+        f"{route[:80]!a}, which has other checks. Remove the header, or begin that route's path with the prefix"
+    )
 
 
 def _guards_differ(guarded: Endpoint) -> BadPathError:

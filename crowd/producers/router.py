@@ -156,7 +156,9 @@ class KleinRouter:
         self, endpoint: str, method: bytes, target: bytes, fields: ParsedRequestHeaders
     ) -> BodyOverrideScanner | None:
         """Return a scanner if a request's body could name a method that has further guards."""
-        if method.upper() != b"POST" or not self.matcher.has_guarded_override(endpoint, target):
+        if method.upper() != b"POST" or not self.matcher.has_guarded_override(
+            endpoint, target, fields.script_name
+        ):
             return None
         checks = self._admissions.by_route.get(endpoint) if self._admissions else None
         is_split = bool(checks and checks.body_check.bulk_selector)
@@ -170,30 +172,36 @@ class KleinRouter:
         )
         if scanner is None:
             return
+        target, script_name = request.uri, request.fields.script_name
         if request.body:
             for method in scanner.scan_body(request.body):
-                self.matcher.check_method_override(request.method, request.uri, method)
+                self.matcher.check_method_override(request.method, target, method, script_name)
         elif (streamed := request.connection.streamed_body) is not None:
-            streamed.check_chunk = partial(self._check_chunk_overrides, scanner, request.uri)
+            streamed.check_chunk = partial(
+                self._check_chunk_overrides, scanner, target, script_name
+            )
 
     def _check_chunk_overrides(
-        self, scanner: BodyOverrideScanner, target: bytes, chunk: bytes
+        self, scanner: BodyOverrideScanner, target: bytes, script_name: bytes, chunk: bytes
     ) -> Reply | None:
         try:
             for method in scanner.scan_chunk(chunk):
-                self.matcher.check_method_override(b"POST", target, method)
+                self.matcher.check_method_override(b"POST", target, method, script_name)
         except BadPathError as error:
             return _error_reply(error)
         return None
 
     def _passes_other_guards(self, request: Request, routes: Sequence[str]) -> bool:
-        """Apply the ``allow_from`` of `routes`, and the guards of a method that the request names.
+        """Apply the ``allow_from`` of `routes`, and the guards that an override or SCRIPT_NAME leads to.
 
         Responds 403 and returns False, or raises BadPathError.
         """
+        if script_name := request.fields.script_name:
+            head = request.endpoint, request.method, request.uri
+            routes = (*routes, *self.matcher.check_script_name(*head, script_name))
         if request.fields.method_overrides or b"?" in request.uri:
             for method in overrides_in_head(request.fields.method_overrides, request.uri):
-                self.matcher.check_method_override(request.method, request.uri, method)
+                self.matcher.check_method_override(request.method, request.uri, method, script_name)
         admissions = self._admissions
         assert admissions is not None
         for route in routes:
@@ -204,7 +212,7 @@ class KleinRouter:
                 request.endpoint = route
                 self._send_error_reply(request, admissions.rejection_reply(rejection))
                 return False
-        if request.endpoint in self.matcher.overridable:
+        if script_name or request.endpoint in self.matcher.overridable:
             self._check_body_overrides(request)
         return True
 

@@ -172,6 +172,7 @@ class ParsedRequestHeaders(msgspec.Struct, gc=False):
     - `idempotency`: the Idempotency-Key values.
     - `prefers`, `conditional`, `event`: there is a Prefer header, a precondition, a CloudEvent.
     - `method_overrides`: the values of X-HTTP-Method-Override and its synonyms.
+    - `script_name`: the last SCRIPT_NAME, which Gunicorn cuts from the start of the path.
     - `crowd_hops`: how often crowd has already delivered or proxied the request, according to Via.
     - `has_through`: there is a Crowd-Through header, which is not among those `forwarded`.
     - `unusual`: there is a hop-by-hop header, a second host or an `error`, which the parser checks.
@@ -199,6 +200,7 @@ class ParsedRequestHeaders(msgspec.Struct, gc=False):
     upgrade: bool = False
     error: str = ""
     method_overrides: tuple[bytes, ...] = ()
+    script_name: bytes = b""
 
 
 def classify_headers(headers: Sequence[Header]) -> ParsedRequestHeaders:
@@ -251,6 +253,8 @@ def _classify_uncommon_header(  # noqa: PLR0912  one branch for each kind
         fields.idempotency = (*fields.idempotency, value)
     elif kind is _PROXY_ONLY:
         fields.has_proxy_only = True
+        if header[0].lower() == b"script_name":
+            fields.script_name = value.strip(b" \t")
     elif kind is _HOST:
         if fields.hosts and value == fields.host:
             return  # an identical duplicate

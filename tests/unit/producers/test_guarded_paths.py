@@ -370,3 +370,55 @@ def test_no_message_of_a_bulk_request_reaches_a_guarded_method(
     assert post("/leads", "PATCH", "X-HTTP-Method-Override: DELETE") == 400
     assert post("/leads", "PATCH") == post("/other", "DELETE") == "/<path:rest>"
     assert [len(each) for each in server.log.groups] == [2, 2]
+
+
+PUBLIC = proxied("/public/<path:rest>")
+
+
+@pytest.mark.parametrize(
+    ("line", "script_name", "expected"),
+    [
+        ("POST /public/leads", "/public", 400),
+        ("POST /public/leads?a=/b", "/public/ ", 400),
+        ("POST /public/xleads", "/public/x", 400),
+        ("POST /public/%6ceads", "/public", 400),
+        ("POST /public/Leads.json", "/public", 400),
+        ("POST /public/leads", "/other", "proxied"),
+        ("POST /public/leads", "", "proxied"),
+        ("POST /public/page", "/public", "proxied"),
+        ("GET /public/leads", "/public", "proxied"),
+    ],
+)
+def test_script_name_does_not_lead_past_a_guard(tmp_path, line, script_name, expected):
+    server = Server(tmp_path, KEYED + PUBLIC)
+    assert server.result_of(line, "SCRIPT_NAME: /first", f"script_name: {script_name}") == expected
+
+
+def test_script_name_does_not_lead_past_allow_from(tmp_path):
+    server = Server(tmp_path, INTERNAL + PUBLIC)
+    assert server.result_of("POST /public/leads", "SCRIPT_NAME: /public", OUTSIDER) == 403
+    assert server.result_of("POST /public/leads", "SCRIPT_NAME: /public", INSIDER) == "proxied"
+    assert server.result_of("GET /public/Leads", "SCRIPT_NAME: /public", OUTSIDER) == 403
+
+
+def test_script_name_does_not_lead_past_the_authentication_of_a_catch_all(tmp_path):
+    server = Server(tmp_path, PUBLIC + CATCH_ALL + KEYED)
+    assert server.result_of("GET /public/admin", "SCRIPT_NAME: /public") == 400
+    assert server.result_of("GET /public/", "SCRIPT_NAME: /public/") == 400
+
+
+@pytest.mark.parametrize("guard", [KEYED, INTERNAL])
+def test_script_name_and_method_override_together_do_not_lead_past_a_guard(tmp_path, guard):
+    server = Server(tmp_path, proxied("/users", f'methods = ["DELETE"]\n{guard}') + PUBLIC)
+    line, headers = "POST /public/users", ("SCRIPT_NAME: /public", OUTSIDER)
+    assert server.result_of(line, *headers, body=b"_method=DELETE") in {400, 403}
+    assert server.result_of(line + "?_method=DELETE", *headers) in {400, 403}
+    assert server.result_of(line, *headers, INSIDER, body=b"a=b") == "proxied"
+
+
+@pytest.mark.parametrize("guard", ["", KEYED, INTERNAL, 'cors.origins = ["https://a.example"]\n'])
+def test_proxy_may_mount_the_api_with_script_name(tmp_path, guard):
+    server = Server(tmp_path, stored("/app/orders", KEYED) + CATCH_ALL + guard)
+    headers = ("SCRIPT_NAME: /app", WITH_KEY, INSIDER)
+    assert server.result_of("POST /app/orders", *headers) == "/app/orders"
+    assert server.result_of("POST /app/page", *headers) == "proxied"

@@ -1,10 +1,13 @@
 """Redaction and excerpt of an HTTP consumer's error body, which may be compressed.
 
 A delivery carries the producer's ``Accept-Encoding``, so the producer chooses the coding.
+
+Invariant: if a consumer has secrets, compressed bytes that crowd could not search go no further.
 """
 
 from __future__ import annotations
 
+from codecs import getincrementaldecoder
 from typing import TYPE_CHECKING, Final
 
 from crowd.delivery.redaction import redact_secrets
@@ -18,6 +21,7 @@ from crowd.model.content_encoding import (
     decompress_chunks,
     decompress_raw_deflate,
 )
+from crowd.model.header_classes import describes_body
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -27,20 +31,30 @@ if TYPE_CHECKING:
 
 UNREADABLE: Final = b"(a compressed body that crowd cannot read)"
 
+_COMPRESSED_STARTS: Final = (b"\x1f\x8b", b"\x28\xb5\x2f\xfd")
+"""The magic numbers of gzip and zstd, which reveal a coding that the headers omit."""
+
 
 def redact_error_body(response: BufferedResponse, secrets: Sequence[Secret]) -> bytes:
     """Redact `response` in place, for a waiting client, and return an excerpt of its text.
 
-    A compressed body is replaced by its text only if it contains a secret.
+    A compressed body is replaced by its text only if it contains a secret, and by `UNREADABLE` if
+    it could contain one that crowd cannot see.
     """
     text, is_complete = response.body, response.is_complete
     if text and (coding := coding_of(response.raw_headers)):
         bytes_max = BODY_BYTES_MAX if secrets else DECOMPRESS_CHUNK_BYTES
         text, is_decoded = _decompress_start(text, coding, bytes_max)
         if not (text or is_decoded):  # it may be plain text with a wrong header
+            if secrets and not _is_utf8(response.body):
+                return _withhold_body(response)
             response.body = redact_secrets(response.body, secrets, is_truncated=not is_complete)
             return response.body[:ERROR_BODY_BYTES_MAX] if response.body.isascii() else UNREADABLE
+        if secrets and is_complete and not is_decoded:  # a client may be able to decode the rest
+            return _withhold_body(response)
         is_complete = is_complete and is_decoded
+    if secrets and text.startswith(_COMPRESSED_STARTS):
+        return _withhold_body(response)
     redacted = redact_secrets(text, secrets, is_truncated=not is_complete)
     if redacted != text:
         response.body, response.is_complete = redacted, is_complete
@@ -48,6 +62,23 @@ def redact_error_body(response: BufferedResponse, secrets: Sequence[Secret]) -> 
             each for each in response.raw_headers if each[0].lower() != CONTENT_ENCODING
         ]
     return redacted[:ERROR_BODY_BYTES_MAX]
+
+
+def _withhold_body(response: BufferedResponse) -> bytes:
+    """Replace the body of `response` with `UNREADABLE`, and return that."""
+    kept = [each for each in response.raw_headers if not describes_body(each[0])]
+    response.raw_headers = [*kept, (b"Content-Type", b"text/plain")]
+    response.body = UNREADABLE
+    return UNREADABLE
+
+
+def _is_utf8(body: bytes) -> bool:
+    """Return whether `body` is UTF-8, which may be cut off within a character."""
+    try:
+        getincrementaldecoder("utf-8")().decode(body)
+    except UnicodeDecodeError:
+        return False
+    return True
 
 
 def _decompress_start(body: bytes, coding: bytes, bytes_max: int) -> tuple[bytes, bool]:

@@ -4,7 +4,7 @@ Debug pages and proxies echo request headers, and an error is stored with its de
 and backed up. So each sender redacts an error before anything else receives it.
 
 Unlike message contents (``crowd.model.disclosure``), secrets are known and can be searched for.
-Not recognized: a secret in a Brotli or zstd response, or in an encoding that `_encodings_of` lacks.
+Not recognized: a secret in an encoding that `_encodings_of` lacks.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ import gzip
 import zlib
 from types import SimpleNamespace
 
+import pytest
+
 from crowd.credentials.signing import Secret
 from crowd.delivery.error_body import UNREADABLE, redact_error_body
 
@@ -57,3 +59,34 @@ def test_text_that_is_labelled_as_deflate_is_redacted():
         response = error(bytes([first]) + ECHO, b"deflate")
         redact_error_body(response, SECRETS)
         assert response.body[1:] == b"got [redacted] here"
+
+
+TWICE = gzip.compress(gzip.compress(ECHO, mtime=0), mtime=0)
+
+
+@pytest.mark.parametrize(
+    ("body", "coding"),
+    [
+        (b"\x1b\x17\x00\xf8\x8d\x94", b"br"),
+        (b"\x28\xb5\x2f\xfd\x20\x18", b"zstd"),
+        (TWICE, b"gzip, gzip"),
+        (TWICE, b"gzip"),
+        (gzip.compress(ECHO, mtime=0), b"identity"),
+        (gzip.compress(b" ", mtime=0) * 64 + gzip.compress(ECHO, mtime=0), b"gzip"),
+    ],
+    ids=["br", "zstd", "twice", "twice, declared once", "undeclared", "readable in part"],
+)
+def test_unreadable_error_is_withheld_only_if_the_consumer_has_secrets(body, coding):
+    response = error(body, coding)
+    redact_error_body(response, [])
+    assert response == error(body, coding)
+    response.raw_headers += [(b"Content-Type", b"application/json"), (b"Retry-After", b"1")]
+    assert redact_error_body(response, SECRETS) == response.body == UNREADABLE
+    assert response.raw_headers == [(b"Retry-After", b"1"), (b"Content-Type", b"text/plain")]
+    assert response.is_complete
+
+
+def test_text_with_a_wrong_coding_is_still_relayed():
+    response = error("é ".encode() + ECHO, b"utf-8")
+    redact_error_body(response, SECRETS)
+    assert response.body == "é got [redacted] here".encode()

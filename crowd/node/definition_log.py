@@ -9,6 +9,7 @@ Replays are not logged here: they are temporary, and their search text is privat
 
 from __future__ import annotations
 
+import shlex
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from twisted.logger import Logger
@@ -16,8 +17,9 @@ from twisted.logger import Logger
 from crowd.config import options
 from crowd.config.codec import decode_consumer
 from crowd.config.table_reader import format_url_redacted
+from crowd.ledger.route_coverage import routes_without_consumer
 from crowd.model.command import NO_FILE_HASH, ApplyConfig
-from crowd.model.units import format_utc_time
+from crowd.model.units import format_count, format_utc_time
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.definition_diff import changed_options
 
@@ -78,7 +80,31 @@ class DefinitionChangeLogger:
                 "{change} by {origin} (entry {index}, {at}){detail}",
                 change=change, origin=source, index=index, at=time, detail=detail and f": {detail}",
             )  # fmt: skip
+        self._warn_of_earlier_messages(old)
         self._record.set_logged_index(index)
+
+    def _warn_of_earlier_messages(self, old: _Definitions) -> None:
+        """Name the messages that a route's first consumer does not get, while they can be replayed."""
+        ledger = self._ledger
+        for path in routes_without_consumer(old.routes.values(), old.consumers.values()):
+            mask = ledger.route_bitmask_for_paths([path])
+            if not ledger.accepted_on_route(path) or not (
+                subscribers := [x for x in ledger.non_replay_consumers() if x.route_mask & mask]
+            ):
+                continue
+            starts = (
+                ledger.last_position
+                if each.definition.name in old.consumers
+                else each.from_position
+                for each in subscribers
+            )
+            if count := ledger.count_stored_messages_up_to(min(starts), mask):
+                self._log.warn(
+                    "route {path} had no consumer, and {name} does not get its {earlier}; "
+                    "to deliver them, run `crowd replay {name} --route {quoted}` before they leave the log",
+                    path=path, name=subscribers[0].definition.name, quoted=shlex.quote(path),
+                    earlier=format_count(count, "earlier message"),
+                )  # fmt: skip
 
 
 def _describe_changes(old: _Definitions, new: _Definitions) -> Iterator[tuple[str, str]]:

@@ -12,9 +12,21 @@ from crowd.config.replays import build_replay_consumer
 from crowd.model.command import NO_FILE_HASH, ApplyConfig
 from crowd.node.definition_diff import changed_options
 from tests.unit.node.configured_cluster import ConfiguredCluster, file, parse
+from tests.unit.node.test_revisions import start, submit
 from tests.unit.replica.cluster import FREQUENT_CHECKPOINTS
 
 WHEN = re.compile(r" \(entry \d+, 20\d\d-\d\d-\d\dT\d\d:\d\d:\d\dZ\)")
+ONLY_LEADS = """
+[[route]]
+path = "/leads"
+[[route]]
+path = "/new"
+[[consumer]]
+name = "crm"
+url = "http://crm"
+routes = ["/leads"]
+"""
+NEW = '[[consumer]]\nname = "new"\nurl = "http://new"\nroutes = ["/new"]\n'
 
 
 def logged(action):
@@ -127,3 +139,22 @@ def test_possible_secrets_are_not_shown(text):
     shown = describe("", text)
     assert shown
     assert "hunter2" not in shown
+
+
+@pytest.mark.parametrize(
+    ("complete", "expected"),
+    [
+        (ONLY_LEADS + NEW, ["new"]),
+        (ONLY_LEADS.replace('["/leads"]', '["/leads", "/new"]'), ["crm"]),
+        (ONLY_LEADS + NEW + 'from = "earliest"\n', []),
+        (ONLY_LEADS + "concurrency = 3\n", []),
+    ],
+    ids=["new consumer", "new subscription", "from earliest", "still no consumer"],
+)
+def test_first_consumer_of_a_route_names_the_messages_that_it_misses(complete, expected):
+    cluster = start(ONLY_LEADS, 1)
+    submit(cluster, "a", "/new")
+    with capturedLogs() as events:
+        cluster.run(1).reload("a", complete).sync()
+    warned = [(each["name"], each["path"], each["earlier"]) for each in events if "earlier" in each]
+    assert warned == [(name, "/new", "1 earlier message") for name in expected]

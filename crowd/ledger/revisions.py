@@ -115,6 +115,16 @@ class RevisionTable:
         file = self.files.get(node)
         return None if file is None else self.history[file.file_hash]
 
+    def differing_tables(self, node: str, consumers: Iterable[ConsumerDefinition]) -> list[str]:
+        """Return the names of the `consumers` for which a member's file has another table."""
+        digests = dict(self.files[node].tables)
+        return [
+            each.name
+            for each in consumers
+            if digests.get(consumer_label(each.name))
+            not in {None, _digest(definition_as_cbor_values(each))}
+        ]
+
     def plan(
         self, proposal: ProposeRevision, definitions: DefinitionsInForce, member_count: int
     ) -> RevisionPlan:

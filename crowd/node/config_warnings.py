@@ -22,7 +22,7 @@ from crowd.node.route_warnings import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Collection, Iterator, Sequence
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
@@ -64,19 +64,30 @@ class ConfigMonitor:
         return [*refusals, *kept, *about_routes, *keys, *about_consumers, *overridden]
 
     def warnings_including_drift(self) -> list[ConfigWarning]:
-        """Return route and consumer warnings, and first one if the nodes' configurations differ."""
+        """Return the warnings of all members, and first one if their configurations differ."""
         membership = self._engine.membership
         down = [name for name in sorted(membership.followers) if not membership.is_connected(name)]
         drift = config_mismatch_warnings(self._file.configuration, self._engine.ledger, down)
-        return drift + self.warnings()
+        others = other_member_warnings(self._engine.ledger, self._file.configuration)
+        return [*drift, *self.warnings(), *others]
 
     def describe_drift(self) -> str:
         file, ledger = self._file, self._engine.ledger
         return describe_config_drift(file.configuration, ledger, file.lost_variables)
 
-    def describe_overridden_consumers(self) -> str:
-        file, ledger = self._file, self._engine.ledger
-        return describe_overridden_consumers(file.configuration, ledger, file.lost_variables)
+
+def other_member_warnings(ledger: Ledger, local_config: Configuration) -> Iterator[ConfigWarning]:
+    """Warn of the other members' refused routes and differing tables, as their revisions show them."""
+    for node, file in sorted(ledger.revisions.files.items()):
+        if node == local_config.node.name:
+            continue
+        stored = ledger.promises.files[node].stored
+        routes = [each.definition for each in ledger.routes.values() if stored >> each.id & 1]
+        yield from refusal_warnings(ledger, node, routes, ledger.served_routes(node))
+        if file.file_hash == local_config.file_hash:
+            continue  # this node's own warnings name the tables
+        if names := ledger.revisions.differing_tables(node, consumers_in_force(ledger).values()):
+            yield _overridden_warning(names, names[0], node)
 
 
 def describe_config_drift(
@@ -164,13 +175,7 @@ def overridden_table_warnings(
         changes = changed_options(CONSUMER, first, in_force[first.name])
         names = [f"{first.name} ({', '.join(each.name for each in changes)})"]
         names += [each.name for each in differing[1:]]
-        yield ConfigWarning(
-            WarningKind.CONSUMER_OVERRIDDEN,
-            "A consumer differs from its table in the configuration file",
-            f"the cluster's definition of {abbreviate_names(names)} is in force and differs from {file}",
-            f"to keep it, edit the table to match `crowd consumer show {first.name}`; "
-            "to use the table instead, run `crowd consumer apply` with it",
-        )
+        yield _overridden_warning(names, first.name, local_config.node.name)
     if removed := [each.name for each in local_config.consumers if each.name not in in_force]:
         yield ConfigWarning(
             WarningKind.CONSUMER_REMOVED,
@@ -188,3 +193,13 @@ def overridden_table_warnings(
             "to keep that, copy it to the file and reload; to use the file's limits instead, "
             "copy it and reload, then undo that edit and reload again",
         )
+
+
+def _overridden_warning(descriptions: Sequence[str], first_name: str, node: str) -> ConfigWarning:
+    return ConfigWarning(
+        WarningKind.CONSUMER_OVERRIDDEN,
+        "A consumer differs from its table in the configuration file",
+        f"the cluster's definition of {abbreviate_names(descriptions)} is in force and differs from node {node}'s file",
+        f"to keep it, edit the table to match `crowd consumer show {first_name}`; "
+        "to use the table instead, run `crowd consumer apply` with it",
+    )

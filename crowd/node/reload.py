@@ -12,12 +12,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from twisted.internet.defer import Deferred, DeferredLock, maybeDeferred
+from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from crowd.config.codec import decode_upstream
 from crowd.config.loader import CATCH_ALL_PATH, ROUTES_PART, load_with_defaults_and_warnings
 from crowd.credentials.files import credential_files
 from crowd.model.errors import ConfigurationError, UpgradeRequiredError
+from crowd.model.warning import WarningKind
 from crowd.node.auth_warnings import lost_auth_warnings, required_auth
 from crowd.node.file_warnings import startup_warnings
 from crowd.node.key_scope_warnings import key_scopes, scope_change_warnings
@@ -26,22 +28,38 @@ from crowd.node.reload_result import (
     CHANGING_KEYS,
     NEEDING_RESTART,
     NEEDS_EVERY_MEMBER,
+    NOT_COMMITTED,
     NOT_IN_FORCE,
     RAISING_FORMAT,
     REJECTED,
     RELOADED,
     REMOVING_AUTH,
+    WITHOUT_CONSUMER,
     send_reload_result,
 )
 from crowd.producers.shared_keys import inherit_kept_keys, kept_keys
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Iterator
+    from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
     from pathlib import Path
 
     from crowd.config.loader import CheckedConfiguration, Configuration
+    from crowd.model.warning import ConfigWarning
 
 RESTART_ONLY_SECTIONS: Final = ("node", "cluster", "limits", "notify")
+
+_COMMIT_POLL_S: Final = 0.05
+_COMMIT_POLLS_MAX: Final = 60
+"""Three seconds outlast an election. Without a quorum, the reload still ends."""
+
+_RESULT_BY_KIND: Final = {
+    WarningKind.ROUTE_WITHOUT_CONSUMER: WITHOUT_CONSUMER,
+    WarningKind.ROUTE_REFUSED: NOT_IN_FORCE,
+    WarningKind.LOST_VARIABLE: NOT_IN_FORCE,
+    WarningKind.CONSUMER_OVERRIDDEN: NOT_IN_FORCE,
+    WarningKind.CONSUMER_REMOVED: NOT_IN_FORCE,
+    WarningKind.LIMITS_OVERRIDDEN: NOT_IN_FORCE,
+}
 
 
 @dataclass(eq=False)
@@ -62,8 +80,10 @@ class ConfigReloader:
     """Reloads the files that the configuration refers to, whether or not it changed."""
     run_in_thread: Callable[..., Deferred[Any]] = maybeDeferred
     """Runs slow work, such as parsing a thousand routes."""
-    overridden_consumers: Callable[[], str] = lambda: ""
-    """Describes how the cluster's definitions differ from the applied file."""
+    is_committed: Callable[[], bool] = lambda: True
+    """Whether the Raft log has the configuration in use."""
+    cluster_warnings: Callable[[], Iterable[ConfigWarning]] = tuple
+    """Compares the committed file with the cluster's definitions."""
     load: Callable[[Path], CheckedConfiguration] = load_with_defaults_and_warnings
     """Loads the file as at startup, with the node's command-line flags."""
     prevents_downgrade: Callable[[Configuration], bool] = lambda _: False
@@ -160,9 +180,22 @@ class ConfigReloader:
             result += CHANGING_KEYS
         if any(changed_keys_needing_restart(old, read)):
             result += NEEDING_RESTART
-        if read.file_hash == old.file_hash and self.overridden_consumers():
-            result += NOT_IN_FORCE
+        result += await self._report_effect_on_cluster()
         return result + REMOVING_AUTH if lost_auth else result
+
+    async def _report_effect_on_cluster(self) -> bytes:
+        """Log where the cluster falls short of the file, and return those warnings of the result."""
+        for _ in range(_COMMIT_POLLS_MAX):
+            if self.is_committed():
+                break
+            await deferLater(self.reactor, _COMMIT_POLL_S)
+        else:
+            self._log.warn("configuration reloaded, but the cluster has not committed it yet")
+            return NOT_COMMITTED
+        warnings = [each for each in self.cluster_warnings() if each.kind in _RESULT_BY_KIND]
+        for each in warnings:
+            self._log.warn("configuration reloaded: {words}", words=each.one_line_text)
+        return b"".join(sorted({_RESULT_BY_KIND[each.kind] for each in warnings}))
 
     def _warn_of_key_changes(self, old: Configuration, effective: Configuration) -> bool:
         """Log the changes of idempotency keys, and return whether there are any."""
@@ -183,8 +216,6 @@ class ConfigReloader:
                 "configuration reloaded: {key} changed, but takes effect only after a restart",
                 key=key,
             )
-        if read.file_hash == old.file_hash and (overridden := self.overridden_consumers()):
-            self._log.warn("configuration reloaded: {words}", words=overridden)
         nothing = "nothing else changed" if needs_restart else "no change"
         self._log.info(
             "configuration reloaded: {words}",

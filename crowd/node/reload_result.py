@@ -20,6 +20,8 @@ RAISING_FORMAT: Final = b", raising the log format"
 CHANGING_KEYS: Final = b", changing idempotency keys"
 NEEDING_RESTART: Final = b", needing a restart"
 NOT_IN_FORCE: Final = b", not in force"
+NOT_COMMITTED: Final = b", not committed"
+WITHOUT_CONSUMER: Final = b", without a consumer"
 REMOVING_AUTH: Final = b", removing authentication"
 """Warnings, which may follow `RELOADED`."""
 

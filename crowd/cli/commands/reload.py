@@ -19,10 +19,12 @@ from crowd.node.reload_result import (
     CHANGING_KEYS,
     NEEDING_RESTART,
     NEEDS_EVERY_MEMBER,
+    NOT_COMMITTED,
     NOT_IN_FORCE,
     RAISING_FORMAT,
     RELOADED,
     REMOVING_AUTH,
+    WITHOUT_CONSUMER,
     result_address,
 )
 
@@ -131,8 +133,15 @@ def _reload(pid: int) -> None:
     print_line("reloaded")
     if NOT_IN_FORCE in result:
         print_error(
-            "WARNING: the file is unchanged, and the cluster keeps definitions that differ from it; "
-            "the node's log names them. To use the file's consumers, run `crowd consumer apply FILE`"
+            "WARNING: the cluster keeps definitions that differ from the file; the node's log "
+            "names them. To use the file's consumers, run `crowd consumer apply FILE`"
+        )
+    if NOT_COMMITTED in result:
+        print_error("WARNING: the cluster has not committed the file yet; run `crowd status`")
+    if WITHOUT_CONSUMER in result:
+        print_error(
+            "WARNING: a route has no consumer, so its messages are not delivered; the node's log "
+            "names it. Check that the file is complete"
         )
     if NEEDING_RESTART in result:
         print_error("WARNING: some changes apply only after a restart; the node's log names them")

@@ -10,6 +10,7 @@ from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE, UpgradeLogForm
 from crowd.model.definition import CONSUMERS_MAX
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.model.warning import WarningKind
+from crowd.node.config_warnings import other_member_warnings
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_revisions import (
     BOTH,
@@ -78,6 +79,20 @@ def test_new_disk_with_a_narrower_filter_serves(log_format):
     name = cluster.followers[0]
     assert refused(replace_disk(cluster, name, NARROW).sync(), name) == []
     assert cluster.ledger.format == log_format
+
+
+def test_every_member_reports_the_refusals_of_another():
+    cluster = start(NARROW)
+    name, other = cluster.followers
+    own = parse(NARROW, other)
+    assert list(other_member_warnings(cluster.ledger, own)) == []
+    refusal, table = other_member_warnings(replace_disk(cluster, name, WIDE).sync().ledger, own)
+    assert (refusal.kind, table.kind) == (
+        WarningKind.ROUTE_REFUSED,
+        WarningKind.CONSUMER_OVERRIDDEN,
+    )
+    assert f"node {name} responds 503 on /a," in refusal.why
+    assert "definition of shop" in table.why
 
 
 def test_rollback_to_a_wider_filter_is_refused_until_it_has_a_majority():

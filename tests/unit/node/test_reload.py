@@ -7,6 +7,7 @@ import signal
 
 import pytest
 from twisted.internet.defer import Deferred
+from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
 
 from crowd import service
@@ -14,6 +15,7 @@ from crowd.cli.cluster_files.configs import NewClusterSettings
 from crowd.cli.cluster_files.new_cluster import write_cluster_files
 from crowd.config.loader import load_file, load_with_defaults_and_warnings
 from crowd.model.errors import ConfigurationError
+from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.reload import ConfigReloader
 
 FILE = """
@@ -101,18 +103,17 @@ def test_changing_from_of_an_existing_consumer_logs_that_it_is_ignored(node, fil
     assert node.reload_and_log() == [("info", "configuration reloaded: consumer first changed")]
 
 
-def test_unchanged_file_warns_about_operator_overrides(file):
-    node = Node(file)
-    node.reload = ConfigReloader(
-        node.reactor,
-        file,
-        load_with_defaults_and_warnings(file),
-        node.use,
-        overridden_consumers=lambda: "first was removed since",
-    )
-    assert node.reload_and_log()[0] == ("warn", "configuration reloaded: first was removed since")
-    file.write_text(FILE + MORE)
-    assert node.reload_and_log() == [("info", "configuration reloaded: consumer second added")]
+@pytest.mark.parametrize("text", [FILE, FILE + MORE], ids=["unchanged", "edited"])
+def test_tables_that_are_not_in_force_are_logged_after_the_commit(node, file, text):
+    warning = ConfigWarning(WarningKind.CONSUMER_REMOVED, "", "first was removed", "delete it")
+    node.reload.reactor = clock = Clock()
+    node.reload.is_committed = lambda: clock.seconds() >= 1
+    node.reload.cluster_warnings = lambda: [warning] * node.reload.is_committed()
+    file.write_text(text)
+    with capturedLogs() as events:
+        done = node.reload.reload()
+        clock.pump([0.05] * 21)
+    assert (done.called, events[-1]["words"]) == (True, warning.one_line_text)
 
 
 def test_new_route_is_logged_once(node, file):

@@ -6,9 +6,11 @@ import os
 import signal
 
 import pytest
+from twisted.internet.task import Clock
 
 from crowd.cli import main
 from crowd.model.errors import UpgradeRequiredError
+from crowd.model.warning import ConfigWarning, WarningKind
 from tests.unit.node.test_reload import FILE, MORE, Node
 
 
@@ -21,11 +23,28 @@ def node(tmp_path):
     signal.signal(signal.SIGHUP, previous)
 
 
-@pytest.mark.parametrize("difference", ["", "first differs"])
-def test_unchanged_file_that_is_not_in_force_is_reported(node, capsys, difference):
-    node.reload.overridden_consumers = lambda: difference
+@pytest.mark.parametrize(
+    ("kind", "expected"),
+    [
+        (WarningKind.CONSUMER_OVERRIDDEN, "crowd consumer apply"),
+        (WarningKind.ROUTE_REFUSED, "crowd consumer apply"),
+        (WarningKind.ROUTE_WITHOUT_CONSUMER, "no consumer"),
+        (WarningKind.SUBSCRIPTION_KEPT, ""),  # a normal step of a rollout
+    ],
+)
+def test_file_that_the_cluster_falls_short_of_is_reported(node, capsys, kind, expected):
+    node.reload.cluster_warnings = lambda: [ConfigWarning(kind, "", "", "")]
     assert main(["reload", str(os.getpid())]) == 0
-    assert ("crowd consumer apply" in capsys.readouterr().err) == bool(difference)
+    printed = capsys.readouterr().err
+    assert (expected in printed, bool(printed)) == (True, bool(expected))
+
+
+def test_reload_without_a_quorum_ends_with_a_warning(node, capsys):
+    node.reload.reactor = clock = Clock()
+    node.reload.is_committed = lambda: False
+    signal.signal(signal.SIGHUP, lambda *_: (node.reload.reload(), clock.pump([0.05] * 70)))
+    assert main(["reload", str(os.getpid())]) == 0
+    assert "not committed" in capsys.readouterr().err
 
 
 def test_file_that_needs_an_absent_member_is_reported(node, capsys):

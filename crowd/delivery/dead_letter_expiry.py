@@ -3,6 +3,10 @@
 It also evicts unconfirmed messages beyond their limits, which leave half of the space to real dead
 letters, and as many more as new copies need: otherwise a healthy consumer would stop. Eviction
 begins with the most common location, which is normally the page of success.
+
+A message is *oversized* if it needs more than half of the queue. Space that was freed for it here
+would go to smaller copies first, so `ProgressReporter` evicts for it as it stores it. An oversized
+copy does not count toward the copies' half, or it would be evicted at once, after all the others.
 """
 
 from __future__ import annotations
@@ -79,18 +83,21 @@ class DeadLetterExpiry:
         """Return the number and the size of the old copies that waiting copies must replace.
 
         That is at most half of them, unless one copy needs more, so that a rare location survives
-        a burst. A copy that is too large even alone replaces nothing.
+        a burst. A copy that is too large even alone replaces nothing, and an oversized one no bytes.
         """
         letters = self._ledger.dead_letters
         index, free_bytes = letters.redirects(consumer), max_bytes - letters.stored_bytes(consumer)
-        usable_bytes = min(free_bytes + index.unconfirmed_bytes, max_bytes // 2)
+        usable_bytes = free_bytes + index.unconfirmed_bytes
         needs = [n for n in self._waiting_copies(consumer) if n.message_bytes <= usable_bytes]
         if not needs:
             return 0, 0
         count = 0
         if not letters.has_capacity(len(needs), sum(need.detail_bytes for need in needs)):
             count = min(len(needs), index.unconfirmed_count // 2)
-        sizes = [need.message_bytes for need in needs]
+        usable_bytes = min(usable_bytes, max_bytes // 2)
+        sizes = [need.message_bytes for need in needs if need.message_bytes <= usable_bytes]
+        if not sizes:
+            return count, 0
         return count, max(sizes[0], min(sum(sizes), usable_bytes // 2)) - free_bytes
 
     def _evict_unconfirmed(self, consumer: ConsumerId, count_max: int) -> None:
@@ -98,15 +105,22 @@ class DeadLetterExpiry:
         index = letters.redirects(consumer)
         excess_count = index.unconfirmed_count - count_max
         excess_bytes = 0  # a removed consumer gets no more, so only the count is limited
+        exempt_number = 0
         if known is not None:
             max_bytes = known.settings.dead_letter.max_bytes
             missing_count, missing_bytes = self._missing_space(consumer, max_bytes)
             excess_count = max(excess_count, missing_count)
-            excess_bytes = max(index.unconfirmed_bytes - max_bytes // 2, missing_bytes)
+            excess_bytes = index.unconfirmed_bytes - max_bytes // 2
+            if (oversized := letters.oversized_copy(consumer, max_bytes)) is not None:
+                excess_bytes -= oversized.size
+                exempt_number = oversized.number if missing_bytes <= 0 else 0
+            excess_bytes = max(excess_bytes, missing_bytes)
         if excess_count <= 0 and excess_bytes <= 0:
             return
         numbers: list[int] = []
         for number in letters.unconfirmed_to_evict(consumer, DEAD_LETTER_BATCH_MAX):
+            if number == exempt_number:
+                continue
             numbers.append(number)
             excess_bytes -= letters[number].size
             if len(numbers) >= excess_count and excess_bytes <= 0:

@@ -157,7 +157,7 @@ class ConsumerHealth:
         if problem_name == "no_room":
             return (
                 f"{len(scheduler.overflow.positions):,} failed messages remain pending because "
-                f"{scheduler.overflow.reason}. Replay or purge dead letters, or raise `dead_letter.max_bytes` if the consumer has reached that limit"
+                f"{scheduler.overflow.reason}. {scheduler.overflow.advice}"
             )
         return (
             f"delivery of new messages has stopped because {scheduler.queue.queue_full_reason}. Fix the cause of the oldest "

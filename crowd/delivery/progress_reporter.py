@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, Literal
 
 from msgspec.structs import replace
+from twisted.logger import Logger
 
 from crowd.delivery.scheduling.outcome import (
     ConsumerResponse,
@@ -33,6 +34,7 @@ from crowd.model.command import (
     CreateDeadLetters,
     DeadLetterPayload,
     MarkMessagesDelivered,
+    PurgeDeadLetters,
     RecordConsumerRejections,
     RemoveDeliveredDeadLetters,
     StoredRetryState,
@@ -94,6 +96,8 @@ class _DeadLetterProposal:
 
 
 class ProgressReporter:
+    _log = Logger()
+
     def __init__(
         self,
         consumer: ConsumerId,
@@ -121,6 +125,7 @@ class ProgressReporter:
         self._saved_revision = scheduler.revision
         self._save_s = -math.inf
         self._proposals: list[_DeadLetterProposal] = []
+        self._has_logged_eviction = False
         self.dead_bytes_max = 0
 
     def schedule_proposal(self, now_s: float) -> None:
@@ -341,7 +346,7 @@ class ProgressReporter:
         detail_bytes = sum(each.detail_bytes for each in in_flight)
         count = sum(each.count for each in in_flight)
         payloads: list[DeadLetterPayload] = []
-        entry_bytes, full_reason = 0, ""
+        entry_bytes, full_reason, advice = 0, "", "Replay or purge dead letters"
         for dead in map(self._attach_last_failure, self._uncommitted.dead[:DEAD_LETTER_BATCH_MAX]):
             is_letter = is_pseudo_position(dead.position)
             if payloads and is_letter:
@@ -361,8 +366,18 @@ class ProgressReporter:
             if is_letter:
                 return [payload]  # its payload is already stored
             total_bytes += len(stored)
+            if len(stored) > self.dead_bytes_max:
+                full_reason = (
+                    f"the message at position {dead.position} needs {len(stored):,} bytes, "
+                    "which is more than the consumer's whole dead-letter queue"
+                )
+                advice = "Raise `dead_letter.max_bytes`"
+                break
             if total_bytes > self.dead_bytes_max:
+                if not payloads and self._evict_copies(payload, total_bytes - self.dead_bytes_max):
+                    return [payload]
                 full_reason = "the consumer's dead-letter queue is full"
+                advice += ", or raise `dead_letter.max_bytes`"
                 break
             payloads.append(payload)
         if payloads or not full_reason:
@@ -372,8 +387,40 @@ class ProgressReporter:
             len(dead.error_text.encode()),
             dead.to_pending_message(now_s).due_s,
         )
-        overflow.on_no_space(dead.position, need, full_reason)
+        overflow.on_no_space(dead.position, need, full_reason, advice)
         return None
+
+    def _evict_copies(self, payload: DeadLetterPayload, missing_bytes: int) -> bool:
+        """Propose deleting unconfirmed copies to make space for `payload`; return whether it fits.
+
+        Only for an oversized message (see `dead_letter_expiry`), or a dead letter whose half of the
+        queue an oversized copy uses. Proposals apply in order, so the limit is never exceeded.
+        """
+        letters, consumer = self._ledger.dead_letters, self._consumer
+        oversized = letters.oversized_copy(consumer, self.dead_bytes_max)
+        may_evict = len(payload.message) > self.dead_bytes_max // 2 or (
+            oversized is not None and payload.reason != UNCONFIRMED_REASON
+        )
+        is_enough = missing_bytes <= letters.redirects(consumer).unconfirmed_bytes
+        if not (may_evict and is_enough) or payload.state == "parked":
+            return False
+        candidates = letters.unconfirmed_to_evict(consumer, DEAD_LETTER_BATCH_MAX - 1)
+        numbers: list[int] = []
+        for number in dict.fromkeys([oversized.number, *candidates] if oversized else candidates):
+            numbers.append(number)
+            missing_bytes -= letters[number].size
+            if missing_bytes <= 0:
+                break
+        if not self._leadership.try_propose(PurgeDeadLetters("operator", tuple(sorted(numbers)))):
+            return False
+        if not self._has_logged_eviction:
+            self._has_logged_eviction = True
+            self._log.warn(
+                "consumer {consumer} has messages larger than half of `dead_letter.max_bytes`, so "
+                "unconfirmed copies are deleted to make space from now on; raise that limit",
+                consumer=self._ledger.consumers[consumer].settings.name,
+            )
+        return missing_bytes <= 0  # if one command was not enough, the next attempt continues
 
     def _attach_last_failure(self, dead: MessageToDeadLetter) -> MessageToDeadLetter:
         """Add the last attempt's error to a failing message that is copied out of the Raft log.

@@ -93,9 +93,7 @@ def _message_specific_wait_reason(
     scheduler, name = pipeline.scheduler, pipeline.settings.name
     if scheduler.overflow.is_full and message.position in scheduler.overflow.positions:
         why = f"delivery to {name} failed, and {scheduler.overflow.reason}"
-        return WaitReason(
-            "no_room", why, "Replay or purge dead letters, or raise `dead_letter.max_bytes`"
-        )
+        return WaitReason("no_room", why, scheduler.overflow.advice)
     if message.queue_position in scheduler.queue.replay_blocked:
         why = f"a replay to {name} must first deliver earlier messages with the same ordering key"
         return WaitReason("key", why, "Wait for the replay, or cancel it: see `crowd replay list`")

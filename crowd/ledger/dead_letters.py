@@ -96,7 +96,10 @@ class DeadLetterCounters(msgspec.Struct):
 class _ConsumerDeadLetters:
     """In-memory indexes and counters for one consumer's dead letters."""
 
-    __slots__ = ("counters", "number_by_position", "numbers_by_state", "redirects", "size_bytes")
+    __slots__ = (
+        "counters", "largest_copy", "number_by_position", "numbers_by_state", "redirects",
+        "size_bytes",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.number_by_position: dict[Position, int] = {}
@@ -105,6 +108,8 @@ class _ConsumerDeadLetters:
         self.size_bytes = 0
         self.counters = DeadLetterCounters()
         self.redirects = RedirectIndex()
+        self.largest_copy: DeadLetterRecord | None = None
+        """The largest unconfirmed message since the previous largest left. Not replicated."""
 
     def state_and_delivery_target(self, number: DeadLetterNumber) -> tuple[State, ConsumerId]:
         for key, numbers in self.numbers_by_state.items():
@@ -125,6 +130,8 @@ class _ConsumerDeadLetters:
         self._discard(entry.number, (entry.state, entry.target))
         if self.redirects.is_used:
             self.redirects.discard(entry)
+        if self.largest_copy is not None and self.largest_copy.number == entry.number:
+            self.largest_copy = None
 
     def _discard(self, number: DeadLetterNumber, key: tuple[State, ConsumerId]) -> None:
         numbers = self.numbers_by_state[key]
@@ -138,6 +145,8 @@ class _ConsumerDeadLetters:
         if record.is_unconfirmed:
             self._discard(record.number, _DEAD)
             self.add_to_state_index(record.number, *_UNCONFIRMED)
+            if self.largest_copy is None or record.size > self.largest_copy.size:
+                self.largest_copy = record
 
     def restore_redirect(self, record: DeadLetterRecord) -> None:
         if record.number in self.numbers_by_state.get(_DEAD, ()):
@@ -402,6 +411,11 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         """Return the current and removed consumers that have unconfirmed messages."""
         tables = self._by_consumer.items()
         return [consumer for consumer, table in tables if table.redirects.unconfirmed_count]
+
+    def oversized_copy(self, consumer: ConsumerId, max_bytes: int) -> DeadLetterRecord | None:
+        """Return the unconfirmed message that takes over half of a queue of `max_bytes`, if any."""
+        largest = self._by_consumer.get(consumer, _NO_DEAD_LETTERS).largest_copy
+        return largest if largest is not None and largest.size > max_bytes // 2 else None
 
     def unconfirmed_to_evict(self, consumer: ConsumerId, limit: int) -> list[DeadLetterNumber]:
         """Return up to `limit` unconfirmed messages, in the order in which to delete them."""

@@ -741,6 +741,11 @@ DELIVERY = (
         "::test_new_copies_replace_old_ones_if_dead_letters_use_most_of_the_space",
     ),
     Mutation(
+        "an oversized copy replaces no old ones", "a large copy does not stop an ordered consumer",
+        "crowd/delivery/progress_reporter.py", "if not (may_evict and is_enough) or", "if True or",
+        test="tests/unit/delivery/test_redirects.py::test_large_copies_replace_each_other",
+    ),
+    Mutation(
         "drop a write on a guess", "a guess about a redirect withholds no write from other consumers",
         "crowd/waiting/policy.py",
         " or self._is_rejection_in_doubt(position, result):", ":",

@@ -184,6 +184,8 @@ class MessagesAwaitingDeadLetterSpace:
         """Failed messages that must not be sent again. The others are retried meanwhile."""
         self.reason = ""
         """A description of the limit that was reached."""
+        self.advice = ""
+        """What the operator can do about that limit."""
         self.needs: dict[Position, SpaceNeeded] = {}
         """The messages among `positions` for which no space has appeared yet, oldest first."""
         self._has_space = False
@@ -193,8 +195,8 @@ class MessagesAwaitingDeadLetterSpace:
         """Whether messages are waiting, and none of them fitted when last checked."""
         return bool(self.positions) and not self._has_space
 
-    def on_no_space(self, position: Position, need: SpaceNeeded, reason: str) -> None:
-        self.reason, self._has_space = reason, False
+    def on_no_space(self, position: Position, need: SpaceNeeded, reason: str, advice: str) -> None:
+        self.reason, self.advice, self._has_space = reason, advice, False
         if not is_pseudo_position(position):
             self.needs[position] = need
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from crowd.delivery.scheduling.redirect import Redirect, RedirectMeaning
 from crowd.model.command import ReplayDeadLetters
@@ -182,10 +183,105 @@ def test_new_copies_replace_old_ones_if_dead_letters_use_most_of_the_space():
 
 def test_copy_that_is_too_large_stays_pending_and_replaces_nothing():
     front = Front(by_body, dead=DeadLetterRetention(bytes_max=4_000))
-    for body in [*[b"thanks " + b"x" * 300] * 5, b"large " + b"x" * 3_000]:
+    for body in [*[b"thanks " + b"x" * 300] * 5, b"large " + b"x" * 4_000]:
         front.store(body)
     front.pass_s(10, step=0.1)
     assert (front.ledger.final_outcome(API, 6), locations(front)) == (None, {"/thanks": 5})
+
+
+def small_queue(rejection=None, **definition):
+    """Return a consumer with 10,000 bytes for dead letters, half of which copies have filled."""
+    front = Front(
+        lambda body: rejection if body.startswith(b"bad") else by_body(body),
+        dead=DeadLetterRetention(bytes_max=10_000),
+        **definition,
+    )
+    for body in [b"oops", b"oops", *[b"thanks " + b"x" * 300] * 20]:
+        front.store(body)
+        front.pass_s(1, step=0.1)
+    return front
+
+
+def troubles(front):
+    return front.node.dispatcher.progress_of_consumers()[0].troubles
+
+
+def test_large_copy_replaces_only_the_copies_that_it_must_and_blocks_no_ordered_consumer():
+    front = small_queue(order="all")
+    bodies = [b"large " + b"x" * 6_000, b"thanks"]
+    for body in bodies:
+        front.store(body)
+    front.pass_s(10, step=0.1)
+    assert (front.received[22:], front.ledger.consumers[API].backlog) == (bodies, 0)
+    assert (locations(front)["/large"], locations(front)["/oops"], troubles(front)) == (1, 2, {})
+    assert 9_500 < front.ledger.dead_letters.stored_bytes(API) <= 10_000
+
+
+def test_large_copy_that_fits_is_kept_and_evicts_nothing_also_after_a_failover():
+    front = Front(by_body, dead=DeadLetterRetention(bytes_max=10_000))
+    for body in (b"oops", b"large " + b"x" * 6_000, b"thanks"):
+        front.store(body)
+    front.pass_s(5, step=0.1)
+    front.fail_over()
+    front.pass_s(5, step=0.1)
+    assert locations(front) == {"/oops": 1, "/large": 1, "/thanks": 1}
+
+
+def test_large_copies_replace_each_other():
+    front = small_queue(order="all")
+    for _ in range(5):
+        front.store(b"large " + b"x" * 6_000)
+    front.pass_s(10, step=0.1)
+    assert (len(front.received), front.ledger.consumers[API].backlog) == (27, 0)
+    assert (locations(front)["/large"], locations(front).get("/oops")) == (1, 2)
+
+
+@pytest.mark.parametrize("rejection", [redirect("UNLISTED"), response(422)])
+def test_large_dead_letter_replaces_copies_while_new_ones_keep_arriving(rejection):
+    front = small_queue(rejection, answers=ResponseStatusRules(dead=("422",)))
+    front.store(b"bad" * 2_000)
+    for _ in range(50):
+        front.store(b"thanks " + b"x" * 300)
+        front.pass_s(0.05)
+        assert front.ledger.dead_letters.stored_bytes(API) <= 10_000
+    assert front.ledger.final_outcome(API, 23) == "dead"
+
+
+def test_large_copy_takes_no_space_from_dead_letters():
+    front = small_queue(redirect("UNLISTED"), order="all")
+    for body in (b"large " + b"x" * 6_000, *[b"bad" * 500] * 3):
+        front.store(body)
+    front.pass_s(10, step=0.1)
+    assert (letter_states(front).count("dead"), front.ledger.consumers[API].backlog) == (3, 0)
+
+
+def test_large_copy_replaces_nothing_if_dead_letters_leave_too_little_space():
+    front = small_queue(redirect("UNLISTED"))
+    front.store(b"bad" * 1_400)
+    front.pass_s(2, step=0.1)
+    before = locations(front)
+    front.store(b"large " + b"x" * 6_000)
+    front.pass_s(10, step=0.1)
+    assert (locations(front), front.ledger.consumers[API].backlog) == (before, 1)
+    assert "Replay or purge" in troubles(front)["no_room"]
+
+
+@pytest.mark.parametrize(("start", "outcome"), [(b"large ", "delivered"), (b"bad ", "dead")])
+def test_message_larger_than_the_whole_queue_is_reported_until_the_limit_is_raised(start, outcome):
+    front = small_queue(redirect("UNLISTED"), order="all")
+    bodies = [start + b"x" * 10_000, b"thanks"]
+    for body in bodies:
+        front.store(body)
+    front.pass_s(10, step=0.1)
+    text = troubles(front)["no_room"]
+    assert "position 23 needs 10," in text
+    assert "Raise `dead_letter.max_bytes`" in text
+    assert "purge" not in text
+    definition = front.ledger.consumers[API].definition
+    front.cluster.define(replace(definition, dead=DeadLetterRetention(bytes_max=50_000)))
+    front.pass_s(3, step=0.1)
+    assert (front.received[22:], troubles(front)) == (bodies, {})
+    assert front.ledger.final_outcome(API, 23) == outcome
 
 
 @pytest.mark.parametrize("meaning", ["PROBABLE_SUCCESS", "UNLISTED", "LOGIN_AFTER_FORM"])

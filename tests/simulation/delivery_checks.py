@@ -16,8 +16,6 @@ STARVES_S = 4.0
 """Longer than any simulated wait: a breaker, a Retry-After, or a new leader's ordering delay."""
 FULL_LATE_S = 1.5
 """Allowed delay until admission sees a full backlog; the limits are polled every half second."""
-PARTIAL_BYTES = 4_096
-"""Tolerance of the ledger's backlog size, which is inexact for partly settled entries."""
 
 
 def is_success(request, metadata, response):
@@ -109,6 +107,11 @@ class ModelAgrees(Check):
             return
         for number, known in ledger.consumers.items():
             consumer = model.consumers[number]
+            if known.backlog_bytes != consumer.backlog_bytes:
+                self.fail(
+                    f"{consumer.name} has {known.backlog_bytes} bytes pending; the reference model "
+                    f"has {consumer.backlog_bytes}"
+                )
             ended = len(consumer.results)
             found = known.total_count, known.settled_count, known.skipped, known.paused
             if found != (consumer.own, ended, consumer.skipped, consumer.paused):
@@ -534,7 +537,7 @@ class BacklogsAreBounded(Check):
         definition = consumer.definition
         limit = definition.backlog_bytes
         if definition.when_full == "skip":
-            if is_skipped != (before_bytes >= limit) and abs(before_bytes - limit) > PARTIAL_BYTES:
+            if is_skipped != (before_bytes >= limit):
                 description = "skips" if is_skipped else "does not skip"
                 self.fail(
                     f"{consumer.name} {description} with {before_bytes} bytes pending; the limit is {limit}"
@@ -544,7 +547,7 @@ class BacklogsAreBounded(Check):
             self.fail(f"{consumer.name} skips messages, but when_full is refuse")
         before_s, self._took_s[consumer.id] = self._took_s.get(consumer.id, now_s), now_s
         # After a leaderless period, proposals admitted before the backlog filled still commit.
-        if before_bytes < limit + PARTIAL_BYTES or now_s - before_s > FULL_LATE_S:
+        if before_bytes < limit or now_s - before_s > FULL_LATE_S:
             self._full_since_s.pop(consumer.id, None)
             return
         since_s = self._full_since_s.setdefault(consumer.id, now_s)

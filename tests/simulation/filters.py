@@ -23,6 +23,9 @@ CHARSETS = (None, "cp1252", "cp1251")
 WORK_MAX = 1_500
 """The work budget in this profile, which only `expensive_body` and the search of a batch exceed."""
 
+WORK_PER_STORED_BYTE = 24
+"""Two filters on a long text take slightly more than crowd's 16, which `WORK_MAX` cannot cover."""
+
 _EXTRA_MEMBERS = b"".join(b',"%d":0' % number for number in range(8))
 
 

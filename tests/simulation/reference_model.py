@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from itertools import groupby, pairwise
 
 from crowd.config.replays import inherit_consumer_settings
 from crowd.model.command import (
@@ -46,6 +47,14 @@ def replay_of(definition):
     """Return a replay's consumer name and last position, or ("", 0) if it is not a replay."""
     consumer = {name: json.loads(text) for name, text in definition.options}
     return consumer.get("replay.of", ""), consumer.get("replay.through", 0)
+
+
+def _averaged_sizes(routes, sizes):
+    """Yield what each message of an entry counts: an equal share of its run on the same route."""
+    for _, run in groupby(zip(routes, sizes, strict=True), key=lambda each: each[0]):
+        run_sizes = [size for _, size in run]
+        total, count = sum(run_sizes), len(run_sizes)
+        yield from (b - a for a, b in pairwise(total * n // count for n in range(count + 1)))
 
 
 class ConsumerModel:
@@ -116,7 +125,7 @@ class ReferenceModel:
         """The current letters, by number."""
         self.last_letter = 0
         self.messages = []
-        """(route path, size in bytes) of each message, starting at position 1."""
+        """(route path, bytes that it counts in a backlog) of each message, from position 1."""
         self.bodies = []
         """The body of each message, starting at position 1."""
         self._paths = {}
@@ -253,7 +262,8 @@ class ReferenceModel:
         if ledger.last_position == self.last_position:
             return  # it was refused
         paths = {number: path for path, number in self._paths.items()}
-        sizes = map(len, value.messages)  # without the fields that a large bulk request shares
+        # The sizes are without the fields that a large bulk request shares.
+        sizes = _averaged_sizes(value.routes, map(len, value.messages))
         for route, size, message in zip(value.routes, sizes, value.stored_messages, strict=True):
             self.messages.append((paths[route], size))
             self.bodies.append(b"" if is_tombstone(message) else decode_message(message).body)

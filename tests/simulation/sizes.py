@@ -53,7 +53,7 @@ _OWN = tuple(
         (reconcile, ("STORED_PER_STEP",)),
         (proposer, ("BATCH_MESSAGES_MAX", "ASSUMED_BYTES_PER_S")),
         (bulk_request, ("BATCH_MESSAGES_MAX",)),
-        (work_budget, ("WORK_MAX",)),
+        (work_budget, ("WORK_MAX", "WORK_PER_STORED_BYTE")),
         (sectors, ("BLOCK_BYTES",)),
         (definitions, ("FORMAT_1_LIMITS",)),
         (erasure, ("REPAIR_TIMEOUT_S", "CHUNK_BYTES")),
@@ -89,6 +89,7 @@ def use(plan):
         relocate_eagerly()
     if plan.profile == "filters":
         work_budget.WORK_MAX = filters.WORK_MAX
+        work_budget.WORK_PER_STORED_BYTE = filters.WORK_PER_STORED_BYTE
     if plan.profile == "bulk":
         bulk_request.BATCH_MESSAGES_MAX = LARGE_BULK_MESSAGES
     if plan.mixed:

@@ -123,7 +123,8 @@ def follow(machines, heading):
 
 def upgrade_block(text):
     """Return the one block of commands on the Upgrading page that contains `text`."""
-    sections = blocks(GUIDES / "upgrading.md").values()
+    pages = GUIDES / "upgrading.md", GUIDES.parent / "reference/versions.md"
+    sections = [section for page in pages for section in blocks(page).values()]
     (found,) = (block for section in sections for block in section if text in block)
     return found
 

@@ -107,9 +107,10 @@ class Checks:
             return
         value = decode_logged_command(split_timestamp_and_command(command, 1)[1])
         ledger = process.engine.ledger
+        offsets = None
         if isinstance(value, AcceptMessages):
-            value = self._stored(index, value, ledger)
-        self.truth.model.apply(index, value, ledger, self.world.now)
+            value, offsets = self._stored(index, value, ledger)
+        self.truth.model.apply(index, value, ledger, self.world.now, offsets)
         self.command_applied(value, ledger)
         self.entry_applied(ledger)
         if type(value).__name__ == "AllowCompaction":
@@ -118,10 +119,10 @@ class Checks:
             self.promoted(process, value)
 
     def _stored(self, index, value, ledger):
-        """Record a batch's positions; return the batch without its unstored messages."""
+        """Record a batch's positions; return the batch of its stored messages, and their offsets."""
         if ledger.refused != self._refused:
             self._refused = ledger.refused
-            return value
+            return value, ()
         batch = key_checks.Batch(value, ledger, self.truth, self.cluster.producers.attempts)
         self.batch(batch)
         for offset, position in batch.stored.items():
@@ -133,7 +134,7 @@ class Checks:
             value,
             routes=tuple(value.routes[offset] for offset in batch.stored),
             messages=tuple(value.messages[offset] for offset in batch.stored),
-        )
+        ), list(batch.stored)
 
     def poll(self):
         """Run the periodic checks on every running process."""

@@ -13,11 +13,11 @@ from __future__ import annotations
 import hashlib
 import json
 from itertools import groupby, pairwise
+from operator import itemgetter
 
 from crowd.config.replays import inherit_consumer_settings
 from crowd.model.command import (
     NO_FILE_HASH,
-    AcceptBulkRequest,
     AcceptMessages,
     ApplyConfig,
     CreateDeadLetters,
@@ -49,10 +49,14 @@ def replay_of(definition):
     return consumer.get("replay.of", ""), consumer.get("replay.through", 0)
 
 
-def _averaged_sizes(routes, sizes):
-    """Yield what each message of an entry counts: an equal share of its run on the same route."""
-    for _, run in groupby(zip(routes, sizes, strict=True), key=lambda each: each[0]):
-        run_sizes = [size for _, size in run]
+def _averaged_sizes(routes, offsets, sizes):
+    """Yield what each message of an entry counts: an equal share of its run.
+
+    A run ends where the route changes, or where `offsets` omits a duplicate.
+    """
+    duplicates_before = (offset - number for number, offset in enumerate(offsets))
+    for _, run in groupby(zip(routes, duplicates_before, sizes, strict=True), key=itemgetter(0, 1)):
+        run_sizes = [size for *_, size in run]
         total, count = sum(run_sizes), len(run_sizes)
         yield from (b - a for a, b in pairwise(total * n // count for n in range(count + 1)))
 
@@ -153,10 +157,15 @@ class ReferenceModel:
         """Return the letter of a consumer's message, or None."""
         return self.letters.get(self._at.get((consumer, position)))
 
-    def apply(self, index, value, ledger, now_s):
-        """Apply an entry to the model; `ledger` has just applied the same entry."""
+    def apply(self, index, value, ledger, now_s, offsets=None):
+        """Apply an entry to the model; `ledger` has just applied the same entry.
+
+        A batch comes without its duplicates, and `offsets` gives its messages' places in the entry.
+        """
         if ledger.tag is None:
             return
+        if isinstance(value, AcceptMessages):
+            self._accept(value, offsets, ledger, now_s)
         for name in list(self._files):
             if name not in ledger.members:
                 del self._files[name]
@@ -257,13 +266,13 @@ class ReferenceModel:
 
     # --- Messages ---------------------------------------------------------------------------------
 
-    def _accept(self, index, value, ledger, now_s):
+    def _accept(self, value, offsets, ledger, now_s):
         first = self.last_position + 1
         if ledger.last_position == self.last_position:
             return  # it was refused
         paths = {number: path for path, number in self._paths.items()}
         # The sizes are without the fields that a large bulk request shares.
-        sizes = _averaged_sizes(value.routes, map(len, value.messages))
+        sizes = _averaged_sizes(value.routes, offsets, map(len, value.messages))
         for route, size, message in zip(value.routes, sizes, value.stored_messages, strict=True):
             self.messages.append((paths[route], size))
             self.bodies.append(b"" if is_tombstone(message) else decode_message(message).body)
@@ -422,8 +431,6 @@ _HANDLERS = {
     ProposeRevision: ReferenceModel._follow_revisions,
     RemoveMember: ReferenceModel._follow_revisions,
     RemoveConsumer: ReferenceModel._remove_consumer,
-    AcceptBulkRequest: ReferenceModel._accept,
-    AcceptMessages: ReferenceModel._accept,
     MarkMessagesDelivered: ReferenceModel._settle,
     MarkMessagesFilteredOut: ReferenceModel._settle_filtered,
     SkipMessages: ReferenceModel._skip,

@@ -4,13 +4,20 @@
 the entries. The state of a pass is replicated, so a new leader continues where the last one
 stopped.
 
+The ledger counts only the bodies of an `AcceptBulkRequest`, but each copy repeats its headers and
+may be thousands of times larger. So the leader first measures the copies in a dry run.
+
+Invariant: no message is copied until all copies up to the checkpoint are known to fit on the disk
+and to be worth writing.
+
 Invariant: at most one entry with copies is in flight, and building one reads a limited number of
 bytes, so producers and heartbeats are delayed by at most a few milliseconds.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import msgspec
 from twisted.logger import Logger
@@ -18,6 +25,7 @@ from twisted.logger import Logger
 from crowd.ledger.backlog import BacklogSize
 from crowd.ledger.relocations import RELOCATED_MAX
 from crowd.model.command import (
+    LARGE_BULK_SINCE,
     RELOCATE_BATCH_MAX,
     RELOCATE_SINCE,
     Index,
@@ -25,13 +33,13 @@ from crowd.model.command import (
     UpgradeLogFormat,
 )
 from crowd.model.errors import CorruptEntryError
-from crowd.model.message import Position, stored_size_bytes
+from crowd.model.message import ConsumerId, Position, stored_size_bytes
+from crowd.replica.components import RaftEngineInterface
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from crowd.ledger.consumers import Consumer
-    from crowd.replica.components import RaftEngineInterface
     from crowd.replica.message_reader import LogMessageReader
     from crowd.storage.checkpoints import Checkpoint
 
@@ -55,6 +63,9 @@ COPIED_BYTES_MAX: Final = 2 << 20
 QUERIES_PER_CONSUMER_MAX: Final = 4
 """Queries per consumer for one entry. Each scans up to 16,384 positions, in about a millisecond."""
 
+MEASUREMENT_TTL_S: Final = 60.0
+"""Seconds for which a measurement may block relocation. Its messages may be delivered meanwhile."""
+
 NAMES_LISTED_MAX: Final = 5
 """Consumers named in a log line or alert, those with the largest backlogs first."""
 
@@ -74,6 +85,30 @@ class _PendingScan(NamedTuple):
     last_scanned: Position
 
 
+@dataclass
+class _Measurement:
+    """The size of the copies of the messages up to `cursor` that `consumers` needed.
+
+    It began at log index `started_index`, and last led to a step at the monotonic time `used_s`.
+    """
+
+    started_index: Index
+    consumers: frozenset[ConsumerId]
+    used_s: float
+    cursor: Position
+    size_bytes: int = 0
+
+
+class _Housekeeper(Protocol):
+    is_due: bool
+
+
+class _Replica(RaftEngineInterface, Protocol):
+    @property
+    def housekeeper(self) -> _Housekeeper:
+        """The caller of `Relocator.next_command`."""
+
+
 class Relocator:
     """Leader task that relocates old pending messages to the end of the log.
 
@@ -82,12 +117,13 @@ class Relocator:
 
     _log = Logger()
 
-    def __init__(self, replica: RaftEngineInterface, reader: LogMessageReader) -> None:
+    def __init__(self, replica: _Replica, reader: LogMessageReader) -> None:
         self._replica = replica
         self._ledger = replica.ledger
         self._reader = reader
         self._in_flight_index = 0
         self._obstacle: RelocationObstacle | None = None
+        self._measurement: _Measurement | None = None
 
     @property
     def obstacle(self) -> RelocationObstacle | None:
@@ -97,15 +133,12 @@ class Relocator:
     def forget_in_flight(self) -> None:
         """Stop waiting for the last proposed message copies: a new leader may never commit them."""
         self._in_flight_index = 0
+        self._measurement = None
 
     def can_free_disk(self, last_position: Position) -> bool:
         """Return whether relocating the pending messages up to a position would free disk space."""
-        messages, size_bytes = self._backlog_behind(last_position)
-        return (
-            messages <= RELOCATED_MAX
-            and self._is_worth_relocating(size_bytes)
-            and self._fits_on_disk(size_bytes)
-        )
+        messages, counted_bytes = self._backlog_behind(last_position)
+        return messages <= RELOCATED_MAX and self._may_copy(counted_bytes)
 
     def next_command(
         self, compaction_target: Checkpoint | None
@@ -117,6 +150,7 @@ class Relocator:
         """
         if self._ledger.applied_index < self._in_flight_index:
             return None
+        self._expire_measurement(compaction_target)
         step = None if compaction_target is None else self._next_step(compaction_target)
         if not isinstance(step, RelocationObstacle):
             self._obstacle = None
@@ -135,29 +169,81 @@ class Relocator:
         ledger, through = self._ledger, Position(compaction_target.last_position)
         if ledger.relocations.allows_compaction_through(Index(compaction_target.index), through):
             return None
-        messages, size_bytes = self._backlog_behind(through)
-        if not self._is_worth_relocating(size_bytes):
+        messages, counted_bytes = self._backlog_behind(through)
+        if not self._is_worth_relocating(counted_bytes):
             return None
         if messages > RELOCATED_MAX:
             why = f"more than {RELOCATED_MAX:,} messages are pending, too many to copy to the end of the log"
+            return self._build_obstacle(through, why, _SHRINK_BACKLOG)
+        try:
+            return self._measure_then_copy(compaction_target, BacklogSize(messages, counted_bytes))
+        except CorruptEntryError as error:
+            self._replica.repairs.on_corrupt_entry(error)
+            return None
+
+    def _measure_then_copy(
+        self, compaction_target: Checkpoint, backlog: BacklogSize
+    ) -> RelocateMessages | UpgradeLogFormat | RelocationObstacle | None:
+        ledger, through = self._ledger, Position(compaction_target.last_position)
+        is_measured = self._measure_copies(through, backlog.size_bytes)
+        size_bytes = self._copies_size_bytes(backlog.size_bytes)
+        if not self._is_worth_relocating(size_bytes):
+            if not self._replica.backpressure.is_disk_nearly_full:
+                return None
+            # The backlog looks small, so nothing else would explain the size of the log.
+            why = "their copies would be too large, because each repeats the headers of its bulk request"
             return self._build_obstacle(through, why, _SHRINK_BACKLOG)
         if not self._fits_on_disk(size_bytes):
             why = "the leader's disk has no space to copy them to the end of the log"
             return self._build_obstacle(through, why, "Free up disk space, or enlarge the disks")
         if ledger.format < RELOCATE_SINCE:
             return self._upgrade_if_needed(through)
-        return self._continue_pass(compaction_target, messages)
+        if self._measurement is not None:
+            self._measurement.used_s = self._replica.clock.seconds()
+        if not is_measured:
+            self._replica.housekeeper.is_due = True
+            return self._obstacle  # keeps an alert from flapping while its cause is measured again
+        return self._continue_pass(compaction_target, backlog.messages)
+
+    def _measure_copies(self, last_position: Position, counted_bytes: int) -> bool:
+        """Measure one more entry of copies, and return whether all up to a position are measured.
+
+        The dry run pauses while the part measured so far already rules out a relocation.
+        """
+        ledger = self._ledger
+        if ledger.format < LARGE_BULK_SINCE:
+            return True  # the ledger counts every byte
+        measurement = self._measurement = self._measurement or _Measurement(
+            started_index=ledger.applied_index,
+            consumers=frozenset(ledger.consumers),
+            used_s=self._replica.clock.seconds(),
+            cursor=Position(0),
+        )
+        if measurement.cursor < last_position and self._may_copy(counted_bytes):
+            command = self._build_command(measurement.cursor, last_position)
+            measurement.cursor = command.through
+            measurement.size_bytes += stored_size_bytes(command.messages)
+        return measurement.cursor >= last_position
+
+    def _expire_measurement(self, compaction_target: Checkpoint | None) -> None:
+        """Discard a measurement that may include delivered messages or lack a new consumer's."""
+        measurement = self._measurement
+        if measurement is None:
+            return
+        is_unused = self._replica.clock.seconds() - measurement.used_s > MEASUREMENT_TTL_S
+        is_of_earlier_pass = (
+            compaction_target is not None and compaction_target.index > measurement.started_index
+        )
+        lagging = {each.id for each in self._consumers_behind(measurement.cursor)}
+        if is_unused or is_of_earlier_pass or not lagging <= measurement.consumers:
+            self._measurement = None
 
     def _continue_pass(
         self, compaction_target: Checkpoint, message_count: int
-    ) -> RelocateMessages | RelocationObstacle | None:
+    ) -> RelocateMessages | RelocationObstacle:
         ledger, through = self._ledger, Position(compaction_target.last_position)
         after = self._pass_cursor(compaction_target)
-        try:
-            command = self._build_command(after, through)
-        except CorruptEntryError as error:
-            self._replica.repairs.on_corrupt_entry(error)
-            return None
+        command = self._build_command(after, through)
         if not ledger.relocations.can_record(
             command.after, command.through, len(command.positions)
         ):
@@ -186,6 +272,14 @@ class Relocator:
     def _backlog_behind(self, last_position: Position) -> BacklogSize:
         lagging = self._consumers_behind(last_position)
         return BacklogSize(sum(c.backlog for c in lagging), sum(c.backlog_bytes for c in lagging))
+
+    def _copies_size_bytes(self, counted_bytes: int) -> int:
+        """Return the size of a backlog's copies: as the ledger counts it, or as measured if more."""
+        return max(counted_bytes, self._measurement.size_bytes if self._measurement else 0)
+
+    def _may_copy(self, counted_bytes: int) -> bool:
+        size_bytes = self._copies_size_bytes(counted_bytes)
+        return self._is_worth_relocating(size_bytes) and self._fits_on_disk(size_bytes)
 
     def _is_worth_relocating(self, size_bytes: int) -> bool:
         ledger = self._ledger

@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.simulation.mutation import Mutation
 
 INDEX = "crowd/ledger/relocations.py"
+RELOCATOR = "crowd/replica/relocation.py"
 LEDGER_TESTS = "tests/unit/ledger/test_relocations.py::"
 ENGINE_TESTS = "tests/unit/replica/test_relocation.py::"
 RELOCATIONS = (
@@ -55,5 +56,20 @@ RELOCATIONS = (
         "crowd/ledger/ledger.py",
         "        self.erasures.erase_copies_of_erased_messages(\n            self.applied_index, command.positions, adopted, self.compactable_position\n        )\n", "",
         test=ENGINE_TESTS + "test_erasure_removes_a_copy_that_was_in_flight",
+    ),
+    Mutation(
+        "copies count without their headers", "relocation uses the measured size of the copies", RELOCATOR,
+        "measurement.size_bytes += stored_size_bytes(command.messages)", "pass",
+        test=ENGINE_TESTS + "test_copies_of_a_bulk_request_must_fit_on_the_disk",
+    ),
+    Mutation(
+        "copy before the dry run ends", "all copies are measured before one is written", RELOCATOR,
+        "return measurement.cursor >= last_position", "return True",
+        test=ENGINE_TESTS + "test_copies_are_measured_in_several_steps_before_any_is_written",
+    ),
+    Mutation(
+        "a measurement never expires", "delivered messages stop blocking relocation", RELOCATOR,
+        "if is_unused or is_of_earlier_pass", "if is_of_earlier_pass",
+        test=ENGINE_TESTS + "test_the_rest_of_a_partly_delivered_bulk_request_is_relocated",
     ),
 )  # fmt: skip

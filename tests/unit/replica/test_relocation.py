@@ -12,8 +12,9 @@ from crowd.model.command import (
     RelocateMessages,
     UpgradeLogFormat,
 )
+from crowd.model.message import BulkMessageEncoder, Message, decode_message
 from crowd.replica.dependencies import DiskSpace
-from crowd.replica.relocation import HEADROOM_BYTES
+from crowd.replica.relocation import HEADROOM_BYTES, MEASUREMENT_TTL_S
 from crowd.storage.journal.metadata_file import read_both_metadata_copies
 from crowd.storage.repair.salvage_plan import CorruptLogSalvager, IntactCheckpoint
 from tests.unit.replica.cluster import FREQUENT_CHECKPOINTS, Cluster
@@ -200,3 +201,85 @@ def test_repair_reports_the_messages_of_a_corrupt_copy():
     assert [each.position for each in salvage(cluster, FIRST).undelivered_messages] == [1, 2]
     assert cluster.start().run(3).engines["a"].ledger.delivery_watermark(1) > 2
     assert not cluster.fatal
+
+
+BULK_COUNT, COOKIE_BYTES = 200, 1_000
+COPIES_BYTES = BULK_COUNT * COOKIE_BYTES
+"""The least that the copies of `bulk_backlog` take. The ledger counts 400 bytes."""
+
+
+def bulk_backlog(size=1):
+    """Return a cluster with a pending bulk request whose headers are much larger than its bodies."""
+    cluster = Cluster(size, checkpoint_growth=FREQUENT_CHECKPOINTS).start().run(4)
+    leader = cluster.engines[cluster.leader]
+    leader.backpressure._limits = leader.limits._replace(free_bytes_min=1)
+    request = Message(b"POST", b"/", ((b"Cookie", b"c" * COOKIE_BYTES),), b"", 1, b"::1", b"http")
+    messages = BulkMessageEncoder(request).encode_shared([b"1"] * BULK_COUNT)
+    leader.proposer.accept_bulk_request(1, messages)
+    cluster.run_until(lambda: leader.ledger.last_position == BULK_COUNT)
+    return cluster
+
+
+def bulk_traffic(cluster, size_bytes):
+    """Accept and deliver `size_bytes` of other messages, and return the first entry of each pass."""
+    passes = set()
+    for _ in range(size_bytes // 50_000):
+        leader = cluster.fill(10, b"y" * 5_000).engines[cluster.leader]
+        delivered = BULK_COUNT + 1, leader.ledger.last_position
+        assert leader.try_propose(MarkMessagesDelivered(1, (delivered,)))
+        cluster.run(1.2)
+        passes.add(leader.ledger.relocations.started_index)
+    return passes - {0}
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_bulk_request_is_relocated_only_when_the_log_is_four_times_its_copies(size):
+    cluster = bulk_backlog(size)
+    assert not bulk_traffic(cluster, 4 * COPIES_BYTES)
+    assert obstacles(cluster) == []
+    first = bulk_traffic(cluster, 2 * COPIES_BYTES)
+    assert first
+    if size > 1:  # the next leader has only the copies to measure
+        old = cluster.leader
+        cluster.crash(old)
+        cluster.run(5).start(old).run(5)
+    # Releasing a log takes two passes, because the first is for its oldest checkpoint.
+    assert 0 < len(bulk_traffic(cluster, 8 * COPIES_BYTES) - first) <= 2 * 8 // 4
+    for engine in cluster.converge().engines.values():
+        assert engine.ledger.compactable_position > BULK_COUNT
+        assert decode_message(pending(engine)[0]).body == b"1"
+
+
+def test_copies_are_measured_in_several_steps_before_any_is_written(monkeypatch):
+    monkeypatch.setattr("crowd.replica.relocation.COPIED_BYTES_MAX", 3 * COOKIE_BYTES)
+    cluster = bulk_backlog()
+    assert not bulk_traffic(cluster, 4 * COPIES_BYTES)
+    assert bulk_traffic(cluster, 2 * COPIES_BYTES)
+
+
+def test_copies_of_a_bulk_request_must_fit_on_the_disk():
+    cluster = bulk_backlog()
+    cluster.space = DiskSpace(HEADROOM_BYTES + COPIES_BYTES, 1 << 30)
+    assert not bulk_traffic(cluster, 6 * COPIES_BYTES)
+    (obstacle,) = obstacles(cluster)
+    assert "no space" in obstacle.why
+
+
+def test_a_bulk_request_that_pins_the_log_of_a_full_disk_is_reported():
+    cluster = bulk_backlog()
+    bulk_traffic(cluster, COPIES_BYTES)
+    leader = cluster.engines["a"]
+    leader.backpressure._limits = leader.limits
+    cluster.space = DiskSpace(1 << 30, 200 << 30)
+    (obstacle,) = obstacles(cluster.run(2 * MEASUREMENT_TTL_S, step=0.05))
+    assert "headers" in obstacle.why
+    assert not leader.ledger.relocations.started_index
+
+
+def test_the_rest_of_a_partly_delivered_bulk_request_is_relocated():
+    cluster = bulk_backlog()
+    assert not bulk_traffic(cluster, 2 * COPIES_BYTES)
+    leader = cluster.engines["a"]
+    assert leader.try_propose(MarkMessagesDelivered(1, ((3, BULK_COUNT),)))
+    cluster.run(MEASUREMENT_TTL_S + 2, step=0.05)
+    assert len(leader.ledger.relocations) == 2

@@ -11,6 +11,8 @@ POLICY = "crowd/waiting/policy.py"
 BYPASS = "crowd/waiting/breaker_bypass.py"
 ENGINE = "crowd/replica/engine.py"
 PROPOSER = "crowd/replica/proposer.py"
+REDIRECT = "crowd/delivery/scheduling/redirect.py"
+OF_REDIRECTS = "tests/unit/delivery/scheduling/test_redirect.py::"
 BURST = "tests/unit/waiting/test_burst.py::"
 STALE = "tests/unit/replica/test_recent_rejections.py::"
 FAILOVER = "tests/unit/delivery/test_scenarios.py::test_scenario[oldest-first-after-a-failover]"
@@ -260,5 +262,15 @@ FRONT = (
         "a session's page confirms a form", "a form that may have reached a login page keeps a copy",
         "crowd/delivery/scheduling/redirect.py", "any(reasons) if", "self._has_success_patterns if",
         test="tests/unit/delivery/test_groups.py::test_form_is_kept_if_its_200_may_be_a_login_page",
+    ),
+    Mutation(
+        "guess from the request's words", "a saved form is not repeated because of its own name", REDIRECT,
+        "own_path, query = _without_echoes(url, message)", "own_path = path",
+        test=OF_REDIRECTS + "test_word_from_the_request_drives_no_guess",
+    ),
+    Mutation(
+        "a return address hides a login", "a login page is detected even if the request has its name", REDIRECT,
+        "path if is_detour else echoes", "echoes",
+        test=OF_REDIRECTS + "test_request_hides_no_login_or_error_page",
     ),
 )  # fmt: skip

@@ -3,7 +3,7 @@
 An application that accepts a form responds with 302 or 303 (Post/Redirect/Get). The same statuses
 also redirect to a login page, another host, HTTPS or a proxy's error page, in which case the
 request was not processed. Only the operator can tell them apart, with ``on_redirect``. Without
-``on_redirect.success``, crowd guesses from the words in the location.
+``on_redirect.success``, crowd guesses from those words in the location that are not from the request.
 
 Invariant: a guess never deletes a message that no client saw redirected, and never withholds one
 from another consumer. The rules are in docs/reference/delivery-rules.md. For Location, see RFC 9110,
@@ -13,14 +13,17 @@ sections 10.2.2 and 15.4, and RFC 3986.
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from enum import Enum, auto
-from itertools import chain
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, NamedTuple
-from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
+from urllib.parse import SplitResult, parse_qsl, quote, unquote, urljoin, urlsplit
 
 from crowd.http.client.proxy_headers import has_header
 from crowd.http.client.request import to_origin_form
+from crowd.model.message_view import MessageView
 from crowd.model.redirect_location import NO_LOCATION, Location, label_of, matches, parse_pattern
+from crowd.model.selector import UnreadableBodyError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -52,12 +55,19 @@ FORM_WORDS: Final = ("new", "edit", "create")
 URL_LENGTH_MAX: Final = 200
 """Maximum displayed length of a redirect target."""
 
+NAME_LENGTH_MAX: Final = 200
+"""A longer value in a request is content, and not a name or title that a location could repeat."""
+
+_VALUES_MAX: Final = 1_000
+"""Values of a request that are compared with a location: PHP's limit for a form, about 30 ms."""
+
 _DONE: Final = frozenset({302, 303})
 _PORTS: Final = {"http": 80, "https": 443}
 _FORMS: Final = (b"application/x-www-form-urlencoded", b"multipart/form-data")
 _PAGES: Final = (b"text/html", b"application/xhtml+xml")
 _HTMX_REDIRECTS: Final = frozenset({b"hx-redirect", b"hx-location"})
 _STATUS_PAGE: Final = re.compile(r"/[45]\d\d(\.[a-z]+)?")
+_WORD: Final = re.compile(r"[^\W_]+")
 
 
 def _compile_word_pattern(words: Sequence[str]) -> re.Pattern[str]:
@@ -257,22 +267,110 @@ def _guess(
     url: SplitResult, same_host: Sequence[_RequestedUrl], message: Message | None
 ) -> tuple[RedirectMeaning, str]:
     is_form = message is not None and _has_media_type(message.headers, _FORMS)
-    if _LOGIN.search(unquote(url.path).lower()):
+    path, query = unquote(url.path).lower(), unquote(url.query).lower()
+    if message is not None and same_host and _names_login_or_error(path, query):
+        own_path, query = _without_echoes(url, message)
+        # With any other sign of failure the path counts: a retry cannot help /login?error.
+        if not _names_login_or_error(own_path, query):
+            path = own_path
+    if _LOGIN.search(path):
         meaning = RedirectMeaning.LOGIN_AFTER_FORM if is_form else RedirectMeaning.LOGIN
         return meaning, "the redirect leads to a login page"
-    if is_form and _LOGIN.search(unquote(url.query).lower()):
+    if not is_form:
+        return RedirectMeaning.PROBABLE_FAILURE, "the request is not an HTML form post"
+    if _LOGIN.search(query):
         return RedirectMeaning.LOGIN_AFTER_FORM, "the redirect's query mentions a login"
-    reason = _sign_of_failure(url, same_host) if is_form else "the request is not an HTML form post"
+    if same_host and _names_login_or_error(path, query):
+        return RedirectMeaning.PROBABLE_FAILURE, "the redirect leads to an error page"
+    reason = _sign_of_failure(url, same_host)
     return RedirectMeaning.PROBABLE_FAILURE if reason else RedirectMeaning.PROBABLE_SUCCESS, reason
 
 
+def _names_login_or_error(path: str, query: str) -> bool:
+    page = f"{path}?{query}"
+    return bool(_LOGIN.search(page) or _ERROR.search(page) or _STATUS_PAGE.fullmatch(path))
+
+
+def _without_echoes(url: SplitResult, message: Message) -> tuple[str, str]:
+    """Return a location's path and query in lower case, without the request's doubtful words.
+
+    A wiki redirects a saved page to /doku.php?id=error_codes, which says nothing about the result.
+    """
+    request_path, _, request_query = _decode_utf8(to_origin_form(message.target)).partition("?")
+    request_path, path = unquote(request_path).lower(), unquote(url.path).lower()
+    sent = _parameters(request_query)
+    # A field such as error_url names the page for a failure, so a redirect to it is evidence.
+    fields = islice(chain(sent, _form_fields(message)), _VALUES_MAX)
+    values = (value for name, value in fields if not _DOUBTFUL.search(name[:NAME_LENGTH_MAX]))
+    echoes = _Echoes([*request_path.split("/")[:_VALUES_MAX], *values])
+    received = _parameters(url.query)
+    added = set(received).difference(sent)
+    query = "&".join(f"{name}={echoes.remove_from(value)}" for name, value in sorted(added))
+    # /login?next=/wiki/login interrupts the request, so its path is the application's own.
+    is_detour = path != request_path and any(
+        value.partition("?")[0].endswith(request_path) for _, value in added
+    )
+    return path if is_detour else echoes.remove_from(path), query
+
+
+def _parameters(query: str) -> list[tuple[str, str]]:
+    pairs = parse_qsl(query, keep_blank_values=True)
+    return [(name.lower(), value.lower()) for name, value in pairs]
+
+
+def _form_fields(message: Message) -> Iterator[tuple[str, str]]:
+    """Yield a form's text fields in lower case. An unreadable form has none."""
+    # The words are ASCII, so any character set that decodes every byte will do.
+    view = MessageView(message.target, message.headers, message.body, default_charset="latin1")
+    with suppress(UnreadableBodyError):
+        for name, values in view.form_fields().items():
+            yield from ((name.lower(), each.lower()) for each in values)
+
+
+class _Echoes:
+    """The doubtful words in a request's values, which a location may repeat.
+
+    A word of a name, such as ``server:maintenance``, is an echo anywhere. A word of a phrase is one
+    only together with another of its words: "Closed for maintenance" explains
+    /news/closed-for-maintenance, but not /maintenance.
+    """
+
+    def __init__(self, values: Sequence[str]) -> None:
+        self._names: set[str] = set()
+        self._phrases: dict[str, set[str]] = {}
+        for value in values:
+            if len(value) > NAME_LENGTH_MAX:
+                continue
+            self._names.add(value)
+            words = _WORD.findall(value)
+            for found in _DOUBTFUL.findall("-".join(value.split())):
+                if len(value.split()) == 1:
+                    self._names.add(_letters(found))
+                else:
+                    self._phrases.setdefault(_letters(found), set()).update(words)
+
+    def remove_from(self, text: str) -> str:
+        if _STATUS_PAGE.fullmatch(text) and text[1:] in self._names:
+            return ""
+        words = set(_WORD.findall(text))
+
+        def is_echo(found: str) -> bool:
+            shared = words.intersection(self._phrases.get(_letters(found), ()))
+            return _letters(found) in self._names or bool(shared.difference(_WORD.findall(found)))
+
+        echoed = set(filter(is_echo, set(_DOUBTFUL.findall(text))))
+        return _DOUBTFUL.sub(lambda found: "*" if found[0] in echoed else found[0], text)
+
+
+def _letters(word: str) -> str:
+    """Return the common spelling of ``sign_in``, ``sign-in`` and ``signin``."""
+    return "".join(_WORD.findall(word))
+
+
 def _sign_of_failure(url: SplitResult, same_host: Sequence[_RequestedUrl]) -> str:
-    """Return why a form's redirect to `url` is probably not a success, or "" if it probably is."""
+    """Return why a form was probably not processed, whatever the words in `url`, or ""."""
     if not same_host:
         return "the redirect leads to another host"
-    page = unquote(f"{url.path}?{url.query}").lower()
-    if _ERROR.search(page) or _STATUS_PAGE.fullmatch(url.path.lower()):
-        return "the redirect leads to an error page"
     # A server normalizes the URL this way before the application sees the request.
     if any(url.path == each.target.partition("?")[0] + "/" for each in same_host):
         return "the redirect leads to the same URL with a trailing slash"

@@ -25,11 +25,11 @@ FORM = "application/x-www-form-urlencoded"
 API = parse_destination("http://10.0.0.5:8080/app", None)
 
 
-def message(target=b"/order?n=1", scheme=b"https", **fields):
+def message(target=b"/order?n=1", scheme=b"https", body=b"", **fields):
     """Return a producer's request to https://shop.example."""
     headers = {"Host": "shop.example", "Content_Type": FORM, **fields}
     pairs = tuple((k.replace("_", "-").encode(), v.encode()) for k, v in headers.items())
-    return Message(b"POST", target, pairs, b"", 1, b"192.0.2.1", scheme)
+    return Message(b"POST", target, pairs, body, 1, b"192.0.2.1", scheme)
 
 
 class Guess(NamedTuple):
@@ -248,6 +248,65 @@ def test_login_word_in_the_query_never_repeats_a_form(place):
     form, other = message(), message(Content_Type="application/json")
     found = [classify(302, [place], API, b"/app", each).meaning.name for each in (form, other)]
     assert found == ["LOGIN_AFTER_FORM", "PROBABLE_FAILURE"]
+
+
+def guess(target, body, location, kind=FORM):
+    asked = message(target, body=body, Content_Type=kind)
+    found = RedirectClassifier(RedirectRules()).classify(302, [location], API, target, asked)
+    return found.meaning.name
+
+
+@pytest.mark.parametrize(
+    ("target", "body", "location"),
+    [
+        (b"/doku.php?id=error_codes&do=edit", b"", b"/doku.php?id=error_codes"),
+        (b"/doku.php", b"id=server%3Amaintenance", b"/doku.php?id=server:maintenance"),
+        (b"/doku.php", b"id=server%3Amaintenance", b"/server/maintenance"),
+        (b"/doku.php", b"id=oauth&text=caf%E9", b"/doku.php?id=oauth"),
+        (b"/wiki/OAuth/edit", b"", b"/wiki/OAuth"),
+        (b"/wiki/404", b"", b"/404"),
+        (b"/maintenance/jobs", b"", b"/maintenance/jobs/17"),
+        (b"/jobs?errors_only=1", b"", b"/jobs?errors_only=1"),
+        (b"/topics", b"title=Error+when+I+sign+in+again", b"/t/17-error-when-i-sign-in"),
+        (b"/comments", b"next=%2Fwiki%2Foutage", b"/wiki/outage"),
+    ],
+)
+def test_word_from_the_request_drives_no_guess(target, body, location):
+    """A retry of a successful save would overwrite later edits."""
+    assert guess(target, body, location) == "PROBABLE_SUCCESS"
+
+
+def test_word_from_a_multipart_form_drives_no_guess():
+    body = b'--x\r\nContent-Disposition: form-data; name="id"\r\n\r\noutage\r\n--x--\r\n'
+    kind = "multipart/form-data; boundary=x"
+    assert guess(b"/save", body, b"/wiki/outage", kind) == "PROBABLE_SUCCESS"
+    assert guess(b"/save", body[:30], b"/wiki/outage", kind) == "PROBABLE_FAILURE"
+
+
+@pytest.mark.parametrize(
+    ("target", "body", "location", "meaning"),
+    [
+        (b"/wiki/error_codes", b"", b"/maintenance", "PROBABLE_FAILURE"),
+        (b"/wiki/oauth", b"", b"/maintenance?from=/wiki/oauth", "PROBABLE_FAILURE"),
+        (b"/wiki/maintenance", b"", b"/maintenance?from=%2Fwiki%2Fmaintenance", "PROBABLE_FAILURE"),
+        (b"/save", b"text=Closed+for+maintenance", b"/maintenance.html", "PROBABLE_FAILURE"),
+        (b"/save", b"amount=500", b"/500.html", "PROBABLE_FAILURE"),
+        (b"/save", b"id=error_codes", b"/show?id=error_codes&error=1", "PROBABLE_FAILURE"),
+        (b"/save", b"errorUrl=%2Fsorry.html", b"/sorry.html", "PROBABLE_FAILURE"),
+        (b"/save?on_failure=/sorry", b"", b"/sorry", "PROBABLE_FAILURE"),
+        (b"/save", b"id=outage", b"//elsewhere.example/outage", "PROBABLE_FAILURE"),
+        (b"/save", b"id=login", b"//elsewhere.example/login", "LOGIN_AFTER_FORM"),
+        (b"/save", b"login_url=%2Flogin", b"/login", "LOGIN_AFTER_FORM"),
+        (b"/save", b"login=ada&country=in", b"/users/sign_in", "LOGIN_AFTER_FORM"),
+        (b"/save", b"text=I+cannot+sign+in", b"/users/sign_in", "LOGIN_AFTER_FORM"),
+        (b"/save", b"id=oauth", b"/show?id=oauth&do=login", "LOGIN_AFTER_FORM"),
+        (b"/wiki/oauth", b"", b"/login?next=/wiki/oauth", "LOGIN_AFTER_FORM"),
+        (b"/wiki/login?a=1", b"", b"/login?next=https://shop.example/wiki/login%3Fa=1", "LOGIN_AFTER_FORM"),
+        (b"/login", b"", b"/login?error", "LOGIN_AFTER_FORM"),
+    ],
+)  # fmt: skip
+def test_request_hides_no_login_or_error_page(target, body, location, meaning):
+    assert guess(target, body, location) == meaning
 
 
 def test_named_location_confirms_neither_a_307_nor_a_batch():

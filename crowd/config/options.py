@@ -676,9 +676,9 @@ CONSUMER.add_option("on_status.success", STATUSES, [], """
     Response statuses that count as delivered, in addition to 2xx. In [Elasticsearch](message-formats.md#batches) responses, each item's
     status is checked. Listing 404 is risky: a 404 from an intermediate proxy would lose the message.""")
 CONSUMER.add_option("on_redirect.success", value_types.SUCCESS_LOCATIONS, [], """
-    [Locations](delivery-rules.md#consumer-redirects) to which a 302 or 303 counts as delivered. Any other then makes a dead letter, and a form that gets an HTML page with 200 is kept as unconfirmed,
+    [Locations](delivery-rules.md#consumer-redirects) to which a 302 or 303 counts as delivered. Any other then makes a dead letter, and a form or a write with a cookie that gets an HTML page with 200 is kept as unconfirmed,
     unless the list has `"none"`.
-    If not set, crowd [guesses](../deliver/retries.md#redirects).""")
+    If it has no other item, crowd [guesses](../deliver/retries.md#redirects).""")
 CONSUMER.add_option("on_redirect.failure", value_types.LOCATION_PATTERNS, [], """
     Locations to which a 302 or 303 means that nothing was processed. The message is retried, unless a waiting client receives the redirect,
     which rejects the write for all consumers.""")

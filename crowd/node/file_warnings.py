@@ -15,6 +15,7 @@ from crowd.config.destinations import error_text_if_library_missing, sqs_over_ht
 from crowd.config.options import DEFAULT_CONCURRENCY, KEEPALIVE, THANKS
 from crowd.config.settings import RedirectRules
 from crowd.credentials.secrets import load_secret_key
+from crowd.delivery.scheduling.redirect import RedirectClassifier
 from crowd.ledger.route_coverage import routes_without_consumer
 from crowd.model.errors import SecretUnreadableError
 from crowd.node.auth_warnings import lost_auth_warnings, shared_credential_warnings
@@ -85,6 +86,7 @@ def warnings_since(last: FileDigests, configuration: Configuration) -> Iterator[
         yield from _unchecked_bulk_warnings(configuration)
         yield from _unsplit_batch_warnings(configuration)
         yield from _login_redirect_warnings(configuration)
+        yield from _page_copy_warnings(configuration)
         yield from first_claims_warnings(configuration)
     else:
         when = "when it loads this file"
@@ -133,9 +135,20 @@ def _login_redirect_warnings(configuration: Configuration) -> Iterator[str]:
             continue
         yield (
             f"route {path}: a form that consumer {api.name} redirects to a login page {change}; "
-            "to keep the behaviour of 0.4.0, list that page in on_redirect.failure. A form with a "
-            'cookie that gets a page with 200 keeps a copy, unless on_redirect.success has "none"'
+            "to keep the behaviour of 0.4.0, list that page in on_redirect.failure"
         )
+
+
+def _page_copy_warnings(configuration: Configuration) -> Iterator[str]:
+    for consumer in configuration.consumer_settings:
+        is_http = consumer.url.startswith(("http://", "https://"))
+        redirects = RedirectClassifier(consumer.on_redirect, consumer.forward_headers)
+        if is_http and consumer.batch is None and redirects.doubts_pages_of_sessions:
+            yield (
+                f"consumer {consumer.name}: a write with a cookie that gets an HTML page with 200 "
+                "now keeps an unconfirmed copy, unless a client sees the page; to keep none, as in "
+                '0.4.0, add "none" to on_redirect.success'
+            )
 
 
 def _unchecked_bulk_warnings(configuration: Configuration) -> Iterator[str]:

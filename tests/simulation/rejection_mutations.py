@@ -260,8 +260,13 @@ FRONT = (
     ),
     Mutation(
         "a session's page confirms a form", "a form that may have reached a login page keeps a copy",
-        "crowd/delivery/scheduling/redirect.py", "any(reasons) if", "self._has_success_patterns if",
+        REDIRECT, "is_doubtful = has_session or ", "is_doubtful = ",
         test="tests/unit/delivery/test_groups.py::test_form_is_kept_if_its_200_may_be_a_login_page",
+    ),
+    Mutation(
+        "a session's page confirms an upload", "any write with a cookie keeps a copy if it gets a page",
+        REDIRECT, " or not _is_short_reply(response_headers)", "",
+        test="tests/unit/delivery/test_groups.py::test_sessions_upload_is_kept_if_it_gets_a_page",
     ),
     Mutation(
         "guess from the request's words", "a saved form is not repeated because of its own name", REDIRECT,

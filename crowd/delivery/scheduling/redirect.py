@@ -61,6 +61,9 @@ NAME_LENGTH_MAX: Final = 200
 _VALUES_MAX: Final = 1_000
 """Values of a request that are compared with a location: PHP's limit for a form, about 30 ms."""
 
+_SHORT_LENGTHS: Final = frozenset(b"%d" % length for length in range(32))
+"""Content-Length of a body such as ``{"status": "ok"}``. A script that loads /login needs more."""
+
 _DONE: Final = frozenset({302, 303})
 _PORTS: Final = {"http": 80, "https": 443}
 _FORMS: Final = (b"application/x-www-form-urlencoded", b"multipart/form-data")
@@ -142,6 +145,13 @@ def is_page(status: int, headers: Sequence[tuple[bytes, bytes]]) -> bool:
     return False
 
 
+def _is_short_reply(headers: Sequence[tuple[bytes, bytes]]) -> bool:
+    """Return whether a response declares a body too short for a page, and has htmx load none."""
+    fields = {name.lower(): value.strip() for name, value in headers}
+    is_short = fields.get(b"content-length") in _SHORT_LENGTHS
+    return is_short and _HTMX_REDIRECTS.isdisjoint(fields)
+
+
 class RedirectClassifier:
     """Applies one consumer's ``on_redirect``."""
 
@@ -150,22 +160,34 @@ class RedirectClassifier:
         listed += [(each, RedirectMeaning.SUCCESS) for each in rules.success if each != NO_LOCATION]
         listed.sort(key=lambda each: each[0].count("*"))  # the most specific wins, then a failure
         self._patterns = [(parse_pattern(text), meaning) for text, meaning in listed]
-        self._has_success_patterns = bool(rules.success)
+        self._has_success_patterns = any(each != NO_LOCATION for each in rules.success)
         self._accepts_pages = NO_LOCATION in rules.success
         self._sends_cookies = forward_headers is None or "cookie" in map(str.lower, forward_headers)
 
-    def classify_page(self, message: Message | None) -> Redirect | None:
+    @property
+    def doubts_pages_of_sessions(self) -> bool:
+        """Whether a write with a cookie keeps a copy if it gets a page."""
+        return self._sends_cookies and not self._accepts_pages
+
+    def classify_page(
+        self, message: Message | None, response_headers: Sequence[tuple[bytes, bytes]]
+    ) -> Redirect | None:
         """Return the meaning of a response that `is_page`, or None if it confirms the delivery.
 
-        Django, Flask-WTF and Spring show an invalid or expired form again with 200. So a page is
-        doubtful if success is a redirect, or if the form's session may have ended in the backlog.
-        Other writes need both reasons, because many APIs label every response as HTML.
+        Django, Flask-WTF and Spring show an invalid or expired form again with 200. So a form's page
+        is doubtful if success is a redirect, or if its session may have ended in the backlog. Other
+        writes need a session and a second reason, because many APIs label even "OK" as HTML, and a
+        webhook may carry a load balancer's cookie.
         """
         if message is None or self._accepts_pages:
             return None
-        has_session = self._sends_cookies and has_header(message.headers, b"cookie")
-        reasons = self._has_success_patterns, has_session
-        is_doubtful = any(reasons) if _has_media_type(message.headers, _FORMS) else all(reasons)
+        has_session = self.doubts_pages_of_sessions and has_header(message.headers, b"cookie")
+        if _has_media_type(message.headers, _FORMS):
+            is_doubtful = has_session or self._has_success_patterns
+        else:
+            is_doubtful = has_session and (
+                self._has_success_patterns or not _is_short_reply(response_headers)
+            )
         return Redirect(RedirectMeaning.PROBABLE_SUCCESS) if is_doubtful else None
 
     def classify(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.config.loader import load_with_defaults_and_warnings
-from tests.unit.node.test_kept_keys import API, check
+from tests.unit.node.test_kept_keys import API, PAGE_WARNING, check
 
 SHOP, STATIC = "http://127.0.0.1:8080", "http://127.0.0.1:8081"
 CRM = f'[[consumer]]\nname = "crm"\nurl = "{STATIC}"\n'
@@ -64,3 +64,20 @@ def test_upgrade_from_0_4_0_warns_of_login_redirects(tmp_path, route, consumers,
     text = f'[[route]]\npath = "/a"\n{route}\n{API}{consumers}'
     warnings = check(tmp_path, text, text, kept_keys=record)
     assert sum("on_redirect.failure" in each for each in warnings) == is_warned
+
+
+@pytest.mark.parametrize(
+    ("option", "record", "is_warned"),
+    [
+        ("", None, True),
+        ('on_redirect.success = ["/thanks"]', None, True),
+        ("", {}, False),
+        ('on_redirect.success = ["none"]', None, False),
+        ("forward_headers = []", None, False),
+        ('batch.format = "ndjson"', None, False),
+    ],
+)
+def test_upgrade_from_0_4_0_warns_of_copies_for_pages(tmp_path, option, record, is_warned):
+    text = f'[[route]]\npath = "/a"\n{API}{option}'
+    warnings = check(tmp_path, text, text, ignored=(), kept_keys=record)
+    assert sum(PAGE_WARNING in each for each in warnings) == is_warned

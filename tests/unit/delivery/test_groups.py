@@ -15,6 +15,8 @@ from crowd.model.message import Message, decode_message
 from tests.unit.delivery.rig import Cluster, FakeSender, consumer, stored
 from tests.unit.delivery.wire import OK, WireNode
 
+PAGE = b"<!DOCTYPE html><title>Setup Error</title>"
+
 
 class GroupRecorder(FakeSender, GroupSender):
     def attempt_each(self, items):
@@ -124,6 +126,30 @@ def test_form_is_kept_if_its_200_may_be_a_login_page(options, sent, received, co
     node = WireNode(options, reply=lambda _: page)
     form = ((b"Content-Type", b"application/x-www-form-urlencoded"), (sent, b"id=1"))
     node.cluster.accept(stored(b"x", headers=form))
+    node.pass_s(1)
+    letters = node.cluster.ledger.dead_letters.values()
+    assert [each.state for each in letters] == ["unconfirmed"] * copies
+
+
+@pytest.mark.parametrize(
+    ("options", "sent", "received", "body", "copies"),
+    [
+        ("", b"Cookie", b"Content-Type: text/html", PAGE, 1),
+        ("", b"Cookie", b"HX-Redirect: /login", b"", 1),
+        ("", b"Cookie", b"Content-Type: text/html", b"", 0),
+        ("", b"Cookie", b"Content-Type: text/html", b'{"status": "ok"}', 0),
+        ("", b"Cookie", b"Content-Type: application/json", PAGE, 0),
+        ("", b"X-Other", b"Content-Type: text/html", PAGE, 0),
+        ("forward_headers = []", b"Cookie", b"Content-Type: text/html", PAGE, 0),
+        ('on_redirect.success = ["none"]', b"Cookie", b"Content-Type: text/html", PAGE, 0),
+        ('on_redirect.success = ["/thanks"]', b"Cookie", b"Content-Type: text/html", b"", 1),
+    ],
+)
+def test_sessions_upload_is_kept_if_it_gets_a_page(options, sent, received, body, copies):
+    page = b"HTTP/1.1 200 OK\r\n%s\r\nContent-Length: %d\r\n\r\n%s" % (received, len(body), body)
+    node = WireNode(options, reply=lambda _: page)
+    upload = ((b"Content-Type", b"application/octet-stream"), (sent, b"id=1"))
+    node.cluster.accept(stored(b"x", headers=upload))
     node.pass_s(1)
     letters = node.cluster.ledger.dead_letters.values()
     assert [each.state for each in letters] == ["unconfirmed"] * copies

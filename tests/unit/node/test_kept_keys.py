@@ -19,6 +19,8 @@ from tests.unit.node.configured_cluster import ConfiguredCluster
 from tests.unit.producers.test_key_scope import api_keys
 
 KEEP_A = 'keep_idempotency_keys = ["a"]\n'
+PAGE_WARNING = "gets an HTML page with 200"
+"""Part of the warning that most HTTP consumers get after 0.4.0."""
 API = '[[consumer]]\nname = "api"\nurl = "http://stored.test"\n'
 
 
@@ -96,7 +98,7 @@ def test_no_sequence_of_reloads_lets_two_producers_share_a_key():
         assert len(keepers) == len(dict(keepers)), text
 
 
-def check(directory, text, last=None, **record):
+def check(directory, text, last=None, ignored=(PAGE_WARNING,), **record):
     """Return the warnings for `text`, on a node that loaded `last`."""
     if last:
         digests = replace(digest_tables(from_text(last, "last")), **record)
@@ -104,7 +106,7 @@ def check(directory, text, last=None, **record):
     (path := directory / "node.toml").write_text(f'[node]\ndata_dir = "{directory}"\n{text}')
     verdict = check_file(str(path))
     assert not verdict.problems
-    return verdict.warnings
+    return [each for each in verdict.warnings if not any(text in each for text in ignored)]
 
 
 @pytest.mark.parametrize(

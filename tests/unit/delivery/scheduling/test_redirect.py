@@ -373,12 +373,19 @@ def test_wildcard_does_not_confirm_a_word_that_suggests_failure(location, meanin
 )
 def test_page_in_place_of_an_expected_redirect(success, sent, status, received, is_unconfirmed):
     rules = RedirectClassifier(RedirectRules(success=success))
-    found = rules.classify_page(message(Content_Type=sent))
+    found = rules.classify_page(message(Content_Type=sent), [])
     assert (is_page(status, [(b"Content-Type", received)]) and found is not None) == is_unconfirmed
 
 
-@pytest.mark.parametrize(("success", "is_kept"), [((), False), (("/thanks",), True)])
-def test_page_for_a_sessions_json_write(success, is_kept):
+@pytest.mark.parametrize("success", [(), ("/thanks",)])
+@pytest.mark.parametrize("length", [None, b"", b"many", b"9" * 5_000])
+def test_page_of_unknown_length_for_a_sessions_json_write(success, length):
     write = message(Content_Type="application/json", Cookie="id=1")
-    found = RedirectClassifier(RedirectRules(success=success)).classify_page(write)
-    assert (found is not None) == is_kept
+    headers = [] if length is None else [(b"Content-Length", length)]
+    assert RedirectClassifier(RedirectRules(success=success)).classify_page(write, headers)
+
+
+def test_accepting_pages_leaves_redirects_to_the_guess():
+    classify = RedirectClassifier(RedirectRules(success=("none",))).classify
+    found = [classify(302, [each], API, b"/app", message()) for each in (b"/maintenance", b"/a")]
+    assert [each.meaning.name for each in found] == ["PROBABLE_FAILURE", "PROBABLE_SUCCESS"]

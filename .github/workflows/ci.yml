@@ -16,7 +16,7 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 70 # installation, and the 50 minutes that .ci/run allows the tests
+    timeout-minutes: 65 # .ci/run stops its tests after 57 minutes
     steps:
       - uses: actions/checkout@v5
         with:

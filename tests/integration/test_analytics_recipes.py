@@ -18,6 +18,8 @@ from tests.integration.cluster import Nodes, eventually, free_ports
 from tests.integration.sdks import recipes
 from tests.integration.sdks.recipes import KEY
 
+pytestmark = pytest.mark.alone
+
 MIB = 1 << 20
 BASIC = {"Authorization": "Basic " + b64encode(f"{KEY}:".encode()).decode()}
 BEARER = {"Authorization": f"Bearer {KEY}"}

@@ -6,6 +6,7 @@ import gzip
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 from flask import Flask, request
 
 from tests.integration.applications import serving
@@ -22,6 +23,7 @@ BODIES = (
 )
 
 
+@pytest.mark.alone
 def test_leader_and_other_requests_are_not_disturbed(tmp_path):
     api, received = Flask("api"), set()
 

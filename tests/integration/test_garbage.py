@@ -7,6 +7,8 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
+
 from tests.bench.soak import REQUESTS, workload
 from tests.integration.cluster import eventually
 
@@ -19,6 +21,7 @@ def garbage_of(node, directory):
     return json.loads(report.read_text())
 
 
+@pytest.mark.alone
 def test_no_cyclic_garbage_holds_a_body(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).with_name("garbage")))
     monkeypatch.setenv("CROWD_GARBAGE", str(tmp_path))

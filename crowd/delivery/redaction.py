@@ -4,20 +4,22 @@ Debug pages and proxies echo request headers, and an error is stored with its de
 and backed up. So each sender redacts an error before anything else receives it.
 
 Unlike message contents (``crowd.model.disclosure``), secrets are known and can be searched for.
-Not recognized: a secret in an encoding that `_encodings_of` lacks.
+Encoders disagree on which characters to escape, so a secret is matched by character: an ASCII letter
+or digit as itself, and any other in each spelling of `_spellings_of`. Not recognized: a secret that
+is escaped twice, or whose letters are escaped.
 """
 
 from __future__ import annotations
 
-import html
 import json
 import re
 from base64 import b64encode
 from codecs import BOM_UTF8
+from functools import cached_property, lru_cache
+from html.entities import html5
 from itertools import starmap, takewhile
 from operator import eq
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import quote, quote_plus
 
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred
@@ -60,10 +62,86 @@ ERRORS_PER_STEP: Final = 500
 
 _MATCH_OVERHEAD_BYTES: Final = 32
 
+_WINDOW_BYTES: Final = 2048
+_SEARCH_DISCOUNT: Final = 8
+"""A pattern is searched for in windows, whose bytes count this much less than matched ones. So at
+least 1 MiB without a secret is read, even if it is full of parts of one.
+"""
+
+_SPELLING_BYTES_MAX: Final = 40
+"""The longest spelling of one character. HTML's longest entity has 33 bytes."""
+
+_CACHED_MAX: Final = 1024
+"""Compiling a form takes milliseconds. A consumer has about ten, and they share their characters."""
+
+_PIECE: Final = re.compile(r"[A-Za-z0-9]+|.", re.DOTALL)
+_CUT_ESCAPE: Final = rb"[%%\\&\x80-\xff][%%\\#\w\x80-\xff]{0,%d}\Z" % _SPELLING_BYTES_MAX
 _REST_OF_WORD: Final = re.compile(rb"[^\s\"'<>,]*")
 _TOKEN_CONTINUES: Final = re.compile(rb"\.?[A-Za-z0-9_+/-]")
-_PERCENT_ESCAPE: Final = re.compile("%[0-9A-F]{2}")
 _AUTH_SCHEME: Final = re.compile(rb"[A-Za-z-]+ +")
+
+
+class _Form:
+    """A secret or its base64, and the patterns that find its first `PREFIX_BYTES`, the *prefix*."""
+
+    def __init__(self, value: bytes) -> None:
+        self.value = value
+        self._prefix = _characters(value)[: len(value[:PREFIX_BYTES].decode("utf-8", "replace"))]
+        self._anchor = max(re.findall(rb"[A-Za-z0-9]*", value[:PREFIX_BYTES]), key=len)
+
+    @cached_property
+    def prefix_pattern(self) -> re.Pattern[bytes]:
+        return re.compile(b"".join(_spellings_of(each).pattern for each in self._prefix))
+
+    @cached_property
+    def _cut_prefix_pattern(self) -> re.Pattern[bytes]:
+        pattern = b""
+        for char in reversed(self._prefix):
+            cut = b"" if char.isascii() and char.isalnum() else b"|" + _CUT_ESCAPE
+            pattern = rb"(?:%b(?:\Z|%b)%b)" % (_spellings_of(char).pattern, pattern or b"(?!)", cut)
+        return re.compile(pattern)
+
+    @cached_property
+    def _pieces(self) -> list[tuple[bytes, re.Pattern[bytes] | None]]:
+        """Runs of letters and digits, and the other characters with their spellings."""
+        pieces = [_bytes(each) for each in _PIECE.findall(_characters(self.value))]
+        return [
+            (each, None if each.isalnum() else _spellings_of(_characters(each))) for each in pieces
+        ]
+
+    def skip(self, text: bytes, start: int) -> int:
+        """Return the first offset from `start` on at which the prefix may be, or -1.
+
+        Its longest run of letters and digits is much faster to search for than its pattern.
+        """
+        if start >= len(text) or (anchor := text.find(self._anchor, start)) < 0:
+            return -1
+        return max(start, anchor - self.value.index(self._anchor) * _SPELLING_BYTES_MAX)
+
+    def find_cut(self, text: bytes) -> re.Match[bytes] | None:
+        """Find the longest end of `text` that spells a part of the prefix."""
+        earliest = len(text) - len(self._prefix) * _SPELLING_BYTES_MAX
+        return self._cut_prefix_pattern.search(text, max(0, earliest))
+
+    def follow(self, text: bytes, start: int) -> tuple[int, bytes]:
+        """Return where `text` stops spelling the form from `start` on, and the rest of the form."""
+        if text.startswith(self.value, start):  # even if it contains what looks like an escape
+            return start + len(self.value), b""
+        end, size = start, 0
+        for piece, spellings in self._pieces:
+            if spellings and (found := spellings.match(text, end)):
+                end = found.end()
+            elif text.startswith(piece, end):
+                end += len(piece)
+            else:
+                pairs = zip(text[end : end + len(piece)], piece, strict=False)
+                common = sum(takewhile(bool, starmap(eq, pairs)))
+                return end + common, self.value[size + common :]
+            size += len(piece)
+        return end, b""
+
+
+_cached_form: Final = lru_cache(_CACHED_MAX)(_Form)
 
 
 def redact_secrets(text: bytes, secrets: Iterable[Secret], *, is_truncated: bool) -> bytes:
@@ -79,19 +157,18 @@ def redact_headers(
     A client acts on headers, and a tenant's name or a short word can rightly be in a ``Location``.
     """
     forms = _all_forms(secrets) - _all_forms(labels)
-    forms = {each for each in forms if len(each) >= IN_HEADER_BYTES_MIN}
+    forms = {each for each in forms if len(each.value) >= IN_HEADER_BYTES_MIN}
     return [(name, _redact_forms(value, forms, is_truncated=False)) for name, value in headers]
 
 
-def _all_forms(secrets: Iterable[Secret]) -> set[bytes]:
-    return {form for secret in secrets for form in _forms_of(secret)}
+def _all_forms(secrets: Iterable[Secret]) -> set[_Form]:
+    return {_cached_form(form) for secret in secrets for form in _forms_of(secret)}
 
 
-def _redact_forms(text: bytes, forms: set[bytes], *, is_truncated: bool) -> bytes:
-    starts = {form: text.find(form[:PREFIX_BYTES]) for form in forms}
-    spans = [span for form, at in starts.items() if at >= 0 for span in _find_spans(text, form, at)]
+def _redact_forms(text: bytes, forms: set[_Form], *, is_truncated: bool) -> bytes:
+    spans = [span for form in forms for span in _find_spans(text, form)]
     if is_truncated:
-        spans += [(len(text) - size, len(text)) for form in forms if (size := _overlap(text, form))]
+        spans += [found.span() for form in forms if (found := form.find_cut(text))]
     parts, end = [], 0
     for start, stop in sorted(spans):
         if start >= end:  # otherwise it overlaps the previous span, and extends it
@@ -125,7 +202,7 @@ def redact_results(
     return Deferred.fromCoroutine(redact_in_steps())
 
 
-def _redact_result(result: AttemptResult, forms: set[bytes]) -> AttemptResult:
+def _redact_result(result: AttemptResult, forms: set[_Form]) -> AttemptResult:
     if isinstance(result, AttemptFailure):
         reason = _redact_forms_in_text(result.reason, forms, is_truncated=False)
         return result if reason is result.reason else replace(result, reason=reason)
@@ -139,7 +216,7 @@ def redact_text(text: str, secrets: Iterable[Secret], *, is_truncated: bool = Fa
     return _redact_forms_in_text(text, _all_forms(secrets), is_truncated=is_truncated)
 
 
-def _redact_forms_in_text(text: str, forms: set[bytes], *, is_truncated: bool) -> str:
+def _redact_forms_in_text(text: str, forms: set[_Form], *, is_truncated: bool) -> str:
     if isinstance(text, ErrorText) and text == text.public:
         return text  # crowd's own wording, in which a short password may be an ordinary word
     before = text.encode("utf-8", "replace")
@@ -151,39 +228,71 @@ def _redact_forms_in_text(text: str, forms: set[bytes], *, is_truncated: bool) -
 
 
 def _forms_of(secret: Secret) -> Iterator[bytes]:
-    """Yield the encodings of a secret, also without a prefix such as "Bearer " or "whsec_"."""
+    """Yield a secret and its base64, also without a prefix such as "Bearer " or "whsec_"."""
     whole = secret.reveal().removeprefix(BOM_UTF8).strip()
     scheme = _AUTH_SCHEME.match(whole)
     bare = whole[scheme.end() :] if scheme else whole.removeprefix(SYMMETRIC)
     for value in {whole, bare.removeprefix(ASYMMETRIC)} - {b""}:
-        yield from _encodings_of(value)
+        yield value
+        yield b64encode(value).rstrip(b"=")
 
 
-def _encodings_of(value: bytes) -> Iterator[bytes]:
-    yield value
-    yield b64encode(value).rstrip(b"=")
-    for url_encoded in (quote(value), quote(value, safe=""), quote_plus(value)):
-        yield url_encoded.encode()
-        yield _PERCENT_ESCAPE.sub(lambda found: found[0].lower(), url_encoded).encode()
-    text = value.decode("utf-8", "replace")
-    in_json = json.dumps(text)[1:-1]
-    yield in_json.encode()
-    yield in_json.replace("/", "\\/").encode()  # as PHP writes it
-    yield html.escape(text).encode()
+def _characters(value: bytes) -> str:
+    return value.decode("utf-8", "surrogateescape")
 
 
-def _find_spans(text: bytes, form: bytes, first: int) -> Iterator[tuple[int, int]]:
-    """Yield the start and end of each occurrence of `form` from `first` on, complete or not."""
-    end, bytes_left = first, MATCHED_BYTES_MAX
-    while (start := text.find(form[:PREFIX_BYTES], end)) >= 0:
-        end, is_secret = start + len(form), True
-        if not text.startswith(form, start):
-            pairs = zip(text[start:end], form, strict=False)
-            common = sum(takewhile(bool, starmap(eq, pairs)))
+def _bytes(characters: str) -> bytes:
+    return characters.encode("utf-8", "surrogateescape")
+
+
+@lru_cache(_CACHED_MAX)
+def _spellings_of(char: str) -> re.Pattern[bytes]:
+    """Return the pattern for a character as itself, or as URLs, JSON, strings and HTML escape it.
+
+    Each branch starts with a literal, which lets `re` skip ahead. The character itself comes last,
+    because "%", "&" and a backslash also start their own escapes.
+    """
+    raw = _bytes(char)
+    if raw.isalnum():
+        return re.compile(raw)
+    char = raw.decode("utf-8", "replace")  # as encoders read an invalid byte
+    units = char.encode("utf-16-be").hex(" ", 2).split()
+    names = [name for name, each in html5.items() if each == char and name.endswith(";")]
+    escapes = {
+        "%": [raw.hex("%")],
+        r"\\": [
+            "u" + r"\\u".join(units),
+            "x" + raw.hex(" ").replace(" ", r"\\x"),
+            re.escape(json.dumps(char, ensure_ascii=False)[-2]),  # itself, or the "n" of a newline
+        ],
+        "&": [f"#0{{0,6}}{ord(char)};", f"#x0{{0,6}}{ord(char):x};", *names],
+    }
+    branches = [f"{start}(?i:{'|'.join(rests)})".encode() for start, rests in escapes.items()]
+    plain = {raw, char.encode(), b"+" if char == " " else raw}
+    return re.compile(b"(?:%b)" % b"|".join([*branches, *map(re.escape, sorted(plain))]))
+
+
+def _find_spans(text: bytes, form: _Form) -> Iterator[tuple[int, int]]:
+    """Yield the start and end of each occurrence of `form`, complete or not."""
+    end, bytes_left = 0, MATCHED_BYTES_MAX
+    while (first := form.skip(text, end)) >= 0:
+        last = first + _WINDOW_BYTES
+        prefix = form.prefix_pattern.search(text, first, last + PREFIX_BYTES * _SPELLING_BYTES_MAX)
+        start, is_secret = prefix.start() if prefix else last, True
+        bytes_left -= (start - first) // _SEARCH_DISCOUNT
+        if bytes_left <= 0:
+            yield first, len(text)
+            return
+        if prefix is None:
+            end = last
+            continue
+        end, missing = form.follow(text, start)
+        if missing:
             # The rest of the secret may follow in an unknown encoding.
-            rest = _REST_OF_WORD.match(text, start + common, start + common + bytes_left)
+            end = max(end, prefix.end())
+            rest = _REST_OF_WORD.match(text, end, end + bytes_left)
             assert rest is not None, "the pattern matches an empty string"
-            end, is_secret = rest.end(), not _is_another_token(rest[0], form[common:])
+            end, is_secret = rest.end(), not _is_another_token(rest[0], missing)
         bytes_left -= _MATCH_OVERHEAD_BYTES + end - start
         if bytes_left <= 0:
             yield start, len(text)
@@ -191,7 +300,7 @@ def _find_spans(text: bytes, form: bytes, first: int) -> Iterator[tuple[int, int
         is_inside_word = text[start - 1 : start].isalnum() or text[end : end + 1].isalnum()
         if not is_secret:
             end = start + 1  # the secret itself may follow within the same word
-        elif len(form) > SHORT_BYTES_MAX or not is_inside_word:
+        elif len(form.value) > SHORT_BYTES_MAX or not is_inside_word:
             yield start, end
 
 
@@ -208,11 +317,3 @@ def _is_another_token(rest_of_word: bytes, rest_of_secret: bytes) -> bool:
         and (rest_of_word[:1].isalnum() or rest_of_secret[:1].isalnum())
         and rest_of_secret[-_TAIL_BYTES:] not in rest_of_word
     )
-
-
-def _overlap(text: bytes, form: bytes) -> int:
-    """Return the length of the longest end of `text` that is too short for `_find_spans`."""
-    if text.find(form[0], -PREFIX_BYTES) < 0:
-        return 0
-    sizes = range(min(len(form), PREFIX_BYTES) - 1, 0, -1)
-    return next((size for size in sizes if text.endswith(form[:size])), 0)

@@ -46,10 +46,59 @@ def test_secret_is_redacted_in_each_encoding(echo):
     assert redact(f"<{echo}> and {echo}.") == "<[redacted]> and [redacted]."
 
 
-def test_secret_is_redacted_wherever_the_size_limit_cuts_it():
-    echo = quote(PASSWORD)
+ESCAPES = [
+    lambda char: quote(char, safe=""),
+    lambda char: json.dumps(char)[1:-1],
+    lambda char: "".join(rf"\u{unit}" for unit in char.encode("utf-16-be").hex(" ", 2).split()),
+    lambda char: f"&#{ord(char):03};",
+    lambda char: f"&#X{ord(char):X};",
+    lambda char: {"+": "&plus;", "&": "&AMP;", "é": "&eacute;", "/": r"\/"}.get(char, char),
+]
+
+
+def escaped(text, escape):
+    return "".join(char if char.isascii() and char.isalnum() else escape(char) for char in text)
+
+
+@pytest.mark.parametrize(
+    ("secret", "echo"),
+    [
+        ("q3Zk+7VhN0aYw2LmXc9RtB4u=", "q3Zk&#43;7VhN0aYw2LmXc9RtB4u="),  # Go's html/template
+        ("Tr0ub&dor-3-correct-horse", r"Tr0ub\u0026dor-3-correct-horse"),  # Go's encoding/json
+        ("ab>cd?efgh", "YWI%2BY2Q%2FZWZnaA"),  # base64 in a URL
+        ("0123456789abcdef%25 &amp; x", "0123456789abcdef%25 &amp; x"),
+    ],
+)
+def test_escaped_punctuation_does_not_hide_a_secret(secret, echo):
+    assert redact(f"<{echo}>", [Secret(secret.encode())]) == "<[redacted]>"
+
+
+def test_each_character_may_have_another_escape():
+    rng = random.Random(1)
+    for _ in range(300):
+        secret = "".join(rng.choices("abXY019+/&<'\"-=é😀", k=rng.randint(8, 40)))
+        echo = "".join(escaped(char, rng.choice(ESCAPES)) for char in secret)
+        assert redact(f"got {echo} here", [Secret(secret.encode())]) == "got [redacted] here"
+
+
+@pytest.mark.parametrize("escape", ESCAPES)
+def test_secret_is_redacted_wherever_the_size_limit_cuts_it(escape):
+    echo = escaped(PASSWORD, escape)
     for size in range(1, len(echo) + 1):
         assert redact("got " + echo[:size], is_truncated=True) == "got [redacted]"
+
+
+def test_secret_is_found_at_any_distance_from_a_part_of_it():
+    echo = escaped(PASSWORD, ESCAPES[3])
+    for size in range(0, 5_000, 7):
+        before = "K9wYt4Lm7Rb2Vn" + " " * size
+        assert redact(before + echo) == before + "[redacted]"
+
+
+def test_text_that_is_full_of_parts_of_a_secret_is_searched_only_up_to_a_limit():
+    text = redact("q3Zk 7VhN0aYw2Lm " * 300_000, [Secret(b"q3Zk+7VhN0aYw2LmXc9RtB4u")])
+    assert text.endswith("[redacted]")
+    assert 1_000_000 < len(text) < 2_000_000
 
 
 def test_complete_text_that_ends_like_a_secret_begins_is_kept():

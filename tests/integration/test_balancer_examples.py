@@ -1,6 +1,7 @@
-"""The documented nginx and HAProxy configurations carry WebSockets, event streams and uploads.
+"""The documented load balancers pass on no forged header.
 
-Their timeouts, and the API's silences, are divided by `SPEEDUP`.
+nginx and HAProxy also carry WebSockets, event streams and uploads. Their timeouts, and the API's
+silences, are divided by `SPEEDUP`.
 """
 
 from __future__ import annotations
@@ -18,8 +19,10 @@ from pathlib import Path
 
 import pytest
 
+from crowd.http.server.headers import _PROXY_ONLY_NAMES
 from tests.integration.cluster import eventually, free_ports
 from tests.integration.single_node import Single
+from tests.integration.test_behind_others import caddy, traefik
 
 ROOT = Path(__file__).parents[2]
 BLOCKS = (ROOT / "docs/operate/load-balancers.md").read_text("utf-8").split("```")[1::2]
@@ -47,10 +50,7 @@ class API(BaseHTTPRequestHandler):
             self.wfile.write(b"data: 2\n\n")
 
     def do_PUT(self):
-        names = [
-            name for name in self.headers if re.search("forwarded|real-ip", name, re.IGNORECASE)
-        ]
-        received = " ".join(value for name in names for value in self.headers.get_all(name))
+        received = " | ".join(map(": ".join, self.headers.items()))
         self.send_head(200, **{"Content-Length": 0, "Received": received})
 
     def do_POST(self):
@@ -112,24 +112,35 @@ def haproxy(text, port, node):
     return ["haproxy", "-db", "-f"], re.sub(r"port 21\d6", f"port {node.port + 2}", text)
 
 
-@pytest.fixture(params=["nginx", "HAProxy with the PROXY protocol", "one-cluster.cfg"])
-def port(request, node, tmp_path):
-    port = free_ports(1)
-    if request.param == "nginx":
-        command, text = nginx(tmp_path, port, node)
-    elif request.param.endswith(".cfg"):
-        command, text = haproxy((ROOT / "cluster/haproxy" / request.param).read_text(), port, node)
+def command_for(name, directory, port, node):
+    """Write the configuration of an example, and return the command that runs it."""
+    if arguments := {"Caddy": caddy, "Traefik": traefik}.get(name):
+        return [name.lower(), *arguments(directory, node, port)]
+    if name == "nginx":
+        command, text = nginx(directory, port, node)
+    elif name.endswith(".cfg"):
+        command, text = haproxy((ROOT / "cluster/haproxy" / name).read_text(), port, node)
     else:
         command, text = haproxy(next(each for each in BLOCKS if "frontend" in each), port, node)
+    (directory / "conf").write_text(speed_up(text))
+    return [*command, directory / "conf"]
+
+
+STREAMING = ["nginx", "HAProxy with the PROXY protocol", "one-cluster.cfg"]
+
+
+@pytest.fixture(params=STREAMING)
+def port(request, node, tmp_path):
+    port = free_ports(1)
+    command = command_for(request.param, tmp_path, port, node)
     if shutil.which(command[0]) is None:
         pytest.skip(f"{command[0]} is not installed")
-    (tmp_path / "conf").write_text(speed_up(text))
 
     def listens():
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
-    with subprocess.Popen([*command, tmp_path / "conf"]) as balancer:
+    with subprocess.Popen(command, cwd=tmp_path) as balancer:
         try:
             eventually("the balancer", lambda: balancer.poll() is not None or listens())
             yield port
@@ -158,18 +169,31 @@ def test_quiet_websocket_event_stream_and_large_slow_upload_pass(port):
         assert switched.fp.read(len(FRAME)) == FRAME
 
 
-@pytest.mark.parametrize("port", ["one-cluster.cfg"], indirect=True)
+def proxy_only_names():
+    """Return the headers that crowd accepts only from a trusted proxy."""
+    names = []
+    for branch in _PROXY_ONLY_NAMES.pattern.decode().removesuffix(r"\Z").split(r"\Z|"):
+        start, _, ends = branch.removesuffix(")").partition("(?:")
+        names += [start + end for end in ends.split("|")]
+    assert all(_PROXY_ONLY_NAMES.match(name.encode()) for name in names)
+    return names
+
+
+@pytest.mark.parametrize(
+    "port", [*STREAMING, "several-clusters.cfg", "Caddy", "Traefik"], indirect=True
+)
 def test_api_gets_the_clients_address_and_no_forged_header(port):
-    names = (
-        "X-Forwarded-For",
-        "X-Real-IP",
-        "X-Forwarded-Host",
-        "X-Forwarded-Prefix",
-        "SCRIPT_NAME",
-    )
-    forged = dict.fromkeys(names, "192.0.2.9") | {"Forwarded": "for=192.0.2.9"}
-    with closing(HTTPConnection("127.0.0.1", port, 30, ("127.0.0.7", 0))) as client:
-        client.request("PUT", "/api", headers=forged)
-        received = client.getresponse().headers["Received"]
-    assert "127.0.0.7" in received
-    assert "192.0.2.9" not in received
+    forged = dict.fromkeys(["x-forwarded-for", *proxy_only_names()], "192.0.2.9")
+    headers = forged | {"forwarded": "for=192.0.2.9", "Host": "crowd.example"}
+    responses = []
+
+    def is_proxied():
+        with closing(HTTPConnection("127.0.0.1", port, 30, ("127.0.0.7", 0))) as client:
+            client.request("PUT", "/api", headers=headers)
+            responses.append(client.getresponse())
+        return responses[-1].status == 200
+
+    eventually("the balancer's routes", is_proxied)
+    received = responses[-1].headers["Received"].split(" | ")
+    assert any("127.0.0.7" in each for each in received)
+    assert [each for each in received if "192.0.2.9" in each] == []

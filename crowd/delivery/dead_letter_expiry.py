@@ -7,6 +7,8 @@ begins with the most common location, which is normally the page of success.
 A message is *oversized* if it needs more than half of the queue. Space that was freed for it here
 would go to smaller copies first, so `ProgressReporter` evicts for it as it stores it. An oversized
 copy does not count toward the copies' half, or it would be evicted at once, after all the others.
+
+A purge deletes in any state, so nothing is evicted while a replay is in the log but not applied.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
 
-from crowd.ledger.dead_letter_records import RECORDS_MAX
+from crowd.ledger.dead_letter_records import RECORDS_BYTES_MAX, RECORDS_MAX
 from crowd.model.command import DEAD_LETTER_BATCH_MAX, PurgeDeadLetters
 
 if TYPE_CHECKING:
@@ -38,6 +40,9 @@ EVICT_EVERY_S: Final = 1.0
 
 UNCONFIRMED_MAX: Final = RECORDS_MAX // 2
 """Maximum unconfirmed messages in a cluster, divided evenly among the consumers that have any."""
+
+UNCONFIRMED_RECORD_BYTES_MAX: Final = RECORDS_BYTES_MAX // 2
+"""Maximum size of their records, divided likewise. Long error texts reach this limit first."""
 
 
 class DeadLetterExpiry:
@@ -75,8 +80,9 @@ class DeadLetterExpiry:
         if len(numbers) == EXPIRE_MAX:
             self._expire_s = now_s + 1.0
         consumers = self._ledger.dead_letters.consumers_with_unconfirmed()
-        for consumer in consumers:
-            self._evict_unconfirmed(consumer, UNCONFIRMED_MAX // len(consumers))
+        if consumers and not self._leadership.has_unapplied_replay():
+            for consumer in consumers:
+                self._evict_unconfirmed(consumer, len(consumers))
         self._evicting.intersection_update(consumers)
 
     def _missing_space(self, consumer: ConsumerId, max_bytes: int) -> tuple[int, int]:
@@ -100,11 +106,13 @@ class DeadLetterExpiry:
             return count, 0
         return count, max(sizes[0], min(sum(sizes), usable_bytes // 2)) - free_bytes
 
-    def _evict_unconfirmed(self, consumer: ConsumerId, count_max: int) -> None:
+    def _evict_unconfirmed(self, consumer: ConsumerId, consumer_count: int) -> None:
         letters, known = self._ledger.dead_letters, self._ledger.consumers.get(consumer)
         index = letters.redirects(consumer)
-        excess_count = index.unconfirmed_count - count_max
-        excess_bytes = 0  # a removed consumer gets no more, so only the count is limited
+        excess_count = index.unconfirmed_count - UNCONFIRMED_MAX // consumer_count
+        record_bytes_max = UNCONFIRMED_RECORD_BYTES_MAX // consumer_count
+        excess_record_bytes = index.unconfirmed_record_bytes - record_bytes_max
+        excess_bytes = 0  # a removed consumer gets no more, so only its records are limited
         exempt_number = 0
         if known is not None:
             max_bytes = known.settings.dead_letter.max_bytes
@@ -115,15 +123,17 @@ class DeadLetterExpiry:
                 excess_bytes -= oversized.size
                 exempt_number = oversized.number if missing_bytes <= 0 else 0
             excess_bytes = max(excess_bytes, missing_bytes)
-        if excess_count <= 0 and excess_bytes <= 0:
+        if max(excess_count, excess_bytes, excess_record_bytes) <= 0:
             return
         numbers: list[int] = []
         for number in letters.unconfirmed_to_evict(consumer, DEAD_LETTER_BATCH_MAX):
             if number == exempt_number:
                 continue
             numbers.append(number)
-            excess_bytes -= letters[number].size
-            if len(numbers) >= excess_count and excess_bytes <= 0:
+            letter = letters[number]
+            excess_bytes -= letter.size
+            excess_record_bytes -= letter.record_bytes
+            if len(numbers) >= excess_count and max(excess_bytes, excess_record_bytes) <= 0:
                 break
         command = PurgeDeadLetters("operator", tuple(sorted(numbers)))
         is_proposed = self._leadership.try_propose(command)

@@ -62,8 +62,6 @@ class DeadLetterLoader:
         """Whether some existing dead letters have yet to be read, to block their ordering keys."""
         self._keys_read_through = 0  # a dead letter number
         self._keys_read: set[int] = set()  # higher numbers
-        # A replaced pipeline may have proposed more dead letters.
-        self._proposed_index = leadership.last_proposed_log_index()
         self._scan_s = -math.inf
         self.scan_due_s: float | None = None
         """When to repeat a scan of the ledger that was throttled or incomplete."""
@@ -95,7 +93,7 @@ class DeadLetterLoader:
         if is_complete and len(numbers) == KEYS_PER_PASS:
             self._keys_read_through, is_complete = numbers[-1], False
             self._keys_read.clear()
-        self.has_unread_keys = not is_complete or self._ledger.applied_index < self._proposed_index
+        self.has_unread_keys = not is_complete
         return False
 
     def _hold_messages_behind_dead_letter(self, letter_number: int) -> int:

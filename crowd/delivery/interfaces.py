@@ -51,6 +51,9 @@ class RaftLeaderOperations(Protocol):
     def last_proposed_log_index(self) -> Index:
         """Return the log index of the most recently proposed command."""
 
+    def has_unapplied_replay(self) -> bool:
+        """Return whether a dead letter that the ledger shows as idle may be about to be replayed."""
+
     def try_propose(self, command: Command) -> bool:
         """Append a command to the log; return False if this node is not the leader.
 

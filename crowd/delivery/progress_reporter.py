@@ -147,7 +147,8 @@ class ProgressReporter:
     @property
     def has_unproposed_deliveries(self) -> bool:
         """Whether a delivery, or a rejection that awaits a log format upgrade, is not proposed."""
-        return bool(self._uncommitted.delivered) or self._awaits_log_format_upgrade
+        results = self._uncommitted
+        return bool(results.delivered or results.redelivered) or self._awaits_log_format_upgrade
 
     def next_proposal_s(self) -> float | None:
         if self._is_due_now:
@@ -166,6 +167,7 @@ class ProgressReporter:
     def propose_if_due(self, now_s: float, *, force: bool = False) -> None:
         """Propose deliveries, dead letters and retry state to Raft if due, or if `force`."""
         scheduler = self._scheduler
+        scheduler.dead_letter_inherited_failures()
         scheduler.move_old_retries_out_of_log(now_s, PARKED_MAX)
         if self._proposals:
             self._retry_stale_proposals(now_s)
@@ -362,6 +364,7 @@ class ProgressReporter:
             detail_bytes += len(dead.error_text.encode())
             if not ledger.dead_letters.has_capacity(count, detail_bytes):
                 full_reason = "the cluster's dead-letter queue is full"
+                advice += " of any consumer"
                 break
             if is_letter:
                 return [payload]  # its payload is already stored
@@ -403,6 +406,8 @@ class ProgressReporter:
         )
         is_enough = missing_bytes <= letters.redirects(consumer).unconfirmed_bytes
         if not (may_evict and is_enough) or payload.state == "parked":
+            return False
+        if self._leadership.has_unapplied_replay():
             return False
         candidates = letters.unconfirmed_to_evict(consumer, DEAD_LETTER_BATCH_MAX - 1)
         numbers: list[int] = []

@@ -75,6 +75,11 @@ class DeadLetterRecord(CborStruct, frozen=True):
     sha256: Bytes32
 
     @property
+    def record_bytes(self) -> int:
+        """An upper bound on what this record uses of `RECORDS_BYTES_MAX`."""
+        return _FIXED_BYTES + len(self.detail.encode())
+
+    @property
     def is_unconfirmed(self) -> bool:
         """Whether it is the copy of a message whose delivery crowd inferred from a redirect."""
         return self.reason == UNCONFIRMED_REASON and self.status in LABELED_STATUSES

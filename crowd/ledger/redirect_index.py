@@ -56,6 +56,7 @@ class RedirectIndex:
         self._by_section: dict[str, dict[str, _Messages]] = {}  # both ordered by newest label
         self.unconfirmed_count = 0
         self.unconfirmed_bytes = 0
+        self.unconfirmed_record_bytes = 0
         self.is_used = False
         """Whether it has ever contained a message."""
 
@@ -97,6 +98,7 @@ class RedirectIndex:
             messages.unconfirmed_count += change
             self.unconfirmed_count += change
             self.unconfirmed_bytes += change * record.size
+            self.unconfirmed_record_bytes += change * record.record_bytes
         else:
             messages.dead_count += change
 

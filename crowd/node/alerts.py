@@ -268,7 +268,7 @@ def consumer_alerts(
         found.append(Alert("CrowdConsumerHeld", name, title, why, report.do, show))
     if why := report.troubles.get("no_room", ""):
         title = f"The dead-letter queue of {name} is full"
-        do = "Replay or purge some of the consumer's dead letters, or raise its `dead_letter.max_bytes`"
+        why, _, do = why.rpartition(". ")  # the last sentence has the remedy for this limit
         found.append(Alert("CrowdConsumerFull", name, title, why, do, dead_list))
     elif why := report.troubles.get("stuck", ""):
         title = f"Too many messages for {name} are waiting, so new ones are not delivered"

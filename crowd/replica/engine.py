@@ -18,9 +18,11 @@ from crowd.ledger import Ledger
 from crowd.model.command import (
     AcceptMessages,
     DemoteVoter,
+    IdempotentOperatorCommand,
     Index,
     RecordConsumerRejections,
     RemoveMember,
+    ReplayDeadLetters,
     Term,
     encode_command,
     encode_entry_timestamp,
@@ -453,6 +455,14 @@ class RaftEngine(Service):
     def last_proposed_log_index(self) -> Index:
         """Return the log index that the most recently proposed command has or will have."""
         return Index(self.journal.last_index + self.raft.buffered_proposal_count)
+
+    def has_unapplied_replay(self) -> bool:
+        """Return whether this leader has appended a replay of dead letters that is not applied."""
+        commands = (
+            each.command if isinstance(each, IdempotentOperatorCommand) else each
+            for _, each, _ in self.applier.unapplied_commands
+        )
+        return any(isinstance(each, ReplayDeadLetters) for each in commands)
 
     def _append_command(self, command: Command, encoded_command: bytes) -> None:
         """Timestamp a command and pass it to Raft, unless it must be dropped. Leader only.

@@ -291,6 +291,12 @@ DELIVERY = (
         test="tests/unit/delivery/test_consumer_senders.py::test_corrected_url_is_tried_at_once",
     ),
     Mutation(
+        "redefinition forgets unstored dead letters", "a change of definition repeats no attempt",
+        "crowd/delivery/pipeline.py", "in earlier.scheduler.unrepeatable_failures()", "in ()",
+        test="tests/unit/delivery/test_consumer_senders.py"
+        "::test_message_that_awaits_dead_letter_space_is_not_repeated_after_a_change",
+    ),
+    Mutation(
         "redefinition leaves the old filter scanning", "a superseded pipeline drops no message",
         "crowd/delivery/pipeline.py", "self._scanner = None  # its filter", "pass  # its filter",
         test="tests/unit/delivery/test_consumer_senders.py::test_replaced_filter_drops_nothing_while_attempts_finish",
@@ -354,8 +360,8 @@ DELIVERY = (
     Mutation(
         "load blocked keys before applying",
         "a dead letter proposed by the previous pipeline blocks its key",
-        "crowd/delivery/dead_letter_loader.py",
-        " or self._ledger.applied_index < self._proposed_index", "",
+        "crowd/delivery/pipeline.py",
+        "ledger.applied_index < self._earlier_results_index", "False",
         test=OF_DISPATCHER + "test_dead_letter_just_before_an_order_change_blocks_its_key",
     ),
     Mutation(
@@ -744,6 +750,11 @@ DELIVERY = (
         "an oversized copy replaces no old ones", "a large copy does not stop an ordered consumer",
         "crowd/delivery/progress_reporter.py", "if not (may_evict and is_enough) or", "if True or",
         test="tests/unit/delivery/test_redirects.py::test_large_copies_replace_each_other",
+    ),
+    Mutation(
+        "evict copies behind a replay", "a copy that is being replayed is not evicted",
+        "crowd/delivery/dead_letter_expiry.py", " and not self._leadership.has_unapplied_replay()", "",
+        test="tests/unit/delivery/test_redirects.py::test_copy_is_not_evicted_while_its_replay_commits",
     ),
     Mutation(
         "drop a write on a guess", "a guess about a redirect withholds no write from other consumers",

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from crowd.delivery.scheduling.backoff import RetryDurationStopwatch
     from crowd.delivery.scheduling.circuit_breaker import CircuitBreaker
     from crowd.delivery.scheduling.order import OrderingKeyExtractor
+    from crowd.delivery.scheduling.retry_state import MessageToDeadLetter
 
 WINDOW: Final = 1_000_000
 """Maximum distance from watermark to cursor. One failing message pins the watermark, and a new
@@ -154,6 +155,12 @@ class PendingMessageQueue:
         # Load in full portions: a single free slot is not worth a query.
         self._load_size = READ_MAX if order.key_depends_on_content else FRESH_MAX
         self._inherited = {message.position: message for message in inherited}  # not loaded yet
+        self.inherited_failures: dict[Position, MessageToDeadLetter] = {}
+        """A replaced pipeline's failures that must not be sent again. Each waits for its turn like
+        any message, because only the head of a key queue can become a dead letter.
+        """
+        self.due_failures: list[MessageToDeadLetter] = []
+        """Those whose turn has come: they are dead-lettered instead of attempted."""
         self._beyond = watermark  # the next pending position, if it was found past the window
         self._last_was_new = False
         self._interleaves = False  # whether `probe_skipped` alternates with new messages
@@ -229,7 +236,9 @@ class PendingMessageQueue:
         `ordering_keys` is empty unless the keys depend on content. Messages in `filtered_out` count
         as loaded, but are not queued.
         """
-        is_plain = self.key_queues is None and not (filtered_out or self._inherited)
+        is_plain = self.key_queues is None and not (
+            filtered_out or self._inherited or self.inherited_failures
+        )
         if (
             is_plain
             and positions
@@ -256,15 +265,24 @@ class PendingMessageQueue:
     def _enqueue(self, position: Position) -> None:
         """Queue a message as new, or as a retry if the previous leader had already attempted it."""
         inherited = self._inherited.pop(position, None) if self._inherited else None
-        if inherited is not None:
+        if position in self.inherited_failures:
+            self.due_failures.append(self.inherited_failures.pop(position))
+        elif inherited is not None:
             heappush(self.retries, inherited)
         else:
             self.fresh.append(position)
 
+    def _enqueue_dead_letter(self, message: PendingMessage) -> None:
+        if message.position in self.inherited_failures:
+            self.due_failures.append(self.inherited_failures.pop(message.position))
+        else:
+            heappush(self.dead_letters, message)
+
     def forget_inherited_retry_states(self, positions: Iterable[Position]) -> None:
         """Drop the previous leader's retry states of messages that will never be loaded."""
-        for position in positions if self._inherited else ():
+        for position in positions if self._inherited or self.inherited_failures else ():
             self._inherited.pop(position, None)
+            self.inherited_failures.pop(position, None)
 
     def unblock_ordered_successors(self, positions: Iterable[Position]) -> None:
         """Mark messages as settled, so that the next with each one's ordering key can be sent."""
@@ -282,7 +300,7 @@ class PendingMessageQueue:
         while (message := self.dead_letter_order.remove_head_and_get_next(position)) is not None:
             position = message.position
             if dead_letter_number(position) in self.loaded_dead_letters:
-                heappush(self.dead_letters, message)
+                self._enqueue_dead_letter(message)
                 return
 
     def block_ordering_key(
@@ -329,7 +347,8 @@ class PendingMessageQueue:
         self.retries = _heap_of(
             message for message in self.retries if message.position not in skipped
         )
-        self._inherited = {p: message for p, message in self._inherited.items() if p not in skipped}
+        inherited = chain(self._inherited, self.inherited_failures)
+        self.forget_inherited_retry_states([each for each in inherited if each in skipped])
         self.unblock_ordered_successors(removed)
 
     def set_dead_letters_to_redeliver(
@@ -370,7 +389,7 @@ class PendingMessageQueue:
             message = self._inherited.pop(position, None)
             message = message or PendingMessage(now_s, position, 0, 0, now_s, 0.0)
             if self.dead_letter_order is None:
-                heappush(self.dead_letters, message)
+                self._enqueue_dead_letter(message)
             else:
                 self.dead_letter_order.add(message_position_of(number), message)
         return self.dead_letter_order is None or self.dead_letter_order.is_complete
@@ -388,7 +407,7 @@ class PendingMessageQueue:
         if (
             first := self.dead_letter_order.enqueue_oldest_unkeyed_letter(ordering_key)
         ) is not None:
-            heappush(self.dead_letters, first)
+            self._enqueue_dead_letter(first)
 
     # --- Selection ---
 

@@ -279,6 +279,7 @@ class DeliveryScheduler:
         self.queue.drop_skipped_messages(skipped)
         self.overflow.positions = {each for each in self.overflow.positions if each not in skipped}
         self.overflow.requeue_as_dead_letters()
+        self.dead_letter_inherited_failures()
         self.queue.unblock_ordered_successors(self.uncommitted.drop_skipped_messages(skipped))
 
     def set_dead_letters_to_redeliver(
@@ -296,6 +297,11 @@ class DeliveryScheduler:
         return self.queue.set_dead_letters_to_redeliver(
             dead_letter_numbers, now_s, self._in_flight, message_position_of
         )
+
+    def dead_letter_inherited_failures(self) -> None:
+        """Queue the predecessor's failures whose turn has come to be proposed as dead letters."""
+        while self.queue.due_failures:
+            self.uncommitted.add_dead_letter(self.queue.due_failures.pop(0))
 
     def move_old_retries_out_of_log(self, now_s: float, limit: int) -> None:
         """Copy the oldest failing messages to the dead-letter store, so the log can be compacted.
@@ -734,6 +740,14 @@ class DeliveryScheduler:
             retries = tuple(_make_due_after_outage(message, now_s) for message in retries)
         is_open = self.breaker.is_open or self.breaker.was_open
         return SavedSchedulerState(self.retry_stopwatch.elapsed_s(now_s), retries, is_open)
+
+    def unrepeatable_failures(self) -> list[MessageToDeadLetter]:
+        """Return the messages that must not be sent again, but are not yet dead letters."""
+        failures = chain(
+            self.overflow.unrepeatable, self.uncommitted.unstored_dead_letters(),
+            self.queue.due_failures, self.queue.inherited_failures.values(),
+        )  # fmt: skip
+        return [dead for dead in failures if not dead.safe_to_resend]
 
     def _dequeued_unsent_messages(self) -> Iterable[PendingMessage]:
         """Return the retry states of messages that were dequeued, but are not in flight."""

@@ -54,6 +54,10 @@ class UncommittedDeliveryResults:
     def is_full(self) -> bool:
         return len(self.dead) >= DEAD_MAX
 
+    def unstored_dead_letters(self) -> list[MessageToDeadLetter]:
+        """Return the failures, including proposed ones: those may still lack capacity."""
+        return [*self.dead, *self._proposed_letters.values()]
+
     def add_dead_letter(self, dead: MessageToDeadLetter) -> None:
         """Queue a failed message to be proposed as a dead letter.
 

@@ -20,6 +20,7 @@ from crowd.model.command import (
     MarkMessagesDelivered,
     Member,
     OpenProposalSession,
+    ReplayDeadLetters,
     SessionId,
     Term,
     decode_command,
@@ -157,6 +158,9 @@ class Cluster:
 
     def last_proposed_log_index(self):
         return Index(self.ledger.applied_index + len(self.pending))
+
+    def has_unapplied_replay(self):
+        return any(isinstance(each, ReplayDeadLetters) for each in self.pending)
 
     def try_propose(self, command):
         if not self.leads:

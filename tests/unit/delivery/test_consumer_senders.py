@@ -15,7 +15,12 @@ from crowd.delivery.dispatcher import Dispatcher
 from crowd.delivery.http_sender import HTTPSender
 from crowd.delivery.pipeline import TAKEOVER_DELAY_S
 from crowd.delivery.scheduling.outcome import ConsumerResponse
-from crowd.model.command import PauseOrResumeConsumer, RemoveConsumer
+from crowd.model.command import (
+    PauseOrResumeConsumer,
+    PurgeDeadLetters,
+    RemoveConsumer,
+    ReplayDeadLetters,
+)
 from crowd.model.definition import BatchLimits
 from crowd.waiting.policy import waiting_hooks
 from crowd.waiting.table import WaiterTable
@@ -395,3 +400,68 @@ def test_http_consumer_keeps_its_token_and_connection(reactor, tmp_path):
     run_until(lambda: not cluster.ledger.consumers[1].backlog)
     assert (len(server.token_requests), dispatcher.progress_of_consumers()[0].attempts) == (2, 3)
     dispatcher.stop_delivering()
+
+
+REPLACING = [
+    'order = "all"',
+    'exclude = { "header:X-Test" = "1" }',
+    'default_charset = "windows-1252"',
+    "batch.format = 'ndjson'",
+]
+SMALL_QUEUE = (NOT_IDEMPOTENT, 'dead_letter.max_bytes = "1 MiB"')
+LARGE = [b"%d" % number + b"0" * 400_000 for number in (1, 2, 3, 4)]
+
+
+def failing_node(*lines):
+    node = Node(Cluster(defined(*lines)), respond=lambda *_: ConsumerResponse(500))
+    node.dispatcher.start_delivering()
+    return node
+
+
+@pytest.mark.parametrize("change", REPLACING)
+@pytest.mark.parametrize("pause_s", [0, 5])
+def test_message_that_awaits_dead_letter_space_is_not_repeated_after_a_change(change, pause_s):
+    node = failing_node(*SMALL_QUEUE)
+    node.cluster.accept(*LARGE)
+    node.pass_s(5)
+    for lines in ((change,), (), (change,)):
+        redefine(node, *SMALL_QUEUE, *lines)
+        node.pass_s(pause_s)
+    node.pass_s(5)
+    assert (len(node.attempts), len(node.cluster.ledger.dead_letters)) == (4, 2)
+    assert "no_room" in node.dispatcher.progress_of_consumers()[0].troubles
+    node.cluster.append(PurgeDeadLetters("operator", (1, 2)))
+    node.pass_s(5)
+    letters = node.cluster.ledger.dead_letters.values()
+    assert [(each.position, each.status) for each in letters] == [(3, 500), (4, 500)]
+    node.cluster.accept(b"5")
+    node.pass_s(30)
+    assert [metadata.position for _, _, metadata in node.attempts] == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize("status", [200, 500])
+def test_result_that_commits_slowly_is_not_repeated_after_a_change(status):
+    node = with_attempts_in_flight(NOT_IDEMPOTENT)
+    redefine(node, NOT_IDEMPOTENT, REPLACING[1])
+    node.cluster.held = True
+    node.end(ConsumerResponse(status))
+    node.pass_s(3 * TAKEOVER_DELAY_S)
+    node.cluster.commit()
+    node.cluster.accept(b"3")
+    node.pass_s(5)
+    assert node.bodies("c") == [b"1", b"2", b"3"]
+
+
+def test_replayed_dead_letter_that_failed_again_is_not_repeated_after_a_change():
+    node = failing_node(NOT_IDEMPOTENT)
+    node.cluster.accept(b"1")
+    node.pass_s(1)
+    node.respond = None
+    node.cluster.append(ReplayDeadLetters(node.cluster.ledger.consumer_id("c"), (1,)))
+    node.pass_s(1)
+    node.cluster.try_propose = lambda _: False  # as during a transfer of leadership
+    node.end(ConsumerResponse(500))
+    redefine(node, NOT_IDEMPOTENT, REPLACING[0])
+    del node.cluster.try_propose
+    node.pass_s(10)
+    assert (len(node.attempts), list(node.cluster.ledger.dead_letters)) == (2, [2])

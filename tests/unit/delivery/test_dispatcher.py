@@ -997,8 +997,7 @@ def test_dead_letter_just_before_an_order_change_blocks_its_key():
     node.pass_s(3 * TAKEOVER_DELAY_S)
     assert CreateDeadLetters in map(type, cluster.pending)
     assert (
-        node.dispatcher.progress_of_consumers()[0].held
-        == "the ordering keys of the consumer's dead letters have not been loaded yet"
+        node.dispatcher.progress_of_consumers()[0].held == "waiting for earlier attempts to finish"
     )
     cluster.commit()
     node.pass_s(2 * TAKEOVER_DELAY_S)

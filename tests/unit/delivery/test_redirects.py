@@ -6,8 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from crowd.delivery.scheduling.redirect import Redirect, RedirectMeaning
+from crowd.ledger.dead_letter_records import RECORDS_BYTES_MAX
 from crowd.model.command import ReplayDeadLetters
 from crowd.model.definition import DeadLetterRetention, ResponseStatusRules
+from crowd.node.alerts import consumer_alerts
 from tests.unit.delivery.front import API, NOT_IDEMPOTENT, Front, response
 from tests.unit.delivery.rig import consumer
 
@@ -282,6 +284,45 @@ def test_message_larger_than_the_whole_queue_is_reported_until_the_limit_is_rais
     front.pass_s(3, step=0.1)
     assert (front.received[22:], troubles(front)) == (bodies, {})
     assert front.ledger.final_outcome(API, 23) == outcome
+
+
+def test_alert_for_a_message_larger_than_the_whole_queue_advises_no_purge():
+    front = small_queue()
+    front.store(b"large " + b"x" * 10_000)
+    front.pass_s(2, step=0.1)
+    (report,) = front.node.dispatcher.progress_of_consumers()
+    alerts = consumer_alerts(report, dead_letter_count=0, backlog_age_s=0)
+    (alert,) = (each for each in alerts if each.name == "CrowdConsumerFull")
+    assert alert.do == "Raise `dead_letter.max_bytes`"
+
+
+@pytest.mark.parametrize("size", [1_000, 6_000])
+def test_copy_is_not_evicted_while_its_replay_commits(size):
+    front = small_queue()
+    copies = tuple(front.ledger.dead_letters)
+    front.respond = lambda body: by_body(body) if body.startswith(b"new") else response(200)
+    front.store(b"new " + b"x" * size)
+    while size < 5_000 and len(front.ledger.dead_letters) == len(copies):
+        front.pass_s(0.001, step=0.001)
+    front.cluster.held = True
+    front.cluster.try_propose(ReplayDeadLetters(API, copies))
+    front.pass_s(2)
+    with front.cluster.one_turn():
+        front.cluster.commit()
+    front.pass_s(10)
+    assert (len(front.received), front.ledger.consumers[API].backlog) == (23 + len(copies), 0)
+
+
+@pytest.mark.long
+def test_copies_leave_half_of_the_space_for_error_texts_to_dead_letters():
+    page = "\N{GRINNING FACE}".encode() * 1_000
+    front = Front(lambda body: replace(by_body(body), body_excerpt=page))
+    for _ in range(13):
+        front.cluster.accept(*[b"thanks"] * 1_000)
+        front.pass_s(1, step=0.1)
+    front.pass_s(5, step=0.1)
+    assert front.ledger.consumers[API].backlog == 0
+    assert front.ledger.dead_letters.has_capacity(0, RECORDS_BYTES_MAX // 2)
 
 
 @pytest.mark.parametrize("meaning", ["PROBABLE_SUCCESS", "UNLISTED", "LOGIN_AFTER_FORM"])

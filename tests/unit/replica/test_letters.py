@@ -2,7 +2,7 @@
 
 import pytest
 
-from crowd.model.command import PurgeDeadLetters
+from crowd.model.command import IdempotentOperatorCommand, PurgeDeadLetters, ReplayDeadLetters
 from crowd.model.errors import StorageFailedError
 from crowd.peers.wire import AppendResponse, DeadLetterFetched
 from crowd.storage.dead_letters.interfaces import StoredPayload
@@ -77,6 +77,16 @@ def test_purged_letter_is_removed_from_disk(cluster):
     cluster.run(1)
     assert {tuple(disk.letters) for disk in cluster.disks.values()} == {(second,)}
     assert cluster.engines[cluster.leader].letters.get_or_load_payload(first) is None
+
+
+def test_leader_reports_a_replay_until_it_is_applied(cluster):
+    (number,) = cluster.make_new_letters(1)
+    leader = cluster.engines[cluster.leader]
+    replay = ReplayDeadLetters(leader.ledger.dead_letters[number].consumer, (number,))
+    leader.try_propose(IdempotentOperatorCommand(bytes(16), replay))
+    assert leader.has_unapplied_replay()
+    cluster.run(1)
+    assert not leader.has_unapplied_replay()
 
 
 def test_letters_lost_in_power_failure_are_restored_from_log(cluster):

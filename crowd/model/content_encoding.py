@@ -44,6 +44,10 @@ class UnsupportedCodingError(ValueError):
     """The body has an unknown content coding, or more than one."""
 
 
+class TooManyMembersError(ValueError):
+    """A gzip body, which may be valid, has more than `MEMBERS_MAX` members."""
+
+
 class TooLargeError(Exception):
     """The decompressed body exceeds the size limit."""
 
@@ -113,7 +117,9 @@ def decompress_chunks(body: bytes, coding: bytes, bytes_max: int) -> Iterator[by
             return
         if window != GZIP:
             raise ValueError("unexpected data after the end of the compressed stream")
-    raise ValueError(f"it has more than {MEMBERS_MAX} gzip members; compress it as one stream")
+    raise TooManyMembersError(
+        f"it has more than {MEMBERS_MAX} gzip members; compress it as one stream"
+    )
 
 
 def decompress_raw_deflate(body: bytes, bytes_max: int) -> bytes | None:

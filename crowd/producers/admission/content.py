@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from crowd.config.json_schema import compile_schema
 from crowd.model.content_encoding import (
     TooLargeError,
+    TooManyMembersError,
     UnsupportedCodingError,
     coding_of,
     decompress,
@@ -149,6 +150,10 @@ def decompress_body(request: RequestToCheck, bytes_max: int) -> bytes | RequestR
     except TooLargeError:
         return RequestRejection(
             RejectionReason.BODY, f"The limit is {bytes_max:,} bytes after decompression"
+        )
+    except TooManyMembersError as error:
+        return RequestRejection(
+            RejectionReason.MALFORMED, f"The body cannot be decompressed: {error}"
         )
     except ValueError as error:
         return RequestRejection(

@@ -401,9 +401,10 @@ def test_decompression_bomb_is_rejected():
         "The limit is 1,000 bytes after decompression",
     )
     many = gzip.compress(b"", mtime=0) * 100
-    assert (
-        verdict(many, encoded(b"gzip"), json=True, body_bytes_max=9_000).reason
-        is RejectionReason.MALFORMED
+    refused = verdict(many, encoded(b"gzip"), json=True, body_bytes_max=9_000)
+    assert (refused.reason, refused.detail) == (
+        RejectionReason.MALFORMED,
+        "The body cannot be decompressed: it has more than 64 gzip members; compress it as one stream",
     )
 
 

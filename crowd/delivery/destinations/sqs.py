@@ -130,11 +130,13 @@ def to_sqs_batch_entry(record: QueueRecord, *, is_fifo: bool, consumer_name: str
         if value  # attribute values must not be empty
     )
     attributes["crowd-message-id"] = record.id
+    # An oversized body is never sent, and encoding 16 MiB would hold the reactor for 0.3 s.
+    omitted_bytes = len(record.body) if len(record.body) > BYTES_MAX else 0
     try:
-        text = record.body.decode("utf-8")
+        text = "" if omitted_bytes else record.body.decode("utf-8")
     except UnicodeDecodeError:
         text = ""
-    if not text or _FORBIDDEN_CHARACTERS.search(text):
+    if not omitted_bytes and (not text or _FORBIDDEN_CHARACTERS.search(text)):
         # SQS forbids empty bodies, and base64 decoders ignore a newline (RFC 2045, 6.8).
         text = b64encode(record.body).decode("ascii") or "\n"
         attributes["crowd-encoding"] = "base64"
@@ -159,7 +161,7 @@ def to_sqs_batch_entry(record: QueueRecord, *, is_fifo: bool, consumer_name: str
         )
         fields["MessageGroupId"] = _fifo_group_id(record)
     counted = "".join((text, *attributes, *attributes.values())).encode("utf-8")
-    return BatchEntry(fields, len(counted) + len("String") * len(attributes))
+    return BatchEntry(fields, omitted_bytes + len(counted) + len("String") * len(attributes))
 
 
 def _fifo_group_id(record: QueueRecord) -> str:
@@ -245,7 +247,7 @@ class SQSSender(QueueOrTableSender):
     async def _send(self, entries: list[BatchEntry]) -> list[AttemptResult]:
         """Send one request and return the result of each entry."""
         if entries[0].size > BYTES_MAX:
-            reason = f"the message is {entries[0].size:,} bytes with attributes; the SQS limit is {BYTES_MAX:,}"
+            reason = f"the message is at least {entries[0].size:,} bytes with attributes; the SQS limit is {BYTES_MAX:,}"
             return [AttemptFailure(FailureKind.UNDELIVERABLE, own_text(reason))]
         body = msgspec.json.encode({
             "QueueUrl": self._queue.url,

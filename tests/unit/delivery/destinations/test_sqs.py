@@ -366,6 +366,11 @@ def test_oversized_message_is_not_sent(reactor, sqs):
     assert not sqs.read
 
 
+def test_oversized_body_is_not_encoded(reactor, sqs):
+    (answer,) = send(reactor, sqs, bytes(16_000_000))
+    assert "at least 16,000," in answer.reason  # base64 would take a third more
+
+
 @pytest.mark.parametrize(
     ("answer", "kind"),
     [

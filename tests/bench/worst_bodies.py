@@ -1,11 +1,12 @@
 """How long the worst bodies within the default limits hold the main thread, and their memory.
 
-    .venv/bin/python -m tests.bench.worst_bodies [--all] [WORD...]
+    .venv/bin/python -m tests.bench.worst_bodies [--all] [--large] [WORD...]
 
 Every body goes through every use of a message's content. For each use this prints the body with
 the longest hold, in CPU time of the thread, and the body with the highest peak of memory. `--all`
 prints every pair that takes over 20 ms, with the ratio of time to counted work, by which the costs
-in ``crowd.model`` are calibrated. Words select the uses by name.
+in ``crowd.model`` are calibrated. `--large` adds uncompressed bodies of the highest
+``max_body_size``. Words select the uses by name.
 
 The uses named "consumers" run a dispatcher, and report the longest of its runs. Redaction reads
 responses, so it has its own inputs.
@@ -32,8 +33,9 @@ from msgspec.structs import replace
 from crowd.config.policy import ContentPolicy, SignaturePolicy
 from crowd.credentials.secrets import SecretKeyring
 from crowd.credentials.signing import Secret
-from crowd.delivery.destinations.postgresql_row import to_table_row
+from crowd.delivery.destinations.postgresql_row import to_transactions
 from crowd.delivery.destinations.record import QueueRecord
+from crowd.delivery.destinations.sqs import to_sqs_batch_entry
 from crowd.delivery.formats.batch import batch_body
 from crowd.delivery.formats.cloudevents import to_binary_event, to_structured_event
 from crowd.delivery.formats.compression import gzip_message
@@ -49,6 +51,7 @@ from crowd.model.message import EVENT_MARK, encode_message
 from crowd.model.message_filter import MessageFilter, parse_filter_conditions
 from crowd.model.message_view import MessageView, MessageWithParseCache
 from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
+from crowd.model.work_budget import work_limit_for
 from crowd.node.gc_tuning import THRESHOLDS
 from crowd.producers.admission.api_keys import ApiKeyAuthenticator
 from crowd.producers.admission.body_check import BodyValidatorSettings, RouteBodyValidator
@@ -107,6 +110,9 @@ SHAPES = {
     "blank string": (JSON, repeated(b'{"a":"', b" ", b'"}')),
     "escapes": (JSON, repeated(b'{"a":"\\u0000', b"\\\\a", b'"}')),
     "lone surrogates": (JSON, repeated(b'{"a":"', b"\\n\\ud800", b'"}')),
+    "log events": (JSON, repeated(b"[", '"%s \u2028 \\u0000 \\ud83d",'.encode() % (b"x" * 20_000), b"0]")),
+    "line breaks": (JSON, repeated(b'{"a":"\\u0000', b"\\n", b'"}')),
+    "escaped letters": (JSON, repeated(b'{"a":"', b"\\u00e9", b'"}')),
     "long exponents": (JSON, items(b"1e99999")),
     "white space": (JSON, repeated(b"", b" ", b"{}")),
     "UTF-16": (JSON, lambda size: items(b"0")(size // 2).decode().encode("utf-16")),
@@ -127,7 +133,7 @@ SHAPES = {
 }  # fmt: skip
 
 SIZES = {"1 MiB": MIB, "16 KiB in gzip": 16 << 10, "1 MiB in gzip": MIB, "4 MiB in gzip": 4 * MIB,
-         "16 MiB in gzip": 16 * MIB}  # fmt: skip
+         "16 MiB in gzip": 16 * MIB, "16 MiB": 16 * MIB}  # fmt: skip
 
 
 @cache
@@ -161,11 +167,17 @@ def column_of(column_type):
         headers = dict(message.headers)
         coding = (("content-encoding", headers.get(b"Content-Encoding", b"").decode()),)
         record = QueueRecord(
-            "id", 1, None, (), message.body, False, coding, headers[b"Content-Type"]
-        )
-        to_table_row(record, {"body": column_type}, message.view.cache.budget)
+            "id", 1, None, (), message.body, False, coding, headers[b"Content-Type"],
+            work_limit=work_limit_for(len(message.body)),
+        )  # fmt: skip
+        return to_transactions([record], {"body": column_type})
 
     return convert
+
+
+def sqs_entry(message):
+    record = QueueRecord("id", 1, None, (), message.body, False)
+    to_sqs_batch_entry(record, is_fifo=False, consumer_name="c")
 
 
 def as_request(message):
@@ -306,6 +318,7 @@ def uses():
         "batch": lambda message: batch_body("ndjson", [(message, METADATA)]),
         "compression": gzip_message,
         "PostgreSQL jsonb": column_of("jsonb"),
+        "SQS": sqs_entry,
         "replay --text": replay_search,
         "API key json:": api_key_in("json:/a"),
         "API key form:": api_key_in("form:a"),
@@ -351,6 +364,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("words", nargs="*")
     parser.add_argument("--all", action="store_true")
+    parser.add_argument("--large", action="store_true")
     arguments = parser.parse_args()
     gc.freeze()
     gc.set_threshold(*THRESHOLDS)
@@ -363,6 +377,8 @@ def main():
             continue
         holds = []
         for body in [(shape, size) for shape in SHAPES for size in SIZES]:
+            if body[1] == "16 MiB" and not arguments.large:
+                continue
             hold_s = longest_hold_s(use, message := message_of(*body))
             if hold_s > 0.1:  # other processes slow this one down through shared caches
                 hold_s = min(hold_s, longest_hold_s(use, message := message_of(*body)))

@@ -23,6 +23,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from crowd.delivery.message_reader import LONG_WORK_S
 from crowd.model.clock import cpu_clock_of
 
 if TYPE_CHECKING:
@@ -45,6 +46,8 @@ class ReactorDrivenLoop(asyncio.SelectorEventLoop):
         self._call: Any = None  # the reactor's delayed call for the next iteration
         self._call_s = math.inf  # its due time, on this loop's clock
         self._is_iterating = False
+        self._iteration_started_cpu_s = 0.0
+        self._pause_ends_s = -math.inf
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self._sequence = count()
         self._epoll = selectors.EpollSelector()
@@ -73,6 +76,17 @@ class ReactorDrivenLoop(asyncio.SelectorEventLoop):
         """Do nothing: this is only called when the reactor stops."""
 
     # --- Scheduling -------------------------------------------------------------------------------
+
+    async def pause_after_long_work(self) -> None:
+        """Wait for the reactor to serve its peers, if this loop has just held it for long.
+
+        All consumers' tasks share the loop, so one iteration could otherwise run a long step of each.
+        """
+        while self._iteration_cpu_s() > LONG_WORK_S or self.time() < self._pause_ends_s:  # noqa: ASYNC110
+            await asyncio.sleep(LONG_WORK_S)
+
+    def _iteration_cpu_s(self) -> float:
+        return self._cpu_seconds() - self._iteration_started_cpu_s
 
     def call_soon(  # type: ignore[override]  # typeshed's has variadic types
         self, callback: Callable[..., object], *args: Any, context: Any = None
@@ -111,14 +125,17 @@ class ReactorDrivenLoop(asyncio.SelectorEventLoop):
             self._call.cancel()
             self._call = None
         self._is_iterating, self._call_s = True, math.inf
-        started_s = self._cpu_seconds()
+        self._iteration_started_cpu_s = self._cpu_seconds()
         try:
             self.stop()
             self.run_forever()
         finally:
             self._is_iterating = False
-        self.report_time(self._cpu_seconds() - started_s)
+        cpu_s = self._iteration_cpu_s()
+        self.report_time(cpu_s)
         now_s, timers = self.time(), self._timers
+        if cpu_s > LONG_WORK_S:
+            self._pause_ends_s = now_s + LONG_WORK_S
         while timers and (timers[0][2].cancelled() or timers[0][0] <= now_s):
             due_s, _, handle = heappop(timers)
             if not handle.cancelled():  # it may have become due during this iteration

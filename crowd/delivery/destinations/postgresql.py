@@ -99,7 +99,7 @@ class PostgreSQLSender(QueueOrTableSender):
                 session = await self._acquire_session()
                 if_timed_out = FailureKind.TIMEOUT, "timed out waiting for the INSERT"
                 if self.holds_leader_lease():  # it may expire during a connect or a process pause
-                    result = await session.insert(records)
+                    result = await session.insert(records, self.holds_leader_lease)
                 else:
                     result = FENCED
         except MessageProcessingError:  # raised between statements, so the session is intact

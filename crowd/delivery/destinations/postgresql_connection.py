@@ -162,6 +162,4 @@ class PostgreSQLConnector:
         except BaseException:
             connection.terminate()
             raise
-        return PostgreSQLSession(
-            connection, login, self._table, self._loop.time(), is_pooled=is_pooled
-        )
+        return PostgreSQLSession(connection, login, self._table, self._loop, is_pooled=is_pooled)

@@ -21,14 +21,16 @@ from crowd.delivery.destinations.postgresql_row import (
     REQUIRED_COLUMNS,
     to_transactions,
 )
+from crowd.delivery.destinations.sender import FENCED
 from crowd.delivery.scheduling.outcome import CONFIRMED, AttemptFailure
 from crowd.http.client.failure import FailureKind
 from crowd.model.disclosure import ErrorText, own_text
 from crowd.model.errors import AttemptFailedError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
+    from crowd.delivery.destinations.asyncio_bridge import ReactorDrivenLoop
     from crowd.delivery.destinations.record import QueueRecord
     from crowd.delivery.scheduling.outcome import AttemptResult
 
@@ -88,7 +90,7 @@ class PostgreSQLSession:
         connection: Any,
         login: tuple[str, str],
         table: str,
-        created_s: float,
+        loop: ReactorDrivenLoop,
         *,
         is_pooled: bool,
     ) -> None:
@@ -97,7 +99,8 @@ class PostgreSQLSession:
         self._table = table
         self._quoted = ".".join(f'"{part}"' for part in table.split("."))
         self.login = login
-        self.created_s = created_s
+        self._loop = loop
+        self.created_s = loop.time()
         self._insert: Any = None
         self._prepare_count = 0  # counter for statement names
         self._column_types: dict[str, str] = {}  # of the columns that are written
@@ -110,12 +113,14 @@ class PostgreSQLSession:
     def is_closed(self) -> bool:
         return bool(self._connection.is_closed())
 
-    async def insert(self, records: Sequence[QueueRecord]) -> list[AttemptResult]:
+    async def insert(
+        self, records: Sequence[QueueRecord], holds_leader_lease: Callable[[], bool]
+    ) -> list[AttemptResult]:
         """Insert the records, and return a result for each, or raise."""
         if not self._column_types:
             await self._inspect_table()
         try:
-            return await self._execute_insert(records)
+            return await self._execute_insert(records, holds_leader_lease)
         except (asyncpg.PostgresError, AttemptFailedError) as error:
             if classify_error(error).kind not in {FailureKind.REFUSED, FailureKind.MISPLACED}:
                 raise
@@ -123,7 +128,7 @@ class PostgreSQLSession:
             await self._inspect_table()
             if (self._column_types, self._unique_key) == before:
                 return [self._classify_rejection(error)] * len(records)
-        return await self.insert(records)  # the columns have changed
+        return await self.insert(records, holds_leader_lease)  # the columns have changed
 
     async def _inspect_table(self) -> None:
         """Read the table's columns. Raises if no row can be inserted durably."""
@@ -183,12 +188,21 @@ class PostgreSQLSession:
             name="" if self._is_pooled else f"crowd_{self._prepare_count}",
         )
 
-    async def _execute_insert(self, records: Sequence[QueueRecord]) -> list[AttemptResult]:
+    async def _execute_insert(
+        self, records: Sequence[QueueRecord], holds_leader_lease: Callable[[], bool]
+    ) -> list[AttemptResult]:
         inserted = []
+        await self._loop.pause_after_long_work()
         for rows in to_transactions(records, self._column_types):
-            if self._is_pooled or self._insert is None:
-                await self._prepare_insert()
-            inserted += await self._insert.fetchmany(rows)
+            if rows:
+                if self._is_pooled or self._insert is None:
+                    await self._prepare_insert()
+                await self._loop.pause_after_long_work()  # asyncpg encodes the rows in one step
+                if not holds_leader_lease():  # it may expire during a pause
+                    raise AttemptFailedError(FENCED.kind, FENCED.reason)
+                inserted += await self._insert.fetchmany(rows)
+            if len(inserted) < len(records):
+                await self._loop.pause_after_long_work()
         missing: set[str] = set()
         if len(inserted) < len(records):
             missing = {record.id for record in records} - {row[0] for row in inserted}

@@ -55,14 +55,14 @@ _ATTRIBUTE_BY_COLUMN: Final = {name: name.replace("_", "-") for name in OPTIONAL
 }
 
 _INVALID_IN_JSONB: Final = re.compile(
-    r"(\\\\|\\u[dD][89abAB]..\\u[dD][c-fC-F]..)|\\u(?:0000|[dD][89a-fA-F][0-9a-fA-F]{2})"
+    r"\\(?:(\\|u[dD][89abAB]..\\u[dD][c-fC-F]..)|u(?:0000|[dD][89a-fA-F][0-9a-fA-F]{2}))"
 )
 """Matches the escapes of NUL and of unpaired surrogates. Group 1 consumes an escaped backslash or a
-surrogate pair, whose second half would otherwise match.
+surrogate pair, whose second half would otherwise match. The leading literal lets the search skip
+other text quickly.
 """
 
 _ESCAPE_TO_CHECK: Final = re.compile(r"\\u(?:0000|[dD][89a-fA-F])")
-_ESCAPE_STARTS: Final = ("\\\\", "\\u0000", "\\ud", "\\uD")
 
 _NUMBER_SHAPE: Final = bytes.maketrans(b"123456789E]} \t\r\n", b"000000000e,,,,,,")
 _LONG_EXPONENT: Final = re.compile(rb"0e00000++(?:,|\Z)")
@@ -87,7 +87,11 @@ expand to gigabytes in memory.
 TRANSACTION_WORK: Final = WORK_MAX // 4
 """Work after which a batch does the same, so that the reactor runs while the server inserts."""
 
-_ESCAPE_WORK: Final = 400
+_LONG_TEXT_LENGTH: Final = 1 << 20
+"""Length above which the reactor may run before each pass over a body, which then has a new budget."""
+
+_ESCAPE_SEARCH_WORK: Final = 100
+_ESCAPE_MATCH_WORK: Final = 300
 _LONG_NUMBER_WORK: Final = 2_000
 _NUMBER_SEARCH_BYTE_WORK: Final = 75
 
@@ -97,13 +101,18 @@ def to_transactions(
 ) -> Iterator[list[list[Any]]]:
     """Convert records to rows, and group them into transactions, usually one.
 
+    An empty list is not a transaction, but a point at which the caller should let the reactor run.
     Raises AttemptFailedError like `to_table_row`, and MessageProcessingError for any other error.
     """
     rows, size_bytes, work = [], 0, 0
     for record in records:
         budget = WorkBudget(record.work_limit)
         try:
-            rows.append(to_table_row(record, column_types, budget))
+            for row in _convert_in_steps(record, column_types, budget):
+                if row:
+                    rows.append(row)
+                else:
+                    yield []
         except AttemptFailedError:
             raise
         except Exception as error:
@@ -125,17 +134,30 @@ def to_table_row(
     Attributes without a column go into ``headers``. Raises AttemptFailedError if the body does not
     fit its column.
     """
+    *_, row = _convert_in_steps(record, column_types, budget or WorkBudget(record.work_limit))
+    return row
+
+
+def _convert_in_steps(
+    record: QueueRecord, column_types: Mapping[str, str], budget: WorkBudget
+) -> Iterator[list[Any]]:
+    """Yield an empty list between passes over a long body, and finally the row."""
     headers = combine_repeated_headers(
         (name.lower(), header_value_as_utf8(value)) for name, value in record.headers
     )
     attributes = dict(record.attributes)
     body: bytes | str = record.body
     if (body_type := column_types["body"]) != "bytea":
-        budget = budget or WorkBudget(record.work_limit)
         try:
             body = _decode_body(record, attributes.pop("content-encoding", ""), body_type, budget)
             if body_type == "jsonb":
-                body = _adapt_to_jsonb(body, headers, budget)
+                for header, adapt in _JSONB_ADAPTATIONS.items():
+                    if len(body) > _LONG_TEXT_LENGTH:
+                        yield []
+                        budget.limit = budget.spent + record.work_limit
+                    original, body = body, adapt(body, budget)
+                    if body != original:
+                        headers[header] = "1"
         except WorkLimitError as error:
             reason = own_text(f"{error}; a bytea column stores any body")
             raise AttemptFailedError(FailureKind.REFUSED, reason) from None
@@ -149,20 +171,21 @@ def to_table_row(
     if record.key is not None:
         key = record.key.decode("utf-8", "backslashreplace").replace("\0", "\ufffd")
     headers_json = msgspec.json.encode(headers | attributes).decode()
-    return [record.id, record.position, key, headers_json, body, *optional]
+    yield [record.id, record.position, key, headers_json, body, *optional]
 
 
-def _adapt_to_jsonb(text: str, headers: dict[str, str], budget: WorkBudget) -> str:
-    """Replace what ``jsonb`` cannot store, and record that in `headers`."""
-    if _ESCAPE_TO_CHECK.search(text):
-        budget.charge(2 * len(text) + _ESCAPE_WORK * sum(map(text.count, _ESCAPE_STARTS)))
-        original, text = text, _INVALID_IN_JSONB.sub(lambda found: found[1] or r"\ufffd", text)
-        if text != original:
-            headers["crowd-replaced-characters"] = "1"
-    quoted = _quote_out_of_range_numbers(text, budget)
-    if quoted != text:
-        headers["crowd-quoted-numbers"] = "1"
-    return quoted
+def _replace_invalid_escapes(text: str, budget: WorkBudget) -> str:
+    """Replace the characters that ``jsonb`` cannot store with U+FFFD."""
+    budget.charge(_ESCAPE_SEARCH_WORK * text.count(r"\u"))
+    if not _ESCAPE_TO_CHECK.search(text):
+        return text
+    budget.charge(2 * len(text) + _ESCAPE_SEARCH_WORK * text.count("\\"))
+
+    def replace(found: re.Match[str]) -> str:
+        budget.charge(_ESCAPE_MATCH_WORK)
+        return found[0] if found[1] else r"\ufffd"
+
+    return _INVALID_IN_JSONB.sub(replace, text)
 
 
 def _quote_out_of_range_numbers(text: str, budget: WorkBudget) -> str:
@@ -187,6 +210,13 @@ def _quote_out_of_range_numbers(text: str, budget: WorkBudget) -> str:
         return found[0] if fits else f'{skipped}"{number}"'
 
     return _NEXT_LONG_NUMBER.sub(quote, text)
+
+
+_JSONB_ADAPTATIONS: Final = {
+    "crowd-replaced-characters": _replace_invalid_escapes,
+    "crowd-quoted-numbers": _quote_out_of_range_numbers,
+}
+"""The changes that ``jsonb`` needs, by the header that records each."""
 
 
 def _decode_body(record: QueueRecord, encoding: str, body_type: str, budget: WorkBudget) -> str:

@@ -8,7 +8,11 @@ import time
 from twisted.internet.defer import CancelledError
 from twisted.logger import capturedLogs
 
-from crowd.delivery.destinations.asyncio_bridge import asyncio_loop_for, run_as_deferred
+from crowd.delivery.destinations.asyncio_bridge import (
+    ReactorDrivenLoop,
+    asyncio_loop_for,
+    run_as_deferred,
+)
 from crowd.logs import format_json_line, to_public_event
 
 
@@ -121,3 +125,22 @@ def test_unhandled_error_is_logged_without_the_callbacks_arguments(reactor, capl
     line = format_json_line(to_public_event(events[0]))
     assert "ValueError" in line
     assert "ann@" not in line + caplog.text
+
+
+def test_reactor_runs_between_the_long_steps_of_several_tasks(reactor, monkeypatch):
+    events = []  # a step takes a second of CPU time
+    monkeypatch.setattr(reactor, "cpu_seconds", lambda: events.count("step"), raising=False)
+    loop = ReactorDrivenLoop(reactor)
+
+    async def work():
+        for _ in range(2):
+            await loop.pause_after_long_work()
+            events.append("step")
+            reactor.callLater(0, events.append, "heartbeat")
+
+    for _ in range(3):
+        run_as_deferred(loop, work())
+    spin(reactor, lambda: len(events) == 12, 5)
+    reactor.removeReader(loop)
+    loop.close()
+    assert events == ["step", "heartbeat"] * 6

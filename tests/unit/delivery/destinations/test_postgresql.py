@@ -698,6 +698,14 @@ def test_locked_table_does_not_accumulate_connections(harness):
     assert harness.attempt(sender) is CONFIRMED
 
 
+def test_nothing_is_written_if_the_lease_expires_during_the_conversion(harness):
+    harness.make()
+    sender = harness.sender()
+    sender.holds_leader_lease = iter([True, False]).__next__
+    assert harness.attempt(sender).kind is FailureKind.FENCED
+    assert harness.rows() == []
+
+
 def test_nothing_is_written_without_a_lease(harness):
     harness.make()
     sender = harness.sender()

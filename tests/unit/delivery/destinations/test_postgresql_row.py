@@ -18,6 +18,7 @@ from crowd.delivery.destinations.postgresql_row import (
 from crowd.delivery.destinations.record import QueueRecord
 from crowd.model.errors import AttemptFailedError
 from crowd.model.message import Position
+from crowd.model.work_budget import work_limit_for
 
 JSON, FORM = b"application/json", b"application/x-www-form-urlencoded"
 MULTIPART = b"multipart/form-data; boundary=x"
@@ -118,6 +119,29 @@ def test_batch_that_expands_is_split_into_transactions():
     body, attributes = gzip.compress(b" " * (9 << 20)), (("content-encoding", "gzip"),)
     records = [QueueRecord("id", Position(7), None, (), body, False, attributes)] * 3
     assert [len(rows) for rows in to_transactions(records, {"body": "text"})] == [2, 1]
+
+
+def steps_of(body, coding):
+    body = gzip.compress(body) if coding else body
+    limit, attributes = work_limit_for(len(body)), (("content-encoding", coding),)
+    record = QueueRecord("id", Position(7), None, (), body, False, attributes, work_limit=limit)
+    return list(to_transactions([record], {"body": "jsonb"}))
+
+
+@pytest.mark.parametrize("coding", ["", "gzip"])
+def test_only_a_large_body_is_converted_in_several_steps(coding):
+    event = '{"message":"%s ü \u2028 \\u0000 \\ud83d"}' % ("x" * 20_000)
+    assert len(steps_of(event.encode(), coding)) == 1
+    body = f"[{','.join([event] * 800)}]"
+    *pauses, (values,) = steps_of(body.encode(), coding)
+    assert pauses == [[], []]
+    assert values[4] == body.replace(r"\u0000", r"\ufffd").replace(r"\ud83d", r"\ufffd")
+
+
+@pytest.mark.parametrize(("start", "escape"), [(rb"\u0000", rb"\n"), (b"", rb"\u0001")])
+def test_escapes_that_need_no_replacement_count_as_work(start, escape):
+    with pytest.raises(AttemptFailedError, match="work limit"):
+        row(b'"%b"' % (start + escape * 2_000_000))
 
 
 def test_key_with_a_nul_can_be_stored():

@@ -1,6 +1,6 @@
 """Maintenance under load: address changes, upgrades and certificate rotation.
 
-No request may fail.
+No request may fail, except with 503 at a node that is not ready yet.
 """
 
 from __future__ import annotations
@@ -115,8 +115,10 @@ def renew_rounds(stage: Stage, rounds: int) -> None:
 
 def _restart(stage: Stage, name: str) -> None:
     stage.cluster.terminate(name)
-    stage.cluster.start(name)
-    stage.cluster.wait_ready(name)
+    # The load ignores /readyz, and a node responds 503 until it has applied its log's routes.
+    with stage.traffic.outage(stage.url(name), statuses=frozenset({503})):
+        stage.cluster.start(name)
+        stage.cluster.wait_ready(name)
     stage.pause(0.2, 0.5)
 
 

@@ -16,12 +16,13 @@ executed as ``/admin``. From the strictest to the most lenient:
 from __future__ import annotations
 
 import re
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 from unicodedata import normalize
 from urllib.parse import unquote, unquote_to_bytes
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 _PLAIN: Final = re.compile(r"(?:/(?![./])[^/\\;%#\0\ufffd]*)+\Z")
 """Paths that all consumers interpret literally. A single trailing slash is allowed."""
@@ -52,6 +53,12 @@ _PADDING: Final = "".join(map(chr, range(0x21))) + "\x7f\x85\ufeff"
 
 _FRONT_CONTROLLER: Final = "/index.php"
 """PHP frameworks serve every path under this prefix too. Symfony needs no slash after it."""
+
+_SCRIPT: Final = re.compile(r"(\.(?:php\d*|phtml|phar|f?cgi|pl|py|aspx?|as[hm]x|jsp|cfm))/")
+"""A server runs the script, and passes it the rest of the path as PATH_INFO (RFC 3875, 4.1.5)."""
+
+_SCRIPTS_MAX: Final = 4
+"""Limits the work of routing. Only a directory that is named like a script can precede the real one."""
 
 _DECODED_LENGTH_MAX: Final = 16 * 1024
 """Limits the total length of a path's decodings, and so the work of routing it. Each kind of
@@ -154,6 +161,15 @@ def folded_spellings(texts: Sequence[str]) -> Collection[str]:
             if stem:
                 spellings[f"{parent}/{stem}"] = None
     return spellings
+
+
+def script_paths(spellings: Iterable[str]) -> Iterator[str]:
+    """Yield the scripts that may serve folded paths: ``/feed.php`` and ``/feed`` for ``/feed.php/a``."""
+    for spelling in spellings:
+        for found in islice(_SCRIPT.finditer(spelling), _SCRIPTS_MAX):
+            yield spelling[: found.end(1)]
+            if not (stem := spelling[: found.start()]).endswith("/"):
+                yield stem
 
 
 def _possible_path_decodings(path: bytes, text: str) -> list[str]:

@@ -34,6 +34,7 @@ from crowd.model.request_path import (
     is_plain,
     normalize_path,
     path_readings,
+    script_paths,
     split_readings,
     with_one_leading_slash,
     without_session_id,
@@ -143,7 +144,8 @@ class RouteMatcher:
         """Do `check_script_name` for a shortened `path` that only the API may have a route for."""
         readings = path_readings(path)
         restricted_by: list[str] = []
-        for spelling in folded_spellings([*readings, *split_readings(path, readings)]):
+        spellings = folded_spellings([*readings, *split_readings(path, readings)])
+        for spelling in (*spellings, *script_paths(spellings)):
             found = list(self._guarded.matches(spelling))
             if bypassed := self._first_with_other_checks(method, found, applied):
                 raise _script_name_skips(bypassed.route)
@@ -281,12 +283,15 @@ class RouteMatcher:
         applied = self.guards_of(chosen.name).checks
         restricted_by: list[str] = []
         bypassed = None
-        for spelling in spellings:
-            found = [
-                each
-                for each in self._guarded.matches(spelling)
-                if each.pattern.specificity < chosen.pattern.specificity
-            ]
+        # A route that continues after a script is compared only up to the script.
+        rivals = [(each, chosen.pattern.specificity) for each in spellings]
+        rivals += [
+            (each, chosen.pattern.specificity[: each.count("/")])
+            for each in script_paths(spellings)
+        ]
+        for spelling, specificity in rivals:
+            matches = self._guarded.matches(spelling)
+            found = [each for each in matches if each.pattern.specificity < specificity]
             # As among routes, the most specific list replaces the others.
             restricted_by += [each.route for each in found if self.has_allowlist(each.route)][:1]
             bypassed = bypassed or self._first_with_other_checks(method, found, applied)

@@ -75,6 +75,11 @@ ACCESS = (
         test=SPELLING_TESTS + "test_no_spelling_reaches_a_guarded_path_unchecked",
     ),
     Mutation(
+        "access ignores PATH_INFO", "no path that a script serves passes its route's guards",
+        "crowd/model/request_path.py", "_SCRIPTS_MAX: Final = 4", "_SCRIPTS_MAX: Final = 0",
+        test=SPELLING_TESTS + "test_path_info_does_not_lead_past_a_scripts_guard",
+    ),
+    Mutation(
         "access drops forwarding headers", "a client cannot hide what its proxy reported",
         "crowd/http/server/headers.py", "if not _FORWARDING_NAMES.match(name)}", "if name}",
         test=SPELLING_TESTS + "test_connection_header_cannot_remove_what_a_proxy_reported",

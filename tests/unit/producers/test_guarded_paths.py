@@ -102,6 +102,46 @@ def test_allow_from_covers_every_method_and_spelling(tmp_path, method, path):
     assert server.result_of(f"{method} {path}", INSIDER) in {"proxied", "/leads"}
 
 
+@pytest.mark.parametrize(("guard", "status"), [(KEYED, 400), (INTERNAL, 403)])
+@pytest.mark.parametrize("others", [CATCH_ALL, proxied("/<a>/<path:rest>")])
+@pytest.mark.parametrize(
+    ("script", "path"),
+    [
+        ("/feed.php", "/feed.php/x"),
+        ("/feed.php", "/feed.php/x/y"),
+        ("/feed.php", "/feed.php%2Fx"),
+        ("/feed.php", "/FEED.PHP./x.php/y"),
+        ("/feed.php", "/feed.php" + "/x.php" * 100),
+        ("/feed", "/feed.php/x"),
+        ("/index.php", "/index.php/x"),
+        ("/v1.py/feed.cgi", "/v1.py/feed.cgi/x.pl/y"),
+        ("/admin/<script>", "/admin/users.aspx/x"),
+    ],
+)
+def test_path_info_does_not_lead_past_a_scripts_guard(
+    tmp_path, guard, status, others, script, path
+):
+    server = Server(tmp_path, proxied(script, guard) + others)
+    assert server.result_of(f"GET {path}", OUTSIDER) == status
+
+
+@pytest.mark.parametrize("guard", [KEYED, INTERNAL])
+@pytest.mark.parametrize("own", ["/feed.php/public", "/feed.php/<name>", "/feed.php/<path:rest>"])
+def test_route_of_its_own_opens_path_info(tmp_path, guard, own):
+    guarded = proxied("/feed.php", guard) + proxied("/", guard)
+    server = Server(tmp_path, guarded + proxied(own) + CATCH_ALL)
+    for path in ("/feed.php/public", "/index.php/public", "/feed.phpx/public"):
+        assert server.result_of(f"GET {path}", OUTSIDER) == "proxied"
+    for path in ("/feed.php", "/feed.php/", "/feed.php/.", "/feed.php/x/.."):
+        assert server.result_of(f"GET {path}", OUTSIDER) in {400, 401, 403}
+
+
+@pytest.mark.parametrize("guard", [KEYED, INTERNAL])
+def test_variable_may_be_named_like_a_script(tmp_path, guard):
+    server = Server(tmp_path, proxied("/repos/<name>", guard) + proxied("/repos/<name>/issues"))
+    assert server.result_of("GET /repos/discord.py/issues", OUTSIDER) == "proxied"
+
+
 def test_route_of_its_own_opens_a_spelling_or_a_method(tmp_path):
     own_routes = proxied("/leads.css") + proxied("/leads/", 'methods = []\nreads = "proxy"\n')
     server = Server(tmp_path, INTERNAL + KEYED + own_routes + CATCH_ALL)

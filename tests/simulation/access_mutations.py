@@ -80,6 +80,11 @@ ACCESS = (
         test=SPELLING_TESTS + "test_path_info_does_not_lead_past_a_scripts_guard",
     ),
     Mutation(
+        "redirect words backtrack", "a visitor's text in a redirect does not stall the leader",
+        "crowd/delivery/scheduling/redirect.py", "(?>{each})", "(?:{each})",
+        test="tests/unit/delivery/scheduling/test_redirect.py::test_long_word_in_a_location_is_searched_in_linear_time",
+    ),
+    Mutation(
         "access drops forwarding headers", "a client cannot hide what its proxy reported",
         "crowd/http/server/headers.py", "if not _FORWARDING_NAMES.match(name)}", "if name}",
         test=SPELLING_TESTS + "test_connection_header_cannot_remove_what_a_proxy_reported",

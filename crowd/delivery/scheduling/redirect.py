@@ -74,7 +74,8 @@ _WORD: Final = re.compile(r"[^\W_]+")
 
 
 def _compile_word_pattern(words: Sequence[str]) -> re.Pattern[str]:
-    either = "|".join(words).replace("-", "[-_]?").replace("*", "[a-z]*")
+    # Without atomic groups, *error* would rescan a long word from each "error" in it.
+    either = "|".join(f"(?>{each})" for each in words).replace("-", "[-_]?").replace("*", "[a-z]*")
     return re.compile(f"(?<![a-z0-9])(?:{either})[0-9]*(?![a-z0-9])")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from time import process_time
 from typing import NamedTuple
 
 import pytest
@@ -389,3 +390,11 @@ def test_accepting_pages_leaves_redirects_to_the_guess():
     classify = RedirectClassifier(RedirectRules(success=("none",))).classify
     found = [classify(302, [each], API, b"/app", message()) for each in (b"/maintenance", b"/a")]
     assert [each.meaning.name for each in found] == ["PROBABLE_FAILURE", "PROBABLE_SUCCESS"]
+
+
+def test_long_word_in_a_location_is_searched_in_linear_time():
+    """An application may repeat a visitor's text in its redirect."""
+    location, started_s = b"/thanks?name=" + b"error" * 6_000, process_time()
+    assert guess(b"/save", b"", location + b"0a") == "PROBABLE_SUCCESS"
+    assert guess(b"/save", b"", location + b"0") == "PROBABLE_FAILURE"
+    assert process_time() - started_s < 1

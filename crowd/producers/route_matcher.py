@@ -120,9 +120,10 @@ class RouteMatcher:
         place of `target`, and crowd cannot tell a proxy's header from one that it only passed on.
         """
         path = target.partition(b"?")[0]
-        if not (script_name and path.startswith(script_name)):
+        if not (script_name and script_name in path):
             return ()
-        rest, applied = path.removeprefix(script_name), self.guards_of(endpoint).checks
+        # Gunicorn 21 and earlier cut at its first occurrence, even within the path.
+        rest, applied = path.partition(script_name)[2], self.guards_of(endpoint).checks
         rest = rest if rest.startswith(b"/") else b"/" + rest
         try:
             served = self.match(method, rest)

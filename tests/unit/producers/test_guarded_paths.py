@@ -423,6 +423,8 @@ PUBLIC = proxied("/public/<path:rest>")
         ("POST /public/xleads", "/public/x", 400),
         ("POST /public/%6ceads", "/public", 400),
         ("POST /public/Leads.json", "/public", 400),
+        ("POST /public/leads", "public/", 400),
+        ("POST /public/x/leads", "/x", 400),
         ("POST /public/leads", "/other", "proxied"),
         ("POST /public/leads", "", "proxied"),
         ("POST /public/page", "/public", "proxied"),

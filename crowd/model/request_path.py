@@ -51,8 +51,8 @@ _FOLDED: Final = re.compile(r"(?:/[a-z0-9_~@:,=+-]+)+\Z")
 _PADDING: Final = "".join(map(chr, range(0x21))) + "\x7f\x85\ufeff"
 """Characters that some routers trim from a segment."""
 
-_FRONT_CONTROLLER: Final = "/index.php"
-"""PHP frameworks serve every path under this prefix too. Symfony needs no slash after it."""
+INDEX_SCRIPT: Final = "/index.php"
+"""Serves its directory, and in PHP frameworks every path in it. Symfony needs no slash after it."""
 
 _SCRIPT: Final = re.compile(r"(\.(?:php\d*|phtml|phar|f?cgi|pl|py|aspx?|as[hm]x|jsp|cfm))/")
 """A server runs the script, and passes it the rest of the path as PATH_INFO (RFC 3875, 4.1.5)."""
@@ -153,8 +153,8 @@ def folded_spellings(texts: Sequence[str]) -> Collection[str]:
         # Some routers let a variable be empty.
         spellings["/" + "/".join(each or "_" for each in segments)] = None
     for spelling in list(spellings):
-        if spelling.startswith(_FRONT_CONTROLLER):
-            spellings[with_one_leading_slash(spelling.removeprefix(_FRONT_CONTROLLER))] = None
+        if spelling.startswith(INDEX_SCRIPT):
+            spellings[with_one_leading_slash(spelling.removeprefix(INDEX_SCRIPT))] = None
     for spelling in list(spellings):  # Rails and older Spring read a suffix as the format
         parent, _, last = spelling.rpartition("/")
         for stem in (last.partition(".")[0], last.rpartition(".")[0]):
@@ -170,6 +170,16 @@ def script_paths(spellings: Iterable[str]) -> Iterator[str]:
             yield spelling[: found.end(1)]
             if not (stem := spelling[: found.start()]).endswith("/"):
                 yield stem
+
+
+def paths_without_index(spellings: Iterable[str]) -> Iterator[str]:
+    """Yield ``/shop`` and ``/shop/a`` for ``/shop/index.php/a``. `folded_spellings` covers the root."""
+    for spelling in spellings:
+        directory, index, rest = spelling.partition(INDEX_SCRIPT)
+        if directory and index:
+            yield directory
+            if rest:
+                yield directory + with_one_leading_slash(rest)
 
 
 def _possible_path_decodings(path: bytes, text: str) -> list[str]:

@@ -28,12 +28,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from werkzeug.exceptions import HTTPException, MethodNotAllowed
 
 from crowd.model.request_path import (
+    INDEX_SCRIPT,
     BadPathError,
     decode_path,
     folded_spellings,
     is_plain,
     normalize_path,
     path_readings,
+    paths_without_index,
     script_paths,
     split_readings,
     with_one_leading_slash,
@@ -43,7 +45,7 @@ from crowd.producers.admission.guards import RouteGuards
 from crowd.producers.route_table import STATUS_API, RouteTable
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
     from crowd.producers.route_table import Endpoint
 
@@ -72,6 +74,8 @@ class RouteMatcher:
         self._guards = {route: each for route, each in guards.items() if each != _UNGUARDED}
         guarded = [each for each in endpoints if each.route in self._guards]
         self._guarded = RouteTable(guarded, is_folded=True)
+        indexes = [each for each in guarded if each.route.lower().endswith(INDEX_SCRIPT)]
+        self._guarded_indexes = RouteTable(indexes, is_folded=True) if indexes else None
         most_specific = min((each.pattern.specificity for each in guarded), default=None)
         # The endpoints that no guarded route is more specific than.
         self._final_matches = {
@@ -146,8 +150,9 @@ class RouteMatcher:
         readings = path_readings(path)
         restricted_by: list[str] = []
         spellings = folded_spellings([*readings, *split_readings(path, readings)])
-        for spelling in (*spellings, *script_paths(spellings)):
-            found = list(self._guarded.matches(spelling))
+        rivals = map(self._guarded.matches, (*spellings, *script_paths(spellings)))
+        for matches in (*rivals, *self._index_matches(spellings)):
+            found = list(matches)
             if bypassed := self._first_with_other_checks(method, found, applied):
                 raise _script_name_skips(bypassed.route)
             restricted_by += [each.route for each in found if self.has_allowlist(each.route)][:1]
@@ -285,18 +290,28 @@ class RouteMatcher:
         restricted_by: list[str] = []
         bypassed = None
         # A route that continues after a script is compared only up to the script.
-        rivals = [(each, chosen.pattern.specificity) for each in spellings]
+        rivals = [(self._guarded.matches(each), chosen.pattern.specificity) for each in spellings]
         rivals += [
-            (each, chosen.pattern.specificity[: each.count("/")])
+            (self._guarded.matches(each), chosen.pattern.specificity[: each.count("/")])
             for each in script_paths(spellings)
         ]
-        for spelling, specificity in rivals:
-            matches = self._guarded.matches(spelling)
+        if INDEX_SCRIPT not in chosen.route.lower():  # otherwise it has a route of its own
+            rivals += [
+                (each, chosen.pattern.specificity) for each in self._index_matches(spellings)
+            ]
+        for matches, specificity in rivals:
             found = [each for each in matches if each.pattern.specificity < specificity]
             # As among routes, the most specific list replaces the others.
             restricted_by += [each.route for each in found if self.has_allowlist(each.route)][:1]
             bypassed = bypassed or self._first_with_other_checks(method, found, applied)
         return restricted_by, bypassed
+
+    def _index_matches(self, spellings: Collection[str]) -> Iterator[Iterator[Endpoint]]:
+        """Yield the guarded endpoints of each path that differs only by ``/index.php``."""
+        yield from map(self._guarded.matches, paths_without_index(spellings))
+        if self._guarded_indexes is not None:
+            for each in spellings:
+                yield self._guarded_indexes.matches(each + INDEX_SCRIPT)
 
     def _first_with_other_checks(
         self, method: bytes, endpoints: Iterable[Endpoint], applied: tuple[object, ...]

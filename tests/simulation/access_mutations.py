@@ -85,6 +85,11 @@ ACCESS = (
         test="tests/unit/delivery/scheduling/test_redirect.py::test_long_word_in_a_location_is_searched_in_linear_time",
     ),
     Mutation(
+        "access ignores index.php", "a directory and its index have the same guards",
+        "crowd/producers/route_matcher.py", "if INDEX_SCRIPT not in chosen.route.lower():", "if False:",
+        test=SPELLING_TESTS + "test_directory_index_does_not_lead_past_a_guard",
+    ),
+    Mutation(
         "access drops forwarding headers", "a client cannot hide what its proxy reported",
         "crowd/http/server/headers.py", "if not _FORWARDING_NAMES.match(name)}", "if name}",
         test=SPELLING_TESTS + "test_connection_header_cannot_remove_what_a_proxy_reported",

@@ -464,3 +464,42 @@ def test_proxy_may_mount_the_api_with_script_name(tmp_path, guard):
     headers = ("SCRIPT_NAME: /app", WITH_KEY, INSIDER)
     assert server.result_of("POST /app/orders", *headers) == "/app/orders"
     assert server.result_of("POST /app/page", *headers) == "proxied"
+
+
+@pytest.mark.parametrize(("guard", "status"), [(KEYED, 400), (INTERNAL, 403)])
+@pytest.mark.parametrize("others", [CATCH_ALL, CATCH_ALL + proxied("/shop/<path:rest>")])
+@pytest.mark.parametrize(
+    ("route", "path"),
+    [
+        ("/shop/", "/shop/index.php"),
+        ("/shop", "/shop/INDEX.php/x"),
+        ("/shop/orders", "/shop/index.php/orders"),
+        ("/shop/orders", "/shop/index.php/orders.json"),
+        ("/shop/index.php", "/shop/"),
+        ("/shop/<tool>/index.php", "/shop/import"),
+        ("/index.php", "/"),
+    ],
+)
+def test_directory_index_does_not_lead_past_a_guard(tmp_path, guard, status, others, route, path):
+    server = Server(tmp_path, proxied(route, guard) + others)
+    assert server.result_of(f"GET {path}", OUTSIDER) == status
+
+
+@pytest.mark.parametrize("guard", [KEYED, INTERNAL])
+@pytest.mark.parametrize(
+    ("route", "own"),
+    [
+        ("/shop/", "/shop/index.php"),
+        ("/shop/orders", "/shop/index.php/orders"),
+        ("/shop/index.php", "/shop/"),
+        ("/index.php", "/"),
+    ],
+)
+def test_route_of_its_own_opens_a_directory_or_its_index(tmp_path, guard, route, own):
+    server = Server(tmp_path, proxied(route, guard) + proxied(own) + CATCH_ALL)
+    assert server.result_of(f"GET {own}", OUTSIDER) == "proxied"
+
+
+def test_guarded_variable_is_not_taken_for_a_directory_index(tmp_path):
+    server = Server(tmp_path, proxied("/shop/<item>", KEYED) + CATCH_ALL)
+    assert server.result_of("GET /shop") == "proxied"

@@ -127,18 +127,26 @@ class _Form:
         """Return where `text` stops spelling the form from `start` on, and the rest of the form."""
         if text.startswith(self.value, start):  # even if it contains what looks like an escape
             return start + len(self.value), b""
-        end, size = start, 0
+        ends, size = {start}, 0
         for piece, spellings in self._pieces:
-            if spellings and (found := spellings.match(text, end)):
-                end = found.end()
-            elif text.startswith(piece, end):
-                end += len(piece)
-            else:
+            following = set()
+            for end in ends:
+                if text.startswith(piece, end):
+                    following.add(end + len(piece))
+                found = spellings.match(text, end) if spellings else None
+                while found:
+                    following.add(found.end())
+                    if piece not in b"%&\\":
+                        break
+                    # "%25" is an escaped "%", or a "%" before "25".
+                    found = found.re.match(text, end, found.end() - 1)
+            if not following:
+                end = max(ends)
                 pairs = zip(text[end : end + len(piece)], piece, strict=False)
                 common = sum(takewhile(bool, starmap(eq, pairs)))
                 return end + common, self.value[size + common :]
-            size += len(piece)
-        return end, b""
+            ends, size = following, size + len(piece)
+        return max(ends), b""
 
 
 _cached_form: Final = lru_cache(_CACHED_MAX)(_Form)

@@ -90,6 +90,11 @@ ACCESS = (
         test=SPELLING_TESTS + "test_directory_index_does_not_lead_past_a_guard",
     ),
     Mutation(
+        "redaction reads an escape one way", "a secret that contains an escape is redacted",
+        "crowd/delivery/redaction.py", "ends, size = following,", "ends, size = {max(following)},",
+        test="tests/unit/delivery/test_redaction.py::test_secret_that_contains_an_escape_is_redacted_in_another_encoding",
+    ),
+    Mutation(
         "access drops forwarding headers", "a client cannot hide what its proxy reported",
         "crowd/http/server/headers.py", "if not _FORWARDING_NAMES.match(name)}", "if name}",
         test=SPELLING_TESTS + "test_connection_header_cannot_remove_what_a_proxy_reported",

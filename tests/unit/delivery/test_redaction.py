@@ -1,5 +1,6 @@
 """Configured secrets that a consumer echoes are removed before its error is kept."""
 
+import html
 import json
 import random
 from base64 import b64encode, urlsafe_b64encode
@@ -221,3 +222,10 @@ def test_keyring_remembers_the_secret_from_before_a_rotation():
         now_s, value = now_s + READ_EVERY_S, each
         keyring.get_or_reload_keys()
     assert [secret.reveal() for secret in keyring.recent_secrets()] == [b"second", b"third"]
+
+
+@pytest.mark.parametrize("inner", ["%25", "&amp;", "\\\\"])
+@pytest.mark.parametrize("escape", [html.escape, lambda text: json.dumps(text)[1:-1]])
+def test_secret_that_contains_an_escape_is_redacted_in_another_encoding(inner, escape):
+    secret = f'a"b{inner}0123456789abcdef,0123456789abcdef'
+    assert redact(f"<{escape(secret)}>", [Secret(secret.encode())]) == "<[redacted]>"

@@ -6,7 +6,7 @@ and backed up. So each sender redacts an error before anything else receives it.
 Unlike message contents (``crowd.model.disclosure``), secrets are known and can be searched for.
 Encoders disagree on which characters to escape, so a secret is matched by character: an ASCII letter
 or digit as itself, and any other in each spelling of `_spellings_of`. Not recognized: a secret that
-is escaped twice, or whose letters are escaped.
+is escaped in two different layers or in three, or whose letters are escaped.
 """
 
 from __future__ import annotations
@@ -74,8 +74,11 @@ _SPELLING_BYTES_MAX: Final = 40
 _CACHED_MAX: Final = 1024
 """Compiling a form takes milliseconds. A consumer has about ten, and they share their characters."""
 
+_SECOND_ESCAPE: Final = {"%": "(?:25)?", r"\\": r"\\{0,2}", "&": "(?:amp;)?"}
+"""By the start of an escape: what follows it if the text is encoded in the same way again."""
+
 _PIECE: Final = re.compile(r"[A-Za-z0-9]+|.", re.DOTALL)
-_CUT_ESCAPE: Final = rb"[%%\\&\x80-\xff][%%\\#\w\x80-\xff]{0,%d}\Z" % _SPELLING_BYTES_MAX
+_CUT_ESCAPE: Final = rb"(?:&amp;|[%%\\&\x80-\xff])[%%\\#\w\x80-\xff]{0,%d}\Z" % _SPELLING_BYTES_MAX
 _REST_OF_WORD: Final = re.compile(rb"[^\s\"'<>,]*")
 _TOKEN_CONTINUES: Final = re.compile(rb"\.?[A-Za-z0-9_+/-]")
 _AUTH_SCHEME: Final = re.compile(rb"[A-Za-z-]+ +")
@@ -267,15 +270,18 @@ def _spellings_of(char: str) -> re.Pattern[bytes]:
     units = char.encode("utf-16-be").hex(" ", 2).split()
     names = [name for name, each in html5.items() if each == char and name.endswith(";")]
     escapes = {
-        "%": [raw.hex("%")],
+        "%": [raw.hex("%").replace("%", "%(?:25)?"), *(["2b"] if char == " " else [])],
         r"\\": [
-            "u" + r"\\u".join(units),
-            "x" + raw.hex(" ").replace(" ", r"\\x"),
+            "u" + r"\\{1,2}u".join(units),
+            "x" + raw.hex(" ").replace(" ", r"\\{1,2}x"),
             re.escape(json.dumps(char, ensure_ascii=False)[-2]),  # itself, or the "n" of a newline
         ],
         "&": [f"#0{{0,6}}{ord(char)};", f"#x0{{0,6}}{ord(char):x};", *names],
     }
-    branches = [f"{start}(?i:{'|'.join(rests)})".encode() for start, rests in escapes.items()]
+    branches = [
+        f"{start}{_SECOND_ESCAPE[start]}(?i:{'|'.join(rests)})".encode()
+        for start, rests in escapes.items()
+    ]
     plain = {raw, char.encode(), b"+" if char == " " else raw}
     return re.compile(b"(?:%b)" % b"|".join([*branches, *map(re.escape, sorted(plain))]))
 

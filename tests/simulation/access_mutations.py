@@ -95,6 +95,11 @@ ACCESS = (
         test="tests/unit/delivery/test_redaction.py::test_secret_that_contains_an_escape_is_redacted_in_another_encoding",
     ),
     Mutation(
+        "redaction ignores a second escape", "a secret in a nested URL is redacted",
+        "crowd/delivery/redaction.py", "{_SECOND_ESCAPE[start]}", "",
+        test="tests/unit/delivery/test_redaction.py::test_secret_that_is_escaped_twice_is_redacted",
+    ),
+    Mutation(
         "access drops forwarding headers", "a client cannot hide what its proxy reported",
         "crowd/http/server/headers.py", "if not _FORWARDING_NAMES.match(name)}", "if name}",
         test=SPELLING_TESTS + "test_connection_header_cannot_remove_what_a_proxy_reported",

@@ -229,3 +229,21 @@ def test_keyring_remembers_the_secret_from_before_a_rotation():
 def test_secret_that_contains_an_escape_is_redacted_in_another_encoding(inner, escape):
     secret = f'a"b{inner}0123456789abcdef,0123456789abcdef'
     assert redact(f"<{escape(secret)}>", [Secret(secret.encode())]) == "<[redacted]>"
+
+
+@pytest.mark.parametrize(
+    "escape",
+    [
+        quote_plus,
+        html.escape,
+        lambda text: json.dumps(text)[1:-1].replace("/", r"\/"),
+        lambda text: json.dumps(text)[1:-1].replace("+", r"\u002B"),
+    ],
+)
+def test_secret_that_is_escaped_twice_is_redacted(escape):
+    """A gateway quotes its backend's JSON error in a string, or a URL in a parameter."""
+    secret = 'a/b+c&d"e\\f%g hé😀0123456789abcdef'
+    echo, secrets = escape(escape(secret)), [Secret(secret.encode())]
+    assert redact(f"<{echo}>", secrets) == "<[redacted]>"
+    for size in range(1, len(echo)):
+        assert redact("got " + echo[:size], secrets, is_truncated=True) == "got [redacted]"

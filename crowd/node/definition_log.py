@@ -19,6 +19,7 @@ from crowd.config.codec import decode_consumer
 from crowd.config.table_reader import format_url_redacted
 from crowd.ledger.route_coverage import routes_without_consumer
 from crowd.model.command import NO_FILE_HASH, ApplyConfig
+from crowd.model.message import Position
 from crowd.model.units import format_count, format_utc_time
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.definition_diff import changed_options
@@ -92,18 +93,19 @@ class DefinitionChangeLogger:
                 subscribers := [x for x in ledger.non_replay_consumers() if x.route_mask & mask]
             ):
                 continue
-            starts = (
+            last = min(
                 ledger.last_position
                 if each.definition.name in old.consumers
                 else each.from_position
                 for each in subscribers
             )
-            if count := ledger.count_stored_messages_up_to(min(starts), mask):
+            if count := ledger.count_stored_messages_up_to(last, mask):
                 self._log.warn(
                     "route {path} had no consumer, and {name} does not get its {earlier}; "
-                    "to deliver them, run `crowd replay {name} --route {quoted}` before they leave the log",
+                    "to deliver them, run `crowd replay {name} --route {quoted} --until {until}` before they leave the log",
                     path=path, name=subscribers[0].definition.name, quoted=shlex.quote(path),
                     earlier=format_count(count, "earlier message"),
+                    until=ledger.ids.id_for_position(Position(last + 1)),
                 )  # fmt: skip
 
 

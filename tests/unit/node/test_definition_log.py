@@ -158,3 +158,5 @@ def test_first_consumer_of_a_route_names_the_messages_that_it_misses(complete, e
         cluster.run(1).reload("a", complete).sync()
     warned = [(each["name"], each["path"], each["earlier"]) for each in events if "earlier" in each]
     assert warned == [(name, "/new", "1 earlier message") for name in expected]
+    # Without an end, the replay would repeat the messages that the consumer has received since.
+    assert all(each["until"].endswith("0002") for each in events if "earlier" in each)

@@ -133,9 +133,13 @@ def label_of(location: Location, secrets: Collection[str] = ()) -> str:
         return "/".join(map(mask, parts)) if is_path and text not in secrets else "*"
 
     def mask_parameter(name: str, value: str) -> str:
-        if not value or mask(name) == "*":
-            return mask(name) or "*"
-        return f"{mask(name)}={'*' if _CREDENTIAL.search(name) else mask_value(value)}"
+        # Applications mark their own parameters with a prefix, as in @error_message or _task.
+        if mask(name.lstrip("@_")) in {"", "*"} or name in secrets:
+            return "*"
+        shown = quote(name, safe="@")
+        if not value:
+            return shown
+        return f"{shown}={'*' if _CREDENTIAL.search(name) else mask_value(value)}"
 
     query = "&".join(sorted({mask_parameter(*each) for each in location.parameters}))
     path = "/".join(map(mask, location.segments))

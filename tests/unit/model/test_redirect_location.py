@@ -70,6 +70,10 @@ def test_invalid_pattern_is_rejected(text):
         ("/?a=ab/Qx9Zk3&b=x/hush&c=ada@example.org/x&token=a/b", "/?a=*&b=*&c=*&token=*"),
         ("https://me:secret@pay.example/c#x", "https://pay.example/c#x"),
         ("/done?success=0&n=12#access_token=abc", "/done?n=*&success=0#*"),
+        ("/issue7?@ok_message=issue%207%20created&@template=item", "/*?@ok_message=*&@template=item"),
+        ("/issue7?%40error_message=Invalid+login", "/*?@error_message=*"),
+        ("/?_task=login&__token=plain", "/?__token=*&_task=login"),
+        ("/@ada?to=@ada&_5f0c21aa=x&_hush=x&@=x&=x", "/*?*&to=*"),
         ("/hush/%1b[2J/'$(x)'/<b>", "/*/*/*/*"),
     ],
 )  # fmt: skip
@@ -79,7 +83,7 @@ def test_label_masks_identifiers_and_secrets(text, label):
 
 def test_label_of_any_location_is_printable_matches_it_and_can_be_read_back():
     rng = random.Random(0)
-    parts = [*"/?&=;#%*+:[]' \x00é1", "%2F", "%3D", "%ff", "thanks", "Key", ": "]
+    parts = [*"/?&=;#%*+@_:[]' \x00é1", "%2F", "%3D", "%ff", "thanks", "Key", ": "]
     for _ in range(3_000):
         text = "/x" + "".join(rng.choices(parts, k=rng.randrange(12)))
         with suppress(ValueError):

@@ -358,6 +358,11 @@ def _explain_final_outcome(
         number = dead_letter.number
         why = f"{consumer_name} answered {dead_letter.status}, and crowd only guessed that this means success"
         do = f"Run `crowd dlq show {number}` to see the location. If it means failure, run `crowd dlq replay {number}`"
+        if dead_letter.status == 200:
+            do = (
+                f"The response may have been a login or error page. If {consumer_name} lacks the write in "
+                f"`crowd dlq show {number}`, run `crowd dlq replay {number}`, or enter it by hand"
+            )
         return WaitReason("delivered", why, do)
     if message_state == "delivered":
         answer = f": {describe_result(attempts[-1].result)[:DETAIL_LENGTH_MAX]}" if attempts else ""

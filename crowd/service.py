@@ -404,12 +404,13 @@ class Node(Service):
         self._waits.configure(configuration)
         self._config.replace_configuration(configuration)
 
-    def _reload_files(self) -> None:
+    def _reload_files(self) -> bool:
         self._reopen_access_log()
-        self._reload_credentials()
+        is_loaded = self._reload_credentials()
         reload_consumer_credentials(self.dispatcher)
         if self._notifier is not None:
-            self._notifier.reload_credentials()
+            is_loaded &= self._notifier.reload_credentials()
+        return is_loaded
 
     def _on_sigusr1(self) -> None:
         self._log.info("received SIGUSR1: reopening the access log, if there is one")
@@ -419,32 +420,35 @@ class Node(Service):
         if self._access_log is not None:
             self._access_log.reopen()
 
-    def _reload_credentials(self) -> None:
-        """Reload the certificates and the admin token. Invalid files are logged and ignored."""
-        self.ingress.reload_tls()
+    def _reload_credentials(self) -> bool:
+        """Reload the certificates and the admin tokens. Log any invalid file, and then return False."""
+        is_loaded = self.ingress.reload_tls()
         if self._peer_certificates is not None:
-            self._peer_certificates.reload()
-        if self._load_shared_token():
-            self._log.info("shared admin token rotated")
+            is_loaded &= self._peer_certificates.reload()
+        is_loaded &= self._load_shared_token(is_reload=True)
         try:
             token = load_or_create_token(self._configuration.node.directory)
         except DataDirectoryError as error:
             self._log.error(
                 "failed to reload the admin token, keeping the current one: {error}", error=error
             )
-            return
+            return False
         if self._admin.auth.rotate_token(token):
             self._log.info("admin token rotated")
+        return is_loaded
 
-    def _load_shared_token(self) -> bool:
-        """Read ``node.admin_token``; return whether it changed. A failure is only logged."""
+    def _load_shared_token(self, *, is_reload: bool = False) -> bool:
+        """Read ``node.admin_token``. On failure, log it, keep the current token and return False."""
         if (reference := self._configuration.node.admin_token) is None:
-            return False
+            return True
         try:
-            return self._admin.auth.rotate_shared_token(read_shared_token(reference))
+            token = read_shared_token(reference)
         except ConfigurationError as error:
             self._log.error("{error}; keeping the current token", error=error)
             return False
+        if self._admin.auth.rotate_shared_token(token) and is_reload:
+            self._log.info("shared admin token rotated")
+        return True
 
     def _on_listen_failed(self, failure: Any, option: str, endpoint: str) -> None:
         self._exit_on_fatal_error(FatalError(describe_listen_failure(failure, option, endpoint)))

@@ -218,18 +218,22 @@ class WebhookNotifier:
             self._busy_sender.abort()
         self._sender.abort()
 
-    def reload_credentials(self) -> None:
-        """Read the URL, secrets and certificates again. A request in flight keeps the old ones."""
+    def reload_credentials(self) -> bool:
+        """Read the URL, secrets and certificates again. A request in flight keeps the old ones.
+
+        Returns False if the URL cannot be loaded, in which case nothing changes.
+        """
         try:
             replaced, self._sender = self._sender, self._create_sender()
         except ConfigurationError as error:
             self._log.error("keeping the current notify.url: {error}", error=error)
-            return
+            return False
         if replaced is not self._busy_sender:
             replaced.close()
         if self._retry_timer is not None:
             self._retry_timer.cancel()
             self._post_next_notification()
+        return True
 
     def _on_leadership_changed(self, is_leader: bool) -> None:  # noqa: FBT001  signature of the engine's hook
         """On becoming leader, read the previous leader's alerts before they are overwritten."""

@@ -36,8 +36,8 @@ class PeerCertificates:
         self._wall = wall_clock
         self.security = MutualTLS(clock, cluster=cluster.name, name=name, **self._read_pem_files())
 
-    def reload(self) -> None:
-        """Reload the files. On failure, log the problems and keep the current certificate."""
+    def reload(self) -> bool:
+        """Reload the files. On failure, log the problems, keep the certificate and return False."""
         try:
             self.security.reload_credentials(self._wall(), **self._read_pem_files())
         except ConfigurationError as error:
@@ -46,9 +46,10 @@ class PeerCertificates:
                     "failed to reload the peer certificate, keeping the current one: {problem}",
                     problem=problem,
                 )
-            return
+            return False
         expires = self.security.expires.isoformat()
         self._log.info("peer certificate reloaded; it expires {expires}", expires=expires)
+        return True
 
     def _read_pem_files(self) -> dict[str, bytes]:
         read: dict[str, bytes] = {}

@@ -26,6 +26,7 @@ from crowd.node.key_scope_warnings import key_scopes, scope_change_warnings
 from crowd.node.key_warnings import key_change_warnings
 from crowd.node.reload_result import (
     CHANGING_KEYS,
+    KEEPING_CREDENTIAL,
     NEEDING_RESTART,
     NEEDS_EVERY_MEMBER,
     NOT_COMMITTED,
@@ -76,8 +77,9 @@ class ConfigReloader:
     apply: Callable[[Configuration], Awaitable[None]]
     """Applies a configuration whose restart-only sections are unchanged. If it raises
     ConfigurationError, it must have changed nothing."""
-    reload_files: Callable[[], None] = lambda: None
-    """Reloads the files that the configuration refers to, whether or not it changed."""
+    reload_files: Callable[[], bool] = lambda: True
+    """Reloads the files that the configuration refers to, whether or not it changed. Returns False
+    if a credential stays in use because its file is invalid."""
     run_in_thread: Callable[..., Deferred[Any]] = maybeDeferred
     """Runs slow work, such as parsing a thousand routes."""
     is_committed: Callable[[], bool] = lambda: True
@@ -141,10 +143,10 @@ class ConfigReloader:
 
     async def _reload(self) -> bytes:
         """Return the result for `crowd reload`."""
-        self.reload_files()
+        result = RELOADED if self.reload_files() else RELOADED + KEEPING_CREDENTIAL
         if self.path is None:
             self._log.info("certificates and token reloaded; this node has no configuration file")
-            return RELOADED
+            return result
         old = self.loaded.configuration
         try:
             checked = await self.run_in_thread(self.load, self.path)
@@ -175,7 +177,7 @@ class ConfigReloader:
         for warning in lost_auth:
             self._log.warn("configuration reloaded: {warning}", warning=warning)
         self._log_changes(old, read)
-        result = RELOADED + RAISING_FORMAT if raises_format else RELOADED
+        result += RAISING_FORMAT if raises_format else b""
         if self._warn_of_key_changes(old, effective):
             result += CHANGING_KEYS
         if any(changed_keys_needing_restart(old, read)):

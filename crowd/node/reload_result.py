@@ -18,6 +18,7 @@ NEEDS_EVERY_MEMBER: Final = b"rejected, needing every member"
 
 RAISING_FORMAT: Final = b", raising the log format"
 CHANGING_KEYS: Final = b", changing idempotency keys"
+KEEPING_CREDENTIAL: Final = b", keeping a credential"
 NEEDING_RESTART: Final = b", needing a restart"
 NOT_IN_FORCE: Final = b", not in force"
 NOT_COMMITTED: Final = b", not committed"

@@ -99,8 +99,8 @@ class Ingress(Protocol):
         ConfigurationError.
         """
 
-    def reload_tls(self) -> None:
-        """Reload the TLS files. On error, log it and keep the current certificate."""
+    def reload_tls(self) -> bool:
+        """Reload the TLS files. On error, log it, keep the current certificate and return False."""
 
     def startService(self) -> None:  # noqa: N802  Twisted's name
         ...
@@ -385,9 +385,8 @@ class InProcessIngress(Service):
 
         return activate
 
-    def reload_tls(self) -> None:
-        if self._tls is not None:
-            self._tls.reload()
+    def reload_tls(self) -> bool:
+        return self._tls is None or self._tls.reload()
 
     def startService(self) -> None:  # noqa: N802  Twisted's name
         super().startService()  # type: ignore[no-untyped-call]  # Twisted's

@@ -216,19 +216,20 @@ class WorkerSupervisor(Service):
 
         return apply
 
-    def reload_tls(self) -> None:
+    def reload_tls(self) -> bool:
         """Reload the producer TLS files, and send them to all workers if they changed."""
         tls = self._tls
         if tls is None:
-            return
+            return True
         before = tls.contents
-        tls.reload()
+        is_loaded = tls.reload()
         if tls.contents == before:
-            return
+            return is_loaded
         files = tuple(sorted(tls.contents.items()))
         self._configure_frame = msgspec.structs.replace(self._configure_frame, files=files)
         for slot in self._slots:
             slot.worker.send_frame(RenewTLSFiles(files))
+        return is_loaded
 
     def _build_configure_frame(self, configuration: Configuration) -> ConfigureWorker:
         """Build the configuration frame; raise ConfigurationError if workers could not use it."""

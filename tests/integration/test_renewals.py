@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 import pytest
 from cryptography import x509
 
+from crowd.cli import main
 from crowd.peers.certificates import create_cluster_ca, create_node_certificate
 from tests.integration.cluster import Nodes, eventually, free_ports
 
@@ -99,3 +100,14 @@ def test_deleted_token_is_regenerated_and_old_token_is_rejected(nodes):
     file.unlink()
     reload(nodes, "a", until="admin token rotated")
     assert (status(old), status(file.read_text().strip())) == (401, 200)
+
+
+def test_reload_command_warns_of_each_invalid_credential(nodes, capsys):
+    command = ["reload", str(nodes.nodes["a"].pid)]
+    for name in ("a/token", "a.pem"):
+        file = nodes.directory / "nodes" / name
+        valid = file.read_text()
+        for text in ("junk", valid):
+            file.write_text(text)
+            assert main(command) == 0
+            assert ("previous one stays in use" in capsys.readouterr().err) == (text != valid)

@@ -17,6 +17,7 @@ from crowd.cli.terminal import ExitStatus, print_error, print_line
 from crowd.model.errors import CrowdError, UsageError
 from crowd.node.reload_result import (
     CHANGING_KEYS,
+    KEEPING_CREDENTIAL,
     NEEDING_RESTART,
     NEEDS_EVERY_MEMBER,
     NOT_COMMITTED,
@@ -131,6 +132,15 @@ def _reload(pid: int) -> None:
             "the node rejected the file, and keeps its previous configuration; its log says why"
         )
     print_line("reloaded")
+    _print_warnings(result)
+
+
+def _print_warnings(result: bytes) -> None:
+    if KEEPING_CREDENTIAL in result:
+        print_error(
+            "WARNING: a token, certificate or secret could not be loaded, so the previous one stays "
+            "in use; the node's log names it"
+        )
     if NOT_IN_FORCE in result:
         print_error(
             "WARNING: the cluster keeps definitions that differ from the file; the node's log "

@@ -79,8 +79,8 @@ class ProducerTLS:
                 "{key} has expired; producers will reject it until it is renewed", key=_CERTIFICATE
             )
 
-    def reload(self) -> None:
-        """Reload the files. On error, log the problems and keep the current context."""
+    def reload(self) -> bool:
+        """Reload the files. On error, log the problems, keep the current context and return False."""
         earlier_cas = self._client_cas
         try:
             self._load_files(valid_at=self._utc_now())
@@ -89,12 +89,13 @@ class ProducerTLS:
                 self._log.error(
                     "TLS reload failed; keeping the current certificate: {problem}", problem=problem
                 )
-            return
+            return False
         self._log.info(
             "TLS certificate reloaded; it expires {expires}", expires=self.expires.isoformat()
         )
         if earlier_cas - self._client_cas:
             self._close_revoked_connections()
+        return True
 
     def _close_revoked_connections(self) -> None:
         connections = (each for factory in self._factories for each in factory.protocols)

@@ -300,10 +300,10 @@ def test_reload_replaces_the_sender_without_aborting_a_notification():
     node.answer(401)
     assert node.closed == ["old"]
     node.secret = None  # unreadable
-    node.notifier.reload_credentials()
+    assert not node.notifier.reload_credentials()
     assert (node.sent_with, node.closed) == (["old"], ["old"])
     node.secret = "new"
-    node.notifier.reload_credentials()
+    assert node.notifier.reload_credentials()
     assert (node.sent_with, node.closed) == (["old", "new"], ["old", "wrong"])
 
 

@@ -52,3 +52,13 @@ def test_file_that_needs_an_absent_member_is_reported(node, capsys):
     node.refusal = UpgradeRequiredError(("c is unreachable",))
     assert main(["reload", str(os.getpid())]) == 1
     assert "unreachable or too old" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("has_file", [True, False])
+def test_credential_that_was_not_replaced_is_reported(node, capsys, has_file):
+    if not has_file:
+        node.reload.path = None
+    for is_valid in (False, True):
+        node.reload.reload_files = lambda is_valid=is_valid: is_valid
+        assert main(["reload", str(os.getpid())]) == 0
+        assert ("previous one stays in use" in capsys.readouterr().err) != is_valid

@@ -55,6 +55,7 @@ _UP_TO_LONE_SURROGATE: Final = re.compile(
     rb"((?:[^\\]++|\\ud[89ab]..\\ud[c-f]..|\\(?!ud[89a-f]).?)*+)(\\u.{0,4})?",
     re.IGNORECASE | re.DOTALL,
 )
+_SURROGATE_MARK: Final = b"\xff" * 6
 
 _NULL: Final = b"null"
 
@@ -146,11 +147,17 @@ def _replace_lone_surrogates(raw: Any) -> bytes:
     return _UP_TO_LONE_SURROGATE.sub(
         lambda match: (
             match[1]
-            + (b"\xff" * 6 if match[2] and _SURROGATE.fullmatch(match[2]) else match[2] or b"")
+            + (_SURROGATE_MARK if match[2] and _SURROGATE.fullmatch(match[2]) else match[2] or b"")
         ),
         raw,
         FIELDS_MAX,
     )
+
+
+def _describe_invalid_text(error: UnicodeDecodeError) -> str:
+    if error.object.startswith(_SURROGATE_MARK, error.start):
+        return "has half of a surrogate pair; its sender may have cut a string inside an emoji"
+    return INVALID_UTF8
 
 
 class WideObjectError(Exception):
@@ -177,8 +184,8 @@ def split_json(
         members = _split_json(raw)
     except RecursionError:
         raise UnreadableBodyError("the body's JSON is nested too deeply") from None
-    except UnicodeDecodeError:
-        raise UnreadableBodyError(f"the body {INVALID_UTF8}") from None
+    except UnicodeDecodeError as error:
+        raise UnreadableBodyError(f"the body {_describe_invalid_text(error)}") from None
     except ValueError:
         if not (may_repair and _SURROGATE.search(raw)):
             raise UnreadableBodyError("the body is not valid JSON") from None
@@ -213,8 +220,8 @@ def _split_wide_object(
 def decode_json_source(raw: Any) -> str:
     try:
         return str(raw, "utf-8")
-    except UnicodeDecodeError:
-        raise UnreadableBodyError(f"the selected value {INVALID_UTF8}") from None
+    except UnicodeDecodeError as error:
+        raise UnreadableBodyError(f"the selected value {_describe_invalid_text(error)}") from None
 
 
 def json_to_text(raw: Any) -> str | None:

@@ -159,8 +159,16 @@ def test_one_matching_item_decides_although_another_is_unreadable():
 def test_half_of_an_emoji_affects_only_its_own_value(cut):
     body = rb'{"a": {"cut": "%b", "b": "\\ud83d \ud83d\ude00"}}' % cut
     assert not exclusion({"json:/a/b": "\\ud83d \N{GRINNING FACE}"}, body=body)
-    with pytest.raises(UnreadableBodyError, match="not valid UTF-8"):
+    with pytest.raises(UnreadableBodyError, match="half of a surrogate pair"):
         exclusion({"json:/a/cut": "x*"}, body=body)
+
+
+@pytest.mark.parametrize("template", [b'{"a": "%b"}', b'{"a": ["%b"]}'])
+@pytest.mark.parametrize(("text", "helps"), [(rb"cut \ud83d", False), (b"L'Ha\xff", True)])
+def test_default_charset_is_advised_only_for_invalid_bytes(template, text, helps):
+    with pytest.raises(UnreadableBodyError) as raised:
+        exclusion({"json:/a": "x*"}, body=template % text)
+    assert ("default_charset" in str(raised.value)) == helps
 
 
 FORM, MULTIPART = b"application/x-www-form-urlencoded", b"multipart/form-data; boundary=b"

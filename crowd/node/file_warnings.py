@@ -143,9 +143,9 @@ def _page_copy_warnings(configuration: Configuration) -> Iterator[str]:
     for consumer in configuration.consumer_settings:
         is_http = consumer.url.startswith(("http://", "https://"))
         redirects = RedirectClassifier(consumer.on_redirect, consumer.forward_headers)
-        if is_http and consumer.batch is None and redirects.doubts_pages_of_sessions:
+        if is_http and consumer.batch is None and redirects.doubts_pages:
             yield (
-                f"consumer {consumer.name}: a write with a cookie that gets an HTML page with 200 "
+                f"consumer {consumer.name}: a user's form or a write with a cookie that gets an HTML page with 200 "
                 "now keeps an unconfirmed copy, unless a client sees the page; to keep none, as in "
                 '0.4.0, add "none" to on_redirect.success'
             )

@@ -264,6 +264,11 @@ FRONT = (
         test="tests/unit/delivery/test_groups.py::test_form_is_kept_if_its_200_may_be_a_login_page",
     ),
     Mutation(
+        "a page confirms a form without a cookie", "a user's form keeps a copy if it gets a page",
+        REDIRECT, "is_doubtful |= not _is_short_reply(response_headers)", "pass",
+        test="tests/unit/delivery/test_groups.py::test_users_form_without_a_cookie_is_kept_if_it_gets_a_page",
+    ),
+    Mutation(
         "a session's page confirms an upload", "any write with a cookie keeps a copy if it gets a page",
         REDIRECT, " or not _is_short_reply(response_headers)", "",
         test="tests/unit/delivery/test_groups.py::test_sessions_upload_is_kept_if_it_gets_a_page",

@@ -64,6 +64,9 @@ _VALUES_MAX: Final = 1_000
 _SHORT_LENGTHS: Final = frozenset(b"%d" % length for length in range(32))
 """Content-Length of a body such as ``{"status": "ok"}``. A script that loads /login needs more."""
 
+_USER_HEADERS: Final = (b"authorization", b"origin", b"referer")
+"""Headers that distinguish a user's form from most webhooks, even without a cookie."""
+
 _DONE: Final = frozenset({302, 303})
 _PORTS: Final = {"http": 80, "https": 443}
 _FORMS: Final = (b"application/x-www-form-urlencoded", b"multipart/form-data")
@@ -166,9 +169,9 @@ class RedirectClassifier:
         self._sends_cookies = forward_headers is None or "cookie" in map(str.lower, forward_headers)
 
     @property
-    def doubts_pages_of_sessions(self) -> bool:
-        """Whether a write with a cookie keeps a copy if it gets a page."""
-        return self._sends_cookies and not self._accepts_pages
+    def doubts_pages(self) -> bool:
+        """Whether a write can keep a copy if it gets a page."""
+        return not self._accepts_pages
 
     def classify_page(
         self, message: Message | None, response_headers: Sequence[tuple[bytes, bytes]]
@@ -182,9 +185,12 @@ class RedirectClassifier:
         """
         if message is None or self._accepts_pages:
             return None
-        has_session = self.doubts_pages_of_sessions and has_header(message.headers, b"cookie")
+        has_session = self._sends_cookies and has_header(message.headers, b"cookie")
         if _has_media_type(message.headers, _FORMS):
             is_doubtful = has_session or self._has_success_patterns
+            # An edit conflict or a used CSRF token also fails a form that has no session.
+            if any(has_header(message.headers, name) for name in _USER_HEADERS):
+                is_doubtful |= not _is_short_reply(response_headers)
         else:
             is_doubtful = has_session and (
                 self._has_success_patterns or not _is_short_reply(response_headers)

@@ -73,7 +73,7 @@ def test_upgrade_from_0_4_0_warns_of_login_redirects(tmp_path, route, consumers,
         ('on_redirect.success = ["/thanks"]', None, True),
         ("", {}, False),
         ('on_redirect.success = ["none"]', None, False),
-        ("forward_headers = []", None, False),
+        ("forward_headers = []", None, True),
         ('batch.format = "ndjson"', None, False),
     ],
 )

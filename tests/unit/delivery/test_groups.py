@@ -155,6 +155,27 @@ def test_sessions_upload_is_kept_if_it_gets_a_page(options, sent, received, body
     assert [each.state for each in letters] == ["unconfirmed"] * copies
 
 
+@pytest.mark.parametrize(
+    ("options", "sent", "body", "copies"),
+    [
+        ("", b"Authorization", PAGE, 1),
+        ("", b"Origin", PAGE, 1),
+        ("forward_headers = []", b"Referer", PAGE, 1),
+        ("", b"Authorization", b"OK", 0),
+        ("", b"X-Other", PAGE, 0),
+        ('on_redirect.success = ["none"]', b"Origin", PAGE, 0),
+    ],
+)
+def test_users_form_without_a_cookie_is_kept_if_it_gets_a_page(options, sent, body, copies):
+    head = b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: %d\r\n\r\n" % len(body)
+    node = WireNode(options, reply=lambda _: head + body)
+    form = ((b"Content-Type", b"application/x-www-form-urlencoded"), (sent, b"x"))
+    node.cluster.accept(stored(b"x", headers=form))
+    node.pass_s(1)
+    letters = node.cluster.ledger.dead_letters.values()
+    assert [each.state for each in letters] == ["unconfirmed"] * copies
+
+
 def test_shared_message_is_kept_until_its_last_reader():
     cache = SharedMessageCache(Cluster(consumer("a"), consumer("b", routes=("/b",))).ledger)
     assert cache.decode(stored(b"x"), 2) is cache.decode(stored(b"x"), 2)

@@ -54,7 +54,9 @@ def _check_key_source(table: TableReader, jwt: JwtPolicy) -> None:
         table.add_problem(key, "a URL for OpenID discovery, because jwks_url is not set")
         return
     check_tls_and_egress_settings(table, key, url, jwt)
-    if url.startswith("http:") and not LOOPBACK_HOST.fullmatch(urlsplit(url).hostname or ""):
+    if url.lower().startswith("http:") and not LOOPBACK_HOST.fullmatch(
+        urlsplit(url).hostname or ""
+    ):
         table.warn(key, "uses plain HTTP, so anybody on the network can forge tokens; use https://")
 
 
@@ -89,7 +91,7 @@ def warn_if_batches_drop_users(
     for consumer in consumers if paths else ():
         path = next((each for each in paths if each in (consumer.routes or paths)), None)
         sends_bodies = (
-            consumer.url.startswith("http")
+            consumer.is_http
             and consumer.batch is not None
             and consumer.batch.format != "cloudevents"
             and consumer.format == "request"

@@ -245,10 +245,13 @@ class ConsumerSettings(ServiceSettings, frozen=True, kw_only=True):
         return MessageFilter(self.filter or (), self.exclude or ())
 
     @property
+    def is_http(self) -> bool:
+        return self.url.lower().startswith(("http://", "https://"))
+
+    @property
     def gets_unmodified_request(self) -> bool:
         """Whether the consumer gets the client's request as is, so it can respond to it."""
-        is_http = self.url.startswith(("http://", "https://"))
-        return is_http and self.format == "request" and self.batch is None
+        return self.is_http and self.format == "request" and self.batch is None
 
     @property
     def is_replay(self) -> bool:

@@ -117,7 +117,7 @@ def open_route_collisions(configuration: Configuration) -> dict[str, set[str]]:
     undeclared = writable & {x.path for x in policies if x.keep_idempotency_keys is None}
     keeping = {path for path in undeclared if any(decisions.get(path, {}).values())}
     # A queue or table gets the client's own key, whatever the route declares.
-    apis = (x for x in configuration.consumer_settings if x.url.lower().startswith("http"))
+    apis = (x for x in configuration.consumer_settings if x.is_http)
     collisions: defaultdict[str, set[str]] = defaultdict(set)
     for paths in _routes_of_each_api(configuration, filter(_may_receive_keys, apis), _api_of):
         if rivals := paths & open_paths:

@@ -60,7 +60,7 @@ def parse_jwks_uri(metadata: bytes, issuer: str) -> str:
             "the discovery document names another issuer; jwt.issuer must match it exactly, "
             "including any final slash"
         )
-    if issuer.startswith("https:") and not url.startswith("https:"):
+    if issuer.lower().startswith("https:") and not url.lower().startswith("https:"):
         raise ValueError("the discovery document's jwks_uri does not use https")
     if unix_socket_path(url) is not None:  # the egress rules would not apply
         raise ValueError("the discovery document's jwks_uri is a UNIX socket")

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from crowd.config.codec import STORED_OPTIONS, decode_consumer, encode_consumer
-from crowd.config.loader import from_text
+from crowd.config.loader import from_text, read_consumer
 from crowd.config.options import CONSUMER
 from crowd.config.replays import build_replay_consumer, erase_replay_search_text
 from crowd.config.settings import value_of
@@ -115,3 +115,9 @@ def test_option_of_a_newer_version_is_reported_and_kept(pair):
     assert [(each.name, each.json) for each in settings.unsupported] == [pair]
     assert replace(settings, unsupported=()) == decode_consumer(parse(HTTP))
     assert encode_consumer(settings) == definition
+
+
+@pytest.mark.parametrize("url", ["http://api.test", "HTTP://api.test", "Https://api.test"])
+def test_consumer_is_an_api_whatever_the_case_of_its_scheme(url):
+    settings = decode_consumer(read_consumer({"name": "api", "url": url}, "file", ()))
+    assert settings.gets_unmodified_request

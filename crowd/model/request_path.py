@@ -182,6 +182,28 @@ def paths_without_index(spellings: Iterable[str]) -> Iterator[str]:
                 yield directory + with_one_leading_slash(rest)
 
 
+def paths_after_script_name(
+    path: bytes, script_name: bytes, url_paths: Iterable[bytes]
+) -> list[bytes]:
+    """Return the request paths whose resource Gunicorn may serve in place of that of `path`.
+
+    It receives `path` after one of `url_paths`. With ``/v1``, ``SCRIPT_NAME: /v1/x`` turns
+    ``/x/v1/admin`` into ``/v1/admin``, which is what it receives for ``/admin``.
+    """
+    paths = set()
+    for url_path in (b"", *url_paths) if script_name else ():
+        # Gunicorn 21 and earlier cut at its first occurrence, even within the path.
+        _, found, rest = (url_path + path).partition(script_name)
+        if found and len(rest) < len(path):
+            rest = rest if rest.startswith(b"/") else b"/" + rest
+            # The API may be mounted at any start of `url_path`, and route by the remainder.
+            remainders = (url_path[start:] for start in range(len(url_path) + 1))
+            paths |= {
+                rest[len(x) :] or b"/" for x in remainders if (rest + b"/").startswith(x + b"/")
+            }
+    return sorted(paths)
+
+
 def _possible_path_decodings(path: bytes, text: str) -> list[str]:
     """Return the variants of `text`, the decoded `path`, that other servers would produce."""
     lenient = _OVERLONG.sub(_decode_overlong_utf8, unquote_to_bytes(path))

@@ -15,6 +15,7 @@ from twisted.logger import Logger
 from crowd.config import options
 from crowd.config.value_types import parse_listener
 from crowd.credentials.secrets import SecretKeyring
+from crowd.http.client.request import parse_destination
 from crowd.http.server.limits import HTTPServerLimits
 from crowd.http.server.listener import (
     HTTPChannelFactory,
@@ -178,6 +179,13 @@ def _highest_work_limits_us(configuration: Configuration) -> dict[str, int]:
     return limits_us
 
 
+def _url_paths(configuration: Configuration) -> set[bytes]:
+    """Return the paths that upstreams and HTTP consumers receive before a request's own."""
+    urls = [each.upstream for each in (*configuration.routes, *configuration.pass_through)]
+    urls += [each.url for each in configuration.consumer_settings if each.is_http]
+    return {parse_destination(url, None).prefix for url in urls if url}
+
+
 class RouterBuilder:
     """Builds a request router from each configuration, and keeps the state that survives reloads.
 
@@ -263,7 +271,9 @@ class RouterBuilder:
                 api.add_pass_through(route.path, pass_through_methods(route), proxy.handle_request)
             hosts = [host.encode("ascii") for host in node.hosts]
             streamed_routes = [route.path for route in configuration.pass_through]
-            return KleinRouter(api.app, hosts, admissions, replies, streamed_routes)
+            return KleinRouter(
+                api.app, hosts, admissions, replies, streamed_routes, _url_paths(configuration)
+            )
         except (LookupError, ValueError) as error:
             raise ConfigurationError((f"invalid route: {error}",)) from None
 

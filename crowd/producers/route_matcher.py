@@ -35,6 +35,7 @@ from crowd.model.request_path import (
     is_plain,
     normalize_path,
     path_readings,
+    paths_after_script_name,
     paths_without_index,
     script_paths,
     split_readings,
@@ -67,9 +68,18 @@ class RouteMatch(NamedTuple):
 
 
 class RouteMatcher:
-    """Chooses among `endpoints`. `guards` are by route path."""
+    """Chooses among `endpoints`. `guards` are by route path.
 
-    def __init__(self, endpoints: Sequence[Endpoint], guards: Mapping[str, RouteGuards]) -> None:
+    `url_paths` are those of the upstreams' and consumers' URLs, which precede a request's path.
+    """
+
+    def __init__(
+        self,
+        endpoints: Sequence[Endpoint],
+        guards: Mapping[str, RouteGuards],
+        url_paths: Collection[bytes] = (),
+    ) -> None:
+        self._url_paths = url_paths
         self._table = RouteTable(endpoints)
         self._guards = {route: each for route, each in guards.items() if each != _UNGUARDED}
         guarded = [each for each in endpoints if each.route in self._guards]
@@ -124,11 +134,16 @@ class RouteMatcher:
         place of `target`, and crowd cannot tell a proxy's header from one that it only passed on.
         """
         path = target.partition(b"?")[0]
-        if not (script_name and script_name in path):
-            return ()
-        # Gunicorn 21 and earlier cut at its first occurrence, even within the path.
-        rest, applied = path.partition(script_name)[2], self.guards_of(endpoint).checks
-        rest = rest if rest.startswith(b"/") else b"/" + rest
+        return tuple(
+            route
+            for rest in paths_after_script_name(path, script_name, self._url_paths)
+            for route in self._check_shortened_path(endpoint, method, path, rest)
+        )
+
+    def _check_shortened_path(
+        self, endpoint: str, method: bytes, path: bytes, rest: bytes
+    ) -> tuple[str, ...]:
+        applied = self.guards_of(endpoint).checks
         try:
             served = self.match(method, rest)
         except HTTPException:

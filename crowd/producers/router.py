@@ -53,7 +53,8 @@ class KleinRouter:
 
     A handler must call ``request.reply``, now or later. If it raises or its Deferred fails, the
     router sends the error response. `hosts` are lower-case; if empty, any host is accepted. The
-    routes whose paths are in `streamed_routes` get large bodies as a stream.
+    routes whose paths are in `streamed_routes` get large bodies as a stream. `url_paths` are for
+    the `RouteMatcher`.
     """
 
     log = Logger()
@@ -62,7 +63,7 @@ class KleinRouter:
         self, app: Klein, hosts: Iterable[bytes] = (),
         admissions: AdmissionChecksByRoute | None = None,
         replies: Mapping[str, ConfiguredProducerReplies] | None = None,
-        streamed_routes: Collection[str] = (),
+        streamed_routes: Collection[str] = (), url_paths: Collection[bytes] = (),
     ) -> None:  # fmt: skip
         self._streamed = frozenset(streamed_routes)
         self.streams_body: Callable[[bytes, bytes, ParsedRequestHeaders], bool] | None = (
@@ -78,7 +79,7 @@ class KleinRouter:
         self._execute: Callable[..., Any] = app.execute_endpoint
         checks = admissions.by_route if admissions else {}
         self.matcher = RouteMatcher(
-            endpoints_of(app), {route: each.guards for route, each in checks.items()}
+            endpoints_of(app), {route: each.guards for route, each in checks.items()}, url_paths
         )
         self._match = self.matcher.match
         self._has_guards = bool(checks)

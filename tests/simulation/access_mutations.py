@@ -110,6 +110,11 @@ ACCESS = (
         test="tests/unit/model/test_selector.py::test_path_that_no_known_route_matches_is_unreadable_instead_of_absent",
     ),
     Mutation(
+        "SCRIPT_NAME is cut without the URL's path", "no header leads past a route's guards",
+        "crowd/model/request_path.py", '(b"", *url_paths)', '(b"",)',
+        test=SPELLING_TESTS + "test_script_name_is_cut_from_the_path_that_the_api_receives",
+    ),
+    Mutation(
         "access allows an older member", "every member enforces a route's access control",
         "crowd/config/access_tables.py", "for option, setting in used if setting]", "for option, setting in ()]",
         test="tests/unit/config/test_access_tables.py::test_route_is_refused_while_a_member_would_not_enforce_it",

@@ -436,6 +436,29 @@ def test_script_name_does_not_lead_past_a_guard(tmp_path, line, script_name, exp
     assert server.result_of(line, "SCRIPT_NAME: /first", f"script_name: {script_name}") == expected
 
 
+@pytest.mark.parametrize(("guard", "status"), [(KEYED, 400), (INTERNAL, 403)])
+@pytest.mark.parametrize(
+    ("tables", "served"),
+    [
+        (PUBLIC.replace("api.test", "api.test/api/v1/"), "proxied"),
+        (
+            stored("/public/<path:rest>")
+            + '[[consumer]]\nname = "v1"\nurl = "http://api.test/api/v1"\n',
+            "/public/<path:rest>",
+        ),
+    ],
+)
+def test_script_name_is_cut_from_the_path_that_the_api_receives(
+    tmp_path, guard, status, tables, served
+):
+    server = Server(tmp_path, guard + tables)
+    for path in ("/public/leads", "/public/v1/leads", "/public/api/v1/leads"):
+        for forged in ("/api/v1/public", "/public"):
+            assert server.result_of(f"POST {path}", f"SCRIPT_NAME: {forged}", OUTSIDER) == status
+    for mount in ("/api", "/api/v1"):
+        assert server.result_of("POST /public/leads", f"SCRIPT_NAME: {mount}", OUTSIDER) == served
+
+
 def test_script_name_does_not_lead_past_allow_from(tmp_path):
     server = Server(tmp_path, INTERNAL + PUBLIC)
     assert server.result_of("POST /public/leads", "SCRIPT_NAME: /public", OUTSIDER) == 403

@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING, TypeAlias, TypeVar
 
 import msgspec
 
+from crowd.config.placeholders import is_placeholder
 from crowd.ledger.members import MembershipChange
-from crowd.ledger.placeholders import is_placeholder
 from crowd.ledger.queries import LedgerQueries
 from crowd.ledger.relocations import Relocation
 from crowd.ledger.revisions import DefinitionsInForce

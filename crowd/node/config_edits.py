@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.config.codec import with_legacy_key_quoting
-from crowd.ledger.placeholders import is_placeholder
+from crowd.config.placeholders import is_placeholder
 from crowd.model.command import ApplyConfig
 from crowd.model.definition import LIST_ITEMS_MAX
 from crowd.node.auth_warnings import required_auth

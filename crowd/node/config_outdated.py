@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from crowd.config.placeholders import is_placeholder
 from crowd.ledger.filter_history import may_exclude_more
-from crowd.ledger.placeholders import is_placeholder
 from crowd.ledger.revisions import consumer_label, may_divert_messages
 from crowd.model.definition import LIST_ITEMS_MAX
 from crowd.node.config_edits import consumers_in_force, digest_table, reconstruct_baseline

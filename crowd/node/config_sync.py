@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from twisted.logger import Logger
 
+from crowd.config.placeholders import placeholders_for
 from crowd.ledger.conflicts import drops_promised_messages
-from crowd.ledger.placeholders import placeholders_for
 from crowd.ledger.revisions import consumer_label
 from crowd.model.command import NO_FILE_HASH, REVISIONS_SINCE, ApplyConfig, UpgradeLogFormat
 from crowd.model.errors import ConfigurationError, UpgradeRequiredError

@@ -4,7 +4,7 @@ From format 5 on, the ledger knows (`crowd.node.revision_proposer`). Older forma
 promises, so there a file is logged only if the cluster then keeps them all. Until it is, the
 promises that are not kept yet delay messages, or cause 503s if the file must wait for a member.
 In any format, they also cause 503s while the file exceeds the cluster's limits.
-A new consumer causes no 503 while it waits: see `crowd.ledger.placeholders`.
+A new consumer causes no 503 while it waits: see `crowd.config.placeholders`.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from flask import Flask, request
 from crowd import __version__
 from crowd.cli import main
 from crowd.config.codec import STORED_OPTIONS
-from crowd.ledger.placeholders import PLACEHOLDER_URL
+from crowd.config.placeholders import PLACEHOLDER_URL
 from crowd.model.command import FORMAT, PREVIOUS_FORMAT
 from tests.integration.applications import serving
 from tests.integration.cluster import Nodes, eventually, free_ports

@@ -477,6 +477,20 @@ MUTATIONS = (
         profile="sync-failures", seeds=300,
     ),
     Mutation(
+        "take a shortened segment for a torn write", "a node that lost entries does not vote",
+        "crowd/storage/journal/recovery.py",
+        "        if size_bytes < marked_bytes and not ends_in_unused_space:\n", "        if False:\n",
+        test="tests/unit/storage/journal/test_length_marker.py"
+        "::test_truncated_active_segment_prevents_startup",
+    ),
+    Mutation(
+        "no fsync of a removed length marker", "a rollback on a full disk is not corruption",
+        "crowd/storage/journal/length_marker.py",
+        "        filesystem.sync_directory(directory)\n", "",
+        test="tests/unit/storage/journal/test_length_marker.py"
+        "::test_rollback_on_full_disk_is_not_corruption",
+    ),
+    Mutation(
         "no fsync of a truncated tail", "a truncation is durable before the next append",
         "crowd/storage/journal/opening.py",
         '        file.sync()\n        _log.warn(\n            "{directory}: truncated a torn write',

@@ -25,6 +25,7 @@ from crowd.storage.journal.format import (
     encode_segment_header,
     segment_name,
 )
+from crowd.storage.journal.length_marker import remove_length_marker, replace_length_marker
 from crowd.storage.journal.metadata_file import FILE_NAME, create_metadata
 from crowd.storage.journal.preallocation import LARGE_BATCH_BYTES, PreallocatedSegment
 
@@ -156,7 +157,9 @@ class Appender:
                 raise
         # Sync the data before the rename, and the directory before any further acknowledgement.
         copy.sync()
+        remove_length_marker(self._filesystem, self._directory)  # the copy may be shorter
         self._filesystem.rename(path + TEMP_SUFFIX, path)
+        replace_length_marker(self._filesystem, self._directory, self._tail.number, copy.size())
         self._filesystem.sync_directory(self._directory)
         self._file = copy
         self.recreated_count += 1
@@ -230,6 +233,7 @@ class Appender:
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
+            remove_length_marker(self._filesystem, self._directory)
             # Roll back so that the retry starts clean. No sync is needed while this is the last
             # segment: if these bytes reappear after a crash, they are an unacknowledged torn tail.
             self._file.truncate(start)
@@ -274,6 +278,7 @@ class Appender:
         # A batch never spans segments, so an oversized batch gets a larger segment.
         size_bytes = max(self._segment_bytes, SEGMENT_HEADER_BYTES + batch_bytes)
         file = self.next_segment.convert_to_segment(path, size_bytes, encode_segment_header(header))
+        replace_length_marker(self._filesystem, self._directory, number, file.size())
         # Without this sync, a crash could lose the file along with acknowledged batches.
         self._filesystem.sync_directory(self._directory)
         # Durable before a batch is acknowledged, so that the file's loss is detected. A crash just

@@ -17,6 +17,7 @@ from crowd.storage.journal.format import (
     segment_name,
 )
 from crowd.storage.journal.index_file import load_index, read_index_header
+from crowd.storage.journal.length_marker import MARKER_NAME
 from crowd.storage.journal.metadata_file import JournalMetadata, read_metadata
 from crowd.storage.journal.recovery import iter_valid_batches, list_segments, recover
 from crowd.storage.journal.scrub import ChunkCorruptionReport, Scrubber
@@ -39,7 +40,8 @@ def dump_journal(directory: str, filesystem: FileSystem | None = None) -> Iterat
         yield f"term {metadata.term}, vote {metadata.vote or 'none'}"
         numbers, leftovers = list_segments(filesystem, directory, metadata)
         for name in leftovers:
-            yield f"{name}: leftover file; will be deleted at the next startup"
+            if not MARKER_NAME.fullmatch(name):
+                yield f"{name}: leftover file; will be deleted at the next startup"
         for number in numbers:
             yield from _describe_segment(
                 filesystem, directory, number, is_last=number == numbers[-1]

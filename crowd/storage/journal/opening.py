@@ -26,6 +26,7 @@ from crowd.storage.journal.format import (
     segment_name,
 )
 from crowd.storage.journal.journal import Journal
+from crowd.storage.journal.length_marker import replace_length_marker
 from crowd.storage.journal.metadata_file import (
     FILE_NAME,
     JournalMetadata,
@@ -165,7 +166,8 @@ def _clean_up_and_open_last_segment(
     for header in recovered.bad_headers:
         _repair_segment_header(filesystem, directory, header)
     # A killed process may not have synced the last segment's name, and that segment's entries are
-    # about to be reported as durable.
+    # about to be reported as durable. The length marker, which is among the leftovers, must also be
+    # gone before a torn write is truncated.
     filesystem.sync_directory(directory)
     if not recovered.segment_table.segments:
         return None
@@ -195,6 +197,8 @@ def _clean_up_and_open_last_segment(
             offset=segment.used_bytes,
             index=recovered.tail.next_index - 1,
         )
+    replace_length_marker(filesystem, directory, recovered.tail.number, file.size())
+    filesystem.sync_directory(directory)
     return file
 
 

@@ -3,9 +3,9 @@
 A batch is started only after the previous one is durable. So only the last batch can be torn, and
 it can be truncated because it was never acknowledged. An invalid batch that is followed by a later
 batch's header was once durable: it is corrupt, and the journal is rejected. The same applies to
-anything else that a crash cannot cause: an invalid segment header, a missing segment, or an index
-or batch number out of sequence. Alagappan et al., "Protocol-Aware Recovery for Consensus-Based
-Storage", FAST '18, explains why the distinction matters.
+anything else that a crash cannot cause: an invalid segment header, a missing or shortened segment,
+or an index or batch number out of sequence. Alagappan et al., "Protocol-Aware Recovery for
+Consensus-Based Storage", FAST '18, explains why the distinction matters.
 
 Corruption in the last batch is indistinguishable from a torn write. For that reason,
 `Journal.onOneSecondTimer` appends an empty batch within a second.
@@ -45,6 +45,7 @@ from crowd.storage.journal.index_file import (
     load_index,
     read_index_header,
 )
+from crowd.storage.journal.length_marker import read_marked_length
 from crowd.storage.journal.segment_table import (
     RunLengthEncodedTerms,
     Segment,
@@ -179,6 +180,8 @@ def recover(
                 continue
             scan = SegmentScan(path, header)
             scan.verify_batches(file, is_last_segment=is_last)
+            if is_last:
+                scan.verify_length(file, read_marked_length(filesystem, directory, number))
         found.torn_bytes = scan.torn_bytes
         found.confirmed, found.last_start = scan.confirmed, scan.last_start
         stored = indexed and load_index(filesystem, directory, header)
@@ -240,6 +243,16 @@ class SegmentScan:
         if torn_bytes and not is_last_segment:
             raise self._corruption_error("checksum mismatch in a sealed log segment")
         self.torn_bytes = torn_bytes
+
+    def verify_length(self, file: File, marked_bytes: int) -> None:
+        """Raise CorruptDataError if the scanned file was shortened and may have lost batches."""
+        size_bytes = file.size()
+        # No batch starts with a zero, so zeros after a valid batch prove that it was the last.
+        ends_in_unused_space = size_bytes > self.summary.used_bytes and not self.torn_bytes
+        if size_bytes < marked_bytes and not ends_in_unused_space:
+            raise self._corruption_error(
+                f"truncated log segment: found {size_bytes:,} bytes; expected {marked_bytes:,}"
+            )
 
     def _add_batch_to_summary(self, batch: VerifiedBatch) -> None:
         summary, records, truncation = self.summary, batch.records, None

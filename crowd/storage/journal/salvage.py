@@ -30,6 +30,7 @@ from crowd.storage.journal.format import (
     verify_record,
 )
 from crowd.storage.journal.index_file import index_file_name, read_index_header
+from crowd.storage.journal.length_marker import read_marked_length
 from crowd.storage.journal.recovery import SegmentScan, list_segments
 
 if TYPE_CHECKING:
@@ -41,6 +42,8 @@ if TYPE_CHECKING:
 
 LOST_COMMAND: Final = b""
 """Placeholder command of a lost entry. A real command has at least one byte."""
+_MISSING_END: Final = b"\xff" * BATCH_HEADER_BYTES
+"""Unreadable data that stands for the end of a shortened segment, so that it counts as lost."""
 _RECORD: Final = re.compile(rb".{13}\0{3}.{4}\0{4}[\1-\3]", re.DOTALL)
 """Matches a possible record header: an index below 2^40, a term below 2^32 and a valid kind."""
 
@@ -71,13 +74,17 @@ def salvage_segments(
     for name, header, following in zip_longest(names, headers, headers[1:]):
         path, is_last, is_corrupt = f"{directory}/{name}", following is None, False
         scan = SegmentScan(path, header)
+        marked_bytes = read_marked_length(filesystem, directory, header.number) if is_last else 0
         with closing(filesystem.open(path)) as file:
             data = file.read(file.size(), 0)
             try:
                 scan.verify_batches(file, is_last_segment=is_last)
+                scan.verify_length(file, marked_bytes)
                 data = data[: scan.summary.used_bytes]  # drop any torn tail
             except CorruptDataError:
                 is_corrupt = True
+        if is_corrupt and len(data) < marked_bytes:
+            data += _MISSING_END
         end_index = last_index + 1 if is_last else following.next_index
         entries = _salvage_entries(
             path,
@@ -179,7 +186,9 @@ def rewrite_segment(
         data += encode_batch(header.salt, number, batch)[0]
         entries = []
     with closing(filesystem.open(f"{directory}/{name}{TEMP_SUFFIX}", create=True)) as file:
-        file.write(bytes(data), 0)
+        # Restore the marked length by writing, because not every file system can preallocate.
+        marked_bytes = read_marked_length(filesystem, directory, header.number)
+        file.write(bytes(data).ljust(marked_bytes, b"\0"), 0)
         file.allocate(max(len(old), len(data)))  # the last segment needs space for appends
         file.sync()
     # Delete the stale index file first, or startup would trust it.

@@ -9,6 +9,7 @@ import pytest
 from crowd.model.command import MarkMessagesDelivered
 from crowd.model.errors import CorruptDataError
 from crowd.model.tombstone import is_tombstone
+from crowd.storage.journal.format import BATCH_MAGIC
 from crowd.storage.journal.recovery import recover
 from crowd.storage.repair.salvage_plan import DataLossReport
 from tests.unit.replica.written_log import Log
@@ -172,3 +173,21 @@ def test_salvage_refuses_log_with_missing_segment():
     log.disk.remove(f"{log.directory}/{log.segments()[1]}")
     with pytest.raises(CorruptDataError, match="a log segment is missing"):
         log.salvage().assess_losses()
+
+
+@pytest.mark.parametrize("bytes_into_batch", [0, 40])
+def test_salvage_of_truncated_log_reports_loss_and_reuses_no_id(bytes_into_batch):
+    log = Log(1)
+    log.start()
+    for _ in range(30):
+        log.post(2)
+    log.stop()
+    (segment,) = (inode for name, inode in log.disk.inodes.items() if name.endswith(".segment"))
+    at = segment.disk.rindex(BATCH_MAGIC, 0, segment.disk.index(b"31" * 9)) + bytes_into_batch
+    del segment.disk[at:], segment.seen[at:]
+    salvage = log.salvage()
+    assert salvage.assess_losses().unknown_entries
+    salvage.rewrite_without_lost_entries(lambda *_: None)
+    after, messages = log.applied()
+    assert messages[20] == log.messages[20]
+    assert after.ids.id_for_position(31) != log.ledger.ids.id_for_position(31)

@@ -173,7 +173,9 @@ def test_i1_durable_state_survives_crash_at_any_point(first, cut, second, cut_2,
         rig.open()
         history.check(settled=settled)
         left = [name for name in rig.system.list_directory(DIRECTORY) if name.endswith(".new")]
-        assert left == ["spare.new"], "the preallocated segment is recreated"
+        active = rig.segments()[-1]
+        marker = f"{active[:16]}.length-{len(rig.inode(active).disk)}.new"
+        assert left == [marker, "spare.new"], "both are recreated"
         history.adopt()
 
 

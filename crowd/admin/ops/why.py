@@ -148,7 +148,7 @@ class MessageDeliveryExplainer:
         if not per_consumer:
             explanation |= {
                 "reason": "no_consumer",
-                "why": f"no consumer subscribes to route {route}",
+                "why": f"no consumer subscribes to route {route} now; an earlier one may have received or filtered it",
                 "do": f"Deliver it to an existing consumer with `crowd replay CONSUMER --route {shlex.quote(route or '')}`, or add "
                 "a consumer with `crowd consumer apply FILE` and set its `from` to include earlier messages",
             }

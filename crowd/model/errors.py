@@ -179,6 +179,10 @@ class CorruptEntryError(CorruptDataError):
         self.index = index
 
 
+class TruncatedLogError(CorruptDataError):
+    """The newest log segment has lost its end, which may have held acknowledged entries."""
+
+
 class DataDirectoryError(FatalError):
     """The data directory belongs to another node or cluster, or is in use by another process."""
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack, closing, contextmanager
+from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from crowd.cli.formatting import format_time
 from crowd.cli.offline import (
@@ -22,17 +24,25 @@ from crowd.cli.restored_definitions import record_file_as_baseline, report_defin
 from crowd.cli.terminal import ExitStatus, print_error, prompt_confirmation
 from crowd.config.loader import load_file
 from crowd.config.shared_file import NO_SELECTION, NodeSelection
-from crowd.model.errors import CrowdError
+from crowd.model.errors import CrowdError, TruncatedLogError
 from crowd.model.units import format_count
+from crowd.storage.journal import DiskFileSystem
+from crowd.storage.journal.length_marker import remove_length_marker
 from crowd.storage.journal.metadata_file import FILE_NAME as METADATA_FILE
 from crowd.storage.repair.audit import audit_node
 
 if TYPE_CHECKING:
     import argparse
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from crowd.cli.arguments import CommandParser
-    from crowd.storage.repair.offline_node import StateAfterApplyingLog
+    from crowd.config.loader import Configuration
+    from crowd.storage.repair.offline_node import OfflineNode, StateAfterApplyingLog
+
+_INCOMPLETE_ADVICE: Final = (
+    "Nothing was changed. Recover from another node, or restore a backup. "
+    "If this is the only copy, pass --partial to drop what is missing"
+)
 
 
 def add_arguments(command: CommandParser) -> None:
@@ -65,6 +75,7 @@ def add_arguments(command: CommandParser) -> None:
 
 
 def run_recover(options: argparse.Namespace) -> ExitStatus:
+    @cache  # a truncated log needs the answer earlier
     def is_confirmed() -> bool:
         question = "Create a new cluster from this node's data? Type yes: "
         return options.yes or prompt_confirmation(question)
@@ -109,7 +120,7 @@ def recover_cluster_from_surviving_node(
             f"{directory} contains no node data. Use the configuration file and --data-dir that the surviving node ran with"
         )
     lock_data_directory(directory).close()
-    with open_stopped_node_data(configuration, directory) as node:
+    with _open_survivor(configuration, report, confirm if allow_partial else None) as node:
         journal, state = node.journal, node.replay_log()
         members = new_cluster_peer_addresses(
             configuration, state, members_from_config=members_from_config
@@ -136,10 +147,7 @@ def recover_cluster_from_surviving_node(
         if audit.has_losses:
             problem = f"{name} lacks {audit.summary}; it may have been catching up"
             if confirm is not None and not allow_partial:
-                raise CrowdError(
-                    f"{problem}. Nothing was changed. Recover from another node, or restore a backup. "
-                    "If this is the only copy, pass --partial to drop what is missing"
-                )
+                raise CrowdError(f"{problem}. {_INCOMPLETE_ADVICE}")
             report(f"WARNING: {problem}. Recovery with --partial drops what is missing.")
         if confirm is None:
             return summary
@@ -153,6 +161,29 @@ def recover_cluster_from_surviving_node(
         record_file_as_baseline(configuration, directory)
     print_startup_instructions(configuration, members, tag, report)
     return summary | {"tag": tag}
+
+
+@contextmanager
+def _open_survivor(
+    configuration: Configuration,
+    report: Callable[[str], None],
+    confirm_loss: Callable[[], bool] | None,
+) -> Iterator[OfflineNode]:
+    """Open the node's data. Opening a truncated log makes it valid, so that needs `confirm_loss`."""
+    directory = Path(configuration.node.directory)
+    with ExitStack() as stack:
+        try:
+            node = stack.enter_context(open_stopped_node_data(configuration, directory))
+        except TruncatedLogError as error:
+            report(
+                "WARNING: the log has lost its end. Recovery drops those messages, and cannot list them."
+            )
+            if confirm_loss is None or not confirm_loss():
+                raise CrowdError(f"{error}. {_INCOMPLETE_ADVICE}") from None
+            with closing(lock_data_directory(directory)):
+                remove_length_marker(DiskFileSystem(), str(directory))
+            node = stack.enter_context(open_stopped_node_data(configuration, directory))
+        yield node
 
 
 def _report_recovery_risks(state: StateAfterApplyingLog, report: Callable[[str], None]) -> None:

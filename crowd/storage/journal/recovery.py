@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from crowd.model.errors import CorruptDataError
+from crowd.model.errors import CorruptDataError, TruncatedLogError
 from crowd.storage.journal.appender import AppendPosition
 from crowd.storage.journal.filesystem import TEMP_SUFFIX
 from crowd.storage.journal.format import (
@@ -245,13 +245,14 @@ class SegmentScan:
         self.torn_bytes = torn_bytes
 
     def verify_length(self, file: File, marked_bytes: int) -> None:
-        """Raise CorruptDataError if the scanned file was shortened and may have lost batches."""
+        """Raise TruncatedLogError if the scanned file was shortened and may have lost batches."""
         size_bytes = file.size()
         # No batch starts with a zero, so zeros after a valid batch prove that it was the last.
         ends_in_unused_space = size_bytes > self.summary.used_bytes and not self.torn_bytes
         if size_bytes < marked_bytes and not ends_in_unused_space:
             raise self._corruption_error(
-                f"truncated log segment: found {size_bytes:,} bytes; expected {marked_bytes:,}"
+                f"truncated log segment: found {size_bytes:,} bytes; expected {marked_bytes:,}",
+                TruncatedLogError,
             )
 
     def _add_batch_to_summary(self, batch: VerifiedBatch) -> None:
@@ -279,9 +280,11 @@ class SegmentScan:
         summary.add_batch(written, batch.start, batch.end, [record.start for record in records])
         self.confirmed = not batch.records
 
-    def _corruption_error(self, problem: str) -> CorruptDataError:
+    def _corruption_error(
+        self, problem: str, kind: type[CorruptDataError] = CorruptDataError
+    ) -> CorruptDataError:
         place = f"{self._path}, offset {self._offset}, index {self.summary.last_index + 1}"
-        return CorruptDataError(problem, place=place)
+        return kind(problem, place=place)
 
 
 def scan_segment(filesystem: FileSystem, directory: str, header: SegmentHeader) -> SegmentSummary:

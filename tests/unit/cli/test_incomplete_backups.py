@@ -191,6 +191,20 @@ def test_recover_changes_nothing_unless_the_loss_is_accepted(site, capsys, last,
     assert readable(site) == (kept, [1])
 
 
+def test_recover_accepts_a_truncated_log_only_once_its_loss_is_confirmed(site, capsys):
+    write_survivor(site, put_full(site.folder, 12))
+    with OfflineNode(str(site.directory), cluster="crowd", node="a") as node:
+        last = AcceptMessages(4, 3, 1, (1,), (body(8),))
+        node.append_entries([(entry(13, last)[3], 13, 1)])
+    segment = max(site.directory.glob("*.segment"))
+    segment.write_bytes(segment.read_bytes().partition(body(8))[0])
+    for flags in (["--show", "--partial"], ["--partial"], ["--yes"]):
+        assert main(["recover", site.file, *flags]) == 1
+        assert "truncated log segment" in capsys.readouterr().err
+    assert main(["recover", site.file, "--yes", "--partial"]) == 0
+    assert readable(site) == ([2, 3, 5, 6], [1, 7])
+
+
 def test_recover_names_dead_letters_without_a_payload(site, capsys):
     write_survivor(site, put_full(site.folder, 12, letters=()))
     assert main(["recover", "--yes", site.file]) == 1

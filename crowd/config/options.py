@@ -512,6 +512,9 @@ PROVIDER_ID: Final = ROUTE.add_key_not_settable_in_file("idempotency", policy_ty
 ADMISSION.add_field("keep_idempotency_keys", policy_types.PRODUCER_NAMES, None, """
     Producers whose `Idempotency-Key` reaches your API unchanged. Those of all other authenticated producers, and of a JWT's users, are
     [replaced](../deliver/http-consumers.md#idempotency-keys-of-several-clients); `[]` replaces all. If not set, keys are replaced while several producers reach the same API.""")
+COMPARE_USERS: Final = ADMISSION.add_option("compare_users", FLAG, True, """
+    Whether a request that repeats an `Idempotency-Key` gets 422 if it [may come from another user](http-api.md#duplicates-from-another-user).
+    Set it to `false` only if no two users choose the same key. Duplicates that wait for your API are always compared.""")
 THANKS: Final = ADMISSION.add_option("redirect", value_types.PAGE, None, """
     Page to which browsers are redirected (303) after [a form submission](../receive/browsers.md#browsers-and-cors) is stored.
     Other clients get the usual response. If you give only a path, it must be proxied by a route with `reads`,

@@ -87,7 +87,15 @@ def drop_settings_that_need_storage(route: TableReader, policy: AdmissionPolicy)
         if route.has(name):
             expected = "store = true, because the upstream responds on a pass-through route"
             route.add_problem(name, expected, found=f"a {name} table with store = false")
-    for name in ("bulk", "idempotency", "response_from", "wait", "redirect", "error_redirect"):
+    for name in (
+        "bulk",
+        "idempotency",
+        "compare_users",
+        "response_from",
+        "wait",
+        "redirect",
+        "error_redirect",
+    ):
         route.warn_no_effect(name, "a route with store = false only forwards requests")
     return msgspec.structs.replace(
         policy, many=False, idempotency="header", answer="crowd", wait_s=0.0, options=()

@@ -53,8 +53,10 @@ from crowd.model.idempotency import (
     KEY_RECORD_BYTES,
     MISMATCH,
     PRODUCER_TAGS_SINCE,
+    USER_BINDING_SINCE,
     PackedDuplicateRanges,
     PackedIdempotencyKeys,
+    differ_only_in_binding,
     pack_duplicate_message_ranges,
     unpack_idempotency_keys,
 )
@@ -144,7 +146,11 @@ class IdempotencyTable:
         self._schedule_next_key_expiry()
 
     def deduplicate_batch(
-        self, idempotency_keys: PackedIdempotencyKeys, first_position: int, log_time_us: int
+        self,
+        idempotency_keys: PackedIdempotencyKeys,
+        first_position: int,
+        log_time_us: int,
+        log_format: int = 1,
     ) -> PackedDuplicateRanges:
         """Store a batch's new idempotency keys, and return which of its messages are duplicates.
 
@@ -163,7 +169,7 @@ class IdempotencyTable:
                 self._insert_key(key, request, first_position + offset - omitted, log_time_us)
                 continue
             omitted += count
-            position = _original_position_if_same_request(record, request)
+            position = _original_position_if_same_request(record, request, log_format)
             duplicates.append((offset, count, position))
             if position == MISMATCH:
                 mismatches += count
@@ -200,7 +206,7 @@ class IdempotencyTable:
         return next(filter(None, found), b"")
 
     def find_duplicates(
-        self, idempotency_keys: PackedIdempotencyKeys, log_time_us: int
+        self, idempotency_keys: PackedIdempotencyKeys, log_time_us: int, log_format: int = 1
     ) -> PackedDuplicateRanges:
         """Return the stored messages that have these idempotency keys; empty if any key is new.
 
@@ -217,7 +223,9 @@ class IdempotencyTable:
             record = self._index.find_record(key[:KEY_ID_BYTES]) if self.limits.count_max else None
             if record is None or message_position_of_key_record(record) <= expired_through:
                 return b""
-            spans.append((offset, count, _original_position_if_same_request(record, request)))
+            spans.append(
+                (offset, count, _original_position_if_same_request(record, request, log_format))
+            )
         return pack_duplicate_message_ranges(spans)
 
     def _insert_key(
@@ -399,8 +407,13 @@ def _producer_of_each_key(records: bytes | bytearray) -> Iterator[bytes]:
     return chain.from_iterable(_PRODUCER_TAGS.iter_unpack(records))
 
 
-def _original_position_if_same_request(key_record: bytes | bytearray, request_digest: bytes) -> int:
+def _original_position_if_same_request(
+    key_record: bytes | bytearray, request_digest: bytes, log_format: int
+) -> int:
     """Return the position in a key's record, or `MISMATCH` if it is for a different request."""
     if key_record[DIGEST_BYTES:DIGESTS_BYTES] == request_digest:
+        return message_position_of_key_record(key_record)
+    stored = key_record[DIGEST_BYTES:DIGESTS_BYTES]
+    if log_format >= USER_BINDING_SINCE and differ_only_in_binding(stored, request_digest):
         return message_position_of_key_record(key_record)
     return MISMATCH

@@ -504,7 +504,9 @@ class Ledger(LedgerQueries):
             self.idempotency.expire_keys(self.log_time_us)
         first, duplicates = Position(self.last_position + 1), b""
         if batch.keys:
-            duplicates = self.idempotency.deduplicate_batch(batch.keys, first, self.log_time_us)
+            duplicates = self.idempotency.deduplicate_batch(
+                batch.keys, first, self.log_time_us, self.format
+            )
         session.accepted[batch.number] = first
         if duplicates:
             session.duplicates[batch.number] = duplicates

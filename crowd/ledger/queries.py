@@ -118,7 +118,7 @@ class LedgerQueries:
         originals are committed; an empty one may only mean that this node lags. Takes microseconds
         per key.
         """
-        spans = self.idempotency.find_duplicates(idempotency_keys, self.log_time_us)
+        spans = self.idempotency.find_duplicates(idempotency_keys, self.log_time_us, self.format)
         return spans if len(batch_offsets_of_duplicates(spans)) == message_count else b""
 
     def keys_to_propose(self, route: RouteId, keys: PackedIdempotencyKeys) -> PackedIdempotencyKeys:

@@ -177,6 +177,12 @@ _PER_REQUEST: Final = re.compile(
 )
 """Headers that match `_IDENTIFYING`, but identify nobody or may change in a retry."""
 
+_INCIDENTAL_COOKIE: Final = re.compile(
+    rb"_ga|_gid|_gat|_fb[pc]|_cl[cs]k|_uet[sv]id|_dd_s|__utm[a-z]|__hs(?:tc|sc|src)"
+    rb"|(?:_ga_|_ga[ct]_|_gcl_|_hj|_pk_).*|mp_.*_mixpanel|ph_.*_posthog"
+    rb"|AWS[AE]LB.*|ARRAffinity.*|BIGipServer.*|GCI?LB|INGRESSCOOKIE|SERVERID|__cf_bm|__cflb|_cfuvid"
+)
+
 
 def is_credential(name: bytes) -> bool:
     """Return whether the header's value may be a secret, and is therefore masked when shown."""
@@ -207,6 +213,14 @@ def identifies_user(name: bytes) -> bool:
     """
     name = name.lower().replace(b"_", b"-")
     return bool(_IDENTIFYING.search(name)) and not _PER_REQUEST.search(name)
+
+
+def is_incidental_cookie(name: bytes) -> bool:
+    """Return whether the cookie is a known one of an analytics script or a load balancer.
+
+    Any other may be a session. Hashes of the others are stored, so this set is fixed too.
+    """
+    return _INCIDENTAL_COOKIE.fullmatch(name) is not None
 
 
 # Headers in the configuration. A file that one release accepts stays valid, so these are fixed.

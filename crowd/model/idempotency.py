@@ -10,6 +10,11 @@ node computes a 16-byte digest of the key and another of the request. The first 
 digest identify the key; among 500,000 keys the probability of a collision is 10^-22. From log
 format 2 on, the last two bytes identify the producer, so that one producer's keys cannot evict
 another's. In format 1 they are two more bytes of the SHA-256.
+
+From log format 5 on, a request digest may be *bound* to a user: the lowest bit of its twelfth byte
+is inverted, and the last four bytes are a hash of the user. Two bound digests match only if they are
+equal. A bound digest also matches the unbound digest of its request, so a retry is still a duplicate
+if only one attempt was bound, as happens during an upgrade.
 """
 
 from __future__ import annotations
@@ -43,6 +48,11 @@ KEY_ID_BYTES: Final = 14
 
 PRODUCER_TAGS_SINCE: Final = 2
 """The first log format in which a key digest identifies its producer."""
+
+USER_BINDING_SINCE: Final = 5
+"""The first log format in which a request digest may be bound to a user."""
+
+_REQUEST_ID_BYTES: Final = 12
 
 DIGESTS_BYTES: Final = 2 * DIGEST_BYTES
 """Length of a key digest followed by a request digest."""
@@ -93,6 +103,19 @@ class BulkRequestResult(msgspec.Struct, frozen=True, gc=False):
             found.extend(range(position, position + count))
         found.extend(range(first, first + self.count - len(found)))
         return found
+
+
+def bind_to_user(request_digest: bytes, user_hash: bytes) -> bytes:
+    return (_invert_binding_bit(request_digest) + user_hash)[:DIGEST_BYTES]
+
+
+def differ_only_in_binding(first: bytes | bytearray, second: bytes) -> bool:
+    """Return whether two digests are of the same request, and exactly one is bound to a user."""
+    return first.startswith(_invert_binding_bit(second))
+
+
+def _invert_binding_bit(request_digest: bytes) -> bytes:
+    return (int.from_bytes(request_digest[:_REQUEST_ID_BYTES]) ^ 1).to_bytes(_REQUEST_ID_BYTES)
 
 
 def pack_idempotency_key(

@@ -26,6 +26,7 @@ from crowd.node.record_warnings import lost_header_warnings
 from crowd.node.route_warnings import no_consumer_warning_text
 from crowd.node.selector_warnings import selector_warnings
 from crowd.node.startup_refusals import refusals_from_record
+from crowd.producers.idempotency import routes_that_compare_users
 from crowd.storage.journal import DiskFileSystem
 from crowd.storage.journal.opening import LOCK_NAME
 
@@ -75,6 +76,20 @@ def warnings_since_last_load(configuration: Configuration) -> Iterator[str]:
         yield from warnings_since(last, configuration)
         for refusal in refusals_from_record(configuration, last):
             yield f"the node would not start: {refusal}"
+
+
+def upgrade_notes(configuration: Configuration) -> Iterator[str]:
+    """Yield the changes since 0.4.0 whose effect depends on the clients, and not on the file.
+
+    They are not warnings, because ``--strict`` would then fail for nearly every file.
+    """
+    files = read_recorded_files(DiskFileSystem(), configuration.node.directory)
+    if files and files[-1].kept_keys is None and routes_that_compare_users(configuration):
+        yield (
+            "from log format 5, a retry with another cookie, token, user header or tenant Host gets "
+            "422, unless its Idempotency-Key is a random UUID; for 200, as in 0.4.0, set "
+            "compare_users = false on its route"
+        )
 
 
 def warnings_since(last: FileDigests, configuration: Configuration) -> Iterator[str]:

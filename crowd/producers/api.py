@@ -29,12 +29,13 @@ from crowd.http.server.problems import (
 from crowd.http.server.response import make_reply
 from crowd.http.server.target import is_origin_form
 from crowd.http.server.trusted_proxies import identify_client
-from crowd.model.client_identity import hash_client_credentials
+from crowd.model.client_identity import hash_client_credentials, hash_user
 from crowd.model.definition import STORED_GET_SINCE
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.model.idempotency import (
     NO_KEY,
     PRODUCER_TAGS_SINCE,
+    USER_BINDING_SINCE,
     DuplicateOfStoredMessage,
     pack_idempotency_key,
 )
@@ -60,6 +61,7 @@ from crowd.producers.bulk_request import (
 from crowd.producers.forwarded_headers import UntrustedProxyHeaderFilter
 from crowd.producers.idempotency import (
     idempotency_sender_hash,
+    is_random_key,
     pack_event_id_digests,
     pack_key_and_request_digests,
 )
@@ -186,11 +188,13 @@ class ProducerAPI:
         status_api: MessageStatusAPI | None = None,
         replies: Mapping[str, ConfiguredProducerReplies] | None = None,
         handshakes: Mapping[str, WebhookChallengeResponder] | None = None,
+        compared_routes: Mapping[str, bool] | None = None,
     ) -> None:
         """Register the handlers of `routes`. Raises ValueError for an invalid upstream.
 
         Without `upstreams`, reads are rejected. Without `response_relay`, producers cannot wait for
-        a consumer's response. `replies` and `handshakes` are by route path.
+        a consumer's response. `replies` and `handshakes` are by route path. `compared_routes` is the
+        result of `routes_that_compare_users`.
         """
         self.app = Klein()
         if admissions is None:
@@ -201,10 +205,12 @@ class ProducerAPI:
         if status_api is not None:
             status_api.register_routes(self.app)
         header_filter = UntrustedProxyHeaderFilter(admissions.trusted_proxies)
+        compared = compared_routes or {}
         for route in routes:
             ingest = _IngestRequestHandler(
                 route.path, message_log, wall_us, admissions, admissions.by_route.get(route.path),
                 header_filter, (replies or {}).get(route.path, DEFAULT_REPLIES), response_relay,
+                compares_users=route.path in compared, compares_host=compared.get(route.path, False),
             )  # fmt: skip
             proxy = None
             if upstreams is not None and route.reads == "proxy":
@@ -290,6 +296,8 @@ class _IngestRequestHandler:
     header_filter: UntrustedProxyHeaderFilter
     replies: ConfiguredProducerReplies
     response_relay: RouteWaits | None
+    compares_users: bool
+    compares_host: bool
     _has_logged_large_bulk: bool = False
 
     def intercept_webhook_challenges(
@@ -409,7 +417,9 @@ class _IngestRequestHandler:
             )
         digests = NO_KEY
         if key or verdict.event_ids:
-            digests = self._pack_idempotency_digests(request, body, client_ip, verdict, key, wait)
+            digests = self._pack_idempotency_digests(
+                request, body, client_ip, verdict, key, wait, headers
+            )
         encoded = encode_message_fields(
             method, target, headers, body, self.wall_us(), client_ip, scheme
         )
@@ -493,6 +503,7 @@ class _IngestRequestHandler:
             digests = pack_key_and_request_digests(
                 self.path, key_namespace, idempotency_key, unsplit_message.method,
                 unsplit_message.target, unsplit_message.body, len(messages), sender_hash,
+                self._user_hash(unsplit_message.headers, idempotency_key),
             )  # fmt: skip
             keys = pack_idempotency_key(0, digests, len(messages))
         # A bulk request is never redirected.
@@ -502,12 +513,12 @@ class _IngestRequestHandler:
 
     def _pack_idempotency_digests(
         self, request: Request, body: bytes, client_ip: bytes, admitted: AdmittedRequest,
-        idempotency_key: bytes, wait: RequestWait | None,
+        idempotency_key: bytes, wait: RequestWait | None, headers: Sequence[Header],
     ) -> bytes:  # fmt: skip
         """Return the hashes by which the cluster recognizes a retry of this single message.
 
         They cover the Idempotency-Key and the request, or else the CloudEvent or webhook event id.
-        `wait` is set if the producer waits for the consumer's response.
+        `wait` is set if the producer waits for the consumer's response. `headers` are those to store.
         """
         relay = self.response_relay
         may_relay = wait is not None or (relay is not None and self.path in relay.timeouts_s)
@@ -523,11 +534,19 @@ class _IngestRequestHandler:
                 body,
                 0,
                 sender_hash,
+                self._user_hash(headers, idempotency_key),
             )
         source, event_id = admitted.event_ids[0]
         if not event_id:
             return NO_KEY
         return pack_event_id_digests(self.path, key_namespace, source, event_id, sender_hash)
+
+    def _user_hash(self, headers: Sequence[Header], idempotency_key: bytes) -> bytes:
+        """Return the hash that a duplicate's user must share; empty if users are not compared."""
+        is_supported = self.message_log.log_format_version >= USER_BINDING_SINCE
+        if not (is_supported and self.compares_users) or is_random_key(idempotency_key):
+            return b""
+        return hash_user(headers, with_host=self.compares_host)
 
     def _idempotency_sender_hash(self, admitted: AdmittedRequest, client_ip: bytes) -> bytes:
         """Return a short hash of the request's sender, which selects its idempotency key quota.

@@ -5,7 +5,9 @@ The ledger detects duplicates by these digests (``crowd.ledger.idempotency``).
 The key digest is SHA-256 over the CBOR array of route path, namespace (the sender) and key. The
 array's framing ensures that different triples have different encodings. The request digest is
 SHA-256 over the CBOR array of method and target, followed by the body. For a bulk request, the
-array also has the message count.
+array also has the message count. From log format 5 on, it is bound to the request's user
+(``crowd.model.idempotency``), so that a second user of a key such as ``order-1`` gets 422. The key
+digest omits these headers, because a retry in which one has changed would be stored twice.
 
 From log format 2 on, the last two bytes of the key digest are a hash of the sender: the route and
 producer, or else the client's address. They do not affect matching, so the same key from another
@@ -19,15 +21,45 @@ duplicate whatever its content. A provider's id is hashed in the same way
 
 from __future__ import annotations
 
+import re
 from functools import lru_cache
 from hashlib import sha256
+from typing import TYPE_CHECKING, Final
 
+from crowd.config.options import COMPARE_USERS
 from crowd.model.codec import cbor_byte_string_header, pack
-from crowd.model.idempotency import DIGEST_BYTES, EVENT_REQUEST_DIGEST, KEY_ID_BYTES
+from crowd.model.idempotency import DIGEST_BYTES, EVENT_REQUEST_DIGEST, KEY_ID_BYTES, bind_to_user
 from crowd.producers.admission.rate_limit import ipv4_or_ipv6_64_prefix
 
+if TYPE_CHECKING:
+    from crowd.config.loader import Configuration
 
-def pack_key_and_request_digests(
+_RANDOM_UUID: Final = re.compile(
+    rb"[0-9a-f]{8}-[0-9a-f]{4}-[47][0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}", re.IGNORECASE
+)
+"""Versions 4 and 7 (RFC 9562). Without the hyphens, one MD5 of a body in 32 would match."""
+
+
+def is_random_key(key: bytes) -> bool:
+    """Return whether two users cannot have chosen `key` by accident.
+
+    A key that only contains a UUID does not qualify: ``vote-UUID`` may name a shared object.
+    """
+    return _RANDOM_UUID.fullmatch(key) is not None
+
+
+def routes_that_compare_users(configuration: Configuration) -> dict[str, bool]:
+    """Return the paths of the routes with ``compare_users``, each with whether Host counts."""
+    exempt = {x.path for x in configuration.policies if not COMPARE_USERS.value_or_default(x)}
+    keeping_host = [each for each in configuration.consumer_settings if each.keep_host]
+    return {
+        route.path: any(not each.routes or route.path in each.routes for each in keeping_host)
+        for route in configuration.routes
+        if route.path not in exempt
+    }
+
+
+def pack_key_and_request_digests(  # noqa: PLR0913, PLR0917  each hashed value is one argument
     route_path: str,
     key_namespace: str,
     key: bytes,
@@ -36,6 +68,7 @@ def pack_key_and_request_digests(
     body: bytes,
     bulk_message_count: int = 0,
     sender_hash: bytes = b"",
+    user_hash: bytes = b"",
 ) -> bytes:
     """Return the digest of an idempotency key, followed by the digest of its request.
 
@@ -43,17 +76,18 @@ def pack_key_and_request_digests(
     upstream's client and is empty if anonymous. `bulk_message_count` is 0 unless this is a bulk
     request, so a body that is split differently is a different request. `sender_hash`, if given,
     replaces the end of the key's digest and selects the quota that the key counts against.
+    `user_hash`, if given, binds the request's digest to a user.
     """
     request = sha256(
         pack((method, target, bulk_message_count) if bulk_message_count else (method, target))
     )
     request.update(body)
+    request_digest = request.digest()[:DIGEST_BYTES]
+    if user_hash:
+        request_digest = bind_to_user(request_digest, user_hash)
     prefix = _encode_key_digest_prefix(route_path, key_namespace)
     key_digest = sha256(b"".join((prefix, cbor_byte_string_header(len(key)), key)))
-    return (
-        _replace_suffix_with_sender_hash(key_digest.digest(), sender_hash)
-        + request.digest()[:DIGEST_BYTES]
-    )
+    return _replace_suffix_with_sender_hash(key_digest.digest(), sender_hash) + request_digest
 
 
 @lru_cache(maxsize=4_096)  # Holds the frequent producers; the set of addresses is unlimited.

@@ -30,6 +30,7 @@ from crowd.producers.admission.rate_limit import ProducerRateLimiter
 from crowd.producers.admission.signatures import secret_parser_for_scheme
 from crowd.producers.api import ProducerAPI
 from crowd.producers.handshakes import challenge_responders_by_route
+from crowd.producers.idempotency import routes_that_compare_users
 from crowd.producers.jwks.cache import SigningKeyRegistry
 from crowd.producers.proxy.pass_through import PassThroughRoute, pass_through_methods
 from crowd.producers.proxy.pass_through_slots import (
@@ -262,7 +263,7 @@ class RouterBuilder:
             replies = replies_by_route(routes, policies)
             api = ProducerAPI(
                 message_log, routes, wall_us, self._upstreams, admissions, relay, status_api,
-                replies, handshakes,
+                replies, handshakes, routes_that_compare_users(configuration),
             )  # fmt: skip
             for route, policy in _pass_through_routes_and_policies(configuration):
                 proxy = PassThroughRoute(

@@ -202,7 +202,11 @@ def send_accept_result(
     idempotency key, by offset in the batch. `bulk_message_count` is 0 unless it is a bulk request.
     """
     if any(position == MISMATCH for _, _, position in duplicates):
-        detail = "this idempotency key was already used for a different request"
+        detail = (
+            "this idempotency key was already used for a different request, or with another cookie, "
+            "Host, token or user header; this one was not stored. To retry that request, send it "
+            "unchanged. For a new request, use a random UUID as the key"
+        )
         waiter.errback(KeyReusedError(detail))
     elif bulk_message_count:
         replayed = tuple(

@@ -15,6 +15,7 @@ RESENDS = "crowd/ledger/resends.py"
 MISSED = "crowd/ledger/missed_messages.py"
 PROPOSAL = "crowd/replica/proposal.py"
 PROPOSER = "crowd/replica/proposer.py"
+USER_TESTS = "tests/unit/producers/test_compare_users.py::"
 
 KEYED = (
     # --- Key scope and digests --------------------------------------------------------------------
@@ -29,6 +30,16 @@ KEYED = (
         "_encode_key_digest_prefix(route_path, key_namespace)",
         '_encode_key_digest_prefix("", key_namespace)',
         profile="keys",
+    ),
+    Mutation(
+        "request digest omits the user", "another user's request is not a duplicate", NAMED,
+        "    if user_hash:\n", "    if False:\n",
+        test=USER_TESTS + "test_another_user_is_refused_and_the_first_can_retry",
+    ),
+    Mutation(
+        "keys from before format 5 mismatch", "a retry is a duplicate across an upgrade",
+        KEYS_OF_LEDGER, "log_format >= USER_BINDING_SINCE and", "False and",
+        test=USER_TESTS + "test_retry_is_a_duplicate_if_only_one_attempt_is_bound",
     ),
     Mutation(
         "request digest omits the body", "a different body is a different request", NAMED,

@@ -27,6 +27,7 @@ from crowd.node.file_warnings import (
     all_warnings,
     secret_warning,
     unreadable_secret_warning,
+    upgrade_notes,
 )
 
 if TYPE_CHECKING:
@@ -111,6 +112,8 @@ def run_check(options: argparse.Namespace) -> ExitStatus:
                 print_line(f"  {line}")
         for warning in verdict.warnings:
             print_error(f"WARNING: {file}: {warning}")  # only errors start with the file name
+        for note in {note for each in verdict.nodes for note in upgrade_notes(each.configuration)}:
+            print_error(f"NOTE: {file}: {note}")
     if options.strict and warning_count:
         problems.append(f"--strict: found {format_count(warning_count, 'warning')}; expected none")
     if not options.json:

@@ -1,0 +1,120 @@
+"""A second user of an idempotency key is never told that its request was stored."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.cli import main
+from crowd.ledger.idempotency import IdempotencyTable
+from crowd.model.client_identity import hash_user
+from crowd.model.idempotency import (
+    MISMATCH,
+    bind_to_user,
+    pack_idempotency_key,
+    unpack_duplicate_message_ranges,
+)
+from tests.unit.node.test_kept_keys import check
+from tests.unit.producers.access_control import JWT, Node, bearer
+from tests.unit.producers.conftest import Producer
+from tests.unit.producers.test_key_scope import api_keys
+
+ALICE, BOB = "Cookie: s=alice", "Cookie: s=bob"
+GATE = api_keys("a") + 'key_from = "header:X-Gate"\n'
+KEEP_HOST = '[[consumer]]\nname = "api"\nurl = "http://api.test"\nkeep_host = true\n'
+UUID = "c0dd0682-34eb-492f-a8a0-8dcc1989ba44"
+
+
+def keys_of(node, header, key="order-1"):
+    """Send a request with `header`, and return the keys that the node proposes."""
+    host = "" if header.startswith("Host") else "Host: a\r\n"
+    Producer(node.server.buildProtocol(None)).send(
+        f"POST /leads HTTP/1.1\r\n{host}{header}\r\nIdempotency-Key: {key}\r\nX-Gate: a\r\n"
+        "Content-Type: application/json\r\nContent-Length: 5\r\n\r\n[1,2]".encode()
+    )
+    node.reactor.advance(0)
+    return node.log.keys.pop() if node.log.keys else pack_idempotency_key(0, node.log.digests.pop())
+
+
+def is_duplicate(first, second, log_format=5):
+    """Return whether `second` is acknowledged and not refused. It must not be stored."""
+    table = IdempotencyTable()
+    table.deduplicate_batch(first, 1, 0, log_format)
+    omitted = table.deduplicate_batch(second, 3, 0, log_format)
+    assert table.find_duplicates(second, 0, log_format) == omitted
+    ((_, _, position),) = unpack_duplicate_message_ranges(omitted)
+    return position != MISMATCH
+
+
+@pytest.mark.parametrize("bulk", ["", "bulk = true\n"])
+@pytest.mark.parametrize(
+    ("settings", "alice", "bob"),
+    [
+        ("", ALICE, BOB),
+        ("", "Accept: */*", BOB),
+        ("", ALICE, "Accept: */*"),
+        ("", "X-User-Id: 1", "X-User-Id: 2"),
+        (KEEP_HOST, "Host: a.test", "Host: b.test"),
+        (GATE, "Authorization: Token 1", "Authorization: Token 2"),
+    ],
+)
+def test_another_user_is_refused_and_the_first_can_retry(tmp_path, bulk, settings, alice, bob):
+    node = Node(tmp_path, bulk + settings)
+    stored = keys_of(node, alice)
+    assert not is_duplicate(stored, keys_of(node, bob))
+    assert is_duplicate(stored, keys_of(node, alice))
+
+
+@pytest.mark.parametrize(
+    ("settings", "first", "retry"),
+    [
+        ("", "Cookie: s=1; t=2", "Cookie: _ga=2; t=2\r\ncookie: AWSALB=3;s=1"),
+        ("", "Host: node-a.test", "Host: node-b.test"),
+        ("", "X-Forwarded-Host: untrusted-a.test", "X-Forwarded-Host: untrusted-b.test"),
+        (KEEP_HOST, "Host: 10.0.0.1:2104", "Host: [::1]:2114"),
+        ("compare_users = false\n", ALICE, BOB),
+    ],
+)
+def test_retry_may_differ_in_what_identifies_nobody(tmp_path, settings, first, retry):
+    node = Node(tmp_path, settings)
+    assert is_duplicate(keys_of(node, first), keys_of(node, retry))
+
+
+def test_verified_user_may_refresh_its_token_and_cookie(tmp_path):
+    node = Node(tmp_path, JWT + "jwt.forward_token = true\n")
+    assert is_duplicate(keys_of(node, bearer()), keys_of(node, f"{bearer(jti='2')}\r\n{ALICE}"))
+
+
+@pytest.mark.parametrize(
+    ("key", "is_random"),
+    [(UUID, True), (f'"{UUID.upper()}"', True), (UUID.replace("-4", "-7"), True),
+     (UUID.replace("-4", "-5"), False), (f"vote-{UUID}", False)],
+)  # fmt: skip
+def test_random_key_survives_a_new_session(tmp_path, key, is_random):
+    node = Node(tmp_path, "")
+    assert is_duplicate(keys_of(node, ALICE, key), keys_of(node, BOB, key)) == is_random
+
+
+def test_retry_is_a_duplicate_if_only_one_attempt_is_bound(tmp_path):
+    node = Node(tmp_path, "")
+    bound = keys_of(node, ALICE)
+    node.log.log_format_version = 4
+    unbound = keys_of(node, ALICE)
+    assert unbound == keys_of(node, BOB)
+    assert is_duplicate(unbound, bound)
+    assert is_duplicate(bound, unbound)  # at a node that has not applied the new format yet
+    assert not is_duplicate(unbound, bound, log_format=4)  # as 0.4.0 computes it
+
+
+def test_bound_digest_is_the_same_in_every_version():
+    headers = [(name, b"a=1") for name in (b"Cookie", b"Host", b"X-User", b"Authorization")]
+    bound = bind_to_user(bytes(16), hash_user(headers, with_host=True))
+    assert bound.hex() == "000000000000000000000001e1a1cbf8"
+
+
+@pytest.mark.parametrize("record", [{}, {"kept_keys": None}], ids=["current", "0.4.0"])
+@pytest.mark.parametrize("option", ["", "compare_users = false\n"])
+def test_check_notes_the_change_without_failing_strict(tmp_path, capsys, record, option):
+    text = f'[[route]]\npath = "/a"\n{option}{KEEP_HOST}on_redirect.success = ["none"]\n'
+    check(tmp_path, text, text, **record)
+    assert main(["check", "--strict", str(tmp_path / "node.toml")]) == 0
+    assert ("compare_users" in capsys.readouterr().err) == bool(record and not option)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from http.client import HTTPSConnection
 from pathlib import Path
@@ -50,5 +51,9 @@ def test_reload_closes_only_revoked_connections(tmp_path, workers):
         revoked, *others = map(connect, (removed, kept, None))
         bundle.write_bytes(Path(kept.file).read_bytes())
         node.reload()
-        eventually("a closed connection", lambda: not is_accepted(revoked))
+        # Python 3.13 can report one TLS connection's reset on the others of the same thread.
+        with ThreadPoolExecutor(1) as thread:
+            eventually(
+                "a closed connection", lambda: not thread.submit(is_accepted, revoked).result()
+            )
         assert [is_accepted(each) for each in others] == [True, True]

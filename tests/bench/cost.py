@@ -1,7 +1,7 @@
 """Deterministic cost of one request: calls, bytecodes, entries, fsyncs and file system calls.
 
     .venv/bin/python -m tests.bench.cost             # measure, and compare with cost.json
-    .venv/bin/python -m tests.bench.cost --record    # measure, and rewrite cost.json
+    .venv/bin/python -m tests.bench.cost --record    # measure, and record for this version of Python
     .venv/bin/python -m tests.bench.cost --access-log json    # show what an access log adds
 
 Three real engines, with the real HTTP server, routes, dispatcher and HTTP client, run in virtual time
@@ -311,7 +311,7 @@ def main():
         parser.error("--record needs the plain scenarios; leave out --only and --access-log")
     python = ".".join(platform.python_version_tuple()[:2])
     record = json.loads(RECORD.read_text()) if RECORD.exists() else {}
-    recorded = record["scenarios"] if record.get("python") == python else {}
+    recorded = record.get(python, {})
     print(f"{'':8}" + "".join(f"{key:>10}{'':10}" for key in METRICS).rstrip())
     costs = {}
     for name in [options.only] if options.only else SCENARIOS:
@@ -320,7 +320,7 @@ def main():
             costs[name], lines = pool.apply(measure, (name, options.functions, options.access_log))
         print(row(name, costs[name], recorded.get(name, {})), *lines, sep="\n", flush=True)
     if options.record:
-        RECORD.write_text(json.dumps({"python": python, "scenarios": costs}, indent=2) + "\n")
+        RECORD.write_text(json.dumps(record | {python: costs}, indent=2) + "\n")
         return 0
     if not costs.keys() <= recorded.keys():
         print(f"not compared: no figures for Python {python}; run --record before your change")

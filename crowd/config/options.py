@@ -263,7 +263,7 @@ IDEMPOTENCY_LIMITS: Final = TableSchema()
 # Under a second, a producer has no time to retry. Over a month, the key count is the real limit.
 IDEMPOTENCY_LIMITS.add_field("idempotency_window", duration_us_type("1 s", "30 d"), "24 h", """
     How long an [`Idempotency-Key`](../receive/deduplication.md#deduplication-with-idempotency-keys) is remembered for deduplication. This option
-    and `idempotency_keys` are cluster-wide: the most recently applied configuration file wins. A key may last up to a sixteenth longer.""", "window_us")
+    and `idempotency_keys` are cluster-wide: editing either in one node's file sets both. A key may last up to a sixteenth longer.""", "window_us")
 IDEMPOTENCY_LIMITS.add_field("idempotency_keys", value_types.IDEMPOTENCY_KEY_COUNT, 500_000, """
     Maximum number of remembered idempotency keys. Each key uses about 50 bytes of memory on every node. Above the limit,
     [the oldest keys expire early](limits.md#retention). `0` disables deduplication, making

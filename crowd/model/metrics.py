@@ -99,7 +99,7 @@ METRICS: Final = (
         "1 while the consumer is unhealthy, by kind: held (circuit breaker open), refuses (ten dead letters in a minute), "
         "no_room (dead-letter queue full) or stuck (too many blocked messages). Leader only. Alert if it persists.", ("consumer", "kind")),
     Metric("crowd_consumer_unconfirmed", _GAUGE,
-        "Copies of messages that count as delivered only because of a guess about a redirect.", ("consumer",)),
+        "Copies of messages that count as delivered only because of a guess about a redirect or a page.", ("consumer",)),
     Metric("crowd_consumer_watermark", _GAUGE,
         "Position up to which the consumer has no pending message. If it stays flat while the backlog grows, delivery is "
         "stalled.", ("consumer",)),

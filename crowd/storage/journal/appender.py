@@ -25,7 +25,11 @@ from crowd.storage.journal.format import (
     encode_segment_header,
     segment_name,
 )
-from crowd.storage.journal.length_marker import remove_length_marker, replace_length_marker
+from crowd.storage.journal.length_marker import (
+    read_marked_length,
+    remove_length_marker,
+    replace_length_marker,
+)
 from crowd.storage.journal.metadata_file import FILE_NAME, create_metadata
 from crowd.storage.journal.preallocation import LARGE_BATCH_BYTES, PreallocatedSegment
 
@@ -90,6 +94,9 @@ class Appender:
         """How often the active segment was recreated because its file was deleted or moved."""
         self._new_segments: list[SegmentHeader] = []
         self._is_truncated = False  # a failed write was rolled back, and the rollback is not synced
+        self._marked_bytes = read_marked_length(
+            self._filesystem, self._directory, self._tail.number
+        )
         self.next_segment = PreallocatedSegment(
             self._filesystem, self._directory, self._segment_bytes
         )
@@ -159,7 +166,9 @@ class Appender:
         copy.sync()
         remove_length_marker(self._filesystem, self._directory)  # the copy may be shorter
         self._filesystem.rename(path + TEMP_SUFFIX, path)
-        replace_length_marker(self._filesystem, self._directory, self._tail.number, copy.size())
+        self._marked_bytes = replace_length_marker(
+            self._filesystem, self._directory, self._tail.number, copy.size()
+        )
         self._filesystem.sync_directory(self._directory)
         self._file = copy
         self.recreated_count += 1
@@ -233,16 +242,24 @@ class Appender:
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
-            remove_length_marker(self._filesystem, self._directory)
+            self._mark_length(start)
             # Roll back so that the retry starts clean. No sync is needed while this is the last
             # segment: if these bytes reappear after a crash, they are an unacknowledged torn tail.
             self._file.truncate(start)
             self._is_truncated = True
             raise NoSpaceError(f"no disk space for a log write of {len(data):,} bytes") from error
+        exceeds_marker = start + len(data) > self._marked_bytes
+        if exceeds_marker and self._file.size() < self._segment_bytes:
+            # Restore the full length, so that one marker covers all later batches. Unlike
+            # preallocation, a hole takes no space from a disk that is nearly full.
+            with suppress(NoSpaceError), translate_disk_full_error("a longer log segment"):
+                self._file.truncate(self._segment_bytes)
         # The batch may be acknowledged only after this sync returns (invariant I1). Any error is
         # fatal, even ENOSPC, because the kernel may have dropped the dirty pages (invariant I8).
         self._file.sync()
         self._is_truncated = False
+        if exceeds_marker:
+            self._mark_length(self._file.size())
         tail.used_bytes = start + len(data)
         tail.batch += 1
         tail.next_index = next_index + len(batch.entries)
@@ -258,6 +275,17 @@ class Appender:
         return AppendedBatch(
             new_segments, start, tail.used_bytes, offsets, took_s, needs_preallocation
         )
+
+    def _mark_length(self, size_bytes: int) -> None:
+        """Durably set the active segment's minimum length, which the file must have on disk."""
+        if size_bytes == self._marked_bytes:
+            return
+        remove_length_marker(self._filesystem, self._directory)
+        self._marked_bytes = replace_length_marker(
+            self._filesystem, self._directory, self._tail.number, size_bytes
+        )
+        if self._marked_bytes:  # otherwise the next batch tries again
+            self._filesystem.sync_directory(self._directory)
 
     @property
     def _is_segment_half_full(self) -> bool:
@@ -278,7 +306,9 @@ class Appender:
         # A batch never spans segments, so an oversized batch gets a larger segment.
         size_bytes = max(self._segment_bytes, SEGMENT_HEADER_BYTES + batch_bytes)
         file = self.next_segment.convert_to_segment(path, size_bytes, encode_segment_header(header))
-        replace_length_marker(self._filesystem, self._directory, number, file.size())
+        self._marked_bytes = replace_length_marker(
+            self._filesystem, self._directory, number, file.size()
+        )
         # Without this sync, a crash could lose the file along with acknowledged batches.
         self._filesystem.sync_directory(self._directory)
         # Durable before a batch is acknowledged, so that the file's loss is detected. A crash just

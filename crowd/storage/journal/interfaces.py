@@ -37,7 +37,7 @@ class File(Protocol):
         """Extend the file with zeros to at least this length, and reserve the disk space."""
 
     def truncate(self, total_bytes: int) -> None:
-        """Truncate the file to this length. Does not sync."""
+        """Shorten the file to this length, or extend it with a hole. Does not sync."""
 
     def sync(self) -> None:
         """Make the file's data and length durable."""

@@ -3,7 +3,8 @@
 The contents of a segment that lost its end, as in an interrupted copy, look like a torn write. Its
 length alone proves nothing either, because the node shortens the file on a full disk, and some file
 systems cannot preallocate. So a marker is created once the length is durable, and is durably
-removed before the node shortens the active segment. Without a marker, any length is valid.
+lowered before the node shortens the active segment. It is raised before a batch beyond it is
+acknowledged. Without a marker, any length is valid.
 
 The name is that of a temporary file. Releases up to 0.4.0, which do not maintain the marker,
 therefore delete it at startup, and a downgrade cannot leave a wrong one.
@@ -40,14 +41,19 @@ def read_marked_length(filesystem: FileSystem, directory: str, segment_number: i
 
 def replace_length_marker(
     filesystem: FileSystem, directory: str, segment_number: int, size_bytes: int
-) -> None:
-    """Record the active segment's durable length. The caller must sync the directory."""
+) -> int:
+    """Record the active segment's durable length and return it, or 0 if there is no space.
+
+    The caller must sync the directory.
+    """
     for marker in _list_markers(filesystem, directory):
         remove_if_exists(filesystem, f"{directory}/{marker.string}")
     path = f"{directory}/{segment_number:016d}.length-{size_bytes}{TEMP_SUFFIX}"
     # A node with a full disk must keep writing its log, because that is what frees space.
     with suppress(NoSpaceError), translate_disk_full_error(path):
         filesystem.open(path, create=True).close()
+        return size_bytes
+    return 0
 
 
 def remove_length_marker(filesystem: FileSystem, directory: str) -> None:

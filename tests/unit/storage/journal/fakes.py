@@ -42,7 +42,7 @@ class Inode:
 
 def change(content: bytearray, kind: str, number: int, data: bytes) -> None:
     if kind == "truncate":
-        del content[number:]
+        content[:] = content[:number].ljust(number, b"\0")
     elif kind == "allocate":
         content.extend(bytes(max(0, number - len(content))))
     else:

@@ -71,6 +71,7 @@ def test_segment_that_an_earlier_release_shortened_opens(rig):
 @pytest.mark.parametrize("seed", range(12))
 def test_rollback_on_full_disk_is_not_corruption(rig, steps, seed):
     log = rig.log
+    rig.system.fail("create", errno.ENOSPC)  # no lower marker replaces the old one
     rig.system.fail("write", errno.ENOSPC)
     rig.system.steps_left = steps
     rig.add(b"does not fit")
@@ -87,3 +88,61 @@ def test_node_starts_without_space_for_a_marker(rig):
     rig.system.fail("create", errno.ENOSPC, times=2)
     rig.open()
     assert rig.log == log
+
+
+def fail_a_write(rig):
+    rig.system.fail("write", errno.ENOSPC)
+    rig.add(b"does not fit")
+    rig.write()
+    assert rig.journal.full
+
+
+def resume_writing(rig):
+    rig.journal.retry_after_disk_full()
+    for command in (b"fits", b"also fits"):
+        rig.add(command)
+        rig.write()
+
+
+@pytest.mark.parametrize("history", ["still full", "resumed", "reopened", "no inode", "no holes"])
+def test_truncation_is_detected_after_a_rollback(rig, history):
+    fail_a_write(rig)
+    if history == "reopened":
+        rig.kill_and_open()
+    elif history == "no inode":
+        rig.system.fail("create", errno.ENOSPC)
+    elif history == "no holes":
+        rig.system.fail("truncate", errno.ENOSPC, times=9)
+    end = used_bytes(rig)
+    if history != "still full":
+        resume_writing(rig)
+        end = used_bytes(rig)
+    rig.system.crash(random.Random(1))
+    shorten(rig, end - 1)
+    with pytest.raises(CorruptDataError, match="truncated log segment"):
+        rig.open()
+
+
+def test_appends_after_a_rollback_return_to_one_fsync(rig):
+    fail_a_write(rig)
+    resume_writing(rig)
+    rig.system.log.clear()
+    rig.add(b"next")
+    rig.write()
+    assert rig.system.log == ["write", "sync"]
+
+
+@pytest.mark.parametrize("failed_creates", [0, 2])
+@pytest.mark.parametrize("steps", range(24))
+def test_power_loss_around_rollbacks_is_not_corruption(steps, failed_creates):
+    for seed in range(12):
+        rig = Rig()
+        rig.system.fail("create", errno.ENOSPC, after=1, times=failed_creates)
+        rig.system.steps_left = steps
+        with contextlib.suppress(PowerCutError):
+            for _ in range(2):
+                fail_a_write(rig)
+                resume_writing(rig)
+        durable_index = rig.journal.durable_index
+        rig.system.crash(random.Random(seed))
+        assert rig.open().last_index >= durable_index

@@ -29,6 +29,7 @@ from crowd.model.units import format_count
 from crowd.storage.journal import DiskFileSystem
 from crowd.storage.journal.length_marker import remove_length_marker
 from crowd.storage.journal.metadata_file import FILE_NAME as METADATA_FILE
+from crowd.storage.journal.shutdown_marker import remove_shutdown_marker
 from crowd.storage.repair.audit import audit_node
 
 if TYPE_CHECKING:
@@ -182,6 +183,7 @@ def _open_survivor(
                 raise CrowdError(f"{error}. {_INCOMPLETE_ADVICE}") from None
             with closing(lock_data_directory(directory)):
                 remove_length_marker(DiskFileSystem(), str(directory))
+                remove_shutdown_marker(DiskFileSystem(), str(directory))
             node = stack.enter_context(open_stopped_node_data(configuration, directory))
         yield node
 

@@ -32,6 +32,7 @@ from crowd.storage.journal.length_marker import (
 )
 from crowd.storage.journal.metadata_file import FILE_NAME, create_metadata
 from crowd.storage.journal.preallocation import LARGE_BATCH_BYTES, PreallocatedSegment
+from crowd.storage.journal.shutdown_marker import create_shutdown_marker
 
 if TYPE_CHECKING:
     from array import array
@@ -209,6 +210,11 @@ class Appender:
         """
         with self._treat_io_errors_as_fatal("overwrite a log record"):
             return overwrite.apply_to_segment_file(self._filesystem, self._directory)
+
+    def mark_shutdown(self) -> None:
+        """Record the last durable batch, so that the next startup detects its loss."""
+        with self._treat_io_errors_as_fatal("record the end of the log"):
+            create_shutdown_marker(self._filesystem, self._directory, self._tail.batch - 1)
 
     def close(self) -> None:
         self.next_segment.close()

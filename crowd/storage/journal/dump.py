@@ -22,6 +22,7 @@ from crowd.storage.journal.metadata_file import JournalMetadata, read_metadata
 from crowd.storage.journal.recovery import iter_valid_batches, list_segments, recover
 from crowd.storage.journal.scrub import ChunkCorruptionReport, Scrubber
 from crowd.storage.journal.sectors import BadSectorTolerantFileSystem
+from crowd.storage.journal.shutdown_marker import SHUTDOWN_MARKER_NAME
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -40,7 +41,7 @@ def dump_journal(directory: str, filesystem: FileSystem | None = None) -> Iterat
         yield f"term {metadata.term}, vote {metadata.vote or 'none'}"
         numbers, leftovers = list_segments(filesystem, directory, metadata)
         for name in leftovers:
-            if not MARKER_NAME.fullmatch(name):
+            if not (MARKER_NAME.fullmatch(name) or SHUTDOWN_MARKER_NAME.fullmatch(name)):
                 yield f"{name}: leftover file; will be deleted at the next startup"
         for number in numbers:
             yield from _describe_segment(

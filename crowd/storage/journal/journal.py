@@ -480,6 +480,7 @@ class Journal:
             self._maintenance.close()
             self._writer.close()
             if not self._failed:
+                self._appender.mark_shutdown()
                 self._appender.append(LogWriteBatch(None, [], commit_index))
         except NoSpaceError as error:
             # The log is valid without the confirmation; its last batch is just unconfirmed.

@@ -52,6 +52,7 @@ from crowd.storage.journal.segment_table import (
     SegmentSummary,
     SegmentTable,
 )
+from crowd.storage.journal.shutdown_marker import read_shutdown_batch
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -182,6 +183,7 @@ def recover(
             scan.verify_batches(file, is_last_segment=is_last)
             if is_last:
                 scan.verify_length(file, read_marked_length(filesystem, directory, number))
+                scan.verify_last_batch(read_shutdown_batch(filesystem, directory))
         found.torn_bytes = scan.torn_bytes
         found.confirmed, found.last_start = scan.confirmed, scan.last_start
         stored = indexed and load_index(filesystem, directory, header)
@@ -252,6 +254,25 @@ class SegmentScan:
         if size_bytes < marked_bytes and not ends_in_unused_space:
             raise self._corruption_error(
                 f"truncated log segment: found {size_bytes:,} bytes; expected {marked_bytes:,}",
+                TruncatedLogError,
+            )
+
+    def verify_last_batch(self, shutdown_batch: int) -> None:
+        """Raise TruncatedLogError if the log ends earlier than it did at a clean shutdown."""
+        summary, header = self.summary, self.summary.header
+        last_batch = summary.end_batch - 1
+        # `crowd repair` merges the segment into one batch and a confirmation, which commit none of
+        # its entries. It leaves the marker in place, of which 0.4.0's version is unaware.
+        is_salvaged = (
+            last_batch == header.first_batch + 1
+            and self.confirmed
+            and summary.commit_index == header.next_index - 1
+            and not self.torn_bytes
+        )
+        if last_batch < shutdown_batch and not is_salvaged:
+            raise self._corruption_error(
+                f"truncated log segment: found {last_batch:,} log writes; "
+                f"expected {shutdown_batch:,}, as at the last shutdown,",
                 TruncatedLogError,
             )
 

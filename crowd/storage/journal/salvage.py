@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.model.errors import CorruptDataError
+from crowd.model.errors import CorruptDataError, TruncatedLogError
 from crowd.storage.journal.filesystem import TEMP_SUFFIX, remove_if_exists
 from crowd.storage.journal.format import (
     BATCH_HEADER_BYTES,
@@ -32,6 +32,7 @@ from crowd.storage.journal.format import (
 from crowd.storage.journal.index_file import index_file_name, read_index_header
 from crowd.storage.journal.length_marker import read_marked_length
 from crowd.storage.journal.recovery import SegmentScan, list_segments
+from crowd.storage.journal.shutdown_marker import read_shutdown_batch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -80,11 +81,13 @@ def salvage_segments(
             try:
                 scan.verify_batches(file, is_last_segment=is_last)
                 scan.verify_length(file, marked_bytes)
+                if is_last:
+                    scan.verify_last_batch(read_shutdown_batch(filesystem, directory))
                 data = data[: scan.summary.used_bytes]  # drop any torn tail
-            except CorruptDataError:
+            except CorruptDataError as error:
                 is_corrupt = True
-        if is_corrupt and len(data) < marked_bytes:
-            data += _MISSING_END
+                if isinstance(error, TruncatedLogError) or len(data) < marked_bytes:
+                    data += _MISSING_END
         end_index = last_index + 1 if is_last else following.next_index
         entries = _salvage_entries(
             path,

@@ -274,6 +274,40 @@ class Injector:
         node.start_in(fault.for_s / 2)
         return None
 
+    def _truncated_log(self, fault, node):
+        """Crash the node after its next log write, and cut off the end of its newest segment.
+
+        In half of the cases, that write first fails with ENOSPC and is rolled back.
+        """
+        process, last = node.process, node.durable.last
+        if process is None or not self._may_impair(node):
+            return False
+        node.system.refuses = fault.count % 2
+
+        def truncate():
+            if process.alive and self._world.now < START_S + FAULTS_S and self._may_impair(node):
+                node.kill(power=fault.power)
+                node.lose_log_end(fault.draw, keep_length=False)
+                node.start_in(fault.for_s / 2)
+
+        self._once(lambda: node.durable.last > last and not process.writer.is_busy, truncate)
+        return None
+
+    def _zeroed_log(self, fault, node):
+        """Shut the node down, and then replace the end of its newest segment with zeros."""
+        process = node.process
+        if self._restart(fault, node) is False:
+            return False
+
+        def zero():
+            is_clean = process.journal._closed and node.process is None
+            if is_clean and self._world.now < START_S + FAULTS_S and self._may_impair(node):
+                node.lose_log_end(fault.draw, keep_length=True)
+                node.start_in(0.0)
+
+        self._once(lambda: not process.alive, zero)
+        return None
+
     def _metadata_rot(self, fault, node):
         """Flip a bit in one of the two stored copies of term and vote."""
         path = f"{DIRECTORY}/memory"
@@ -566,6 +600,8 @@ _ACTIONS = {
     "pause-cut-off": Injector._pause_cut_off,
     "clock-jump": Injector._clock_jump,
     "tail-rot": Injector._tail_rot,
+    "truncated-log": Injector._truncated_log,
+    "zeroed-log": Injector._zeroed_log,
     "add-member": Injector._add_message_to_batch,
     "remove-member": Injector._remove_member,
     "split-change": Injector._split_change,

@@ -480,8 +480,25 @@ MUTATIONS = (
         "take a shortened segment for a torn write", "a node that lost entries does not vote",
         "crowd/storage/journal/recovery.py",
         "        if size_bytes < marked_bytes and not ends_in_unused_space:\n", "        if False:\n",
-        test="tests/unit/storage/journal/test_length_marker.py"
-        "::test_truncated_active_segment_prevents_startup",
+        profile="truncated", seeds=30,
+    ),
+    Mutation(
+        "length marker stays low after a rollback", "the marker covers every acknowledged batch",
+        "crowd/storage/journal/appender.py",
+        "        if exceeds_marker:\n", "        if False:\n",
+        profile="truncated", seeds=100,
+    ),
+    Mutation(
+        "length marker stays high in a rollback", "a node restarts after a full disk",
+        "crowd/storage/journal/appender.py",
+        "            self._mark_length(start)\n", "",
+        profile="no-space", seeds=30,
+    ),
+    Mutation(
+        "no shutdown marker", "a node whose log was zeroed while it was stopped does not vote",
+        "crowd/storage/journal/journal.py",
+        "                self._appender.mark_shutdown()\n", "",
+        profile="truncated", seeds=30,
     ),
     Mutation(
         "no fsync of a removed length marker", "a rollback on a full disk is not corruption",

@@ -205,6 +205,17 @@ class Node:
         self.system.flip(path, 8 * location + bit)
         self.world.trace(f"{self.name} flipped bit {bit} of byte {location} of {path}")
 
+    def lose_log_end(self, share, *, keep_length):
+        """Cut off or zero a share of the newest segment's data. The process must be down."""
+        assert self.process is None
+        inode = self.system.newest_segment
+        kept_bytes = int(len(inode.seen.rstrip(b"\0")) * (1 - share))
+        inode.seen[kept_bytes:] = bytes(len(inode.seen) - kept_bytes if keep_length else 0)
+        inode.disk[:] = inode.seen
+        inode.changes.clear()
+        self.is_impaired = True
+        self.world.trace(f"{self.name} lost its newest segment from byte {kept_bytes}")
+
     def spoil(self, path, location):
         """Make the block at this offset unreadable until it is fully rewritten."""
         if not self.is_repaired or path not in self.system.inodes:  # just renamed

@@ -131,6 +131,8 @@ FILES = (
 TARGETED_KINDS = (
     "split-change",
     "old-copy",
+    "truncated-log",
+    "zeroed-log",
     "consumer-replay",
     "consumer-retry",
     "consumer-filter",
@@ -238,6 +240,7 @@ FAMILIES = {
         "half-open", "replace-disk", "add-member", "slow-disk",
     ),
     "copies": ("old-copy", "old-copy", "old-copy", "slow-link", "slow-disk", "cut-off", "one-way"),
+    "truncated": ("truncated-log", "zeroed-log", "no-space", "slow-link"),
     "clocks": (
         "clock-jump", "clock-jump", "kill-all", "power-all", "restart-all", "kill", "restart", "cut-off",
     ),
@@ -280,6 +283,7 @@ TARGETED_PROFILES = (
     "bugs",
     "bulk",
     "copies",
+    "truncated",
     "clocks",
     "destinations",
     "files",

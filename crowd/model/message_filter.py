@@ -12,8 +12,8 @@ condition of ``exclude`` is false, not unknown, if the body is readable and lack
 altogether. For ``filter`` it stays unknown, because there a false condition drops the message.
 
 A batch that ``bulk`` did not split lacks the values of its events. So ``filter`` is also unknown if
-it fails only for absent values that an array's items have: ``json:/type`` = "paid" does not drop
-``{"events": [{"type": "paid"}]}``.
+a message lacks a value, and an array's items meet its failed conditions: ``json:/type`` = "paid"
+does not drop ``{"events": [{"type": "paid"}]}``.
 
 Text in another character set may contain UTF-8, as when a script adds a field to an old page's form.
 In Windows-1252, ``name=M%FCller&town=K%C3%B6ln`` has the town "KÃ¶ln", but "Köln" may be meant. A
@@ -56,7 +56,7 @@ _MIXED_CHARSETS: Final = (
 )
 
 _UNSPLIT_BATCH: Final = (
-    "the value is absent, but the body may be a batch with matching events; split it with the "
+    "a value is absent, but the body may be a batch with matching events; split it with the "
     "route's `bulk`, or add a * step to select from its items"
 )
 
@@ -244,11 +244,18 @@ def _unsplit_batch_error(
 ) -> str | None:
     """Return the reason to keep a message although each table has a `failed` condition, if any."""
     for table, condition in zip(tables, failed, strict=True):
+        if not condition.selector.reads_json:
+            continue
         try:
-            if _holds_only_in_array(condition, view) and all(
-                _evaluate(each, view, is_exclusion=False)[0] or _holds_only_in_array(each, view)
-                for each in table
-                if each is not condition
+            # A message with all of the values is an event itself. An envelope may have some of them:
+            # Alertmanager's `status` is "firing" even if some of its alerts are "resolved".
+            others = [each for each in table if each is not condition]
+            is_different = bool(view.select_values_as_text(condition.selector))
+            if is_different and not any(_is_absent(each, view) for each in others):
+                continue
+            if _holds_in_array(condition, view) and all(
+                _evaluate(each, view, is_exclusion=False)[0] or _holds_in_array(each, view)
+                for each in others
             ):
                 return f"cannot evaluate {condition.selector}: {_UNSPLIT_BATCH}"
         except UnreadableBodyError as error:
@@ -256,8 +263,15 @@ def _unsplit_batch_error(
     return None
 
 
-def _holds_only_in_array(condition: FilterCondition, view: MessageView) -> bool:
-    if not condition.selector.reads_json or view.select_values_as_text(condition.selector):
+def _is_absent(condition: FilterCondition, view: MessageView) -> bool:
+    try:
+        return condition.selector.reads_json and not view.select_values_as_text(condition.selector)
+    except UnreadableBodyError:
+        return False
+
+
+def _holds_in_array(condition: FilterCondition, view: MessageView) -> bool:
+    if not condition.selector.reads_json:
         return False
     texts, error, _ = view.select_in_arrays(condition.selector)
     if error:  # on its own, that item would not be dropped either

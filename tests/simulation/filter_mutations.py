@@ -119,6 +119,12 @@ FILTERS = (
         profile="filters", seeds=10,
     ),
     Mutation(
+        "filter: an envelope's field decides", "a batch with a matching event is kept",
+        "crowd/model/message_filter.py", " and not any(_is_absent(each, view) for each in others)", "",
+        test="tests/unit/model/test_message_filter.py"
+        "::test_batch_is_kept_although_its_envelope_shares_a_field_with_its_events",
+    ),
+    Mutation(
         "charset: consumers share one view", "each consumer reads text in its own default charset",
         "crowd/delivery/message_reader.py", "key = position, default_charset", "key = position, None",
         profile="filters", seeds=10,

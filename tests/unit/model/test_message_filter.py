@@ -278,6 +278,16 @@ def test_array_without_a_wanted_event_is_filtered_out(only, body):
     assert "`filter`" in exclusion(only, None, body)
 
 
+@pytest.mark.parametrize("shared", ["a", "z"])  # conditions are evaluated in alphabetical order
+def test_batch_is_kept_although_its_envelope_shares_a_field_with_its_events(shared):
+    only = PAID | {f"json:/{shared}": "resolved"}
+    batch = {shared: "firing", "events": [{shared: "resolved", "type": "a.paid"}]}
+    with pytest.raises(UnreadableBodyError, match="`bulk`"):
+        exclusion(only, None, json.dumps(batch).encode())
+    for own_type in ("a.paid", "a.void", {"not": "text"}):
+        assert "`filter`" in exclusion(only, None, json.dumps(batch | {"type": own_type}).encode())
+
+
 def test_search_for_events_cannot_withhold_a_message_that_passes():
     body = b'{"v": 1, "events": [%b]}' % b",".join([b'{"type": 1}'] * 80_000)
     assert not exclusion([PAID, {"json:/v": 1}], VOID, body)

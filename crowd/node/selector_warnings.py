@@ -45,6 +45,9 @@ def selector_warnings(configuration: Configuration) -> Iterator[str]:
                 yield f"consumer {consumer.name}: {key} selects {selector}, but {reason}"
         yield from _broad_exclusion_warnings(consumer)
         yield from _mixed_body_warnings(consumer)
+        for route in configuration.routes:
+            if route.path in routes and "GET" in route.methods:
+                yield from _stored_get_warnings(consumer, route.path)
         if (consumer.work_limit_us or 0) > SAFE_WORK_LIMIT_US:
             yield (
                 f"consumer {consumer.name}: work_limit is above {SAFE_WORK_LIMIT_US // 1_000} ms, so one "
@@ -123,6 +126,18 @@ def _reason_of_route(selector: MessageFieldSelector, policy: AdmissionPolicy) ->
             f"select json:{in_item[1]} instead"
         )
     return ""
+
+
+def _stored_get_warnings(consumer: ConsumerSettings, route: str) -> Iterator[str]:
+    uses = dict.fromkeys(consumer_selectors(consumer))
+    in_query = {(key, each.name) for key, each in uses if each.source == "query"}
+    for key, selector in uses:
+        is_form_condition = key in {"filter", "exclude"} and selector.source == "form"
+        if is_form_condition and (key, selector.name) not in in_query:
+            yield (
+                f"consumer {consumer.name}: {key} selects {selector}, but route {route} stores GET "
+                f"requests, whose fields are in the query; add a table with query:{selector.name}"
+            )
 
 
 def _mixed_body_warnings(consumer: ConsumerSettings) -> Iterator[str]:

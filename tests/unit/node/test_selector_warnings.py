@@ -9,6 +9,7 @@ from crowd.node.selector_warnings import selector_warnings
 
 KEY = f'key = [{{ name = "shop", sha256 = ["{"a" * 64}"] }}]\n'
 JWT = 'jwt = { issuer = "https://login.example", audience = "a" }\n'
+GET = 'methods = ["GET", "POST"]'
 PROXIES = 'trusted_proxies = ["10.0.0.0/8"]'
 
 
@@ -45,6 +46,8 @@ url = "http://127.0.0.1:1"
         ('headers = { X-Shop = "a" }\norder = "header:X-Shop"', "", "not the consumer's `headers`"),
         ('exclude = { "form:website" = "*" }', "", 'filter = { "form:website" = "" }'),
         ('exclude = { "json:/*/test" = true }', "", "drops the whole message"),
+        ('filter = { "form:level" = "ERROR" }', GET, "query:level"),
+        ('exclude = { "form:level" = "INFO" }\norder = "query:level"', GET, "query:level"),
         ("", 'idempotency = "header:Keep-Alive"', "route /a: idempotency selects"),
     ],
 )
@@ -58,6 +61,8 @@ def test_selector_that_misses_its_value_gets_one_warning(consumer, route, warnin
         ('filter = { "header:X-Forwarded-For" = "10.*" }', "", PROXIES),
         ('filter = { "header:Crowd-Producer" = "shop", "header:Host" = "a" }', KEY, ""),
         ('order = "header:Crowd-Subject"', JWT, ""),
+        ('filter = [{ "form:level" = "ERROR" }, { "query:level" = "ERROR" }]', GET, ""),
+        ('filter = { "form:level" = "ERROR" }\nroutes = ["/b"]', GET, ""),
         ('routes = ["/b"]\nfilter = { "header:Authorization" = "*" }', KEY, ""),
         ('filter = [{ "form:website" = "" }, { "json:/*/a" = 1 }]', "", ""),
         ('exclude = { "form:email" = "*@shop.example" }', "", ""),

@@ -43,6 +43,14 @@ COMPARED_MAX: Final = 1_024
 LOG_INTERVAL_S: Final = 60.0
 """Minimum interval between log lines about one route."""
 
+_GZIP_MAGIC: Final = b"\x1f\x8b\x08"
+
+
+def _comparable_body(stored: bytes) -> bytes:
+    """Return a body without gzip's time of compression (RFC 1952, MTIME), which a retry may change."""
+    body = decode_message(stored).body
+    return body[:4] + body[8:] if body.startswith(_GZIP_MAGIC) else body
+
 
 class DuplicateBodyComparer:
     """Counts, by route path, the duplicates whose body differs from that of the stored event."""
@@ -82,7 +90,7 @@ class DuplicateBodyComparer:
             route = ledger.route_path(batch.routes[offset]) or ""
             try:
                 original = self._read_original(Position(position), entries)
-                if decode_message(original).body != decode_message(messages[offset]).body:
+                if _comparable_body(original) != _comparable_body(messages[offset]):
                     self._report_difference(route, Position(position))
             except (LookupError, MalformedMessageError):
                 self.uncompared[route] += 1

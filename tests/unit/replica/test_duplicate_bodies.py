@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gzip
+
 import pytest
 from twisted.logger import capturedLogs, formatEvent
 
@@ -52,6 +54,12 @@ def test_identical_retries_and_idempotency_keys_are_not_reported(cluster):
     send(cluster, b"same", b"same")
     send(cluster, b"one", b"other", key=b"k" * 32)
     assert len(format_idempotency_stats(build_status_document(cluster.engines["a"]))) == 1
+
+
+def test_retry_that_is_compressed_again_is_not_reported(cluster):
+    bodies = (b"created", b"created", b"shipped")
+    send(cluster, *(gzip.compress(body, mtime=at) for at, body in enumerate(bodies)))
+    assert cluster.engines["a"].duplicates.different == {"/leads": 1}
 
 
 def test_duplicate_of_a_compacted_event_is_reported_as_not_compared(cluster):

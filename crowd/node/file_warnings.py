@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Final
 from crowd.config.codec import decode_upstream
 from crowd.config.destinations import error_text_if_library_missing, sqs_over_http_warning
 from crowd.config.options import DEFAULT_CONCURRENCY, KEEPALIVE, THANKS
-from crowd.config.settings import RedirectRules
 from crowd.credentials.secrets import load_secret_key
 from crowd.delivery.scheduling.redirect import RedirectClassifier
 from crowd.ledger.route_coverage import routes_without_consumer
@@ -137,7 +136,7 @@ def _login_redirect_warnings(configuration: Configuration) -> Iterator[str]:
     for policy in configuration.policies:
         path, consumers = policy.path, configuration.consumer_settings
         subscribers = [each for each in consumers if not each.routes or path in each.routes]
-        if not subscribers or subscribers[0].on_redirect != RedirectRules():
+        if not subscribers or RedirectClassifier(subscribers[0].on_redirect).has_patterns:
             continue
         api, *others = subscribers
         if policy.answer == "upstream" and others:
@@ -156,9 +155,8 @@ def _login_redirect_warnings(configuration: Configuration) -> Iterator[str]:
 
 def _page_copy_warnings(configuration: Configuration) -> Iterator[str]:
     for consumer in configuration.consumer_settings:
-        is_http = consumer.url.startswith(("http://", "https://"))
         redirects = RedirectClassifier(consumer.on_redirect, consumer.forward_headers)
-        if is_http and consumer.batch is None and redirects.doubts_pages:
+        if consumer.is_http and consumer.batch is None and redirects.doubts_pages:
             yield (
                 f"consumer {consumer.name}: a user's form or a write with a cookie that gets an HTML page with 200 "
                 "now keeps an unconfirmed copy, unless a client sees the page; to keep none, as in "

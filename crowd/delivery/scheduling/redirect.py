@@ -169,6 +169,11 @@ class RedirectClassifier:
         self._sends_cookies = forward_headers is None or "cookie" in map(str.lower, forward_headers)
 
     @property
+    def has_patterns(self) -> bool:
+        """Whether any location is listed. If not, the meaning of every redirect is guessed."""
+        return bool(self._patterns)
+
+    @property
     def doubts_pages(self) -> bool:
         """Whether a write can keep a copy if it gets a page."""
         return not self._accepts_pages

@@ -57,6 +57,8 @@ def test_page_that_is_down_with_the_forms_consumer(
         ('response_from = "upstream"', CRM, {}, False),
         ('response_from = "upstream"', f'on_redirect.failure = "/login"\n{CRM}', None, False),
         ('response_from = "upstream"', "", None, True),
+        ('response_from = "upstream"', 'on_redirect.success = ["none"]', None, True),
+        ('response_from = "upstream"', 'on_redirect.success = ["none", "/thanks"]', None, False),
         ("", "", None, False),
     ],
 )
@@ -77,7 +79,8 @@ def test_upgrade_from_0_4_0_warns_of_login_redirects(tmp_path, route, consumers,
         ('batch.format = "ndjson"', None, False),
     ],
 )
-def test_upgrade_from_0_4_0_warns_of_copies_for_pages(tmp_path, option, record, is_warned):
-    text = f'[[route]]\npath = "/a"\n{API}{option}'
+@pytest.mark.parametrize("scheme", ["http:", "HTTP:"])
+def test_upgrade_from_0_4_0_warns_of_copies_for_pages(tmp_path, scheme, option, record, is_warned):
+    text = f'[[route]]\npath = "/a"\n{API}{option}'.replace("http:", scheme)
     warnings = check(tmp_path, text, text, ignored=(), kept_keys=record)
     assert sum(PAGE_WARNING in each for each in warnings) == is_warned

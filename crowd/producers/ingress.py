@@ -13,6 +13,7 @@ from twisted.application.service import Service
 from twisted.logger import Logger
 
 from crowd.config import options
+from crowd.config.codec import decode_upstream
 from crowd.config.value_types import parse_listener
 from crowd.credentials.secrets import SecretKeyring
 from crowd.http.client.request import parse_destination
@@ -187,6 +188,20 @@ def _url_paths(configuration: Configuration) -> set[bytes]:
     return {parse_destination(url, None).prefix for url in urls if url}
 
 
+def _origins_by_route(configuration: Configuration) -> dict[str, set[str]]:
+    """Return the origins of each route's upstream and consumers."""
+    origins = {
+        each.path: set(decode_upstream(each).origins if each.upstream else ())
+        for each in (*configuration.routes, *configuration.pass_through)
+    }
+    stored = [each.path for each in configuration.routes]
+    for consumer in configuration.consumer_settings:
+        own = consumer.origins
+        for path in consumer.routes or stored:
+            origins.setdefault(path, set()).update(own)
+    return origins
+
+
 class RouterBuilder:
     """Builds a request router from each configuration, and keeps the state that survives reloads.
 
@@ -272,8 +287,9 @@ class RouterBuilder:
                 api.add_pass_through(route.path, pass_through_methods(route), proxy.handle_request)
             hosts = [host.encode("ascii") for host in node.hosts]
             streamed_routes = [route.path for route in configuration.pass_through]
+            url_paths, origins = _url_paths(configuration), _origins_by_route(configuration)
             return KleinRouter(
-                api.app, hosts, admissions, replies, streamed_routes, _url_paths(configuration)
+                api.app, hosts, admissions, replies, streamed_routes, url_paths, origins
             )
         except (LookupError, ValueError) as error:
             raise ConfigurationError((f"invalid route: {error}",)) from None

@@ -8,7 +8,8 @@ Invariants:
 - The chosen route covers every reading of the path, so a request cannot leave its route.
 - A request passes the guards of each more specific route that the API might take its path for.
   ``allow_from`` guards a path for every method, and the other guards only their route's methods.
-- The path without a request's ``SCRIPT_NAME`` is one more reading (`check_script_name`).
+- The path without a request's ``SCRIPT_NAME`` is one more reading (`check_script_name`), also
+  below each prefix that the API may be mounted at (`crowd.producers.mounts`).
 
 With ``/leads``, which stores POST, beside a catch-all ``/<path:rest>``:
 
@@ -43,7 +44,8 @@ from crowd.model.request_path import (
     without_session_id,
 )
 from crowd.producers.admission.guards import RouteGuards
-from crowd.producers.route_table import STATUS_API, RouteTable
+from crowd.producers.mounts import MountTable
+from crowd.producers.route_table import STATUS_API, RouteTable, route_of_endpoint
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -71,6 +73,7 @@ class RouteMatcher:
     """Chooses among `endpoints`. `guards` are by route path.
 
     `url_paths` are those of the upstreams' and consumers' URLs, which precede a request's path.
+    `origins` are those URLs without a path, by route.
     """
 
     def __init__(
@@ -78,12 +81,14 @@ class RouteMatcher:
         endpoints: Sequence[Endpoint],
         guards: Mapping[str, RouteGuards],
         url_paths: Collection[bytes] = (),
+        origins: Mapping[str, set[str]] | None = None,
     ) -> None:
         self._url_paths = url_paths
         self._table = RouteTable(endpoints)
         self._guards = {route: each for route, each in guards.items() if each != _UNGUARDED}
         guarded = [each for each in endpoints if each.route in self._guards]
         self._guarded = RouteTable(guarded, is_folded=True)
+        self._mounts = MountTable(guarded, origins or {})
         indexes = [each for each in guarded if each.route.lower().endswith(INDEX_SCRIPT)]
         self._guarded_indexes = RouteTable(indexes, is_folded=True) if indexes else None
         most_specific = min((each.pattern.specificity for each in guarded), default=None)
@@ -134,11 +139,23 @@ class RouteMatcher:
         place of `target`, and crowd cannot tell a proxy's header from one that it only passed on.
         """
         path = target.partition(b"?")[0]
-        return tuple(
-            route
-            for rest in paths_after_script_name(path, script_name, self._url_paths)
-            for route in self._check_shortened_path(endpoint, method, path, rest)
+        routes: list[str] = []
+        for rest in paths_after_script_name(path, script_name, self._url_paths):
+            routes += self._check_shortened_path(endpoint, method, path, rest)
+            routes += self._check_mounted_path(endpoint, method, path, rest)
+        return tuple(routes)
+
+    def _check_mounted_path(
+        self, endpoint: str, method: bytes, path: bytes, rest: bytes
+    ) -> tuple[str, ...]:
+        """Do `check_script_name` for an API whose routes have a prefix before `rest`."""
+        route, cut = route_of_endpoint(endpoint), decode_path(path.removesuffix(rest))
+        rivals = (
+            found
+            for spelling in _spellings_of(without_session_id(rest))
+            for found in self._mounts.matches(route, cut, spelling)
         )
+        return self._check_rivals(method.upper(), rivals, self.guards_of(endpoint).checks)
 
     def _check_shortened_path(
         self, endpoint: str, method: bytes, path: bytes, rest: bytes
@@ -162,11 +179,15 @@ class RouteMatcher:
         self, method: bytes, path: bytes, applied: tuple[object, ...]
     ) -> tuple[str, ...]:
         """Do `check_script_name` for a shortened `path` that only the API may have a route for."""
-        readings = path_readings(path)
-        restricted_by: list[str] = []
-        spellings = folded_spellings([*readings, *split_readings(path, readings)])
+        spellings = _spellings_of(path)
         rivals = map(self._guarded.matches, (*spellings, *script_paths(spellings)))
-        for matches in (*rivals, *self._index_matches(spellings)):
+        return self._check_rivals(method, (*rivals, *self._index_matches(spellings)), applied)
+
+    def _check_rivals(
+        self, method: bytes, rivals: Iterable[Iterable[Endpoint]], applied: tuple[object, ...]
+    ) -> tuple[str, ...]:
+        restricted_by: list[str] = []
+        for matches in rivals:
             found = list(matches)
             if bypassed := self._first_with_other_checks(method, found, applied):
                 raise _script_name_skips(bypassed.route)
@@ -345,10 +366,15 @@ class RouteMatcher:
         return self._guards.get(endpoint, _UNGUARDED)
 
 
+def _spellings_of(path: bytes) -> Collection[str]:
+    readings = path_readings(path)
+    return folded_spellings([*readings, *split_readings(path, readings)])
+
+
 def _script_name_skips(route: str) -> BadPathError:
     return BadPathError(
         "The path is ambiguous: without the prefix in the SCRIPT_NAME header, it belongs to the route "
-        f"{route[:80]!a}, which has other checks. Remove the header, or begin that route's path with the prefix"
+        f"{route[:80]!a}, which has other checks. Remove the header, or begin every route of this API with the prefix"
     )
 
 

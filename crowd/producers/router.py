@@ -53,8 +53,8 @@ class KleinRouter:
 
     A handler must call ``request.reply``, now or later. If it raises or its Deferred fails, the
     router sends the error response. `hosts` are lower-case; if empty, any host is accepted. The
-    routes whose paths are in `streamed_routes` get large bodies as a stream. `url_paths` are for
-    the `RouteMatcher`.
+    routes whose paths are in `streamed_routes` get large bodies as a stream. `url_paths` and
+    `origins` are for the `RouteMatcher`.
     """
 
     log = Logger()
@@ -64,6 +64,7 @@ class KleinRouter:
         admissions: AdmissionChecksByRoute | None = None,
         replies: Mapping[str, ConfiguredProducerReplies] | None = None,
         streamed_routes: Collection[str] = (), url_paths: Collection[bytes] = (),
+        origins: Mapping[str, set[str]] | None = None,
     ) -> None:  # fmt: skip
         self._streamed = frozenset(streamed_routes)
         self.streams_body: Callable[[bytes, bytes, ParsedRequestHeaders], bool] | None = (
@@ -78,9 +79,8 @@ class KleinRouter:
         self._admissions = admissions
         self._execute: Callable[..., Any] = app.execute_endpoint
         checks = admissions.by_route if admissions else {}
-        self.matcher = RouteMatcher(
-            endpoints_of(app), {route: each.guards for route, each in checks.items()}, url_paths
-        )
+        guards = {route: each.guards for route, each in checks.items()}
+        self.matcher = RouteMatcher(endpoints_of(app), guards, url_paths, origins)
         self._match = self.matcher.match
         self._has_guards = bool(checks)
         if admissions is not None:

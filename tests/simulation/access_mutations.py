@@ -115,6 +115,11 @@ ACCESS = (
         test=SPELLING_TESTS + "test_script_name_is_cut_from_the_path_that_the_api_receives",
     ),
     Mutation(
+        "SCRIPT_NAME replaces no mount", "no header leads past the guards of a mounted API",
+        "crowd/producers/mounts.py", "return cut != mount", "return False",
+        test=SPELLING_TESTS + "test_script_name_does_not_replace_a_mount",
+    ),
+    Mutation(
         "access allows an older member", "every member enforces a route's access control",
         "crowd/config/access_tables.py", "for option, setting in used if setting]", "for option, setting in ()]",
         test="tests/unit/config/test_access_tables.py::test_route_is_refused_while_a_member_would_not_enforce_it",

@@ -254,7 +254,12 @@ def _classify_uncommon_header(  # noqa: PLR0912  one branch for each kind
     elif kind is _PROXY_ONLY:
         fields.has_proxy_only = True
         if header[0].lower() == b"script_name":
-            fields.script_name = value.strip(b" \t")
+            prefix = value.strip(b" \t")
+            # The root would only cancel the prefix that the API is configured with. Versions of
+            # Gunicorn disagree on whether to trim the whitespace of Latin-1.
+            if prefix in {b"", b"/"} or prefix != prefix.strip(b"\x85\xa0"):
+                return
+            fields.script_name = prefix
     elif kind is _HOST:
         if fields.hosts and value == fields.host:
             return  # an identical duplicate

@@ -526,3 +526,52 @@ def test_route_of_its_own_opens_a_directory_or_its_index(tmp_path, guard, route,
 def test_guarded_variable_is_not_taken_for_a_directory_index(tmp_path):
     server = Server(tmp_path, proxied("/shop/<item>", KEYED) + CATCH_ALL)
     assert server.result_of("GET /shop") == "proxied"
+
+
+@pytest.mark.parametrize(("guard", "status"), [(KEYED, 400), (INTERNAL, 403)])
+@pytest.mark.parametrize(
+    ("guarded", "other", "path", "forged"),
+    [
+        ("/app/admin", "/app/public/<path:rest>", "/app/public/admin", "/app/public"),
+        ("/app/admin", "/app/<path:rest>", "/app/xAdmin.json", "/app/x"),
+        ("/app/admin", "/app/<path:rest>", "/%61pp/x/admin", "x/"),
+        ("/app/<path:rest>", "/app/public/<path:rest>", "/app/public/admin", "/app/public"),
+        ("/app/admin", "/<path:rest>", "/x/admin", "/x"),
+        ("/app/admin", "/<path:rest>", "//admin", "//"),
+        ("/app/<shop>/admin", "/<path:rest>", "/x/acme/admin", "/x"),
+        ("/api/v1/admin", "/<path:rest>", "/api/admin", "/api"),
+        ("/api/v1/v1/admin", "/api/v1/<path:rest>", "/api/v1/admin", "/api"),
+    ],
+)
+def test_script_name_does_not_replace_a_mount(
+    tmp_path, guard, status, guarded, other, path, forged
+):
+    server = Server(tmp_path, proxied(guarded, guard) + proxied(other))
+    assert server.result_of(f"POST {path}", f"SCRIPT_NAME: {forged}", OUTSIDER) == status
+    assert server.result_of(f"POST {path}", OUTSIDER) == "proxied"
+
+
+@pytest.mark.parametrize("forged", ["", " ", "/", "/x\xa0"])
+def test_script_name_that_names_no_prefix_is_removed(tmp_path, forged):
+    server = Server(tmp_path, proxied("/app/admin", KEYED) + CATCH_ALL)
+    assert server.result_of("POST /admin", f"SCRIPT_NAME: {forged}") == "proxied"
+    assert "script_name" not in repr(server.forwarded).lower()
+
+
+@pytest.mark.parametrize("guard", [KEYED, INTERNAL])
+@pytest.mark.parametrize("mount", ["/app", "/app/"])
+@pytest.mark.parametrize(
+    ("guarded", "other"),
+    [
+        (proxied("/app/admin"), "/<path:rest>"),
+        (proxied("/app/admin/<path:rest>"), "/<path:rest>"),
+        (proxied("/app/users/<name>"), "/<path:rest>"),
+        (proxied("/hooks/<name>").replace("api.test", "hooks.test"), "/<path:rest>"),
+        (proxied("/hooks/<name>"), "/app/<path:rest>"),
+        (proxied("/app/admin/users"), "/app/<path:rest>"),
+    ],
+)
+def test_open_paths_of_a_mounted_api_stay_open(tmp_path, guard, mount, guarded, other):
+    server = Server(tmp_path, guarded + guard + proxied(other))
+    for path in ("/app", "/app/", "/app/users", "/app/a/b"):
+        assert server.result_of(f"POST {path}", f"SCRIPT_NAME: {mount}", OUTSIDER) == "proxied"

@@ -6,7 +6,7 @@ and backed up. So each sender redacts an error before anything else receives it.
 Unlike message contents (``crowd.model.disclosure``), secrets are known and can be searched for.
 Encoders disagree on which characters to escape, so a secret is matched by character: an ASCII letter
 or digit as itself, and any other in each spelling of `_spellings_of`. Not recognized: a secret that
-is escaped in two different layers or in three, or whose letters are escaped.
+is escaped in three layers, or whose letters are escaped.
 """
 
 from __future__ import annotations
@@ -68,17 +68,14 @@ _SEARCH_DISCOUNT: Final = 8
 least 1 MiB without a secret is read, even if it is full of parts of one.
 """
 
-_SPELLING_BYTES_MAX: Final = 40
-"""The longest spelling of one character. HTML's longest entity has 33 bytes."""
+_SPELLING_BYTES_MAX: Final = 48
+"""The longest spelling of one character: HTML's longest entity has 33 bytes, and two to escape."""
 
 _CACHED_MAX: Final = 1024
 """Compiling a form takes milliseconds. A consumer has about ten, and they share their characters."""
 
-_SECOND_ESCAPE: Final = {"%": "(?:25)?", r"\\": r"\\{0,2}", "&": "(?:amp;)?"}
-"""By the start of an escape: what follows it if the text is encoded in the same way again."""
-
 _PIECE: Final = re.compile(r"[A-Za-z0-9]+|.", re.DOTALL)
-_CUT_ESCAPE: Final = rb"(?:&amp;|[%%\\&\x80-\xff])[%%\\#\w\x80-\xff]{0,%d}\Z" % _SPELLING_BYTES_MAX
+_CUT_ESCAPE: Final = rb"[%%\\&\x80-\xff][%%\\&;#\w\x80-\xff]{0,%d}\Z" % _SPELLING_BYTES_MAX
 _REST_OF_WORD: Final = re.compile(rb"[^\s\"'<>,]*")
 _TOKEN_CONTINUES: Final = re.compile(rb"\.?[A-Za-z0-9_+/-]")
 _AUTH_SCHEME: Final = re.compile(rb"[A-Za-z-]+ +")
@@ -258,32 +255,51 @@ def _bytes(characters: str) -> bytes:
 
 @lru_cache(_CACHED_MAX)
 def _spellings_of(char: str) -> re.Pattern[bytes]:
-    """Return the pattern for a character as itself, or as URLs, JSON, strings and HTML escape it.
-
-    Each branch starts with a literal, which lets `re` skip ahead. The character itself comes last,
-    because "%", "&" and a backslash also start their own escapes.
-    """
+    """Return the pattern for a character as itself, or in one or two layers of escapes."""
     raw = _bytes(char)
     if raw.isalnum():
         return re.compile(raw)
-    char = raw.decode("utf-8", "replace")  # as encoders read an invalid byte
-    units = char.encode("utf-16-be").hex(" ", 2).split()
-    names = [name for name, each in html5.items() if each == char and name.endswith(";")]
+    # The lookahead spares a search from trying every branch at every letter.
+    return re.compile(b"(?![A-Za-z0-9])" + _bytes(_either(_branches(char, layers=2))))
+
+
+@lru_cache(_CACHED_MAX)
+def _branches(char: str, layers: int) -> tuple[str, ...]:
+    """Return patterns for a character as URLs, JSON, strings and HTML escape it up to `layers` times.
+
+    An outer layer escapes the punctuation of an inner one: a quote is ``&quot;`` in HTML, and that
+    is ``%26quot%3B`` in a URL. The character itself comes last, because "%", "&" and a backslash
+    also start their own escapes.
+    """
+    raw = _bytes(char)
+    if not layers or raw.isalnum():
+        return (re.escape(char),)
+
+    def outer(punctuation: str) -> str:
+        return _either(_branches(punctuation, layers - 1))
+
+    read = raw.decode("utf-8", "replace")  # as encoders read an invalid byte
+    units = read.encode("utf-16-be").hex(" ", 2).split()
+    names = [name[:-1] for name, each in html5.items() if each == read and name.endswith(";")]
+    number = f"{outer('#')}(?:0{{0,6}}{ord(read)}|x0{{0,6}}{ord(read):x})"
     escapes = {
-        "%": [raw.hex("%").replace("%", "%(?:25)?"), *(["2b"] if char == " " else [])],
-        r"\\": [
-            "u" + r"\\{1,2}u".join(units),
-            "x" + raw.hex(" ").replace(" ", r"\\{1,2}x"),
-            re.escape(json.dumps(char, ensure_ascii=False)[-2]),  # itself, or the "n" of a newline
+        "%": [raw.hex("%").replace("%", outer("%"))],
+        "\\": [
+            "u" + (outer("\\") + "u").join(units),
+            "x" + raw.hex(" ").replace(" ", outer("\\") + "x"),
+            outer(json.dumps(read, ensure_ascii=False)[-2]),  # itself, or the "n" of a newline
         ],
-        "&": [f"#0{{0,6}}{ord(char)};", f"#x0{{0,6}}{ord(char):x};", *names],
+        "&": [_either([number, *names]) + outer(";")],
     }
-    branches = [
-        f"{start}{_SECOND_ESCAPE[start]}(?i:{'|'.join(rests)})".encode()
-        for start, rests in escapes.items()
-    ]
-    plain = {raw, char.encode(), b"+" if char == " " else raw}
-    return re.compile(b"(?:%b)" % b"|".join([*branches, *map(re.escape, sorted(plain))]))
+    # The longest match comes first: a backslash is "%5C%5C" as well as "%5C".
+    starts = sorted(escapes, key=lambda start: start != char)
+    branches = [f"{outer(start)}(?i:{'|'.join(escapes[start])})" for start in starts]
+    plus = _branches("+", layers - 1) if char == " " else ()
+    return (*branches, *plus, *map(re.escape, sorted({char, read})))
+
+
+def _either(patterns: Sequence[str]) -> str:
+    return patterns[0] if len(patterns) == 1 else f"(?:{'|'.join(patterns)})"
 
 
 def _find_spans(text: bytes, form: _Form) -> Iterator[tuple[int, int]]:

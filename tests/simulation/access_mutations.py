@@ -96,7 +96,7 @@ ACCESS = (
     ),
     Mutation(
         "redaction ignores a second escape", "a secret in a nested URL is redacted",
-        "crowd/delivery/redaction.py", "{_SECOND_ESCAPE[start]}", "",
+        "crowd/delivery/redaction.py", "layers=2", "layers=1",
         test="tests/unit/delivery/test_redaction.py::test_secret_that_is_escaped_twice_is_redacted",
     ),
     Mutation(

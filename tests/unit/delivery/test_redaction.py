@@ -231,19 +231,30 @@ def test_secret_that_contains_an_escape_is_redacted_in_another_encoding(inner, e
     assert redact(f"<{escape(secret)}>", [Secret(secret.encode())]) == "<[redacted]>"
 
 
-@pytest.mark.parametrize(
-    "escape",
-    [
-        quote_plus,
-        html.escape,
-        lambda text: json.dumps(text)[1:-1].replace("/", r"\/"),
-        lambda text: json.dumps(text)[1:-1].replace("+", r"\u002B"),
-    ],
-)
-def test_secret_that_is_escaped_twice_is_redacted(escape):
+LAYERS = [
+    quote_plus,
+    html.escape,
+    lambda text: json.dumps(text)[1:-1].replace("/", r"\/"),
+    lambda text: json.dumps(text)[1:-1].replace("+", r"\u002B").replace("&", r"\u0026"),
+    lambda text: escaped(text, ESCAPES[2]),
+    lambda text: escaped(text, ESCAPES[4]),
+]
+
+
+@pytest.mark.parametrize("inner", LAYERS)
+@pytest.mark.parametrize("outer", LAYERS)
+def test_secret_that_is_escaped_twice_is_redacted(inner, outer):
     """A gateway quotes its backend's JSON error in a string, or a URL in a parameter."""
     secret = 'a/b+c&d"e\\f%g hé😀0123456789abcdef'
-    echo, secrets = escape(escape(secret)), [Secret(secret.encode())]
+    echo, secrets = outer(inner(secret)), [Secret(secret.encode())]
     assert redact(f"<{echo}>", secrets) == "<[redacted]>"
     for size in range(1, len(echo)):
         assert redact("got " + echo[:size], secrets, is_truncated=True) == "got [redacted]"
+
+
+def test_any_punctuation_is_redacted_in_two_layers():
+    rng = random.Random(1)
+    for _ in range(100):
+        secret = "".join(rng.choices("ab25+/&<'\"\\%#; é", k=rng.randint(8, 40))).join("01")
+        echo = rng.choice(LAYERS)(rng.choice(LAYERS)(secret))
+        assert redact(f"got {echo} here", [Secret(secret.encode())]) == "got [redacted] here"

@@ -7,6 +7,7 @@ Invariant: if a consumer has secrets, compressed bytes that crowd could not sear
 
 from __future__ import annotations
 
+import re
 from codecs import getincrementaldecoder
 from typing import TYPE_CHECKING, Final
 
@@ -31,8 +32,12 @@ if TYPE_CHECKING:
 
 UNREADABLE: Final = b"(a compressed body that crowd cannot read)"
 
-_COMPRESSED_STARTS: Final = (b"\x1f\x8b", b"\x28\xb5\x2f\xfd")
-"""The magic numbers of gzip and zstd, which reveal a coding that the headers omit."""
+_COMPRESSED_STARTS: Final = (b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"x\x01", b"x\x9c", b"x\xda")
+"""The magic numbers of gzip, zstd and zlib, which reveal a coding that the headers omit."""
+
+_TEXT_TYPE: Final = re.compile(rb"text/|json|xml", re.IGNORECASE)
+_BINARY_BYTE: Final = re.compile(rb"[\x00-\x08\x0b\x0e-\x1a\x1c-\x1f]")
+"""A "binary data byte" of the WHATWG's MIME Sniffing standard."""
 
 
 def redact_error_body(response: BufferedResponse, secrets: Sequence[Secret]) -> bytes:
@@ -53,7 +58,7 @@ def redact_error_body(response: BufferedResponse, secrets: Sequence[Secret]) -> 
         if secrets and is_complete and not is_decoded:  # a client may be able to decode the rest
             return _withhold_body(response)
         is_complete = is_complete and is_decoded
-    if secrets and text.startswith(_COMPRESSED_STARTS):
+    if secrets and _has_undeclared_coding(text, response):
         return _withhold_body(response)
     redacted = redact_secrets(text, secrets, is_truncated=not is_complete)
     if redacted != text:
@@ -62,6 +67,17 @@ def redact_error_body(response: BufferedResponse, secrets: Sequence[Secret]) -> 
             each for each in response.raw_headers if each[0].lower() != CONTENT_ENCODING
         ]
     return redacted[:ERROR_BODY_BYTES_MAX]
+
+
+def _has_undeclared_coding(text: bytes, response: BufferedResponse) -> bool:
+    if text.startswith(_COMPRESSED_STARTS):
+        return True
+    # Brotli and raw deflate have no magic number, and show only as binary data in place of text.
+    start = text[:ERROR_BODY_BYTES_MAX]
+    if _is_utf8(start) or not _BINARY_BYTE.search(start):
+        return False
+    types = [value for name, value in response.raw_headers if name.lower() == b"content-type"]
+    return any(map(_TEXT_TYPE.search, types))
 
 
 def _withhold_body(response: BufferedResponse) -> bytes:

@@ -100,6 +100,11 @@ ACCESS = (
         test="tests/unit/delivery/test_redaction.py::test_secret_that_is_escaped_twice_is_redacted",
     ),
     Mutation(
+        "redaction passes binary data as text", "an error that cannot be searched is withheld",
+        "crowd/delivery/error_body.py", "return any(map(_TEXT_TYPE.search, types))", "return False",
+        test="tests/unit/delivery/test_error_body.py::test_undeclared_coding_is_withheld",
+    ),
+    Mutation(
         "access drops forwarding headers", "a client cannot hide what its proxy reported",
         "crowd/http/server/headers.py", "if not _FORWARDING_NAMES.match(name)}", "if name}",
         test=SPELLING_TESTS + "test_connection_header_cannot_remove_what_a_proxy_reported",

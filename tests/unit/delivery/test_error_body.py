@@ -90,3 +90,27 @@ def test_text_with_a_wrong_coding_is_still_relayed():
     response = error("é ".encode() + ECHO, b"utf-8")
     redact_error_body(response, SECRETS)
     assert response.body == "é got [redacted] here".encode()
+
+
+BROTLI = bytes.fromhex(
+    "1b4700f88dd45aad37ecfaa6d7ebb8a5e43a399578d0966692b2ba1356c509cfdc037bb21ed1ac6303153f12"
+)
+"""`ECHO`, three times."""
+
+
+@pytest.mark.parametrize(("coding", "encode"), [(b"gzip", gzip.compress), (b"identity", bytes)])
+@pytest.mark.parametrize(
+    ("body", "media_type", "is_withheld"),
+    [
+        (BROTLI, b"application/json", True),
+        (zlib.compress(ECHO), b"application/octet-stream", True),
+        (ECHO.decode().encode("utf-16"), b"text/plain", True),
+        (b"\x08\x03\x12\x80\x01", b"application/x-protobuf", False),
+        (b"ung\xfcltig\r\n", b"text/html", False),
+        (b"invalid \x00", b"text/plain", False),
+    ],
+)
+def test_undeclared_coding_is_withheld(coding, encode, body, media_type, is_withheld):
+    response = error(encode(body), coding)
+    response.raw_headers.append((b"Content-Type", media_type))
+    assert redact_error_body(response, SECRETS) == (UNREADABLE if is_withheld else body)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import re
 from typing import TYPE_CHECKING, Final
+from urllib.parse import unquote
 
 from crowd.model.credential_mask import CredentialMask
 from crowd.model.printable import escape_unprintable
@@ -15,8 +16,11 @@ if TYPE_CHECKING:
 
 MASK: Final = "(masked; use --reveal)"
 
-_SECRET_PART: Final = re.compile(r"[^\s=;,&?]{8,}")
+_SECRET_PART: Final = re.compile(r'[^\s=;,&?"]{8,}')
 """A token, or the value of a cookie or parameter. Shorter ones would also match ordinary words."""
+
+_SEARCHED_MAX: Final = 100
+"""Credentials of one request that are also searched for in other spellings, at about 10 ms each."""
 
 _USUAL_NAMES: Final = CredentialMask()
 """For responses of nodes up to 0.4, which do not mask requests themselves."""
@@ -40,17 +44,30 @@ def target_to_show(request: JsonObject, *, reveal: bool = False) -> str:
     return request.get("masked_target") or _USUAL_NAMES.mask_url(request["target"])
 
 
-def without_credentials_of(message: JsonObject, text: str) -> str:
-    """Mask the credentials of a stored request in `text`, such as a response that quotes them."""
+def without_credentials_of(
+    message: JsonObject, text: str, mask: str = MASK, *, is_truncated: bool = False
+) -> str:
+    """Mask the credentials of a stored request in `text`, such as a response that quotes them.
+
+    One that is escaped or cut off is redacted like a consumer's secret.
+    """
+    # Imported here because they load Twisted and OpenSSL.
+    from crowd.credentials.signing import Secret  # noqa: PLC0415
+    from crowd.delivery.redaction import redact_text  # noqa: PLC0415
+
     masked = message.get("masked_headers") or _USUAL_NAMES.mask_headers(message["headers"])
-    pairs = zip(message["headers"], masked, strict=True)
-    values = [message["target"], *(value for (_, value), (_, shown) in pairs if shown is None)]
-    secrets = {*_SECRET_PART.findall(" ".join(values))} - {
-        *_SECRET_PART.findall(target_to_show(message))
-    }
-    for secret in sorted(secrets, key=len, reverse=True):
-        text = text.replace(secret, MASK)
-    return text
+    headers = zip(message["headers"], masked, strict=True)
+    pairs = [(value, shown or "") for (_, value), (_, shown) in headers]
+    secrets: set[str] = set()
+    for value, shown in [(message["target"], target_to_show(message)), *pairs]:
+        secrets |= {*_SECRET_PART.findall(value)} - {*_SECRET_PART.findall(shown)}
+    secrets |= {unquote(each) for each in secrets}
+    longest_first = sorted(secrets, key=lambda each: (-len(each), each))
+    for secret in longest_first:
+        text = text.replace(secret, mask)
+    # A client chooses these values, and a run of backslashes has exponentially many readings.
+    searched = [Secret(each.encode()) for each in longest_first if "\\" not in each]
+    return redact_text(text, searched[:_SEARCHED_MAX], is_truncated=is_truncated)
 
 
 def format_message(message: JsonObject, *, reveal: bool = False) -> list[str]:

@@ -2,21 +2,31 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
-from crowd.cli.admin_client import AdminEndpoint, JsonObject, endpoints_from_options
+from crowd.cli.admin_client import (
+    AdminClientError,
+    AdminEndpoint,
+    JsonObject,
+    endpoints_from_options,
+)
 from crowd.cli.cluster_status import select_leader_or_freshest_node
-from crowd.cli.formatting import format_time, target_to_show
+from crowd.cli.formatting import format_time, target_to_show, without_credentials_of
 from crowd.cli.output import fetch_and_print
 from crowd.delivery.scheduling.outcome import to_printable_line
+from crowd.model.credential_mask import REDACTED
 
 if TYPE_CHECKING:
     import argparse
-    from collections.abc import Sequence
 
     from crowd.cli.arguments import CommandParser
     from crowd.cli.terminal import ExitStatus
+
+_CUT_LENGTH_MIN: Final = 200
+"""A node may have cut off an error text of this length, even within a credential."""
+
+_WITHHELD: Final = "(may quote credentials; use --json)"
 
 
 def add_arguments(command: CommandParser) -> None:
@@ -32,16 +42,44 @@ def add_arguments(command: CommandParser) -> None:
 
 def run_why(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
-    return fetch_and_print(
-        options, lambda: fetch_delivery_explanation(endpoints, options.id), format_explanation
-    )
+
+    def fetch() -> JsonObject:
+        endpoint = select_leader_or_freshest_node(endpoints)
+        return fetch_explanation(endpoint, options.id, reveal=options.json)
+
+    return fetch_and_print(options, fetch, format_explanation)
 
 
-def fetch_delivery_explanation(endpoints: Sequence[AdminEndpoint], message_id: str) -> JsonObject:
-    """Fetch the delivery diagnosis of a message, preferably from the leader."""
-    endpoint = select_leader_or_freshest_node(endpoints)
-    path = f"/api/why/{quote(message_id.strip(), '')}"
-    return endpoint.request("GET", path, token=endpoint.read_token_if_available())
+def fetch_explanation(endpoint: AdminEndpoint, message_id: str, *, reveal: bool) -> JsonObject:
+    """Fetch a message's explanation. Its credentials are masked in the errors unless `reveal`."""
+    name, token = quote(message_id.strip(), ""), endpoint.read_token_if_available()
+    explanation = endpoint.request("GET", f"/api/why/{name}", token=token)
+    # Without the token, a node sends no error texts.
+    if reveal or token is None or not any(each["last"] for each in explanation["consumers"]):
+        return explanation
+    try:
+        message = endpoint.request("GET", f"/api/find/{name}", token=token)["message"]
+    except AdminClientError as error:
+        if getattr(error, "status", None) == 401:
+            return explanation
+        message = None
+    for consumer in explanation["consumers"]:
+        _mask_errors(consumer, message)
+    return explanation
+
+
+def _mask_errors(consumer: JsonObject, message: JsonObject | None) -> None:
+    for attempt in reversed(consumer["last"]):  # the last text is the longest, and `why` cites it
+        field = "answer" if attempt["status"] is None else "said"
+        if not (text := attempt[field]):
+            continue
+        if message is None:
+            attempt[field] = _WITHHELD
+        else:
+            is_cut = len(text) >= _CUT_LENGTH_MIN
+            attempt[field] = without_credentials_of(message, text, REDACTED, is_truncated=is_cut)
+        if field == "answer":
+            consumer["why"] = consumer["why"].replace(text, attempt[field])
 
 
 def format_explanation(explanation: JsonObject) -> list[str]:

@@ -19,6 +19,7 @@ from crowd.ledger.route_coverage import routes_without_consumer
 from crowd.model.errors import SecretUnreadableError
 from crowd.node.auth_warnings import lost_auth_warnings, shared_credential_warnings
 from crowd.node.config_record import read_recorded_files
+from crowd.node.guard_notes import guard_notes
 from crowd.node.key_scope_warnings import first_claims_warnings, scope_change_warnings
 from crowd.node.key_warnings import key_change_warnings, shared_key_warnings, unreplaced_keys
 from crowd.node.record_warnings import lost_header_warnings
@@ -83,7 +84,10 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     They are not warnings, because ``--strict`` would then fail for nearly every file.
     """
     files = read_recorded_files(DiskFileSystem(), configuration.node.directory)
-    if files and files[-1].kept_keys is None and routes_that_compare_users(configuration):
+    if not files or files[-1].kept_keys is not None:  # 0.4.0 did not write the record
+        return
+    yield from guard_notes(configuration)
+    if routes_that_compare_users(configuration):
         yield (
             "from log format 5, a retry with another cookie, token, user header or tenant Host gets "
             "422, unless its Idempotency-Key is a random UUID; for 200, as in 0.4.0, set "

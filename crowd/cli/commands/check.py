@@ -112,7 +112,8 @@ def run_check(options: argparse.Namespace) -> ExitStatus:
                 print_line(f"  {line}")
         for warning in verdict.warnings:
             print_error(f"WARNING: {file}: {warning}")  # only errors start with the file name
-        for note in {note for each in verdict.nodes for note in upgrade_notes(each.configuration)}:
+        notes = (note for each in verdict.nodes for note in upgrade_notes(each.configuration))
+        for note in dict.fromkeys(notes):
             print_error(f"NOTE: {file}: {note}")
     if options.strict and warning_count:
         problems.append(f"--strict: found {format_count(warning_count, 'warning')}; expected none")
@@ -282,8 +283,8 @@ def _route_summaries(configuration: Configuration) -> Iterator[str]:
         yield from (f"  open without {guard}: {each}" for each in _describe_gaps(gaps, route.path))
     if has_wider_route and any(not each.admits_every_request for each in configuration.policies):
         yield (
-            "a route's checks also cover other spellings of its path, such as /Path and /path.json, and "
-            "allow_from covers every method; to exempt one, give it a route of its own"
+            "a route's checks also cover other spellings of its path, such as /Path, /path.json, "
+            "/path/index.php and /path.pl/x, and allow_from covers every method; to exempt one, give it a route of its own"
         )
         yield (
             "where another method has more checks than POST, a compressed form or JSON body must be "

@@ -148,6 +148,16 @@ def test_discovery_cannot_leave_tls_or_the_network(url):
         parse_jwks_uri(metadata, "https://login.example")
 
 
+@pytest.mark.parametrize("issuer", ["https://login.example", "HTTPS://login.example"])
+def test_discovery_compares_schemes_in_any_case(issuer):
+    def parse(url):
+        return parse_jwks_uri(json.dumps({"issuer": issuer, "jwks_uri": url}).encode(), issuer)
+
+    assert parse("HTTPS://login.example/keys") == "https://login.example/keys"
+    with pytest.raises(ValueError, match="does not use https"):
+        parse("http://login.example/keys")
+
+
 def test_jwks_url_replaces_discovery(tmp_path):
     node = Node(tmp_path, f'{JWT}jwt.jwks_url = "{ISSUER}{KEYS}"')
     assert (node.request(bearer()).status, node.fetched) == (200, [KEYS])

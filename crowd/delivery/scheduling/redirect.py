@@ -76,9 +76,9 @@ _STATUS_PAGE: Final = re.compile(r"/[45]\d\d(\.[a-z]+)?")
 _WORD: Final = re.compile(r"[^\W_]+")
 
 
-def _compile_word_pattern(words: Sequence[str]) -> re.Pattern[str]:
+def _compile_word_pattern(globs: Sequence[str]) -> re.Pattern[str]:
     # Without atomic groups, *error* would rescan a long word from each "error" in it.
-    either = "|".join(f"(?>{each})" for each in words).replace("-", "[-_]?").replace("*", "[a-z]*")
+    either = "|".join(f"(?>{each})" for each in globs).replace("-", "[-_]?").replace("*", "[a-z]*")
     return re.compile(f"(?<![a-z0-9])(?:{either})[0-9]*(?![a-z0-9])")
 
 

@@ -1,4 +1,4 @@
-"""A second user of an idempotency key is never told that its request was stored."""
+"""A second user of an idempotency key never gets 200 for a request that was not stored."""
 
 from __future__ import annotations
 

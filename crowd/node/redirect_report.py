@@ -77,7 +77,8 @@ def new_redirect_alerts(
     do = (
         "Check the locations in `crowd status`. If one means failure, run "
         f"`crowd dlq replay --consumer {name} --all --location LOCATION`. "
-        "List the others in `on_redirect.success`, and purge their copies"
+        "A failed form can lead to the same page as a successful one, so check your "
+        "application's data before you list a location in `on_redirect.success` and purge its copies"
     )
     return [
         Alert(

@@ -39,5 +39,5 @@ export async function redirectList(consumer, signal) {
   // Without a valid token the consumer's description omits the locations, so ask for one first.
   await getJsonWithToken("/api/dead/orders", {signal});
   await load();
-  return [content, el("p", {class: "note"}, withCode("List the locations that mean success in the consumer's `on_redirect.success`."))];
+  return [content, el("p", {class: "note"}, withCode("List the locations that only ever mean success in the consumer's `on_redirect.success`."))];
 }

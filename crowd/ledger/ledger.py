@@ -505,8 +505,9 @@ class Ledger(LedgerQueries):
         first, duplicates = Position(self.last_position + 1), b""
         if batch.keys:
             duplicates = self.idempotency.deduplicate_batch(
-                batch.keys, first, self.log_time_us, self.format
-            )
+                batch.keys, first, self.log_time_us, self.format,
+                lambda offset: self._keeps_host(batch.routes[offset]),
+            )  # fmt: skip
         session.accepted[batch.number] = first
         if duplicates:
             session.duplicates[batch.number] = duplicates

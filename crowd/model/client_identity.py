@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.model.codec import pack
 from crowd.model.header_classes import identifies_user, is_in_key_namespace, is_incidental_cookie
+from crowd.model.idempotency import IDENTITY_HASH_BYTES
 from crowd.model.message import SUBJECT_HEADER
 
 if TYPE_CHECKING:
@@ -43,10 +44,11 @@ def identifying_headers_and_host(
     return sorted(identifying), host
 
 
-def hash_user(headers: Sequence[tuple[bytes, bytes]], *, with_host: bool) -> bytes:
-    """Hash all that may identify a user. The result is stored, so the derivation must not change.
+def hash_user(headers: Sequence[tuple[bytes, bytes]]) -> bytes:
+    """Return a hash of all that may identify a user, followed by a hash of Host.
 
-    A request without any such header has a hash too, which sets it apart from every user's.
+    The result is stored, so it must depend on neither the release nor the configuration. A request
+    without any such header has a hash too, which sets it apart from every user's.
     """
     identifying, host = identifying_headers_and_host(headers)
     # A proxy in front of each node reports the address that the client chose.
@@ -57,8 +59,8 @@ def hash_user(headers: Sequence[tuple[bytes, bytes]], *, with_host: bool) -> byt
     ]
     unverified = () if _is_verified(headers) else headers
     credentials = hash_client_credentials(unverified, with_cookies=False)
-    parts = identifying, host if with_host else b"", credentials, _identifying_cookies(unverified)
-    return sha256(pack(parts)).digest()
+    user = pack((identifying, credentials, _identifying_cookies(unverified)))
+    return sha256(user).digest()[:IDENTITY_HASH_BYTES] + sha256(host).digest()[:IDENTITY_HASH_BYTES]
 
 
 def _is_verified(headers: Iterable[tuple[bytes, bytes]]) -> bool:

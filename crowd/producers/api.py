@@ -76,7 +76,7 @@ from crowd.producers.route_admission import AdmissionChecksByRoute
 from crowd.producers.route_table import OPTIONS_SUFFIX, READS_SUFFIX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Container, Mapping, Sequence
 
     from twisted.internet.defer import Deferred
     from twisted.python.failure import Failure
@@ -188,7 +188,7 @@ class ProducerAPI:
         status_api: MessageStatusAPI | None = None,
         replies: Mapping[str, ConfiguredProducerReplies] | None = None,
         handshakes: Mapping[str, WebhookChallengeResponder] | None = None,
-        compared_routes: Mapping[str, bool] | None = None,
+        compared_routes: Container[str] = (),
     ) -> None:
         """Register the handlers of `routes`. Raises ValueError for an invalid upstream.
 
@@ -205,12 +205,11 @@ class ProducerAPI:
         if status_api is not None:
             status_api.register_routes(self.app)
         header_filter = UntrustedProxyHeaderFilter(admissions.trusted_proxies)
-        compared = compared_routes or {}
         for route in routes:
             ingest = _IngestRequestHandler(
                 route.path, message_log, wall_us, admissions, admissions.by_route.get(route.path),
                 header_filter, (replies or {}).get(route.path, DEFAULT_REPLIES), response_relay,
-                compares_users=route.path in compared, compares_host=compared.get(route.path, False),
+                compares_users=route.path in compared_routes,
             )  # fmt: skip
             proxy = None
             if upstreams is not None and route.reads == "proxy":
@@ -297,7 +296,6 @@ class _IngestRequestHandler:
     replies: ConfiguredProducerReplies
     response_relay: RouteWaits | None
     compares_users: bool
-    compares_host: bool
     _has_logged_large_bulk: bool = False
 
     def intercept_webhook_challenges(
@@ -546,7 +544,7 @@ class _IngestRequestHandler:
         is_supported = self.message_log.log_format_version >= USER_BINDING_SINCE
         if not (is_supported and self.compares_users) or is_random_key(idempotency_key):
             return b""
-        return hash_user(headers, with_host=self.compares_host)
+        return hash_user(headers)
 
     def _idempotency_sender_hash(self, admitted: AdmittedRequest, client_ip: bytes) -> bytes:
         """Return a short hash of the request's sender, which selects its idempotency key quota.

@@ -48,15 +48,10 @@ def is_random_key(key: bytes) -> bool:
     return _RANDOM_UUID.fullmatch(key) is not None
 
 
-def routes_that_compare_users(configuration: Configuration) -> dict[str, bool]:
-    """Return the paths of the routes with ``compare_users``, each with whether Host counts."""
+def routes_that_compare_users(configuration: Configuration) -> set[str]:
+    """Return the paths of the routes with ``compare_users``."""
     exempt = {x.path for x in configuration.policies if not COMPARE_USERS.value_or_default(x)}
-    keeping_host = [each for each in configuration.consumer_settings if each.keep_host]
-    return {
-        route.path: any(not each.routes or route.path in each.routes for each in keeping_host)
-        for route in configuration.routes
-        if route.path not in exempt
-    }
+    return {route.path for route in configuration.routes} - exempt
 
 
 def pack_key_and_request_digests(  # noqa: PLR0913, PLR0917  each hashed value is one argument

@@ -15,6 +15,7 @@ RESENDS = "crowd/ledger/resends.py"
 MISSED = "crowd/ledger/missed_messages.py"
 PROPOSAL = "crowd/replica/proposal.py"
 PROPOSER = "crowd/replica/proposer.py"
+HOST_TESTS = "tests/unit/producers/test_compare_hosts.py::"
 USER_TESTS = "tests/unit/producers/test_compare_users.py::"
 
 KEYED = (
@@ -40,6 +41,11 @@ KEYED = (
         "keys from before format 5 mismatch", "a retry is a duplicate across an upgrade",
         KEYS_OF_LEDGER, "log_format >= USER_BINDING_SINCE and", "False and",
         test=USER_TESTS + "test_retry_is_a_duplicate_if_only_one_attempt_is_bound",
+    ),
+    Mutation(
+        "Host is never compared", "another tenant's request is not a duplicate",
+        KEYS_OF_LEDGER, " and not keeps_host(offset)", "",
+        test=HOST_TESTS + "test_host_counts_only_if_a_consumer_of_the_route_keeps_it",
     ),
     Mutation(
         "request digest omits the body", "a different body is a different request", NAMED,

@@ -35,8 +35,11 @@ def identifying_headers_and_host(
     identifying, host = [], b""
     for original_name, value in headers:
         name = original_name.lower().replace(b"_", b"-")
+        # A proxy in front of each node reports the address that the client chose.
+        if name in {b"host", b"x-forwarded-host"} and _NODE_ADDRESS.fullmatch(value.lower()):
+            continue
         if name == b"host":
-            host = b"" if _NODE_ADDRESS.fullmatch(value.lower()) else value.lower()
+            host = value.lower()
         elif identifies_user(name):
             identifying.append((name, value))
     if _is_verified(headers):
@@ -51,12 +54,6 @@ def hash_user(headers: Sequence[tuple[bytes, bytes]]) -> bytes:
     without any such header has a hash too, which sets it apart from every user's.
     """
     identifying, host = identifying_headers_and_host(headers)
-    # A proxy in front of each node reports the address that the client chose.
-    identifying = [
-        (name, value)
-        for name, value in identifying
-        if name != b"x-forwarded-host" or not _NODE_ADDRESS.fullmatch(value.lower())
-    ]
     unverified = () if _is_verified(headers) else headers
     credentials = hash_client_credentials(unverified, with_cookies=False)
     user = pack((identifying, credentials, _identifying_cookies(unverified)))

@@ -40,9 +40,9 @@ def test_retry_at_another_node_gets_the_response(first, second, consumer):
     assert second_response(first, second, consumer).body == API_BODY
 
 
-def differs_by(name, *common):
-    fingerprint = client_fingerprint([(name, b"1"), *common])
-    return not is_same_client(fingerprint, [(name, b"2"), *common], keeps_host=False)
+def differs_by(name, *common, values=(b"a", b"b")):
+    fingerprint = client_fingerprint([(name, values[0]), *common])
+    return not is_same_client(fingerprint, [(name, values[1]), *common], keeps_host=False)
 
 
 @pytest.mark.parametrize(
@@ -61,6 +61,10 @@ def test_header_identifies_a_user(name):
 )  # fmt: skip
 def test_header_may_change_in_a_retry(name):
     assert not differs_by(name)
+
+
+def test_retry_may_pass_the_proxy_of_another_node():
+    assert not differs_by(b"X-Forwarded-Host", values=(b"10.0.0.1", b"10.0.0.2:443"))
 
 
 def test_verified_user_may_refresh_a_token():

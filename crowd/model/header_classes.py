@@ -171,6 +171,7 @@ _KEY_NAMESPACE_SUFFIXES: Final = (
 _IDENTIFYING: Final = re.compile(
     rb"token|secret|password|session|user|e-?mail|tenant|account|customer|organi[sz]ation|workspace"
     rb"|client[-_]?(?:id|cert)|forwarded-host|\b(?:key|auth|jwt|org|team|project|shop|uid)\b"
+    rb"|company|consumer-id|principal-id|oidc-identity|client-(?:s-|subject-)?[cd]n\b"
 )
 _PER_REQUEST: Final = re.compile(
     rb"idempotency|[cx]srf|captcha|nonce|timestamp|signature|agent|\A(?:sec|crowd)-"
@@ -209,7 +210,7 @@ def is_in_key_namespace(name: bytes, *, with_cookies: bool) -> bool:
 def identifies_user(name: bytes) -> bool:
     """Return whether an API may tell users or tenants apart by the header, secret or not.
 
-    Members compare digests of these headers, so this set is fixed too.
+    From log format 5, hashes of these headers are stored, so this set is fixed too.
     """
     name = name.lower().replace(b"_", b"-")
     return bool(_IDENTIFYING.search(name)) and not _PER_REQUEST.search(name)

@@ -48,7 +48,9 @@ def differs_by(name, *common, values=(b"a", b"b")):
 @pytest.mark.parametrize(
     "name",
     [b"Private-Token", b"Ocp-Apim-Subscription-Key", b"X-Token", b"Token", b"X-Session-Id",
-     b"X-User-Id", b"X-Tenant-Id", b"X-Forwarded-User", b"X-Forwarded-Host", b"X_Auth", b"X-Org-Id"],
+     b"X-User-Id", b"X-Tenant-Id", b"X-Forwarded-User", b"X-Forwarded-Host", b"X_Auth", b"X-Org-Id",
+     b"X-SSL-Client-DN", b"SSL_CLIENT_S_DN", b"ssl-client-subject-dn", b"X-SSL-Client-CN",
+     b"X-Consumer-ID", b"X-MS-CLIENT-PRINCIPAL-ID", b"X-Amzn-Oidc-Identity", b"X-Company-Id"],
 )  # fmt: skip
 def test_header_identifies_a_user(name):
     assert differs_by(name)

@@ -7,7 +7,12 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
 from crowd.model.codec import pack
-from crowd.model.header_classes import identifies_user, is_in_key_namespace, is_incidental_cookie
+from crowd.model.header_classes import (
+    identifies_user,
+    is_in_key_namespace,
+    is_incidental_cookie,
+    selects_tenant,
+)
 from crowd.model.idempotency import IDENTITY_HASH_BYTES
 from crowd.model.message import SUBJECT_HEADER
 
@@ -43,7 +48,7 @@ def identifying_headers_and_host(
         elif identifies_user(name):
             identifying.append((name, value))
     if _is_verified(headers):
-        identifying = [header for header in identifying if header[0] == b"x-forwarded-host"]
+        identifying = [header for header in identifying if selects_tenant(header[0])]
     return sorted(identifying), host
 
 

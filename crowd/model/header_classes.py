@@ -168,11 +168,15 @@ together, as in ``passcode``, and OAuth 2.0 calls one ``code``.
 _KEY_NAMESPACE_SUFFIXES: Final = (
     b"authorization", b"api-key", b"apikey", b"auth-token", b"access-token",
 )  # fmt: skip
-_IDENTIFYING: Final = re.compile(
-    rb"token|secret|password|session|user|e-?mail|tenant|account|customer|organi[sz]ation|workspace"
-    rb"|client[-_]?(?:id|cert)|forwarded-host|\b(?:key|auth|jwt|org|team|project|shop|uid)\b"
-    rb"|company|consumer-id|principal-id|oidc-identity|client-(?:s-|subject-)?[cd]n\b"
+_USER: Final = re.compile(
+    rb"token|secret|password|session|user|e-?mail|client[-_]?(?:id|cert)|\b(?:key|auth|jwt|uid)\b"
+    rb"|consumer-id|principal-id|oidc-identity|client-(?:s-|subject-)?[cd]n\b"
 )
+_TENANT: Final = re.compile(
+    rb"tenant|account|customer|company|organi[sz]ation|workspace|forwarded-host"
+    rb"|\b(?:org|team|project|shop)\b"
+)
+_IDENTIFYING: Final = re.compile(_USER.pattern + b"|" + _TENANT.pattern)
 _PER_REQUEST: Final = re.compile(
     rb"idempotency|[cx]srf|captcha|nonce|timestamp|signature|agent|\A(?:sec|crowd)-"
 )
@@ -214,6 +218,13 @@ def identifies_user(name: bytes) -> bool:
     """
     name = name.lower().replace(b"_", b"-")
     return bool(_IDENTIFYING.search(name)) and not _PER_REQUEST.search(name)
+
+
+def selects_tenant(name: bytes) -> bool:
+    """Return whether the header says for whom a user acts, and is no token. This set is fixed too."""
+    name = name.lower().replace(b"_", b"-")
+    is_token = _USER.search(name) or name.endswith(_KEY_NAMESPACE_SUFFIXES)
+    return identifies_user(name) and not is_token
 
 
 def is_incidental_cookie(name: bytes) -> bool:

@@ -69,5 +69,11 @@ def test_retry_may_pass_the_proxy_of_another_node():
     assert not differs_by(b"X-Forwarded-Host", values=(b"10.0.0.1", b"10.0.0.2:443"))
 
 
-def test_verified_user_may_refresh_a_token():
-    assert not differs_by(b"X-Token", (SUBJECT_HEADER, b"alice"))
+@pytest.mark.parametrize("name", [b"X-Tenant-Id", b"X_Org", b"Stripe-Account", b"X-Forwarded-Host"])
+def test_verified_user_may_act_for_several_tenants(name):
+    assert differs_by(name, (SUBJECT_HEADER, b"alice"))
+
+
+@pytest.mark.parametrize("name", [b"X-Token", b"X-Account-Token", b"X-Shop-Session", b"X-Userinfo"])
+def test_verified_user_may_refresh_a_token(name):
+    assert not differs_by(name, (SUBJECT_HEADER, b"alice"))

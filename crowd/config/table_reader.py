@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 REQUIRED: Final = object()
 """Sentinel default for a mandatory key."""
 
+PEM_BEGIN: Final = "-----BEGIN "
+
 _URL: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*:/*)?([^/?#\\]*)(.*)", re.DOTALL)
 
 _FORMATTED_MAX: Final = 120
@@ -383,8 +385,9 @@ def repeated_strings(strings: Iterable[str]) -> list[str]:
 
 
 def format_for_error(value: object) -> str:
-    """Format a value as TOML, on one line of limited length."""
-    return _truncate(format_value(value))
+    """Format a value as TOML, on one line of limited length. PEM is withheld: it may be a key."""
+    text = format_value(value)
+    return "the contents of a PEM file" if PEM_BEGIN in text else _truncate(text)
 
 
 def format_redacted(_: object) -> str:

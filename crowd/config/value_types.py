@@ -12,6 +12,7 @@ from werkzeug.routing import Map, Rule
 
 from crowd.config.aliases import new_value, old_value
 from crowd.config.table_reader import (
+    PEM_BEGIN,
     format_redacted,
     format_url_redacted,
     format_with_strings_redacted,
@@ -412,6 +413,13 @@ def _log_format_of_custom_headers(headers: tuple[tuple[str, str], ...]) -> int:
     return 0 if all(is_secret_reference(value) for _, value in headers) else CONSTANT_HEADERS_SINCE
 
 
+def _parse_input_path(value: Any) -> str:
+    text = _parse_text(value)
+    if PEM_BEGIN in text:  # a key on one line, which the error for a missing file would quote
+        raise ValueError
+    return text
+
+
 def _parse_absolute_path(value: Any) -> str:
     text = _parse_text(value)
     if not text.startswith("/") or text.endswith("/"):
@@ -447,7 +455,9 @@ FLAG: Final = ValueType(
 )
 OUTPUT_PATH: Final[ValueType[str]] = TEXT.replace(is_local_path=True)
 """A path that the node writes to, and that is therefore not part of its configuration."""
-LOCAL_PATH: Final[ValueType[str]] = OUTPUT_PATH.replace(is_input_file=True)
+LOCAL_PATH: Final[ValueType[str]] = OUTPUT_PATH.replace(
+    expected="a file path", parse=_parse_input_path, is_input_file=True
+)
 STANDARD_OUTPUT: Final = "/dev/stdout"
 LOG_OUTPUT: Final = OUTPUT_PATH.replace(
     expected='a file path, or "stdout"',

@@ -8,7 +8,8 @@ executed as ``/admin``. From the strictest to the most lenient:
 - `decode_path` is the path as crowd reads it.
 - `normalize_path` also drops what names no resource: ``/a;x//./b`` is ``/a/b``.
 - `path_readings` adds the paths that a server may *resolve* it to. A route must cover them all.
-- `split_readings` adds those of servers that keep ``%2F`` within a segment, or decode ``%3F``.
+- `split_readings` adds those of servers that keep ``%2F`` within a segment, decode ``%3F``, or drop
+  invalid UTF-8.
 - `folded_spellings` adds what a lenient router takes for *equal*, such as ``/A/b.json``. The last two
   only find further guards, and never widen a route.
 """
@@ -124,13 +125,15 @@ def fold_text(text: str) -> str:
 
 
 def split_readings(path: bytes, readings: Sequence[str]) -> list[str]:
-    """Return the further readings of servers that split `path` at other places than crowd does.
+    """Return the further readings of servers that split `path` at other places, or drop bytes.
 
     A route need not cover these, because ``/a%2Fb`` matches ``/a/b``, but their guards apply.
     """
     found: list[str] = []
     if _ENCODED_SLASH.search(path):  # Express and others split the path before they decode it
         found += path_readings(_ENCODED_SLASH.sub(b"_", path))
+    # Bottle drops invalid UTF-8, and so serves /admin for /ad%FFmin.
+    found += [text.replace("\ufffd", "") for text in readings if "\ufffd" in text]
     # A proxy that rewrites the path turns %3F into the start of a query.
     return found + [text.partition("?")[0] for text in (*readings, *found) if "?" in text]
 

@@ -269,6 +269,11 @@ FRONT = (
         test="tests/unit/delivery/test_groups.py::test_users_form_without_a_cookie_is_kept_if_it_gets_a_page",
     ),
     Mutation(
+        "a listed location confirms a form that returns to it", "a redirect to the form's page keeps a copy",
+        REDIRECT, "and _leads_back(url, message):", "and False:",
+        test="tests/unit/delivery/test_redirect_back.py::test_redirect_to_the_forms_page_keeps_a_copy",
+    ),
+    Mutation(
         "a session's page confirms an upload", "any write with a cookie keeps a copy if it gets a page",
         REDIRECT, " or not _is_short_reply(response_headers)", "",
         test="tests/unit/delivery/test_groups.py::test_sessions_upload_is_kept_if_it_gets_a_page",

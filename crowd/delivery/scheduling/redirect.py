@@ -223,6 +223,9 @@ class RedirectClassifier:
         if same_host and not _is_https_upgrade(url, same_host):
             spellings.append(spellings[0]._replace(origin=""))
         listed = self._listed_meaning(spellings)
+        # The form's own page shows a flash message, which can also report an expired CSRF token.
+        if listed is RedirectMeaning.SUCCESS and self.doubts_pages and _leads_back(url, message):
+            listed = RedirectMeaning.PROBABLE_SUCCESS
         meaning, reason = self._without_guess(status, listed, message) or _guess(
             url, same_host, message
         )
@@ -281,6 +284,18 @@ def _resolve(
     except ValueError:
         raise _NoLocationError("its Location is not a valid URL") from None
     return url
+
+
+def _leads_back(url: SplitResult, message: Message | None) -> bool:
+    """Return whether `url` has the path of the request's Referer, and adds no query or fragment."""
+    if message is None or url.fragment:
+        return False
+    for name, value in message.headers:
+        if name.lower() == b"referer":
+            with suppress(ValueError):
+                page = urlsplit(_decode_utf8(value).strip())
+                return _has_same_path_and_query(url, f"{page.path}?{page.query}")
+    return False
 
 
 def _doubtful_words(location: Location) -> set[str]:

@@ -170,15 +170,16 @@ _KEY_NAMESPACE_SUFFIXES: Final = (
 )  # fmt: skip
 _USER: Final = re.compile(
     rb"token|secret|password|session|user|e-?mail|client[-_]?(?:id|cert)|\b(?:key|auth|jwt|uid)\b"
+    rb"|authentication|credential|(?:access|app|auth)key"
     rb"|consumer-id|principal-id|oidc-identity|client-(?:s-|subject-)?[cd]n\b"
 )
 _TENANT: Final = re.compile(
     rb"tenant|account|customer|company|organi[sz]ation|workspace|forwarded-host"
-    rb"|\b(?:org|team|project|shop)\b"
+    rb"|\b(?:org|team|project|shop)(?:id)?\b"
 )
 _IDENTIFYING: Final = re.compile(_USER.pattern + b"|" + _TENANT.pattern)
 _PER_REQUEST: Final = re.compile(
-    rb"idempotency|[cx]srf|captcha|nonce|timestamp|signature|agent|\A(?:sec|crowd)-"
+    rb"idempotency|[cx]srf|captcha|nonce|timestamp|signature|user-?agent|\A(?:sec|crowd)-"
 )
 """Headers that match `_IDENTIFYING`, but identify nobody or may change in a retry."""
 

@@ -50,7 +50,9 @@ def differs_by(name, *common, values=(b"a", b"b")):
     [b"Private-Token", b"Ocp-Apim-Subscription-Key", b"X-Token", b"Token", b"X-Session-Id",
      b"X-User-Id", b"X-Tenant-Id", b"X-Forwarded-User", b"X-Forwarded-Host", b"X_Auth", b"X-Org-Id",
      b"X-SSL-Client-DN", b"SSL_CLIENT_S_DN", b"ssl-client-subject-dn", b"X-SSL-Client-CN",
-     b"X-Consumer-ID", b"X-MS-CLIENT-PRINCIPAL-ID", b"X-Amzn-Oidc-Identity", b"X-Company-Id"],
+     b"X-Consumer-ID", b"X-MS-CLIENT-PRINCIPAL-ID", b"X-Amzn-Oidc-Identity", b"X-Company-Id",
+     b"Authentication", b"X-AuthKey", b"X-AppKey", b"AccessKey", b"X-OrgId", b"X-Scope-OrgID",
+     b"X-Credential", b"X-Agent-Token"],
 )  # fmt: skip
 def test_header_identifies_a_user(name):
     assert differs_by(name)

@@ -35,7 +35,7 @@ KEYED = (
     Mutation(
         "request digest omits the user", "another user's request is not a duplicate", NAMED,
         "    if user_hash:\n", "    if False:\n",
-        test=USER_TESTS + "test_another_user_is_refused_and_the_first_can_retry",
+        profile="keys",
     ),
     Mutation(
         "keys from before format 5 mismatch", "a retry is a duplicate across an upgrade",

@@ -100,8 +100,9 @@ class RequestSpec(msgspec.Struct, frozen=True):
 class RequestGenerator:
     """Generates random requests."""
 
-    def __init__(self, rng, bulk_share, *, relays=False, provider_ids=False):
-        """`bulk_share` is the fraction of bulk requests."""
+    def __init__(self, rng, bulk_share, *, relays=False, provider_ids=False, users=False):
+        """`bulk_share` is the fraction of bulk requests. With `users`, some repeat another's."""
+        self._users = users
         self._rng = rng
         self._bulk_share = bulk_share
         self._relays = relays
@@ -123,6 +124,8 @@ class RequestGenerator:
             return self._event(number, host, count, is_bulk=many)
         if self._keyed and rng.random() < REUSED / 3:
             return _elsewhere(rng.choice(self._keyed[-12:]), number)
+        if self._users and self._keyed and rng.random() < REUSED:
+            return _from_another_user(rng.choice(self._keyed[-12:]), number)
         path = SHOP if many else rng.choice((*OPEN, SHOP))
         credential = rng.choice(CREDENTIALS) if path == SHOP else ""
         if self._relays and path != SHOP:
@@ -232,6 +235,14 @@ def _elsewhere(spec, number):
     (key_span,) = spec.keys
     key_span = msgspec.structs.replace(key_span, request=(target, spec.body))
     return msgspec.structs.replace(spec, target=target, keys=(key_span,))
+
+
+def _from_another_user(spec, number):
+    """Return the same request with a header that names another user."""
+    user = (b"X-User-Id", b"%d" % number)
+    (key_span,) = spec.keys
+    key_span = msgspec.structs.replace(key_span, request=(*key_span.request, user))
+    return msgspec.structs.replace(spec, headers=(*spec.headers, user), keys=(key_span,))
 
 
 def _body(number, offset, size):

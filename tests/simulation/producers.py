@@ -233,13 +233,14 @@ class Producers:
         self.longest_wait_s = 0.0
         self.last_response_s = world.now
 
-    def plan(self, times, routes, body_bytes):
+    def plan(self, times, routes, body_bytes, *, users=False):
         """Schedule a request at each of these times, in seconds from now."""
         generator = self.keys and RequestGenerator(
             self.keyed_rng,
             self.keys.bulk_share,
             relays=self._relays,
             provider_ids=self.keys.provider_ids,
+            users=users,
         )
         for delay_s in times:
             route = routes[self.rng.randrange(len(routes))]

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 _INCOMPLETE_ADVICE: Final = (
     "Nothing was changed. Recover from another node, or restore a backup. "
-    "If this is the only copy, pass --partial to drop what is missing"
+    "If this is the only copy, pass --partial, without --show, to drop what is missing"
 )
 
 

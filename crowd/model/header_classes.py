@@ -157,7 +157,7 @@ Without its precondition, a conditional write would overwrite a newer version an
 # is stored or accepted, so their answers must not change between releases.
 
 _REFERENCE_WORDS: Final = "auth|cookie|credential|key|passw|secret|signature|token"
-_CREDENTIAL_WORDS: Final = rf"{_REFERENCE_WORDS}|hmac|jwt|pwd|session|\b(?:creds?|pass|sig)\b"
+_CREDENTIAL_WORDS: Final = rf"{_REFERENCE_WORDS}|hmac|jwt|oidc|pwd|session|\b(?:creds?|pass|sig)\b"
 _CREDENTIAL: Final = re.compile(_CREDENTIAL_WORDS.encode())
 
 CREDENTIAL_PARAMETER_PATTERN: Final = f"{_CREDENTIAL_WORDS}|code|cred|pass|sig"

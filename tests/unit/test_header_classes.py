@@ -64,7 +64,7 @@ SIGNATURES = [
 CREDENTIALS = [
     "Authorization", "Cookie", "X-Api-Key", "X_Api_Key", "apikey", "X-Auth-Token", "X-Session-Id",
     "X-Shopify-Access-Token", "X-Gitlab-Token", "Cf-Access-Jwt-Assertion", "X-Client-Secret",
-    "X-Door", "x_door",
+    "X-Amzn-Oidc-Data", "X-Door", "x_door",
 ]  # fmt: skip
 
 

@@ -12,6 +12,7 @@ Invariant: a message is dropped only if both the current filter and the one in f
 acceptance exclude it. If only the current one does, or a filter cannot be evaluated, the scanner
 passes the message, and `raise_if_blocked` turns it into a dead letter when it is due.
 Until then it stays pending, so correcting a filter in time leaves the backlog as it was.
+During a rollout, a replaced filter may have to exclude it too (`crowd.ledger.filter_rollouts`).
 """
 
 from __future__ import annotations
@@ -169,7 +170,11 @@ class FilterScanner:
                 if self._filter.excluding_conditions(view) is None:
                     return None
                 if self._was_excluded_at_acceptance(position, view):
-                    return message
+                    name = self._ledger.consumers[self._consumer].settings.name
+                    rollouts = self._ledger.revisions.rollouts
+                    old_filters = rollouts.old_filters(name, position, message.received_us)
+                    if all(self._is_excluded_by(each, view) for each in old_filters):
+                        return message
             finally:
                 self._scan_bytes += view.cache.work_max // WORK_PER_READ_BYTE
         self._recheck_through = position
@@ -180,6 +185,9 @@ class FilterScanner:
         earlier = self._ledger.consumers[self._consumer].filter_history.at(position)
         if earlier is None:
             return not self._is_written_for_another_route(position, view)
+        return self._is_excluded_by(earlier, view)
+
+    def _is_excluded_by(self, earlier: FilterText, view: MessageView) -> bool:
         if earlier not in self._earlier_filters:
             self._earlier_filters[earlier] = earlier.parse()
         earlier_filter = self._earlier_filters[earlier]

@@ -19,6 +19,7 @@ from crowd.config.replays import inherit_consumer_settings
 from crowd.ledger.conflicts import ConflictTable
 from crowd.ledger.consumers import ALL_ROUTES, Consumer
 from crowd.ledger.filter_history import changes_filter
+from crowd.ledger.filter_rollouts import FilterRollouts
 from crowd.ledger.promises import FilePromises, PromiseTable
 from crowd.ledger.revisions import RevisionTable, consumer_label
 from crowd.ledger.snapshot_header import (
@@ -74,7 +75,7 @@ class RoutesAndConsumers:
         self.removed: dict[ConsumerId, RemovedConsumer] = {}
         """Tombstones of the last `REMOVED_CONSUMERS_MAX` removed consumers, oldest first."""
         self.file_hashes: dict[str, bytes] = {}
-        self.revisions = RevisionTable()
+        self.revisions = RevisionTable(FilterRollouts(position_index))
         self.promises = PromiseTable()
         self._conflicts = ConflictTable(self.revisions)
         self._served_routes: dict[str, frozenset[RouteId]] = {}  # cache, by member
@@ -329,6 +330,7 @@ class RoutesAndConsumers:
         definition = consumer.definition
         del self.consumers[consumer.id], self.consumer_ids[definition.name]
         self.promises.forget_consumer(definition.name)
+        self.revisions.rollouts.forget_consumer(definition.name)
         self._conflicts.on_command(definition.name)
         self._served_routes.clear()
         keeps_count = consumer.replay_of is not None and log_format >= REPLAYED_FILTERED_SINCE
@@ -352,6 +354,7 @@ class RoutesAndConsumers:
         removed = [self.last_consumer, tombstones]
         revisions = [*self.revisions.snapshot_state(), *self.promises.snapshot_state()]
         revisions += self._conflicts.snapshot_state()
+        revisions += self.revisions.rollouts.snapshot_state()
         if self._route_mask_by_node or self._last_route != len(self.routes) or any(revisions):
             masks = [[node, f"{mask:x}"] for node, mask in sorted(self._route_mask_by_node.items())]
             removed.append([self._last_route, self._accepted_on_removed_routes, masks])

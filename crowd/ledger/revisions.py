@@ -36,6 +36,7 @@ import msgspec
 
 from crowd.config.codec import decode_consumer
 from crowd.ledger.filter_history import may_exclude_more
+from crowd.ledger.filter_rollouts import FilterRollouts, may_depend_on_new_file
 from crowd.ledger.snapshot_header import (
     REVISIONS_MAX,
     TABLE_VERSIONS_MAX,
@@ -92,12 +93,15 @@ class RevisionPlan(NamedTuple):
     agreeing_labels: Sequence[str]
     """Those that already are in force."""
     comes_into_force: bool
+    outgoing: Sequence[ConsumerDefinition]
+    """The replaced definitions whose filters still apply during the rollout."""
 
 
 class RevisionTable:
     """The cluster's recent revisions, and the file that each member last loaded."""
 
-    def __init__(self) -> None:
+    def __init__(self, rollouts: FilterRollouts) -> None:
+        self.rollouts = rollouts
         self.history: dict[bytes, Revision] = {}
         """Revisions by file hash, oldest first. A rollback gives a file a new number."""
         self.in_force: Revision | None = None
@@ -172,7 +176,12 @@ class RevisionTable:
         consumers = tuple(tables[label] for label in applied if label != LIMITS_LABEL)
         keys = proposal.keys if LIMITS_LABEL in applied else None
         changes = ApplyConfig(proposal.node, proposal.file_hash, routes, consumers, keys)
-        return RevisionPlan(changes, digests, applied, agreeing, comes_into_force)
+        outgoing = [
+            in_force[label]
+            for label in replacing
+            if label in applied and may_depend_on_new_file(in_force[label], tables[label])
+        ]
+        return RevisionPlan(changes, digests, applied, agreeing, comes_into_force, outgoing)
 
     def record(self, proposal: ProposeRevision, plan: RevisionPlan, log_time_us: int) -> None:
         """Record a member's file, once the definitions of its `plan` are merged."""
@@ -200,9 +209,22 @@ class RevisionTable:
         self.applied_labels.update(plan.applied_labels)
         self._forget_unused_labels()
         self._forget_oldest()
+        self._record_rollouts(plan, log_time_us)
+
+    def _record_rollouts(self, plan: RevisionPlan, log_time_us: int) -> None:
+        for replaced in plan.outgoing:
+            self.rollouts.begin(replaced, self.files)
+        in_force = {x: plan.digests[x] for x in (*plan.applied_labels, *plan.agreeing_labels)}
+
+        def has_no_other_table(node: str, consumer: str) -> bool:
+            label = consumer_label(consumer)
+            return dict(self.files[node].tables).get(label) in {None, in_force.get(label)}
+
+        self.rollouts.advance(has_no_other_table, log_time_us)
 
     def forget_member(self, node: str) -> None:
         self.files.pop(node, None)
+        self.rollouts.advance(lambda member, _: member == node)
         self._forget_unused_labels()
 
     def _forget_unused_labels(self) -> None:
@@ -238,11 +260,13 @@ class RevisionTable:
         self.in_force, self.files = snapshot.in_force, dict(snapshot.files)
         self._versions = dict(snapshot.versions)
         self.applied_labels = set(snapshot.applied_labels)
+        self.rollouts.restore(snapshot)
         numbers = [each.number for each in snapshot.history]
         require_consistent_snapshot(
             numbers == sorted(set(numbers)),
             (self.in_force is None) == (not numbers),
             self.files.keys() <= member_names,
+            all(self.files.keys() >= set(x.members) for _, each in snapshot.rollouts for x in each),
             all(each.file_hash in self.history for each in self.files.values()),
             all(number <= self.last_number for number in self._versions.values()),
             part="configuration revisions",

@@ -295,6 +295,20 @@ class MemberFile(CborStruct, frozen=True):
     tables: Annotated[tuple[tuple[str, Bytes16], ...], Meta(max_length=TABLES_MAX)]
 
 
+class FilterRollout(CborStruct, frozen=True):
+    """A replaced filter, and the ``members`` whose files may still have it.
+
+    The other members had it up to position ``through``, and for requests received by ``until_us``.
+    """
+
+    only: str
+    unless: str
+    members: Annotated[tuple[Name, ...], Meta(max_length=MEMBERS_MAX)]
+    through: Amount
+    until_us: Amount
+
+
+_Rollouts = Annotated[tuple[FilterRollout, ...], Meta(max_length=EARLIER_FILTERS_MAX)]
 # A negative mask has the bits of all future routes.
 _SignedMask = Annotated[str, Meta(pattern="^-?[0-9a-f]+$", max_length=ROUTE_IDS_MAX // 4 + 3)]
 _MaskByConsumer = Annotated[tuple[tuple[Name, _SignedMask], ...], Meta(max_length=CONSUMERS_MAX)]
@@ -315,6 +329,7 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     ended: _MaskByConsumer
     conflicts: Annotated[tuple[tuple[Name, _ConsumerNames], ...], Meta(max_length=MEMBERS_MAX)]
     overridden: Annotated[tuple[Bytes16, ...], Meta(max_length=MEMBERS_MAX * TABLES_MAX)]
+    rollouts: Annotated[tuple[tuple[Name, _Rollouts], ...], Meta(max_length=CONSUMERS_MAX)] = ()
 
 
 class RemovedConsumersSnapshot(CborStruct, frozen=True):

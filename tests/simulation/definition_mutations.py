@@ -36,6 +36,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_abandoned_edits.py::test_replacing_the_only_edited_member_rolls_back",
     ),
     Mutation(
+        "revision: a new filter judges old files", "a renamed producer's messages are not dropped",
+        "crowd/delivery/filter_scanner.py", "for each in old_filters):", "for each in ()):",
+        test="tests/unit/node/test_filter_rollouts.py::test_message_with_the_old_name_of_its_producer_becomes_a_dead_letter",
+    ),
+    Mutation(
         "revision: a returning table rolls back", "an outdated file never replaces a definition",
         REVISIONS, "previous is None and 0 < new < max(others, default=0):", "False:",
         test=REVISION_TESTS + "repairing_a_truncated_outdated_file_is_not_a_rollback",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from crowd.ledger.filter_history import FilterText
 from crowd.model.message import decode_message
 from tests.simulation.check import Check
 from tests.simulation.consumer_settings import definition_of
@@ -107,9 +108,13 @@ class FilteredAreSettled(Check):
         super().__init__(checks)
         self._since_s = {}
 
-    def _passed_earlier_filter(self, consumer, position, message):
+    def _passed_earlier_filter(self, ledger, consumer, position, message):
         replaced = self.truth.model.consumers[consumer].replaced
-        earlier = (definition for through, definition in replaced if through >= position)
+        name = ledger.consumers[consumer].definition.name
+        outgoing = ledger.revisions.rollouts.old_filters(name, position, message.received_us)
+        earlier = (
+            x for through, x in replaced if through >= position or FilterText.of(x) in outgoing
+        )
         # The ledger does not record an earlier filter's character set.
         return any(verdict(without_charset(each), message) != "excluded" for each in earlier)
 
@@ -127,7 +132,7 @@ class FilteredAreSettled(Check):
                 is_proposed = any(position in each for each in scanner._proposed)
                 if is_proposed or verdict(definition_of(pipeline.settings), message) != "excluded":
                     continue
-                if self._passed_earlier_filter(pipeline.consumer, position, message):
+                if self._passed_earlier_filter(ledger, pipeline.consumer, position, message):
                     continue
                 since_s = current[pipeline, position] = before.get((pipeline, position), now_s)
                 if now_s - since_s > EXAMINED_WITHIN_S and not scanner._proposed:

@@ -1,0 +1,88 @@
+"""A filter that is written for new routes or producers drops nothing that an old file passes."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.ledger import Ledger
+from crowd.ledger.filter_history import NO_FILTER, FilterText
+from crowd.ledger.snapshot_header import EARLIER_FILTERS_MAX
+from crowd.model.message import PRODUCER_HEADER
+from tests.unit.delivery.rig import stored
+from tests.unit.delivery.test_filters import Stage, crm
+from tests.unit.node.configured_cluster import parse
+from tests.unit.node.test_conflicts import NARROW, WIDE
+from tests.unit.node.test_revisions import RELOAD, RESTART, UNSUBSCRIBED, roll_out, start, submit
+
+HOUR_US = 3_600_000_000
+
+
+def producers(*names):
+    return UNSUBSCRIBED + f"filter = {{ producer = {list(names)} }}\n"
+
+
+OLD, NEW = producers("shop"), producers("store")
+
+
+def filter_of(text):
+    return FilterText.of(parse(text).consumers[-1])
+
+
+def promised(cluster, position=1_000, delay_us=HOUR_US):
+    """Return the old filters that apply to a message; by default, to one in the future."""
+    restored = Ledger()
+    restored.restore(cluster.ledger.take_snapshot())
+    return restored.revisions.rollouts.old_filters(
+        "shop", position, restored.log_time_us + delay_us
+    )
+
+
+@pytest.mark.parametrize("load", [RELOAD, RESTART])
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [(OLD, NEW), (UNSUBSCRIBED, NEW), (WIDE, NARROW.replace("/a'", "/v2'").replace('/a"', '/v2"'))],
+    ids=["renamed producer", "first producer", "renamed route"],
+)
+def test_old_filter_applies_until_the_last_member_has_the_edit(old, new, load):
+    cluster = roll_out(start(old), new, "ab", load)
+    assert promised(cluster) == [filter_of(old)]
+    assert promised(roll_out(cluster, new, "c", load)) == []
+
+
+def test_old_filter_applies_to_a_message_that_was_queued_during_the_last_reload():
+    cluster = roll_out(start(OLD), NEW, "ab").run(60)
+    received_us = cluster.ledger.log_time_us
+    rollouts = roll_out(cluster, NEW, "c").ledger.revisions.rollouts
+    assert rollouts.old_filters("shop", 1_000, received_us) == [filter_of(OLD)]
+
+
+def test_old_filter_applies_to_the_messages_of_a_removed_member():
+    cluster = start(OLD)
+    removed, other = cluster.followers
+    submit(roll_out(cluster, NEW, [cluster.leader, other]), removed, "/a")
+    cluster.run(2).remove_member(removed, cluster.leader).run(2)
+    assert (promised(cluster, 1), promised(cluster, 2)) == ([filter_of(OLD)], [])
+
+
+@pytest.mark.parametrize(("old", "new"), [(WIDE, NARROW), (producers("shop", "store"), NEW)])
+def test_filter_that_is_only_narrower_applies_at_once(old, new):
+    assert promised(roll_out(start(old), new, "a")) == []
+
+
+def test_rollback_ends_the_rollout():
+    assert promised(roll_out(roll_out(start(OLD), NEW, "a"), OLD, "a")) == []
+
+
+def test_forgotten_filter_passes_every_message():
+    cluster = start(OLD)
+    for number in range(EARLIER_FILTERS_MAX + 1):
+        roll_out(cluster, producers(f"p{number}"), "a")
+    assert (len(promised(cluster)), promised(cluster)[0]) == (EARLIER_FILTERS_MAX, NO_FILTER)
+
+
+def test_message_with_the_old_name_of_its_producer_becomes_a_dead_letter():
+    stage = Stage(crm({"producer": "store"}, name="shop"))
+    stage.ledger.revisions.rollouts = roll_out(start(OLD), NEW, "a").ledger.revisions.rollouts
+    names = (b"shop", b"store", b"other")
+    stage.accept(*(stored(b"", headers=((PRODUCER_HEADER, name),)) for name in names))
+    assert stage.outcomes() == ["dead", "delivered", "filtered"]

@@ -22,7 +22,8 @@ a narrower filter, which may be left from its outdated table.
 A table that returns to a file, as after a truncation, is ignored if a member has a later version.
 A member on a new disk has no previous file, so it only adds what the cluster never had. The exception
 is a narrower filter that only its lost disk had. If it returns with the table that all others still
-serve, that is a rollback: no file is left that could undo the edit.
+serve, that is a rollback: no file is left that could undo the edit. The same holds for a new member
+that succeeds a removed one.
 A member's first revision counts as having missed every table that another revision has applied.
 See docs/internals/decisions/0023-configuration-revisions.md.
 """
@@ -148,7 +149,7 @@ class RevisionTable:
             label
             for label in replacing
             if digests[label] in definitions.served_by_others
-            and edits.previously_had(in_force[label])
+            and (proposal.node not in self.files or edits.previously_had(in_force[label]))
             and may_exclude_more(tables[label], in_force[label])
         }
         withheld = {

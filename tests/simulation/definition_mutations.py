@@ -41,6 +41,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_filter_rollouts.py::test_message_with_the_old_name_of_its_producer_becomes_a_dead_letter",
     ),
     Mutation(
+        "revision: a removed member's filter stays", "a filter that no file has any more is rolled back",
+        REVISIONS, "(proposal.node not in self.files or edits", "(edits",
+        test="tests/unit/node/test_abandoned_edits.py::test_successor_of_the_only_edited_member_rolls_back_unless_a_command_confirmed",
+    ),
+    Mutation(
         "revision: a returning table rolls back", "an outdated file never replaces a definition",
         REVISIONS, "previous is None and 0 < new < max(others, default=0):", "False:",
         test=REVISION_TESTS + "repairing_a_truncated_outdated_file_is_not_a_rollback",

@@ -56,3 +56,15 @@ def test_old_images_do_not_undo_an_edit_that_several_members_had(log_format, nam
     cluster = roll_out(start(WIDE, first_format=log_format), NARROW, names)
     for name in names:
         assert is_in_force(replace_disk(cluster.run(15), name, WIDE).sync(), NARROW)
+
+
+@pytest.mark.parametrize("is_confirmed", [False, True])
+def test_successor_of_the_only_edited_member_rolls_back_unless_a_command_confirmed(is_confirmed):
+    cluster = start(WIDE)
+    lost, leader = cluster.followers[0], cluster.leader
+    roll_out(cluster, NARROW, [lost])
+    if is_confirmed:
+        cluster.apply(NARROW)
+    replace_disk(cluster.remove_member(lost, leader).run(2), lost, WIDE).add_member(lost, leader)
+    assert is_in_force(cluster.run(5).sync(), NARROW if is_confirmed else WIDE)
+    assert [refused(cluster, name) for name in cluster.names] == [[]] * 3

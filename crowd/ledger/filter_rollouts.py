@@ -7,6 +7,8 @@ received during the rollout and passes the old filter. For example:
     1. Member a renames the API key "shop" to "store", in the route and in a consumer's filter.
     2. b and c still record the producer "shop". Their messages become dead letters.
     3. b and c load the file too. For later messages, only the new filter counts.
+
+A command that defines the consumer ends the rollout at once.
 """
 
 from __future__ import annotations
@@ -26,27 +28,50 @@ if TYPE_CHECKING:
     from crowd.ledger.snapshot_header import RevisionsSnapshot, SnapshotFields
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message_filter import FilterCondition
+    from crowd.model.selector import MessageFieldSelector
 
 CLOCK_SKEW_US: Final = 1_000_000
 """Allowance for a member's clock, which dates the messages that it queues during its reload."""
 
 
 def may_depend_on_new_file(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
-    """Return whether the filter of `new` may be written for other routes or producers' names."""
+    """Return whether the filter of `new` may be written for other routes, producers or claims."""
     if not may_exclude_more(old, new):
         return False
     if new.routes and not (old.routes and set(old.routes) <= set(new.routes)):
         return True
     try:
-        known, required = _producer_conditions(old), _producer_conditions(new)
+        before, after = _conditions(old), _conditions(new)
     except ValueError:
         return True
-    return not all(any(conditions_imply([each], [x]) for x in known) for each in required)
+    return _reads_other_level_of_batch(before, after) or any(
+        _is_set_by_node(each.selector) and not any(conditions_imply([each], [x]) for x in before)
+        for each in after
+    )
 
 
-def _producer_conditions(consumer: ConsumerDefinition) -> list[FilterCondition]:
-    tables = FilterText.of(consumer).parse().only
-    return [each for table in tables for each in table if each.selector.source == "producer"]
+def _conditions(consumer: ConsumerDefinition) -> list[FilterCondition]:
+    return [each for table in FilterText.of(consumer).parse().only for each in table]
+
+
+def _is_set_by_node(selector: MessageFieldSelector) -> bool:
+    if selector.source == "header":
+        return selector.name.startswith("crowd-")  # not `is_reserved`, which a release may extend
+    return selector.source == "producer"
+
+
+def _reads_other_level_of_batch(
+    before: Iterable[FilterCondition], after: Iterable[FilterCondition]
+) -> bool:
+    """Return whether ``json:/type`` replaces ``json:/batch/*/type`` or the reverse, as for ``bulk``."""
+    old, new = (
+        {x.selector.name for x in each if x.selector.reads_json} for each in (before, after)
+    )
+    return any(
+        first.endswith(f"/*{second}") or second.endswith(f"/*{first}")
+        for first in old - new
+        for second in new - old
+    )
 
 
 class FilterRollouts:
@@ -81,6 +106,9 @@ class FilterRollouts:
                     rollouts[number] = replace(
                         each, members=members, through=self._index.last, until_us=until_us
                     )
+
+    def on_command(self, consumer: str) -> None:
+        self.advance(lambda _, each: each == consumer)
 
     def forget_consumer(self, consumer: str) -> None:
         self._by_consumer.pop(consumer, None)

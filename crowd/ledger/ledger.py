@@ -257,6 +257,7 @@ class Ledger(LedgerQueries):
         if not self._try_merge(plan.changes):
             return None
         self.revisions.record(proposal, plan, self.log_time_us)
+        self.revisions.record_rollouts(plan, self.config_hash_by_node, self.log_time_us)
         self._definitions.record_promises(
             proposal, plan.changes.consumers, previous, had_file=had_file
         )

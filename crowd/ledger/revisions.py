@@ -51,7 +51,7 @@ from crowd.model.command import ApplyConfig
 from crowd.model.definition import definition_as_cbor_values
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Mapping, Sequence
+    from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 
     from crowd.ledger.snapshot_header import RevisionsSnapshot
     from crowd.model.command import ProposeRevision
@@ -210,16 +210,16 @@ class RevisionTable:
         self.applied_labels.update(plan.applied_labels)
         self._forget_unused_labels()
         self._forget_oldest()
-        self._record_rollouts(plan, log_time_us)
 
-    def _record_rollouts(self, plan: RevisionPlan, log_time_us: int) -> None:
+    def record_rollouts(self, plan: RevisionPlan, nodes: Collection[str], log_time_us: int) -> None:
+        """Update the rollouts after `record`. `nodes` have logged a file, in any format."""
         for replaced in plan.outgoing:
-            self.rollouts.begin(replaced, self.files)
+            self.rollouts.begin(replaced, nodes)
         in_force = {x: plan.digests[x] for x in (*plan.applied_labels, *plan.agreeing_labels)}
 
         def has_no_other_table(node: str, consumer: str) -> bool:
-            label = consumer_label(consumer)
-            return dict(self.files[node].tables).get(label) in {None, in_force.get(label)}
+            label, file = consumer_label(consumer), self.files.get(node)
+            return file is not None and dict(file.tables).get(label) in {None, in_force.get(label)}
 
         self.rollouts.advance(has_no_other_table, log_time_us)
 
@@ -267,7 +267,7 @@ class RevisionTable:
             numbers == sorted(set(numbers)),
             (self.in_force is None) == (not numbers),
             self.files.keys() <= member_names,
-            all(self.files.keys() >= set(x.members) for _, each in snapshot.rollouts for x in each),
+            all(member_names >= set(x.members) for _, each in snapshot.rollouts for x in each),
             all(each.file_hash in self.history for each in self.files.values()),
             all(number <= self.last_number for number in self._versions.values()),
             part="configuration revisions",

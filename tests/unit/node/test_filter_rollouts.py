@@ -7,6 +7,7 @@ import pytest
 from crowd.ledger import Ledger
 from crowd.ledger.filter_history import NO_FILTER, FilterText
 from crowd.ledger.snapshot_header import EARLIER_FILTERS_MAX
+from crowd.model.command import PREVIOUS_FORMAT
 from crowd.model.message import PRODUCER_HEADER
 from tests.unit.delivery.rig import stored
 from tests.unit.delivery.test_filters import Stage, crm
@@ -22,6 +23,7 @@ def producers(*names):
 
 
 OLD, NEW = producers("shop"), producers("store")
+RENAMED = NARROW.replace("/a'", "/v2'").replace('/a"', '/v2"')
 
 
 def filter_of(text):
@@ -40,7 +42,7 @@ def promised(cluster, position=1_000, delay_us=HOUR_US):
 @pytest.mark.parametrize("load", [RELOAD, RESTART])
 @pytest.mark.parametrize(
     ("old", "new"),
-    [(OLD, NEW), (UNSUBSCRIBED, NEW), (WIDE, NARROW.replace("/a'", "/v2'").replace('/a"', '/v2"'))],
+    [(OLD, NEW), (UNSUBSCRIBED, NEW), (WIDE, RENAMED)],
     ids=["renamed producer", "first producer", "renamed route"],
 )
 def test_old_filter_applies_until_the_last_member_has_the_edit(old, new, load):
@@ -67,6 +69,32 @@ def test_old_filter_applies_to_the_messages_of_a_removed_member():
 @pytest.mark.parametrize(("old", "new"), [(WIDE, NARROW), (producers("shop", "store"), NEW)])
 def test_filter_that_is_only_narrower_applies_at_once(old, new):
     assert promised(roll_out(start(old), new, "a")) == []
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_kept"),
+    [
+        ('"header:Crowd-Producer" = "shop"', '"header:Crowd-Producer" = "store"', True),
+        ('"header:Crowd-Claim-Org" = "a"', '"header:Crowd-Claim-Team" = "a"', True),
+        ('"json:/type" = "paid"', '"json:/batch/*/type" = "paid"', True),
+        ('"json:/*/type" = "paid"', '"json:/type" = "paid"', True),
+        ('"json:/type" = "paid"', '"json:/type" = "void"', False),
+        ('"json:/type" = "paid"', '"json:/type" = "paid", "json:/items/*/type" = "pen"', False),
+    ],
+)
+def test_old_filter_applies_if_the_new_one_reads_what_a_route_decides(old, new, is_kept):
+    old, new = (f"{UNSUBSCRIBED}filter = {{ {each} }}\n" for each in (old, new))
+    assert promised(roll_out(start(old), new, "a")) == [filter_of(old)] * is_kept
+
+
+def test_edit_that_raises_the_format_waits_for_the_other_members():
+    cluster = start(WIDE, first_format=PREVIOUS_FORMAT)
+    assert promised(roll_out(cluster, RENAMED, [cluster.leader]).run(3)) == [filter_of(WIDE)]
+    assert promised(roll_out(cluster, RENAMED, cluster.followers)) == []
+
+
+def test_command_ends_the_rollout():
+    assert promised(roll_out(start(OLD), NEW, "a").apply(NEW)) == []
 
 
 def test_rollback_ends_the_rollout():

@@ -29,7 +29,7 @@ from crowd.config.placeholders import is_placeholder
 from crowd.ledger.members import MembershipChange
 from crowd.ledger.queries import LedgerQueries
 from crowd.ledger.relocations import Relocation
-from crowd.ledger.revisions import DefinitionsInForce
+from crowd.ledger.revisions import DefinitionsInForce, RevisionPlan
 from crowd.ledger.snapshot_header import (
     DIGEST_EVERY,
     DIGESTS_KEPT,
@@ -246,14 +246,7 @@ class Ledger(LedgerQueries):
         if session is not None and session[0] > proposal.session:
             return None  # the member has since restarted or reloaded
         previous, had_file = self.revisions.files.get(node), node in self.config_hash_by_node
-        in_force = DefinitionsInForce(
-            {path: route.definition for path, route in self.routes.items()},
-            [x.definition for x in self.consumers.values() if not is_placeholder(x.definition)],
-            [each.name for each in self.removed_consumers.values()],
-            self.idempotency.limits,
-            self._definitions.tables_served_by_all(each for each in self.members if each != node),
-        )
-        plan = self.revisions.plan(proposal, in_force, len(self.members))
+        plan = self.plan_revision(proposal)
         if not self._try_merge(plan.changes):
             return None
         self.revisions.record(proposal, plan, self.log_time_us)
@@ -262,6 +255,18 @@ class Ledger(LedgerQueries):
             proposal, plan.changes.consumers, previous, had_file=had_file
         )
         return plan.changes
+
+    def plan_revision(self, proposal: ProposeRevision) -> RevisionPlan:
+        """Return what a member's file would change."""
+        others = [each for each in self.members if each != proposal.node]
+        in_force = DefinitionsInForce(
+            {path: route.definition for path, route in self.routes.items()},
+            [x.definition for x in self.consumers.values() if not is_placeholder(x.definition)],
+            [each.name for each in self.removed_consumers.values()],
+            self.idempotency.limits,
+            self._definitions.tables_served_by_all(others or self.members),
+        )
+        return self.revisions.plan(proposal, in_force, len(self.members))
 
     def _try_merge(self, config: ApplyConfig) -> bool:
         return self._definitions.try_merge_config(

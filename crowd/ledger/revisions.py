@@ -22,8 +22,8 @@ a narrower filter, which may be left from its outdated table.
 A table that returns to a file, as after a truncation, is ignored if a member has a later version.
 A member on a new disk has no previous file, so it only adds what the cluster never had. The exception
 is a narrower filter that only its lost disk had. If it returns with the table that all others still
-serve, that is a rollback: no file is left that could undo the edit. The same holds for a new member
-that succeeds a removed one.
+serve, that is a rollback: no file is left that could undo the edit. The same holds for any member's
+file once the members that had the filter are removed.
 A member's first revision counts as having missed every table that another revision has applied.
 See docs/internals/decisions/0023-configuration-revisions.md.
 """
@@ -80,7 +80,7 @@ class DefinitionsInForce(NamedTuple):
     removed_names: Iterable[str]
     limits: IdempotencyKeyLimits
     served_by_others: Container[bytes] = ()
-    """Digests of the tables that all other members serve, and that no command overrode."""
+    """Digests of the tables that all other members serve, or else the only one, and that no command overrode."""
 
 
 class RevisionPlan(NamedTuple):
@@ -143,15 +143,17 @@ class RevisionTable:
         tables = _replicated_tables(proposal)
         agreeing = [label for label, table in tables.items() if in_force.get(label) == table]
         differing = [label for label, table in tables.items() if in_force.get(label) != table]
-        proposed = [label for label in differing if edits.has(label) or not edits.has_baseline]
         replacing = [x for x in differing if x != LIMITS_LABEL and x in in_force]
         abandoned = {
             label
             for label in replacing
             if digests[label] in definitions.served_by_others
-            and (proposal.node not in self.files or edits.previously_had(in_force[label]))
+            and (edits.is_first_or_unchanged(label) or edits.previously_had(in_force[label]))
             and may_exclude_more(tables[label], in_force[label])
         }
+        proposed = [
+            x for x in differing if edits.has(x) or x in abandoned or not edits.has_baseline
+        ]
         withheld = {
             label
             for label in replacing
@@ -303,6 +305,11 @@ class _Edits:
 
     def has(self, label: str) -> bool:
         return label in self._labels
+
+    def is_first_or_unchanged(self, label: str) -> bool:
+        """Return whether the member had no file before, or one with the same table."""
+        is_first = self._proposal.node not in self._table.files
+        return is_first or self._previous.get(label) == self._digests[label]
 
     def previously_had(self, table: ConsumerDefinition) -> bool:
         """Return whether the member's previous file had this table, even on another disk."""

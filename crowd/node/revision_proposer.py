@@ -23,11 +23,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable
 
     from crowd.config.loader import Configuration
+    from crowd.ledger import Ledger
     from crowd.ledger.snapshot_header import MemberFile
     from crowd.model.message import RouteId
     from crowd.replica.engine import RaftEngine
 
 _PROPOSAL: Final = "revision"
+_ROLLBACK: Final = "revision of an unchanged file"
 
 
 class RevisionProposer:
@@ -47,6 +49,7 @@ class RevisionProposer:
         self._engine, self._first_labels = engine, first_labels
         self._reloaded_after: int | None = None
         self._is_reported = False
+        self._checked_members: set[str] = set()
         self._set_configuration(configuration)
 
     def start(self) -> None:
@@ -117,9 +120,31 @@ class RevisionProposer:
     def _on_entries_applied(self) -> None:
         if self._is_due:
             self._propose()
-        elif not self._is_reported and self._engine.proposer.session and self._is_logged:
+        elif not self._is_reported and self._is_current:
             self._is_reported = True
             self._log_revision()
+        if self._engine.ledger.members.keys() != self._checked_members and self._is_current:
+            self._checked_members = set(self._engine.ledger.members)
+            self._roll_back_abandoned_filters()
+
+    @property
+    def _is_current(self) -> bool:
+        return self._engine.proposer.session is not None and self._is_logged
+
+    def _roll_back_abandoned_filters(self) -> None:
+        """Log the file again if it undoes a narrower filter that only removed members had.
+
+        The ledger cannot do that alone, because it has only the digests of the members' tables.
+        """
+
+        def build() -> ProposeRevision:
+            return self.build_command(self._configuration)
+
+        def is_done(ledger: Ledger) -> bool:
+            return not (self._is_logged and ledger.plan_revision(build()).applied_labels)
+
+        if not is_done(self._engine.ledger):
+            self._engine.housekeeper.propose_until(_ROLLBACK, is_done, build)
 
     def _propose(self) -> None:
         engine, own = self._engine, self._configuration

@@ -42,8 +42,13 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a removed member's filter stays", "a filter that no file has any more is rolled back",
-        REVISIONS, "(proposal.node not in self.files or edits", "(edits",
+        REVISIONS, "(edits.is_first_or_unchanged(label) or edits", "(edits",
         test="tests/unit/node/test_abandoned_edits.py::test_successor_of_the_only_edited_member_rolls_back_unless_a_command_confirmed",
+    ),
+    Mutation(
+        "revision: a removal proposes nothing", "a filter that no file has any more is rolled back",
+        "crowd/node/revision_proposer.py", "            self._roll_back_abandoned_filters()\n", "",
+        test="tests/unit/node/test_abandoned_edits.py::test_removing_the_edited_members_rolls_back_a_narrower_filter",
     ),
     Mutation(
         "revision: a returning table rolls back", "an outdated file never replaces a definition",

@@ -68,3 +68,36 @@ def test_successor_of_the_only_edited_member_rolls_back_unless_a_command_confirm
     replace_disk(cluster.remove_member(lost, leader).run(2), lost, WIDE).add_member(lost, leader)
     assert is_in_force(cluster.run(5).sync(), NARROW if is_confirmed else WIDE)
     assert [refused(cluster, name) for name in cluster.names] == [[]] * 3
+
+
+@pytest.mark.parametrize("removed_count", [1, 2])
+@pytest.mark.parametrize(
+    ("old", "edit", "is_confirmed", "expected"),
+    [(WIDE, NARROW, False, WIDE), (WIDE, NARROW, True, NARROW), (NARROW, WIDE, False, WIDE)],
+    ids=["narrower", "confirmed by a command", "wider"],
+)
+def test_removing_the_edited_members_rolls_back_a_narrower_filter(
+    removed_count, old, edit, is_confirmed, expected
+):
+    cluster = start(old)
+    leader, edited = cluster.leader, cluster.followers[:removed_count]
+    roll_out(cluster, edit, edited)
+    if is_confirmed:
+        cluster.apply(edit)
+    for name in edited:
+        assert is_in_force(cluster, edit)
+        cluster.remove_member(name, leader).run(3)
+    assert is_in_force(cluster, expected)
+    assert refused(cluster, leader) == []
+    number = cluster.ledger.revisions.last_number
+    assert cluster.run(10).ledger.revisions.last_number == number
+
+
+def test_removing_the_edited_member_ends_the_refusals_of_its_successor():
+    cluster = start(WIDE)
+    leader, (edited, replaced) = cluster.leader, cluster.followers
+    roll_out(cluster, NARROW, [edited]).remove_member(replaced, leader).run(2)
+    replace_disk(cluster, replaced, WIDE).add_member(replaced, leader).run(5)
+    assert refused(cluster, replaced)
+    assert is_in_force(cluster.remove_member(edited, leader).run(3), WIDE)
+    assert refused(cluster, replaced) == []

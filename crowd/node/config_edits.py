@@ -26,6 +26,7 @@ import msgspec
 
 from crowd.config.codec import with_legacy_key_quoting
 from crowd.config.placeholders import is_placeholder
+from crowd.ledger.filter_rollouts import may_depend_on_new_file
 from crowd.model.command import ApplyConfig
 from crowd.model.definition import LIST_ITEMS_MAX
 from crowd.node.auth_warnings import required_auth
@@ -153,13 +154,17 @@ def build_command(
     return ApplyConfig(node, config.file_hash, routes, consumers, limits)
 
 
-def ends_subscription(command: ApplyConfig, ledger: Ledger) -> bool:
-    """Return whether `command` takes a route from a consumer, which other members may still serve."""
+def needs_rollout(command: ApplyConfig, ledger: Ledger) -> bool:
+    """Return whether `command` may drop what other members accept until they have its file.
+
+    It does if it takes a route from a consumer, or has a filter that depends on the file's routes.
+    """
     in_force = consumers_in_force(ledger)
     return len(ledger.members) > 1 and any(
-        each.routes and {*(in_force[each.name].routes or ledger.routes)} - {*each.routes}
+        (each.routes and {*(old.routes or ledger.routes)} - {*each.routes})
+        or (not is_placeholder(old) and may_depend_on_new_file(old, each))
         for each in command.consumers
-        if each.name in in_force
+        if (old := in_force.get(each.name)) is not None
     )
 
 

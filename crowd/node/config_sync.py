@@ -22,9 +22,9 @@ from crowd.node.config_edits import (
     consumers_in_force,
     digest_tables,
     edited_tables,
-    ends_subscription,
     is_served_file,
     known_consumer_names,
+    needs_rollout,
     reconstruct_baseline,
 )
 from crowd.node.config_outdated import abandoned_tables, outdated_tables, with_promised_routes
@@ -53,8 +53,9 @@ if TYPE_CHECKING:
 _PROPOSAL: Final = "configuration"
 
 _NEEDS_REVISIONS: Final = (
-    "this file takes a route from a consumer or conflicts with its definition, and {reason}. To use "
-    "its consumers now, whatever other members accept, run `crowd consumer apply` first"
+    "this file takes a route from a consumer, filters by a value that other files may lack, or "
+    "conflicts with a consumer's definition, and {reason}. To use its consumers now, whatever other "
+    "members accept, run `crowd consumer apply` first"
 )
 
 
@@ -210,7 +211,7 @@ class ConfigFileProposer:
         command = self._build_edits(configuration)
         definitions = consumers_in_force(ledger) | {each.name: each for each in command.consumers}
         broken = self._broken_promises(configuration, definitions)
-        needs_revisions = broken or ends_subscription(command, ledger)
+        needs_revisions = broken or needs_rollout(command, ledger)
         if needs_revisions and not engine.formats.exceeds_limits(command):
             return UpgradeLogFormat(REVISIONS_SINCE)
         return command

@@ -78,7 +78,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: an old format ends a subscription", "such an edit waits for every member",
-        "crowd/node/config_sync.py", " or ends_subscription(command, ledger)", "",
+        "crowd/node/config_sync.py", " or needs_rollout(command, ledger)", "",
         test=REVISION_TESTS + "edit_that_ends_a_subscription_waits_for_an_absent_member",
     ),
     Mutation(

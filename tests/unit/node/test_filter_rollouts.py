@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import pytest
 
+from crowd.config.loader import from_text, load_file
 from crowd.ledger import Ledger
 from crowd.ledger.filter_history import NO_FILTER, FilterText
 from crowd.ledger.snapshot_header import EARLIER_FILTERS_MAX
 from crowd.model.command import PREVIOUS_FORMAT
 from crowd.model.message import PRODUCER_HEADER
+from crowd.node.file_warnings import upgrade_notes
 from tests.unit.delivery.rig import stored
 from tests.unit.delivery.test_filters import Stage, crm
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_conflicts import NARROW, WIDE
+from tests.unit.node.test_kept_keys import check
 from tests.unit.node.test_revisions import RELOAD, RESTART, UNSUBSCRIBED, roll_out, start, submit
 
 HOUR_US = 3_600_000_000
@@ -87,10 +90,24 @@ def test_old_filter_applies_if_the_new_one_reads_what_a_route_decides(old, new, 
     assert promised(roll_out(start(old), new, "a")) == [filter_of(old)] * is_kept
 
 
-def test_edit_that_raises_the_format_waits_for_the_other_members():
-    cluster = start(WIDE, first_format=PREVIOUS_FORMAT)
-    assert promised(roll_out(cluster, RENAMED, [cluster.leader]).run(3)) == [filter_of(WIDE)]
-    assert promised(roll_out(cluster, RENAMED, cluster.followers)) == []
+@pytest.mark.parametrize(("old", "new"), [(WIDE, RENAMED), (OLD, NEW)], ids=["route", "producer"])
+def test_rename_raises_the_format_and_waits_for_the_other_members(old, new):
+    cluster = start(old, first_format=PREVIOUS_FORMAT)
+    assert promised(roll_out(cluster, new, [cluster.leader]).run(3)) == [filter_of(old)]
+    assert promised(roll_out(cluster, new, cluster.followers)) == []
+
+
+@pytest.mark.parametrize("is_cluster", [False, True])
+def test_upgrade_of_a_cluster_has_a_note(tmp_path, is_cluster):
+    members = (
+        '[cluster]\nname = "c"\npeers = { a = "a:1", b = "b:1" }\n'
+        'certificate = "c"\nprivate_key = "k"\nca_file = "ca"\n'
+    )
+    check(tmp_path, OLD, OLD, kept_keys=None)
+    directory = load_file(str(tmp_path / "node.toml")).node.directory
+    text = f'[node]\nname = "a"\ndata_dir = "{directory}"\n{members * is_cluster}{OLD}'
+    notes = upgrade_notes(from_text(text, "node.toml"))
+    assert sum("crowd consumer apply" in each for each in notes) == is_cluster
 
 
 def test_command_ends_the_rollout():

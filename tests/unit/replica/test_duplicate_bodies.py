@@ -58,7 +58,7 @@ def test_identical_retries_and_idempotency_keys_are_not_reported(cluster):
 
 def test_retry_that_is_compressed_again_is_not_reported(cluster):
     bodies = (b"created", b"created", b"shipped")
-    send(cluster, *(gzip.compress(body, mtime=at) for at, body in enumerate(bodies)))
+    send(cluster, *(gzip.compress(body, mtime=at) for at, body in enumerate(bodies, 1)))
     assert cluster.engines["a"].duplicates.different == {"/leads": 1}
 
 

@@ -53,3 +53,20 @@ def hash_definitions(
     if pass_through:  # a file without any keeps the hash that older nodes compute
         parts.append(pass_through_values)
     return hashlib.sha256(pack(msgspec.to_builtins(parts))).digest()
+
+
+def digest_message_shape(policies: tuple[AdmissionPolicy, ...]) -> bytes:
+    """Digest the settings that decide what a filter finds in a message; empty if there are none.
+
+    They name its producer, remove its credential, add claims, and split a batch.
+    """
+    settings = [
+        (
+            each.path, each.many, each.require, each.keys, each.key_from, each.certificates,
+            each.signature and each.signature.name,
+            each.jwt and (each.jwt.issuer, each.jwt.forward_token, each.jwt.claim_to_headers),
+        )
+        for each in sorted(policies, key=lambda each: each.path)
+        if each.many or each.requires_auth
+    ]  # fmt: skip
+    return hashlib.sha256(pack(msgspec.to_builtins(settings))).digest()[:16] if settings else b""

@@ -33,7 +33,7 @@ from crowd.config import (
     value_types,
 )
 from crowd.config.environment import VariableUse  # noqa: TC001  needed to decode a Configuration
-from crowd.config.file_hash import hash_definitions
+from crowd.config.file_hash import digest_message_shape, hash_definitions
 from crowd.config.files import parse_toml, read_toml_file
 from crowd.config.policy import AdmissionPolicy  # noqa: TC001  needed to decode a Configuration
 from crowd.config.shared_file import NO_SELECTION, NodeSelection
@@ -105,6 +105,11 @@ class Configuration(msgspec.Struct, frozen=True):
         """The names of the ``variables`` that were set, in ascending order."""
         defaulted = {each.name for each in self.variables if each.is_default}
         return tuple(sorted({each.name for each in self.variables} - defaulted))
+
+    @property
+    def message_shape(self) -> bytes:
+        stored = {each.path for each in self.routes}
+        return digest_message_shape(tuple(each for each in self.policies if each.path in stored))
 
     @property
     def cluster_name(self) -> str:

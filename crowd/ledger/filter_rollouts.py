@@ -1,7 +1,7 @@
 """The filters that still apply while an edit has not reached every member (log format 5).
 
 A new filter applies to the whole cluster at once, but each member serves the routes and producers
-of its own file. Invariant: if an edit may have renamed those, its filter drops no message that was
+of its own file. Invariant: if an edit also changes those, its filter drops no message that was
 received during the rollout and passes the old filter. For example:
 
     1. Member a renames the API key "shop" to "store", in the route and in a consumer's filter.
@@ -13,13 +13,12 @@ A command that defines the consumer ends the rollout at once.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import astuple, replace
 
 from crowd.ledger.filter_history import NO_FILTER, FilterText, may_exclude_more
 from crowd.ledger.snapshot_header import EARLIER_FILTERS_MAX, FilterRollout
-from crowd.model.message_filter import conditions_imply
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -27,51 +26,32 @@ if TYPE_CHECKING:
     from crowd.ledger.position_index import PositionIndex
     from crowd.ledger.snapshot_header import RevisionsSnapshot, SnapshotFields
     from crowd.model.definition import ConsumerDefinition
-    from crowd.model.message_filter import FilterCondition
-    from crowd.model.selector import MessageFieldSelector
 
 CLOCK_SKEW_US: Final = 1_000_000
 """Allowance for a member's clock, which dates the messages that it queues during its reload."""
 
 
-def may_depend_on_new_file(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
-    """Return whether the filter of `new` may be written for other routes, producers or claims."""
-    if not may_exclude_more(old, new):
-        return False
-    if new.routes and not (old.routes and set(old.routes) <= set(new.routes)):
-        return True
-    try:
-        before, after = _conditions(old), _conditions(new)
-    except ValueError:
-        return True
-    return _reads_other_level_of_batch(before, after) or any(
-        _is_set_by_node(each.selector) and not any(conditions_imply([each], [x]) for x in before)
-        for each in after
-    )
+class StoredRoutes(NamedTuple):
+    """How a file turns requests into messages: its routes' labels, and its ``message_shape``."""
+
+    labels: frozenset[str]
+    message_shape: bytes
+
+    @classmethod
+    def of(cls, table_labels: Iterable[str], message_shape: bytes) -> StoredRoutes:
+        return cls(frozenset(x for x in table_labels if x.startswith("route ")), message_shape)
+
+    def covers(self, other: StoredRoutes) -> bool:
+        """Return whether this file would store each message of `other` in the same way."""
+        return other.message_shape == self.message_shape and other.labels <= self.labels
 
 
-def _conditions(consumer: ConsumerDefinition) -> list[FilterCondition]:
-    return [each for table in FilterText.of(consumer).parse().only for each in table]
-
-
-def _is_set_by_node(selector: MessageFieldSelector) -> bool:
-    if selector.source == "header":
-        return selector.name.startswith("crowd-")  # not `is_reserved`, which a release may extend
-    return selector.source == "producer"
-
-
-def _reads_other_level_of_batch(
-    before: Iterable[FilterCondition], after: Iterable[FilterCondition]
+def may_depend_on_new_file(
+    old: ConsumerDefinition, new: ConsumerDefinition, *, have_routes_changed: bool
 ) -> bool:
-    """Return whether ``json:/type`` replaces ``json:/batch/*/type`` or the reverse, as for ``bulk``."""
-    old, new = (
-        {x.selector.name for x in each if x.selector.reads_json} for each in (before, after)
-    )
-    return any(
-        first.endswith(f"/*{second}") or second.endswith(f"/*{first}")
-        for first in old - new
-        for second in new - old
-    )
+    """Return whether the filter of `new` may be written for messages that only its file stores."""
+    takes_route = bool(new.routes) and not (old.routes and set(old.routes) <= set(new.routes))
+    return (takes_route or have_routes_changed) and may_exclude_more(old, new)
 
 
 class FilterRollouts:

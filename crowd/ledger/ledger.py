@@ -265,6 +265,7 @@ class Ledger(LedgerQueries):
             [each.name for each in self.removed_consumers.values()],
             self.idempotency.limits,
             self._definitions.tables_served_by_all(others or self.members),
+            [x for node, x in self.config_hash_by_node.items() if node not in self.revisions.files],
         )
         return self.revisions.plan(proposal, in_force, len(self.members))
 

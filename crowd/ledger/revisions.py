@@ -37,7 +37,7 @@ import msgspec
 
 from crowd.config.codec import decode_consumer
 from crowd.ledger.filter_history import may_exclude_more
-from crowd.ledger.filter_rollouts import FilterRollouts, may_depend_on_new_file
+from crowd.ledger.filter_rollouts import FilterRollouts, StoredRoutes, may_depend_on_new_file
 from crowd.ledger.snapshot_header import (
     REVISIONS_MAX,
     TABLE_VERSIONS_MAX,
@@ -81,6 +81,8 @@ class DefinitionsInForce(NamedTuple):
     limits: IdempotencyKeyLimits
     served_by_others: Container[bytes] = ()
     """Digests of the tables that all other members serve, or else the only one, and that no command overrode."""
+    files_before_revisions: Collection[bytes] = ()
+    """Hashes of the files that members have logged only in an older format."""
 
 
 class RevisionPlan(NamedTuple):
@@ -179,10 +181,18 @@ class RevisionTable:
         consumers = tuple(tables[label] for label in applied if label != LIMITS_LABEL)
         keys = proposal.keys if LIMITS_LABEL in applied else None
         changes = ApplyConfig(proposal.node, proposal.file_hash, routes, consumers, keys)
+        own = StoredRoutes.of(digests, proposal.message_shape)
+        changed = any(
+            x != proposal.file_hash for x in definitions.files_before_revisions
+        ) or not all(
+            own.covers(StoredRoutes.of(dict(x.tables), x.message_shape))
+            for x in self.files.values()
+        )
         outgoing = [
             in_force[label]
             for label in replacing
-            if label in applied and may_depend_on_new_file(in_force[label], tables[label])
+            if label in applied
+            and may_depend_on_new_file(in_force[label], tables[label], have_routes_changed=changed)
         ]
         return RevisionPlan(changes, digests, applied, agreeing, comes_into_force, outgoing)
 
@@ -207,7 +217,7 @@ class RevisionTable:
             self._number_version(plan.digests[label], revision.number)
         self.files[proposal.node] = MemberFile(
             proposal.file_hash, proposal.journal_id, proposal.variables, proposal.has_routes,
-            tuple(plan.digests.items()),
+            tuple(plan.digests.items()), proposal.message_shape,
         )  # fmt: skip
         self.applied_labels.update(plan.applied_labels)
         self._forget_unused_labels()

@@ -293,6 +293,7 @@ class MemberFile(CborStruct, frozen=True):
     variables: VariableNames
     has_routes: bool
     tables: Annotated[tuple[tuple[str, Bytes16], ...], Meta(max_length=TABLES_MAX)]
+    message_shape: Annotated[bytes, Meta(max_length=16)] = b""
 
 
 class FilterRollout(CborStruct, frozen=True):

@@ -284,6 +284,7 @@ class ProposeRevision(ApplyConfig, frozen=True, tag=28):
       ledger lacks its previous file: after the format was raised, or after a restore.
     - ``overridden``: those of the tables that it served before the format was raised. Only an
       operator's command, which the ledger did not record then, can explain a difference from them.
+    - ``message_shape``: see `crowd.config.file_hash.digest_message_shape`.
     """
 
     session: Annotated[SessionId, Meta(ge=0, le=INTEGER_MAX)] = SessionId(0)
@@ -293,6 +294,7 @@ class ProposeRevision(ApplyConfig, frozen=True, tag=28):
     variables: VariableNames = ()
     edited: Annotated[tuple[str, ...], Meta(max_length=TABLES_MAX)] = ()
     overridden: Annotated[tuple[str, ...], Meta(max_length=TABLES_MAX)] = ()
+    message_shape: Annotated[bytes, Meta(max_length=16)] = b""
 
 
 class PromoteLearner(CborStruct, frozen=True, tag=6):

@@ -26,7 +26,7 @@ import msgspec
 
 from crowd.config.codec import with_legacy_key_quoting
 from crowd.config.placeholders import is_placeholder
-from crowd.ledger.filter_rollouts import may_depend_on_new_file
+from crowd.ledger.filter_rollouts import StoredRoutes, may_depend_on_new_file
 from crowd.model.command import ApplyConfig
 from crowd.model.definition import LIST_ITEMS_MAX
 from crowd.node.auth_warnings import required_auth
@@ -76,7 +76,7 @@ def digest_tables(config: Configuration, earlier: Sequence[FileDigests] = ()) ->
     return FileDigests(
         config.file_hash, digests, variables, lost_variables, required_auth(config),
         config.has_routes, config.set_variables, kept_keys(config), key_scopes(config),
-        config.node.admin,
+        config.node.admin, config.message_shape,
     )  # fmt: skip
 
 
@@ -154,15 +154,24 @@ def build_command(
     return ApplyConfig(node, config.file_hash, routes, consumers, limits)
 
 
-def needs_rollout(command: ApplyConfig, ledger: Ledger) -> bool:
+def needs_rollout(command: ApplyConfig, ledger: Ledger, versions: Sequence[FileDigests]) -> bool:
     """Return whether `command` may drop what other members accept until they have its file.
 
     It does if it takes a route from a consumer, or has a filter that depends on the file's routes.
+    `versions` are this node's recent files, ending with that of `command`.
     """
+    served = {*ledger.config_hash_by_node.values(), versions[-1].file_hash}
+    *earlier, own = (
+        StoredRoutes.of(x.tables, x.message_shape) for x in versions if x.file_hash in served
+    )
+    changed = not all(map(own.covers, earlier))
     in_force = consumers_in_force(ledger)
     return len(ledger.members) > 1 and any(
         (each.routes and {*(old.routes or ledger.routes)} - {*each.routes})
-        or (not is_placeholder(old) and may_depend_on_new_file(old, each))
+        or (
+            not is_placeholder(old)
+            and may_depend_on_new_file(old, each, have_routes_changed=changed)
+        )
         for each in command.consumers
         if (old := in_force.get(each.name)) is not None
     )

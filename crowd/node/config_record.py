@@ -67,6 +67,7 @@ class FileDigests(msgspec.Struct, frozen=True):
     key_scopes: dict[str, KeyScope] = {}
     admin: str = ""
     """The node's admin endpoint, for a command that is given only the data directory."""
+    message_shape: bytes = b""
 
 
 class _Contents(msgspec.Struct, frozen=True):

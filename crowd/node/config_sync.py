@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 _PROPOSAL: Final = "configuration"
 
 _NEEDS_REVISIONS: Final = (
-    "this file takes a route from a consumer, filters by a value that other files may lack, or "
+    "this file takes a route from a consumer, changes a filter together with the routes, or "
     "conflicts with a consumer's definition, and {reason}. To use its consumers now, whatever other "
     "members accept, run `crowd consumer apply` first"
 )
@@ -211,7 +211,8 @@ class ConfigFileProposer:
         command = self._build_edits(configuration)
         definitions = consumers_in_force(ledger) | {each.name: each for each in command.consumers}
         broken = self._broken_promises(configuration, definitions)
-        needs_revisions = broken or needs_rollout(command, ledger)
+        versions = (*self._record.files, digest_tables(configuration))
+        needs_revisions = broken or needs_rollout(command, ledger, versions)
         if needs_revisions and not engine.formats.exceeds_limits(command):
             return UpgradeLogFormat(REVISIONS_SINCE)
         return command

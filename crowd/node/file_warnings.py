@@ -89,8 +89,8 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     yield from guard_notes(configuration)
     if configuration.cluster is not None and configuration.consumers:
         yield (
-            "an edit that takes a route from a consumer, or filters by a new producer, now needs log "
-            "format 5, and keeps the affected messages until every member has the file; to drop them "
+            "an edit that takes a route from a consumer, or changes routes and a filter together, "
+            "now needs log format 5, and keeps the affected messages until every member has the file; to drop them "
             "at once, as 0.4.0 did, run `crowd consumer apply` first"
         )
     if routes_that_compare_users(configuration):

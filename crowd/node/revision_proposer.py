@@ -72,7 +72,7 @@ class RevisionProposer:
             configuration.consumers, configuration.idempotency,
             session=engine.proposer.session or SessionId(0), journal_id=engine.journal.journal_id,
             reloaded_after=self._reloaded_after, has_routes=configuration.has_routes,
-            variables=configuration.set_variables,
+            variables=configuration.set_variables, message_shape=configuration.message_shape,
             edited=tuple(sorted(edited)), overridden=tuple(sorted(overridden)),
         )  # fmt: skip
 

@@ -46,6 +46,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_abandoned_edits.py::test_successor_of_the_only_edited_member_rolls_back_unless_a_command_confirmed",
     ),
     Mutation(
+        "revision: files' producers are not compared", "a renamed producer's messages are not dropped",
+        "crowd/ledger/filter_rollouts.py", "other.message_shape == self.message_shape and ", "",
+        test="tests/unit/node/test_filter_rollouts.py::test_old_filter_applies_while_a_member_lacks_an_earlier_rename",
+    ),
+    Mutation(
         "revision: a removal proposes nothing", "a filter that no file has any more is rolled back",
         "crowd/node/revision_proposer.py", "            self._roll_back_abandoned_filters()\n", "",
         test="tests/unit/node/test_abandoned_edits.py::test_removing_the_edited_members_rolls_back_a_narrower_filter",
@@ -78,7 +83,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: an old format ends a subscription", "such an edit waits for every member",
-        "crowd/node/config_sync.py", " or needs_rollout(command, ledger)", "",
+        "crowd/node/config_sync.py", " or needs_rollout(command, ledger, versions)", "",
         test=REVISION_TESTS + "edit_that_ends_a_subscription_waits_for_an_absent_member",
     ),
     Mutation(

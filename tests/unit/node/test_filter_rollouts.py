@@ -8,7 +8,7 @@ from crowd.config.loader import from_text, load_file
 from crowd.ledger import Ledger
 from crowd.ledger.filter_history import NO_FILTER, FilterText
 from crowd.ledger.snapshot_header import EARLIER_FILTERS_MAX
-from crowd.model.command import PREVIOUS_FORMAT
+from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE
 from crowd.model.message import PRODUCER_HEADER
 from crowd.node.file_warnings import upgrade_notes
 from tests.unit.delivery.rig import stored
@@ -16,16 +16,37 @@ from tests.unit.delivery.test_filters import Stage, crm
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_conflicts import NARROW, WIDE
 from tests.unit.node.test_kept_keys import check
-from tests.unit.node.test_revisions import RELOAD, RESTART, UNSUBSCRIBED, roll_out, start, submit
+from tests.unit.node.test_revisions import (
+    RELOAD,
+    RESTART,
+    UNSUBSCRIBED,
+    roll_out,
+    shop,
+    start,
+    submit,
+)
 
 HOUR_US = 3_600_000_000
 
 
-def producers(*names):
-    return UNSUBSCRIBED + f"filter = {{ producer = {list(names)} }}\n"
+def with_route(option, conditions):
+    text = UNSUBSCRIBED.replace('path = "/a"\n', f'path = "/a"\n{option}\n')
+    return f"{text}filter = {{ {conditions} }}\n"
+
+
+def producers(*names, key=None):
+    option = f'key = [{{ name = "{key or names[0]}", sha256 = ["{"a" * 64}"] }}]'
+    return with_route(option, f"producer = {list(names)}")
+
+
+def claim(header):
+    passed = f'claim_to_headers = {{ org = "{header}" }}'
+    option = f'jwt = {{ issuer = "https://a.test", audience = "a", {passed} }}'
+    return with_route(option, f'"header:{header}" = "a"')
 
 
 OLD, NEW = producers("shop"), producers("store")
+PAID, BATCH = '"json:/type" = "paid"', '"json:/type" = "batch"'
 RENAMED = NARROW.replace("/a'", "/v2'").replace('/a"', '/v2"')
 
 
@@ -45,8 +66,18 @@ def promised(cluster, position=1_000, delay_us=HOUR_US):
 @pytest.mark.parametrize("load", [RELOAD, RESTART])
 @pytest.mark.parametrize(
     ("old", "new"),
-    [(OLD, NEW), (UNSUBSCRIBED, NEW), (WIDE, RENAMED)],
-    ids=["renamed producer", "first producer", "renamed route"],
+    [
+        pytest.param(OLD, NEW, id="renamed producer"),
+        pytest.param(producers("shop", "store"), NEW, id="both names were listed"),
+        pytest.param(UNSUBSCRIBED, NEW, id="first producer"),
+        pytest.param(claim("Crowd-Claim-Org"), claim("Crowd-Claim-Team"), id="renamed claim"),
+        pytest.param(with_route("", BATCH), with_route("bulk = true", PAID), id="bulk on"),
+        pytest.param(with_route("bulk = true", PAID), with_route("", BATCH), id="bulk off"),
+        pytest.param(WIDE, RENAMED, id="renamed route"),
+        pytest.param(
+            shop(["/a"], []), shop(["/v2"], []) + f"filter = {{ {PAID} }}", id="all routes"
+        ),
+    ],
 )
 def test_old_filter_applies_until_the_last_member_has_the_edit(old, new, load):
     cluster = roll_out(start(old), new, "ab", load)
@@ -69,25 +100,28 @@ def test_old_filter_applies_to_the_messages_of_a_removed_member():
     assert (promised(cluster, 1), promised(cluster, 2)) == ([filter_of(OLD)], [])
 
 
-@pytest.mark.parametrize(("old", "new"), [(WIDE, NARROW), (producers("shop", "store"), NEW)])
-def test_filter_that_is_only_narrower_applies_at_once(old, new):
-    assert promised(roll_out(start(old), new, "a")) == []
-
-
+@pytest.mark.parametrize("log_format", [PREVIOUS_FORMAT, REVISIONS_SINCE])
 @pytest.mark.parametrize(
-    ("old", "new", "is_kept"),
+    ("old", "new"),
     [
-        ('"header:Crowd-Producer" = "shop"', '"header:Crowd-Producer" = "store"', True),
-        ('"header:Crowd-Claim-Org" = "a"', '"header:Crowd-Claim-Team" = "a"', True),
-        ('"json:/type" = "paid"', '"json:/batch/*/type" = "paid"', True),
-        ('"json:/*/type" = "paid"', '"json:/type" = "paid"', True),
-        ('"json:/type" = "paid"', '"json:/type" = "void"', False),
-        ('"json:/type" = "paid"', '"json:/type" = "paid", "json:/items/*/type" = "pen"', False),
+        (WIDE, NARROW),
+        (OLD, producers("store", key="shop")),
+        (WIDE, NARROW + '[[route]]\npath = "/new"\n'),
+        (with_route("", BATCH), with_route('rate = "9/s"', PAID)),
+        (OLD, producers("store", "shop")),
     ],
+    ids=["narrower", "other producer", "added route", "rate limit", "both names"],
 )
-def test_old_filter_applies_if_the_new_one_reads_what_a_route_decides(old, new, is_kept):
-    old, new = (f"{UNSUBSCRIBED}filter = {{ {each} }}\n" for each in (old, new))
-    assert promised(roll_out(start(old), new, "a")) == [filter_of(old)] * is_kept
+def test_filter_that_fits_the_old_routes_applies_at_once(old, new, log_format):
+    cluster = roll_out(start(old, first_format=log_format), new, "a")
+    assert (promised(cluster), cluster.ledger.format) == ([], log_format)
+
+
+@pytest.mark.parametrize("log_format", [PREVIOUS_FORMAT, REVISIONS_SINCE])
+def test_old_filter_applies_while_a_member_lacks_an_earlier_rename(log_format):
+    both = producers("store", "shop")
+    cluster = roll_out(start(OLD, first_format=log_format), both, "ab")
+    assert promised(roll_out(cluster, NEW, "a").run(3)) == [filter_of(both)]
 
 
 @pytest.mark.parametrize(("old", "new"), [(WIDE, RENAMED), (OLD, NEW)], ids=["route", "producer"])

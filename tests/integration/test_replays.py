@@ -39,6 +39,16 @@ def deliveries(nodes, *, replayed):
     )
 
 
+def wait_until_settled(nodes):
+    """A replay ends at the last settled message, and a delivery is logged after the sink has it."""
+    eventually(
+        "all are settled",
+        lambda: (
+            not any(x["backlog"] for each in nodes.status()["nodes"] for x in each["consumers"])
+        ),
+    )
+
+
 def replay(nodes, capsys, *arguments):
     capsys.readouterr()
     status = main(["replay", *arguments, "--directory", str(nodes.directory / "nodes")])
@@ -50,6 +60,7 @@ def test_replay_survives_failover_and_resumes_after_cancel(nodes, capsys):
     body.write_text('{"name": "Ana"}')
     nodes.fill(body, COUNT, connections=8)
     first = eventually("all are delivered", lambda: all_delivered(nodes, replayed=False))
+    wait_until_settled(nodes)
     status, output = replay(nodes, capsys, "crm", "--yes", "--detach", "--rate", "50/s")
     assert status == 0
     assert f"{COUNT} messages will be redelivered to crm" in output
@@ -103,6 +114,7 @@ def test_text_filter_replays_only_matching_messages(nodes, capsys):
     nodes.fill(body, COUNT, connections=8)
     everything = 2 * COUNT + len(matching_ids)
     eventually("all are delivered", lambda: len(deliveries(nodes, replayed=False)) == everything)
+    wait_until_settled(nodes)
     request = ("crm", "--text", "Müller", "--yes", "--rate")
     status, output = replay(nodes, capsys, *request, "2/s", "--detach")
     assert status == 0

@@ -413,6 +413,15 @@ class NoConsumerStarves(Check):
         self._seen_s = {}
         self._free_s = {}
         self._backlogs = {}
+        self._last_undeliverable = 0
+
+    def _record_undeliverable(self, ledger):
+        """An attempt of a message that may not be sent makes a dead letter, and no request."""
+        last = self._last_undeliverable
+        for letter in ledger.dead_letters.values():
+            if letter.number > last and letter.reason == "undeliverable":
+                self._seen_s[letter.consumer] = self.world.now
+                self._last_undeliverable = max(self._last_undeliverable, letter.number)
 
     def attempted(self, request):
         self._seen_s[request.consumer] = self.world.now
@@ -423,6 +432,7 @@ class NoConsumerStarves(Check):
             return
         now_s, engine = self.world.now, process.engine
         leads_s = self._leads_s.setdefault(process, now_s)
+        self._record_undeliverable(engine.ledger)
         for number, known in engine.ledger.consumers.items():
             pipeline = process.dispatcher._pipelines.get(number)
             if (

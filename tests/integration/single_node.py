@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from http.client import HTTPConnection
 from ipaddress import ip_address
@@ -35,6 +36,16 @@ _SIGNS_CERTIFICATES = x509.KeyUsage(
     data_encipherment=False, key_agreement=False, key_cert_sign=True, crl_sign=True,
     encipher_only=False, decipher_only=False,
 )  # fmt: skip
+
+
+def in_own_thread(function, *arguments):
+    """Call a function whose TLS connection may fail while the test keeps others open.
+
+    A failed write leaves its error in OpenSSL's queue for the thread, and Python raises it at the
+    next read of any connection (CPython issue 148594). Only a handshake clears the queue.
+    """
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(function, *arguments).result()
 
 
 class Authority:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ssl
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from http.client import HTTPSConnection
 from pathlib import Path
@@ -11,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.cluster import eventually
-from tests.integration.single_node import Authority, Single
+from tests.integration.single_node import Authority, Single, in_own_thread
 
 
 def is_accepted(connection):
@@ -51,9 +50,5 @@ def test_reload_closes_only_revoked_connections(tmp_path, workers):
         revoked, *others = map(connect, (removed, kept, None))
         bundle.write_bytes(Path(kept.file).read_bytes())
         node.reload()
-        # Python 3.13 can report one TLS connection's reset on the others of the same thread.
-        with ThreadPoolExecutor(1) as thread:
-            eventually(
-                "a closed connection", lambda: not thread.submit(is_accepted, revoked).result()
-            )
+        eventually("a closed connection", lambda: not in_own_thread(is_accepted, revoked))
         assert [is_accepted(each) for each in others] == [True, True]

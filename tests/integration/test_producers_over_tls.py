@@ -10,7 +10,7 @@ from http.client import HTTPSConnection
 
 import pytest
 
-from tests.integration.single_node import Authority, Single
+from tests.integration.single_node import Authority, Single, in_own_thread
 
 TLS = """
     [node.tls]
@@ -107,13 +107,17 @@ def test_client_certificate_from_configured_ca_is_required(tmp_path, authority, 
     good = context(authority, *clients.issue("shop-7", "shop-7.test", "spiffe://a.test/shop"))
     connection = connect(node, good)
     assert post(connection) == 200
+
+    def post_with(files):
+        return post(connect(node, context(authority, *files)))
+
     for files in (
         (),
         authority.issue("stranger", "shop-7.test"),
         clients.issue("late", "shop-7.test", days=-1),
     ):
         with pytest.raises((ssl.SSLError, ConnectionError)):
-            post(connect(node, context(authority, *files)))
+            in_own_thread(post_with, files)
     assert post(connection) == 200
 
 

@@ -264,9 +264,9 @@ FRONT = (
         test="tests/unit/delivery/test_groups.py::test_form_is_kept_if_its_200_may_be_a_login_page",
     ),
     Mutation(
-        "a page confirms a form without a cookie", "a user's form keeps a copy if it gets a page",
-        REDIRECT, "is_doubtful |= not _is_short_reply(response_headers)", "pass",
-        test="tests/unit/delivery/test_groups.py::test_users_form_without_a_cookie_is_kept_if_it_gets_a_page",
+        "a page confirms a form without a cookie", "any form keeps a copy if it gets a page",
+        REDIRECT, "has_session or may_be_page", "has_session",
+        test="tests/unit/delivery/test_groups.py::test_form_without_a_cookie_is_kept_if_it_gets_a_page",
     ),
     Mutation(
         "a listed location confirms a form that returns to it", "a redirect to the form's page keeps a copy",

@@ -64,9 +64,6 @@ _VALUES_MAX: Final = 1_000
 _SHORT_LENGTHS: Final = frozenset(b"%d" % length for length in range(32))
 """Content-Length of a body such as ``{"status": "ok"}``. A script that loads /login needs more."""
 
-_USER_HEADERS: Final = (b"authorization", b"origin", b"referer")
-"""Headers that distinguish a user's form from most webhooks, even without a cookie."""
-
 _DONE: Final = frozenset({302, 303})
 _PORTS: Final = {"http": 80, "https": 443}
 _FORMS: Final = (b"application/x-www-form-urlencoded", b"multipart/form-data")
@@ -184,22 +181,18 @@ class RedirectClassifier:
         """Return the meaning of a response that `is_page`, or None if it confirms the delivery.
 
         Django, Flask-WTF and Spring show an invalid or expired form again with 200. So a form's page
-        is doubtful if success is a redirect, or if its session may have ended in the backlog. Other
-        writes need a session and a second reason, because many APIs label even "OK" as HTML, and a
-        webhook may carry a load balancer's cookie.
+        is doubtful, unless it is as short as "OK", the form has no session, and success is no redirect.
+        Other writes need a session and a second reason, because many APIs label every response as
+        HTML, and a webhook may carry a load balancer's cookie.
         """
         if message is None or self._accepts_pages:
             return None
         has_session = self._sends_cookies and has_header(message.headers, b"cookie")
+        may_be_page = self._has_success_patterns or not _is_short_reply(response_headers)
         if _has_media_type(message.headers, _FORMS):
-            is_doubtful = has_session or self._has_success_patterns
-            # An edit conflict or a used CSRF token also fails a form that has no session.
-            if any(has_header(message.headers, name) for name in _USER_HEADERS):
-                is_doubtful |= not _is_short_reply(response_headers)
+            is_doubtful = has_session or may_be_page
         else:
-            is_doubtful = has_session and (
-                self._has_success_patterns or not _is_short_reply(response_headers)
-            )
+            is_doubtful = has_session and may_be_page
         return Redirect(RedirectMeaning.PROBABLE_SUCCESS) if is_doubtful else None
 
     def classify(

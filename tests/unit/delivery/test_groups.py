@@ -162,11 +162,12 @@ def test_sessions_upload_is_kept_if_it_gets_a_page(options, sent, received, body
         ("", b"Origin", PAGE, 1),
         ("forward_headers = []", b"Referer", PAGE, 1),
         ("", b"Authorization", b"OK", 0),
-        ("", b"X-Other", PAGE, 0),
+        ("", b"X-Other", PAGE, 1),
+        ("", b"X-Other", b"OK", 0),
         ('on_redirect.success = ["none"]', b"Origin", PAGE, 0),
     ],
 )
-def test_users_form_without_a_cookie_is_kept_if_it_gets_a_page(options, sent, body, copies):
+def test_form_without_a_cookie_is_kept_if_it_gets_a_page(options, sent, body, copies):
     head = b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: %d\r\n\r\n" % len(body)
     node = WireNode(options, reply=lambda _: head + body)
     form = ((b"Content-Type", b"application/x-www-form-urlencoded"), (sent, b"x"))

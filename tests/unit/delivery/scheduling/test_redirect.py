@@ -369,7 +369,8 @@ def test_wildcard_does_not_confirm_a_word_that_suggests_failure(location, meanin
         (("/thanks",), FORM, 200, b"application/json", False),
         (("/thanks",), FORM, 201, b"text/html", False),
         (("/thanks",), "application/json", 200, b"text/html", False),
-        ((), FORM, 200, b"text/html", False),
+        ((), FORM, 200, b"text/html", True),
+        (("none",), FORM, 200, b"text/html", False),
     ],
 )
 def test_page_in_place_of_an_expected_redirect(success, sent, status, received, is_unconfirmed):

@@ -57,14 +57,13 @@ from crowd.model.idempotency import (
     PackedDuplicateRanges,
     PackedIdempotencyKeys,
     differ_only_in_binding,
-    differ_only_in_host,
     pack_duplicate_message_ranges,
     unpack_idempotency_keys,
 )
 from crowd.model.struct import INTEGER_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
 
     from crowd.ledger.snapshot_header import SnapshotHeader
 
@@ -152,14 +151,12 @@ class IdempotencyTable:
         first_position: int,
         log_time_us: int,
         log_format: int = 1,
-        keeps_host: Callable[[int], bool] = lambda _: True,
     ) -> PackedDuplicateRanges:
         """Store a batch's new idempotency keys, and return which of its messages are duplicates.
 
         The others get consecutive positions from `first_position`. A key that covers several
         messages records only the first position: the others follow it, and a request with different
-        messages has a different digest. `keeps_host` returns whether Host counts for the message at
-        an offset. Takes a few microseconds per key.
+        messages has a different digest. Takes a few microseconds per key.
         """
         if not self.limits.count_max:
             return b""
@@ -172,7 +169,7 @@ class IdempotencyTable:
                 self._insert_key(key, request, first_position + offset - omitted, log_time_us)
                 continue
             omitted += count
-            position = _original_position(record, request, log_format, keeps_host, offset)
+            position = _original_position_if_same_request(record, request, log_format)
             duplicates.append((offset, count, position))
             if position == MISMATCH:
                 mismatches += count
@@ -209,11 +206,7 @@ class IdempotencyTable:
         return next(filter(None, found), b"")
 
     def find_duplicates(
-        self,
-        idempotency_keys: PackedIdempotencyKeys,
-        log_time_us: int,
-        log_format: int = 1,
-        keeps_host: Callable[[int], bool] = lambda _: True,
+        self, idempotency_keys: PackedIdempotencyKeys, log_time_us: int, log_format: int = 1
     ) -> PackedDuplicateRanges:
         """Return the stored messages that have these idempotency keys; empty if any key is new.
 
@@ -230,8 +223,9 @@ class IdempotencyTable:
             record = self._index.find_record(key[:KEY_ID_BYTES]) if self.limits.count_max else None
             if record is None or message_position_of_key_record(record) <= expired_through:
                 return b""
-            position = _original_position(record, request, log_format, keeps_host, offset)
-            spans.append((offset, count, position))
+            spans.append(
+                (offset, count, _original_position_if_same_request(record, request, log_format))
+            )
         return pack_duplicate_message_ranges(spans)
 
     def _insert_key(
@@ -413,20 +407,13 @@ def _producer_of_each_key(records: bytes | bytearray) -> Iterator[bytes]:
     return chain.from_iterable(_PRODUCER_TAGS.iter_unpack(records))
 
 
-def _original_position(
-    key_record: bytes | bytearray,
-    request_digest: bytes,
-    log_format: int,
-    keeps_host: Callable[[int], bool],
-    offset: int,
+def _original_position_if_same_request(
+    key_record: bytes | bytearray, request_digest: bytes, log_format: int
 ) -> int:
     """Return the position in a key's record, or `MISMATCH` if it is for a different request."""
     if key_record[DIGEST_BYTES:DIGESTS_BYTES] == request_digest:
         return message_position_of_key_record(key_record)
     stored = key_record[DIGEST_BYTES:DIGESTS_BYTES]
-    if log_format >= USER_BINDING_SINCE and (
-        differ_only_in_binding(stored, request_digest)
-        or (differ_only_in_host(stored, request_digest) and not keeps_host(offset))
-    ):
+    if log_format >= USER_BINDING_SINCE and differ_only_in_binding(stored, request_digest):
         return message_position_of_key_record(key_record)
     return MISMATCH

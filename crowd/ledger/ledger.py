@@ -512,9 +512,8 @@ class Ledger(LedgerQueries):
         first, duplicates = Position(self.last_position + 1), b""
         if batch.keys:
             duplicates = self.idempotency.deduplicate_batch(
-                batch.keys, first, self.log_time_us, self.format,
-                lambda offset: self._keeps_host(batch.routes[offset]),
-            )  # fmt: skip
+                batch.keys, first, self.log_time_us, self.format
+            )
         session.accepted[batch.number] = first
         if duplicates:
             session.duplicates[batch.number] = duplicates

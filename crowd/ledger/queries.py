@@ -110,7 +110,7 @@ class LedgerQueries:
         return self.position_index.last
 
     def find_duplicates(
-        self, route: RouteId, idempotency_keys: PackedIdempotencyKeys, message_count: int
+        self, idempotency_keys: PackedIdempotencyKeys, message_count: int
     ) -> PackedDuplicateRanges:
         """If every message of a request was already accepted, return where the originals are.
 
@@ -118,15 +118,8 @@ class LedgerQueries:
         originals are committed; an empty one may only mean that this node lags. Takes microseconds
         per key.
         """
-        spans = self.idempotency.find_duplicates(
-            idempotency_keys, self.log_time_us, self.format, lambda _: self._keeps_host(route)
-        )
+        spans = self.idempotency.find_duplicates(idempotency_keys, self.log_time_us, self.format)
         return spans if len(batch_offsets_of_duplicates(spans)) == message_count else b""
-
-    def _keeps_host(self, route: RouteId) -> bool:
-        """Return whether a consumer of `route` receives the producer's Host, which may name a tenant."""
-        consumers = self.non_replay_consumers()
-        return any(each.settings.keep_host and each.route_mask >> route & 1 for each in consumers)
 
     def keys_to_propose(self, route: RouteId, keys: PackedIdempotencyKeys) -> PackedIdempotencyKeys:
         """Return a request's keys, adjusted so that a resend of an abandoned event is stored."""

@@ -11,16 +11,18 @@ from crowd.model.header_classes import (
     identifies_user,
     is_in_key_namespace,
     is_incidental_cookie,
+    is_unrecognized,
     selects_tenant,
 )
-from crowd.model.idempotency import IDENTITY_HASH_BYTES
 from crowd.model.message import SUBJECT_HEADER
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Container, Iterable, Sequence
 
 _NODE_ADDRESS: Final = re.compile(rb"(?:[0-9.]+|\[.*\]|localhost)(?::[0-9]*)?")
 """A Host that names a node and not a tenant, so that it changes in a retry at another node."""
+
+_HOST_HEADERS: Final = frozenset({b"host", b"x-forwarded-host"})
 
 
 def hash_client_credentials(headers: Iterable[tuple[bytes, bytes]], *, with_cookies: bool) -> bytes:
@@ -41,7 +43,7 @@ def identifying_headers_and_host(
     for original_name, value in headers:
         name = original_name.lower().replace(b"_", b"-")
         # A proxy in front of each node reports the address that the client chose.
-        if name in {b"host", b"x-forwarded-host"} and _NODE_ADDRESS.fullmatch(value.lower()):
+        if name in _HOST_HEADERS and _NODE_ADDRESS.fullmatch(value.lower()):
             continue
         if name == b"host":
             host = value.lower()
@@ -52,17 +54,23 @@ def identifying_headers_and_host(
     return sorted(identifying), host
 
 
-def hash_user(headers: Sequence[tuple[bytes, bytes]]) -> bytes:
-    """Return a hash of all that may identify a user, followed by a hash of Host.
+def hash_user(headers: Sequence[tuple[bytes, bytes]], node_hosts: Container[bytes] = ()) -> bytes:
+    """Return a hash of every header except those that are known to change in a retry.
 
-    The result is stored, so it must depend on neither the release nor the configuration. A request
-    without any such header has a hash too, which sets it apart from every user's.
+    The result is stored, so it must not depend on the release. A request without any such header has
+    a hash too, which sets it apart from every user's. `node_hosts` name nodes, and not tenants.
     """
+    headers = [
+        (name, value)
+        for name, value in headers
+        if name.lower() not in _HOST_HEADERS or value.lower().partition(b":")[0] not in node_hosts
+    ]
     identifying, host = identifying_headers_and_host(headers)
+    unrecognized = sorted((name.lower(), value) for name, value in headers if is_unrecognized(name))
     unverified = () if _is_verified(headers) else headers
     credentials = hash_client_credentials(unverified, with_cookies=False)
-    user = pack((identifying, credentials, _identifying_cookies(unverified)))
-    return sha256(user).digest()[:IDENTITY_HASH_BYTES] + sha256(host).digest()[:IDENTITY_HASH_BYTES]
+    user = identifying, unrecognized, host, credentials, _identifying_cookies(unverified)
+    return sha256(pack(user)).digest()
 
 
 def _is_verified(headers: Iterable[tuple[bytes, bytes]]) -> bool:

@@ -12,6 +12,7 @@ where another spelling is another header.
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from typing import Final
 
 _NORMALIZED: Final = bytes(
@@ -183,6 +184,22 @@ _PER_REQUEST: Final = re.compile(
 )
 """Headers that match `_IDENTIFYING`, but identify nobody or may change in a retry."""
 
+_INCIDENTAL: Final = re.compile(
+    # the client's software, and the body
+    rb"\A(?:accept|content|cache-control|pragma|prefer|priority|referer|dnt|early-data|http2-settings"
+    rb"|upgrade-insecure-requests|x-requested-with|x-stainless)\b|\b(?:sdk|telemetry|version)\b"
+    # the attempt
+    rb"|(?:request|req|correlation|invocation|transmission|unique|message|delivery)-?(?:uu)?id\b"
+    rb"|retr(?:y|ies|ied)|attempt|redeliver|(?:delivery|execution|receive)-?count|delivery\Z"
+    rb"|\b(?:try|tries|date|time|ts|timeout|deadline|expires|sent-at|dpop|sig|hmac)\b"
+    # tracing
+    rb"|trace|\b(?:span|b3|baggage|newrelic|datadog|instana|sw8|request-context)\b"
+    # proxies
+    rb"|\A(?:via|forwarded|cdn-loop|x-scheme|x-varnish|x-timer|x-amz-cf-id|x-arr-log-id)\Z"
+    rb"|forwarded-(?:for|by|port|proto|protocol|scheme|server|ssl)\Z|(?:request|queue)-start\Z"
+    rb"|\A(?:cf|cloudfront|fastly|fly|akamai|x-azure|x-envoy|x-vercel|x-cloudtasks)-|\bip\b"
+)
+
 _INCIDENTAL_COOKIE: Final = re.compile(
     rb"_ga|_gid|_gat|_fb[pc]|_cl[cs]k|_uet[sv]id|_dd_s|__utm[a-z]|__hs(?:tc|sc|src)"
     rb"|(?:_ga_|_ga[ct]_|_gcl_|_hj|_pk_).*|mp_.*_mixpanel|ph_.*_posthog"
@@ -226,6 +243,18 @@ def selects_tenant(name: bytes) -> bool:
     name = name.lower().replace(b"_", b"-")
     is_token = _USER.search(name) or name.endswith(_KEY_NAMESPACE_SUFFIXES)
     return identifies_user(name) and not is_token
+
+
+@lru_cache(maxsize=128)  # the patterns take longer than the rest of a key's digests
+def is_unrecognized(name: bytes) -> bool:
+    """Return whether the header neither is known to identify a user, nor to change in a retry.
+
+    An API may tell users apart by any such header. Their hashes are stored, so this set is fixed too.
+    """
+    if name.lower() == b"host" or is_in_key_namespace(name, with_cookies=True):
+        return False
+    name = name.lower().replace(b"_", b"-")
+    return not (_INCIDENTAL.search(name) or _IDENTIFYING.search(name) or _PER_REQUEST.search(name))
 
 
 def is_incidental_cookie(name: bytes) -> bool:

@@ -12,10 +12,9 @@ format 2 on, the last two bytes identify the producer, so that one producer's ke
 another's. In format 1 they are two more bytes of the SHA-256.
 
 From log format 5 on, a request digest may be *bound* to a user: the lowest bit of its eighth byte
-is inverted, and four-byte hashes of the user and of Host follow. Two bound digests match only if they
-are equal, except that the ledger ignores Host on a route where no consumer has ``keep_host``. A bound
-digest also matches the unbound digest of its request, so a retry is still a duplicate if only one
-attempt was bound, as happens during an upgrade.
+is inverted, and eight bytes of a hash of the user's headers follow. Two bound digests match only if
+they are equal. A bound digest also matches the unbound digest of its request, so a retry is still a
+duplicate if only one attempt was bound, as happens during an upgrade.
 """
 
 from __future__ import annotations
@@ -54,9 +53,6 @@ USER_BINDING_SINCE: Final = 5
 """The first log format in which a request digest may be bound to a user."""
 
 _REQUEST_ID_BYTES: Final = 8
-
-IDENTITY_HASH_BYTES: Final = 4
-"""Length of the user's hash, and of the host's, in a bound digest."""
 
 DIGESTS_BYTES: Final = 2 * DIGEST_BYTES
 """Length of a key digest followed by a request digest."""
@@ -116,11 +112,6 @@ def bind_to_user(request_digest: bytes, user_hash: bytes) -> bytes:
 def differ_only_in_binding(first: bytes | bytearray, second: bytes) -> bool:
     """Return whether two digests are of the same request, and exactly one is bound to a user."""
     return first.startswith(_invert_binding_bit(second))
-
-
-def differ_only_in_host(first: bytes | bytearray, second: bytes) -> bool:
-    """Return whether two unequal digests are of the same request, and bound to the same user."""
-    return first.startswith(second[:-IDENTITY_HASH_BYTES])
 
 
 def _invert_binding_bit(request_digest: bytes) -> bytes:

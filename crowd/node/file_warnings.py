@@ -95,7 +95,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         )
     if routes_that_compare_users(configuration):
         yield (
-            "from log format 5, a retry with another cookie, token, user header or tenant Host gets "
+            "from log format 5, a retry with another cookie, token, custom header or Host name gets "
             "422, unless its Idempotency-Key is a random UUID; for 200, as in 0.4.0, set "
             "compare_users = false on its route"
         )
@@ -168,7 +168,7 @@ def _page_copy_warnings(configuration: Configuration) -> Iterator[str]:
         redirects = RedirectClassifier(consumer.on_redirect, consumer.forward_headers)
         if consumer.is_http and consumer.batch is None and redirects.doubts_pages:
             yield (
-                f"consumer {consumer.name}: a user's form or a write with a cookie that gets an HTML page with 200 "
+                f"consumer {consumer.name}: a form or a write with a cookie that gets an HTML page with 200 "
                 "now keeps an unconfirmed copy, unless a client sees the page; to keep none, as in "
                 '0.4.0, add "none" to on_redirect.success'
             )

@@ -189,12 +189,13 @@ class ProducerAPI:
         replies: Mapping[str, ConfiguredProducerReplies] | None = None,
         handshakes: Mapping[str, WebhookChallengeResponder] | None = None,
         compared_routes: Container[str] = (),
+        node_hosts: Container[bytes] = (),
     ) -> None:
         """Register the handlers of `routes`. Raises ValueError for an invalid upstream.
 
         Without `upstreams`, reads are rejected. Without `response_relay`, producers cannot wait for
         a consumer's response. `replies` and `handshakes` are by route path. `compared_routes` is the
-        result of `routes_that_compare_users`.
+        result of `routes_that_compare_users`. For `node_hosts`, see `hash_user`.
         """
         self.app = Klein()
         if admissions is None:
@@ -209,7 +210,7 @@ class ProducerAPI:
             ingest = _IngestRequestHandler(
                 route.path, message_log, wall_us, admissions, admissions.by_route.get(route.path),
                 header_filter, (replies or {}).get(route.path, DEFAULT_REPLIES), response_relay,
-                compares_users=route.path in compared_routes,
+                compares_users=route.path in compared_routes, node_hosts=node_hosts,
             )  # fmt: skip
             proxy = None
             if upstreams is not None and route.reads == "proxy":
@@ -296,6 +297,7 @@ class _IngestRequestHandler:
     replies: ConfiguredProducerReplies
     response_relay: RouteWaits | None
     compares_users: bool
+    node_hosts: Container[bytes]
     _has_logged_large_bulk: bool = False
 
     def intercept_webhook_challenges(
@@ -544,7 +546,7 @@ class _IngestRequestHandler:
         is_supported = self.message_log.log_format_version >= USER_BINDING_SINCE
         if not (is_supported and self.compares_users) or is_random_key(idempotency_key):
             return b""
-        return hash_user(headers)
+        return hash_user(headers, self.node_hosts)
 
     def _idempotency_sender_hash(self, admitted: AdmittedRequest, client_ip: bytes) -> bytes:
         """Return a short hash of the request's sender, which selects its idempotency key quota.

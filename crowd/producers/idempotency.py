@@ -27,6 +27,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.options import COMPARE_USERS
+from crowd.config.value_types import split_address
 from crowd.model.codec import cbor_byte_string_header, pack
 from crowd.model.idempotency import DIGEST_BYTES, EVENT_REQUEST_DIGEST, KEY_ID_BYTES, bind_to_user
 from crowd.producers.admission.rate_limit import ipv4_or_ipv6_64_prefix
@@ -52,6 +53,12 @@ def routes_that_compare_users(configuration: Configuration) -> set[str]:
     """Return the paths of the routes with ``compare_users``."""
     exempt = {x.path for x in configuration.policies if not COMPARE_USERS.value_or_default(x)}
     return {route.path for route in configuration.routes} - exempt
+
+
+def node_hosts(configuration: Configuration) -> set[bytes]:
+    """Return the host names of the cluster's nodes, between which a producer's retry may move."""
+    peers = configuration.cluster.peers.values() if configuration.cluster else ()
+    return {split_address(each)[0].lower().encode() for each in peers}
 
 
 def pack_key_and_request_digests(  # noqa: PLR0913, PLR0917  each hashed value is one argument

@@ -31,7 +31,7 @@ from crowd.producers.admission.rate_limit import ProducerRateLimiter
 from crowd.producers.admission.signatures import secret_parser_for_scheme
 from crowd.producers.api import ProducerAPI
 from crowd.producers.handshakes import challenge_responders_by_route
-from crowd.producers.idempotency import routes_that_compare_users
+from crowd.producers.idempotency import node_hosts, routes_that_compare_users
 from crowd.producers.jwks.cache import SigningKeyRegistry
 from crowd.producers.proxy.pass_through import PassThroughRoute, pass_through_methods
 from crowd.producers.proxy.pass_through_slots import (
@@ -279,6 +279,7 @@ class RouterBuilder:
             api = ProducerAPI(
                 message_log, routes, wall_us, self._upstreams, admissions, relay, status_api,
                 replies, handshakes, routes_that_compare_users(configuration),
+                node_hosts(configuration),
             )  # fmt: skip
             for route, policy in _pass_through_routes_and_policies(configuration):
                 proxy = PassThroughRoute(

@@ -204,7 +204,7 @@ def send_accept_result(
     if any(position == MISMATCH for _, _, position in duplicates):
         detail = (
             "this idempotency key was already used for a different request, or with another cookie, "
-            "Host, token or user header; this one was not stored. To retry that request, send it "
+            "Host, token or custom header; this one was not stored. To retry that request, send it "
             "unchanged. For a new request, use a random UUID as the key"
         )
         waiter.errback(KeyReusedError(detail))

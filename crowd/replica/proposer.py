@@ -338,9 +338,7 @@ class Proposer:
             if not bulk_message_count:
                 idempotency_keys = pack_idempotency_key(0, idempotency_keys)
             idempotency_keys = self._ledger.keys_to_propose(route, idempotency_keys)
-            if packed := self._ledger.find_duplicates(
-                route, idempotency_keys, bulk_message_count or 1
-            ):
+            if packed := self._ledger.find_duplicates(idempotency_keys, bulk_message_count or 1):
                 duplicates = list(unpack_duplicate_message_ranges(packed))
                 unused_position = duplicates[0][2]  # no message is stored
                 send_accept_result(waiter, unused_position, 0, bulk_message_count, duplicates)

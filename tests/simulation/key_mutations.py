@@ -15,7 +15,7 @@ RESENDS = "crowd/ledger/resends.py"
 MISSED = "crowd/ledger/missed_messages.py"
 PROPOSAL = "crowd/replica/proposal.py"
 PROPOSER = "crowd/replica/proposer.py"
-HOST_TESTS = "tests/unit/producers/test_compare_hosts.py::"
+IDENTITY = "crowd/model/client_identity.py"
 USER_TESTS = "tests/unit/producers/test_compare_users.py::"
 
 KEYED = (
@@ -44,8 +44,13 @@ KEYED = (
     ),
     Mutation(
         "Host is never compared", "another tenant's request is not a duplicate",
-        KEYS_OF_LEDGER, " and not keeps_host(offset)", "",
-        test=HOST_TESTS + "test_host_counts_only_if_a_consumer_of_the_route_keeps_it",
+        IDENTITY, "unrecognized, host, credentials", "unrecognized, credentials",
+        profile="keys",
+    ),
+    Mutation(
+        "only known headers are compared", "any header may identify a user",
+        IDENTITY, "identifying, unrecognized, host", "identifying, host",
+        profile="keys",
     ),
     Mutation(
         "request digest omits the body", "a different body is a different request", NAMED,

@@ -239,10 +239,11 @@ def _elsewhere(spec, number):
 
 def _from_another_user(spec, number):
     """Return the same request with a header that names another user."""
-    user = (b"X-User-Id", b"%d" % number)
+    user = (b"X-User-Id", b"X-Mandant", b"Host")[number % 3], b"user-%d" % number
+    others = (header for header in spec.headers if header[0] != user[0])
     (key_span,) = spec.keys
     key_span = msgspec.structs.replace(key_span, request=(*key_span.request, user))
-    return msgspec.structs.replace(spec, headers=(*spec.headers, user), keys=(key_span,))
+    return msgspec.structs.replace(spec, headers=(*others, user), keys=(key_span,))
 
 
 def _body(number, offset, size):

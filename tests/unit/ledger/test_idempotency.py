@@ -456,7 +456,7 @@ def test_lookup_succeeds_only_if_all_messages_are_known():
     def known(messages: int, *packed: bytes) -> list[tuple[int, int, int]]:
         return list(
             unpack_duplicate_message_ranges(
-                history.ledger.find_duplicates(1, b"".join(packed), messages)
+                history.ledger.find_duplicates(b"".join(packed), messages)
             )
         )
 

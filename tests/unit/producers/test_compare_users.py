@@ -21,6 +21,14 @@ from tests.unit.producers.test_key_scope import api_keys
 ALICE, BOB = "Cookie: s=alice", "Cookie: s=bob"
 GATE = api_keys("a") + 'key_from = "header:X-Gate"\n'
 KEEP_HOST = '[[consumer]]\nname = "api"\nurl = "http://api.test"\nkeep_host = true\n'
+CLUSTER = """
+[cluster]
+name = "test"
+peers = { a = "node-a.test:2106", b = "Node-B.test:2106", c = "10.0.0.3:2106" }
+certificate = "a.pem"
+private_key = "a.key"
+ca_file = "ca.pem"
+"""
 UUID = "c0dd0682-34eb-492f-a8a0-8dcc1989ba44"
 
 
@@ -53,6 +61,12 @@ def is_duplicate(first, second, log_format=5):
         ("", "Accept: */*", BOB),
         ("", ALICE, "Accept: */*"),
         ("", "X-User-Id: 1", "X-User-Id: 2"),
+        ("", "X-Mandant: 1", "X-Mandant: 2"),
+        ("", "X-Store: 1", "Accept: */*"),
+        ("", "X-SSL-Fingerprint: 1", "X-SSL-Fingerprint: 2"),
+        ("", "Cf-Access-Client-Id: 1", "Cf-Access-Client-Id: 2"),
+        ("", "Origin: https://a.test", "Origin: https://b.test"),
+        ("", "Host: a.test", "Host: b.test"),
         (KEEP_HOST, "Host: a.test", "Host: b.test"),
         (GATE, "Authorization: Token 1", "Authorization: Token 2"),
     ],
@@ -76,6 +90,33 @@ def test_another_user_is_refused_and_the_first_can_retry(tmp_path, bulk, setting
 def test_retry_may_differ_in_what_identifies_nobody(tmp_path, settings, first, retry):
     node = Node(tmp_path, settings)
     assert is_duplicate(keys_of(node, first), keys_of(node, retry))
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["User-Agent", "Accept-Encoding", "Prefer", "Referer", "Date", "X-Request-Id", "X_Correlation_ID",
+     "Traceparent", "X-B3-SpanId", "X-Amzn-Trace-Id", "X-Datadog-Parent-Id", "Baggage", "CF-Ray",
+     "X-Envoy-Attempt-Count", "X-Stainless-Retry-Count", "Amz-Sdk-Request", "X-Request-Start", "DPoP",
+     "X-GitHub-Delivery", "Stripe-Signature", "X-CSRF-Token", "X-Forwarded-For", "True-Client-IP",
+     "X-App-Version", "Via"],
+)  # fmt: skip
+def test_retry_may_differ_in_a_header_of_its_attempt(tmp_path, name):
+    node = Node(tmp_path, "")
+    assert is_duplicate(keys_of(node, f"{name}: 1"), keys_of(node, f"{name}: 2"))
+
+
+def test_retry_may_move_between_the_names_of_nodes(tmp_path):
+    node = Node(tmp_path, CLUSTER, 'name = "a"')
+    stored = keys_of(node, "Host: node-a.test:2104")
+    assert is_duplicate(stored, keys_of(node, "Host: NODE-B.test"))
+    assert is_duplicate(stored, keys_of(node, "Host: 10.0.0.3:2104"))
+    assert not is_duplicate(stored, keys_of(node, "Host: tenant.test:2104"))
+
+
+def test_verified_user_is_refused_for_another_tenant(tmp_path):
+    node = Node(tmp_path, JWT)
+    first, second = (keys_of(node, f"{bearer()}\r\nX-Mandant: {each}") for each in "12")
+    assert not is_duplicate(first, second)
 
 
 def test_verified_user_may_refresh_its_token_and_cookie(tmp_path):
@@ -105,9 +146,9 @@ def test_retry_is_a_duplicate_if_only_one_attempt_is_bound(tmp_path):
 
 
 def test_bound_digest_is_the_same_in_every_version():
-    headers = [(name, b"a=1") for name in (b"Cookie", b"Host", b"X-User", b"Authorization")]
+    headers = [(name, b"a=1") for name in (b"Cookie", b"Host", b"X-User", b"Authorization", b"X-A")]
     bound = bind_to_user(bytes(16), hash_user(headers))
-    assert bound.hex() == "00000000000000015798e282c22fea5d"
+    assert bound.hex() == "0000000000000001c853812f7eb18dde"
 
 
 @pytest.mark.parametrize("record", [{}, {"kept_keys": None}], ids=["current", "0.4.0"])

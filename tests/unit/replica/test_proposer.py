@@ -63,7 +63,7 @@ class FakeLedger:
     def has_abandoned_original(self, route, duplicates):
         return False
 
-    def find_duplicates(self, route, keys, messages):
+    def find_duplicates(self, keys, messages):
         spans = []
         for place, count, key, request in unpack_idempotency_keys(keys):
             first, position = self.known_keys.get(key, (None, 0))

@@ -9,10 +9,11 @@ from crowd.waiting.duplicates import client_fingerprint, is_same_client
 from tests.unit.waiting.test_results_table import API_BODY, Site, response
 
 KEEP_HOST = "keep_host = true"
+ONLY_WAITING = "compare_users = false"
 
 
-def second_response(first, second, consumer="", wait="upstream"):
-    site = Site(wait, response(201), consumer=consumer).post(headers=first)
+def second_response(first, second, consumer="", wait="upstream", route=""):
+    site = Site(wait, response(201), route=route, consumer=consumer).post(headers=first)
     assert site.client.statuses == [201]
     (answer,) = site.post(node=site.cluster.leader, headers=second).client.responses
     assert site.leader.ledger.last_position == 1
@@ -21,8 +22,9 @@ def second_response(first, second, consumer="", wait="upstream"):
 
 @pytest.mark.parametrize("wait", ["upstream", "prefer", "conditional"])
 @pytest.mark.parametrize("headers", [b"Host: %b.test", b"Host: a.test\r\nPrivate-Token: %b"])
-def test_another_user_gets_neither_the_response_nor_the_id(wait, headers):
-    answer = second_response(headers % b"alice", headers % b"bob", KEEP_HOST, wait)
+@pytest.mark.parametrize("route", ["", ONLY_WAITING])
+def test_another_user_gets_neither_the_response_nor_the_id(wait, headers, route):
+    answer = second_response(headers % b"alice", headers % b"bob", KEEP_HOST, wait, route)
     assert answer.status == 422
     assert b"idempotency-key-reused" in answer.body
     assert answer.fields.keys().isdisjoint({b"crowd-message-id", b"idempotent-replayed"})
@@ -33,11 +35,17 @@ def test_another_user_gets_neither_the_response_nor_the_id(wait, headers):
     [
         (b"Host: a.test\r\nX-Token: 1", b"x-token: 1\r\nHost: A.test", KEEP_HOST),
         (b"Host: 10.0.0.1:2104", b"Host: [::1]:2105", KEEP_HOST),
-        (b"Host: node1.test", b"Host: node2.test", ""),
     ],
 )
 def test_retry_at_another_node_gets_the_response(first, second, consumer):
     assert second_response(first, second, consumer).body == API_BODY
+
+
+@pytest.mark.parametrize("headers", [b"Host: %b.test", b"Host: a.test\r\nX-Mandant: %b"])
+def test_unknown_host_or_header_is_another_user_unless_the_route_says_otherwise(headers):
+    first, second = headers % b"node1", headers % b"node2"
+    assert second_response(first, second).status == 422
+    assert second_response(first, second, route=ONLY_WAITING).body == API_BODY
 
 
 def differs_by(name, *common, values=(b"a", b"b")):

@@ -93,8 +93,8 @@ class FakeSender:
 class Site:
     """A cluster in front of an API that returns `results`. Clients connect to a follower."""
 
-    def __init__(self, wait, *results, consumer="", wait_s=WAIT_S, first_format=None):
-        route = 'response_from = "upstream"' if wait == "upstream" else ""
+    def __init__(self, wait, *results, route="", consumer="", wait_s=WAIT_S, first_format=None):
+        route += '\nresponse_from = "upstream"' if wait == "upstream" else ""
         text = CONFIGURATION.format(wait_s=wait_s, route=route, consumer=consumer)
         self._configuration = configuration = from_text(text, "/")
         self._headers = HEADERS[wait]

@@ -515,6 +515,9 @@ ADMISSION.add_field("keep_idempotency_keys", policy_types.PRODUCER_NAMES, None, 
 COMPARE_USERS: Final = ADMISSION.add_option("compare_users", FLAG, True, """
     Whether a request that repeats an `Idempotency-Key` gets 422 if it [may come from another user](http-api.md#duplicates-from-another-user).
     Set it to `false` only if no two users choose the same key. Duplicates that wait for your API are always compared.""")
+SCRIPT_NAMES: Final = ADMISSION.add_option("script_names", policy_types.SCRIPT_NAMES, None, """
+    Exact values of the header [`SCRIPT_NAME`](http-api.md#apis-under-a-prefix) that a trusted proxy may send on this route. Others get 400.
+    `"*"` forwards any value unchecked. If not set, it is `[]` where another route has a guard that this one lacks, and otherwise `"*"`.""")
 THANKS: Final = ADMISSION.add_option("redirect", value_types.PAGE, None, """
     Page to which browsers are redirected (303) after [a form submission](../receive/browsers.md#browsers-and-cors) is stored.
     Other clients get the usual response. If you give only a path, it must be proxied by a route with `reads`,

@@ -97,8 +97,9 @@ def drop_settings_that_need_storage(route: TableReader, policy: AdmissionPolicy)
         "error_redirect",
     ):
         route.warn_no_effect(name, "a route with store = false only forwards requests")
+    kept = tuple(each for each in policy.options if each[0] == options.SCRIPT_NAMES.name)
     return msgspec.structs.replace(
-        policy, many=False, idempotency="header", answer="crowd", wait_s=0.0, options=()
+        policy, many=False, idempotency="header", answer="crowd", wait_s=0.0, options=kept
     )
 
 

@@ -136,9 +136,9 @@ def _parse_certificate_name(value: Any) -> str:
 
 
 def _parse_list_or_lone_asterisk(
-    parse_item: Callable[[Any], str], length_min: int, value: Any
+    parse_item: Callable[[Any], str], length_min: int, value: Any, length_max: int = 64
 ) -> tuple[str, ...]:
-    items = array_parser(parse_item, length_min, 64)(value)
+    items = array_parser(parse_item, length_min, length_max)(value)
     if "*" in items and len(items) > 1:
         raise ValueError
     return items
@@ -204,6 +204,14 @@ CORS_ORIGINS: Final[ValueType[tuple[str, ...]]] = ValueType(
     'or ["*"]',
     (),
     partial(_parse_list_or_lone_asterisk, regex_parser(rf"\*|null|{_ORIGIN}"), 1),
+    canonical=as_array,
+    json_schema=STRINGS_SCHEMA,
+)
+# Few, because a path may be matched once for each pair of prefixes.
+SCRIPT_NAMES: Final[ValueType[tuple[str, ...]]] = ValueType(
+    'an array of at most 8 path prefixes such as ["/app"], or ["*"]',
+    (),
+    partial(_parse_list_or_lone_asterisk, regex_parser(r"\*|/[!-)+-~]{1,1000}"), 0, length_max=8),
     canonical=as_array,
     json_schema=STRINGS_SCHEMA,
 )

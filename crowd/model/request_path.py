@@ -17,7 +17,7 @@ executed as ``/admin``. From the strictest to the most lenient:
 from __future__ import annotations
 
 import re
-from itertools import islice
+from itertools import islice, product
 from typing import TYPE_CHECKING, Final
 from unicodedata import normalize
 from urllib.parse import unquote, unquote_to_bytes
@@ -186,25 +186,30 @@ def paths_without_index(spellings: Iterable[str]) -> Iterator[str]:
 
 
 def paths_after_script_name(
-    path: bytes, script_name: bytes, url_paths: Iterable[bytes]
+    path: bytes, mounts: Collection[bytes], url_paths: Iterable[bytes]
 ) -> list[bytes]:
     """Return the request paths whose resource Gunicorn may serve in place of that of `path`.
 
     It receives `path` after one of `url_paths`. With ``/v1``, ``SCRIPT_NAME: /v1/x`` turns
-    ``/x/v1/admin`` into ``/v1/admin``, which is what it receives for ``/admin``.
+    ``/x/v1/admin`` into ``/v1/admin``, which is what it receives for ``/admin``. Any of `mounts` may be
+    cut, and names the same resource: with ``/app``, ``/appadmin`` means ``/app/admin``.
     """
     paths = set()
-    for url_path in (b"", *url_paths) if script_name else ():
+    for url_path, script_name in product((b"", *url_paths), mounts):
         # Gunicorn 21 and earlier cut at its first occurrence, even within the path.
         _, found, rest = (url_path + path).partition(script_name)
         if found and len(rest) < len(path):
             rest = rest if rest.startswith(b"/") else b"/" + rest
+            aliases = [mount.rstrip(b"/") + rest for mount in (b"", *mounts)]
             # The API may be mounted at any start of `url_path`, and route by the remainder.
             remainders = (url_path[start:] for start in range(len(url_path) + 1))
             paths |= {
-                rest[len(x) :] or b"/" for x in remainders if (rest + b"/").startswith(x + b"/")
+                alias[len(remainder) :] or b"/"
+                for remainder in remainders
+                for alias in aliases
+                if (alias + b"/").startswith(remainder + b"/")
             }
-    return sorted(paths)
+    return sorted(paths - {path})
 
 
 def _possible_path_decodings(path: bytes, text: str) -> list[str]:

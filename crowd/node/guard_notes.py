@@ -5,7 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from crowd.model.route_pattern import parse_route_pattern
-from crowd.producers.admission.guards import RouteGuards
+from crowd.producers.admission.guards import (
+    RouteGuards,
+    allowed_script_names,
+    routes_lacking_a_guard,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -18,7 +22,7 @@ def guard_notes(configuration: Configuration) -> Iterator[str]:
     guards |= {each.path: RouteGuards.of(each) for each in configuration.policies}
     # For each route, the routes that lack one of its guards.
     weaker = {
-        route: [each for each in guards if each != route and _adds_guard(own, guards[each])]
+        route: [each for each in guards if each != route and own.adds_to(guards[each])]
         for route, own in guards.items()
     }
     if routes := [route for route in guards if any(_is_wider(x, route) for x in weaker[route])]:
@@ -35,16 +39,21 @@ def guard_notes(configuration: Configuration) -> Iterator[str]:
         "if a proxy sets the header SCRIPT_NAME: it is now removed unless node.trusted_proxies lists "
         "that proxy, and its value is more than /"
     )
-    if any(weaker.values()):
+    if routes := [path for path, names in allowed_script_names(configuration).items() if not names]:
         yield (
-            "if a proxy sets the header SCRIPT_NAME: a request can now get 400 or 403 if the rest of its path "
-            "matches a guarded route's end; to serve it as 0.4.0 did, begin every route of that API with the "
-            "prefix, as in /app/<path:rest>, or set SCRIPT_NAME in the API's environment instead"
+            f"if a proxy sets the header SCRIPT_NAME: requests to {', '.join(routes)} now get 400; list "
+            'its value there, as in script_names = ["/app"], or allow any with "*", as 0.4.0 did'
         )
 
 
-def _adds_guard(own: RouteGuards, other: RouteGuards) -> bool:
-    return own.has_allowlist or any(each not in other.checks for each in own.checks)
+def script_name_warnings(configuration: Configuration) -> Iterator[str]:
+    restricted = allowed_script_names(configuration)
+    for route in routes_lacking_a_guard(configuration):
+        if route not in restricted:
+            yield (
+                f'route {route}: script_names = "*" lets a client pass the guards of other routes, '
+                "unless your proxy always replaces or removes SCRIPT_NAME; list the prefixes instead"
+            )
 
 
 def _is_wider(route: str, guarded: str) -> bool:

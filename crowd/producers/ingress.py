@@ -13,7 +13,6 @@ from twisted.application.service import Service
 from twisted.logger import Logger
 
 from crowd.config import options
-from crowd.config.codec import decode_upstream
 from crowd.config.value_types import parse_listener
 from crowd.credentials.secrets import SecretKeyring
 from crowd.http.client.request import parse_destination
@@ -27,6 +26,7 @@ from crowd.http.server.proxy_protocol import ProxyProtocolFactory
 from crowd.http.server.trusted_proxies import TrustedProxies
 from crowd.model.errors import ConfigurationError, SecretUnreadableError
 from crowd.producers.admission.checks import RouteAdmissionChecker
+from crowd.producers.admission.guards import allowed_script_names
 from crowd.producers.admission.rate_limit import ProducerRateLimiter
 from crowd.producers.admission.signatures import secret_parser_for_scheme
 from crowd.producers.api import ProducerAPI
@@ -188,20 +188,6 @@ def _url_paths(configuration: Configuration) -> set[bytes]:
     return {parse_destination(url, None).prefix for url in urls if url}
 
 
-def _origins_by_route(configuration: Configuration) -> dict[str, set[str]]:
-    """Return the origins of each route's upstream and consumers."""
-    origins = {
-        each.path: set(decode_upstream(each).origins if each.upstream else ())
-        for each in (*configuration.routes, *configuration.pass_through)
-    }
-    stored = [each.path for each in configuration.routes]
-    for consumer in configuration.consumer_settings:
-        own = consumer.origins
-        for path in consumer.routes or stored:
-            origins.setdefault(path, set()).update(own)
-    return origins
-
-
 class RouterBuilder:
     """Builds a request router from each configuration, and keeps the state that survives reloads.
 
@@ -288,9 +274,9 @@ class RouterBuilder:
                 api.add_pass_through(route.path, pass_through_methods(route), proxy.handle_request)
             hosts = [host.encode("ascii") for host in node.hosts]
             streamed_routes = [route.path for route in configuration.pass_through]
-            url_paths, origins = _url_paths(configuration), _origins_by_route(configuration)
+            url_paths, script_names = _url_paths(configuration), allowed_script_names(configuration)
             return KleinRouter(
-                api.app, hosts, admissions, replies, streamed_routes, url_paths, origins
+                api.app, hosts, admissions, replies, streamed_routes, url_paths, script_names
             )
         except (LookupError, ValueError) as error:
             raise ConfigurationError((f"invalid route: {error}",)) from None

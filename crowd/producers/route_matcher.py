@@ -8,8 +8,8 @@ Invariants:
 - The chosen route covers every reading of the path, so a request cannot leave its route.
 - A request passes the guards of each more specific route that the API might take its path for.
   ``allow_from`` guards a path for every method, and the other guards only their route's methods.
-- The path without a request's ``SCRIPT_NAME`` is one more reading (`check_script_name`), also
-  below each prefix that the API may be mounted at (`crowd.producers.mounts`).
+- Where ``SCRIPT_NAME`` could lead past a guard, only the route's ``script_names`` are allowed. The
+  path without a listed prefix, or with another one, is one more reading (`check_script_names`).
 
 With ``/leads``, which stores POST, beside a catch-all ``/<path:rest>``:
 
@@ -44,8 +44,7 @@ from crowd.model.request_path import (
     without_session_id,
 )
 from crowd.producers.admission.guards import RouteGuards
-from crowd.producers.mounts import MountTable
-from crowd.producers.route_table import STATUS_API, RouteTable, route_of_endpoint
+from crowd.producers.route_table import STATUS_API, RouteTable
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -73,7 +72,7 @@ class RouteMatcher:
     """Chooses among `endpoints`. `guards` are by route path.
 
     `url_paths` are those of the upstreams' and consumers' URLs, which precede a request's path.
-    `origins` are those URLs without a path, by route.
+    `script_names` is the result of `allowed_script_names`.
     """
 
     def __init__(
@@ -81,14 +80,18 @@ class RouteMatcher:
         endpoints: Sequence[Endpoint],
         guards: Mapping[str, RouteGuards],
         url_paths: Collection[bytes] = (),
-        origins: Mapping[str, set[str]] | None = None,
+        script_names: Mapping[str, Collection[bytes]] | None = None,
     ) -> None:
         self._url_paths = url_paths
+        self._script_names = script_names or {}
+        self.mounts = {
+            each.name: names for each in endpoints if (names := self._script_names.get(each.route))
+        }
+        """By endpoint: the ``script_names`` of its route, if it lists any."""
         self._table = RouteTable(endpoints)
         self._guards = {route: each for route, each in guards.items() if each != _UNGUARDED}
         guarded = [each for each in endpoints if each.route in self._guards]
         self._guarded = RouteTable(guarded, is_folded=True)
-        self._mounts = MountTable(guarded, origins or {})
         indexes = [each for each in guarded if each.route.lower().endswith(INDEX_SCRIPT)]
         self._guarded_indexes = RouteTable(indexes, is_folded=True) if indexes else None
         most_specific = min((each.pattern.specificity for each in guarded), default=None)
@@ -130,32 +133,25 @@ class RouteMatcher:
             normalize_path(text)
         )
 
-    def check_script_name(
-        self, endpoint: str, method: bytes, target: bytes, script_name: bytes
-    ) -> tuple[str, ...]:
-        """Return the routes whose ``allow_from`` applies to the path that follows `script_name`.
+    def require_listed_script_name(self, route: str, script_name: bytes) -> None:
+        """Raise BadPathError unless a trusted proxy may send `script_name` on `route`."""
+        if route in self._script_names and script_name not in self._script_names[route]:
+            raise BadPathError(
+                f"The SCRIPT_NAME header {script_name[:80].decode('latin-1')!a} is not in script_names of the "
+                f"route {route[:80]!a}. List the prefix that your proxy sets, or have the proxy remove the header"
+            )
+
+    def check_script_names(self, endpoint: str, method: bytes, target: bytes) -> tuple[str, ...]:
+        """Return the routes whose ``allow_from`` applies to the path that follows a listed prefix.
 
         Raises BadPathError if that path has a check that `endpoint` lacks. Gunicorn serves it in
-        place of `target`, and crowd cannot tell a proxy's header from one that it only passed on.
+        place of `target`, even without the header if the prefix is in its environment.
         """
-        path = target.partition(b"?")[0]
+        path, mounts = target.partition(b"?")[0], self.mounts.get(endpoint, ())
         routes: list[str] = []
-        for rest in paths_after_script_name(path, script_name, self._url_paths):
+        for rest in paths_after_script_name(path, mounts, self._url_paths):
             routes += self._check_shortened_path(endpoint, method, path, rest)
-            routes += self._check_mounted_path(endpoint, method, path, rest)
         return tuple(routes)
-
-    def _check_mounted_path(
-        self, endpoint: str, method: bytes, path: bytes, rest: bytes
-    ) -> tuple[str, ...]:
-        """Do `check_script_name` for an API whose routes have a prefix before `rest`."""
-        route, cut = route_of_endpoint(endpoint), decode_path(path.removesuffix(rest))
-        rivals = (
-            found
-            for spelling in _spellings_of(without_session_id(rest))
-            for found in self._mounts.matches(route, cut, spelling)
-        )
-        return self._check_rivals(method.upper(), rivals, self.guards_of(endpoint).checks)
 
     def _check_shortened_path(
         self, endpoint: str, method: bytes, path: bytes, rest: bytes
@@ -178,25 +174,19 @@ class RouteMatcher:
     def _check_unrouted_path(
         self, method: bytes, path: bytes, applied: tuple[object, ...]
     ) -> tuple[str, ...]:
-        """Do `check_script_name` for a shortened `path` that only the API may have a route for."""
-        spellings = _spellings_of(path)
+        """Do `check_script_names` for a shortened `path` that only the API may have a route for."""
+        readings = path_readings(path)
+        spellings = folded_spellings([*readings, *split_readings(path, readings)])
         rivals = map(self._guarded.matches, (*spellings, *script_paths(spellings)))
-        return self._check_rivals(method, (*rivals, *self._index_matches(spellings)), applied)
-
-    def _check_rivals(
-        self, method: bytes, rivals: Iterable[Iterable[Endpoint]], applied: tuple[object, ...]
-    ) -> tuple[str, ...]:
         restricted_by: list[str] = []
-        for matches in rivals:
+        for matches in (*rivals, *self._index_matches(spellings)):
             found = list(matches)
             if bypassed := self._first_with_other_checks(method, found, applied):
                 raise _script_name_skips(bypassed.route)
             restricted_by += [each.route for each in found if self.has_allowlist(each.route)][:1]
         return tuple(restricted_by)
 
-    def check_method_override(
-        self, method: bytes, target: bytes, override: bytes, script_name: bytes = b""
-    ) -> None:
+    def check_method_override(self, method: bytes, target: bytes, override: bytes) -> None:
         """Raise BadPathError if a request would have further guards with the method `override`."""
         try:
             actual = self.match(method, target)
@@ -210,11 +200,11 @@ class RouteMatcher:
         skipped = {
             requested.route,
             *requested.restricted_by,
-            *self.check_script_name(actual.endpoint, override.upper(), target, script_name),
+            *self.check_script_names(actual.endpoint, override.upper(), target),
         } - {
             actual.route,
             *actual.restricted_by,
-            *self.check_script_name(actual.endpoint, method, target, script_name),
+            *self.check_script_names(actual.endpoint, method, target),
         }
         if any(map(self.has_allowlist, skipped)) or any(
             each not in applied for each in self.guards_of(requested.endpoint).checks
@@ -224,16 +214,17 @@ class RouteMatcher:
                 "itself, or give POST the same checks"
             )
 
-    def has_guarded_override(self, endpoint: str, target: bytes, script_name: bytes = b"") -> bool:
+    def has_guarded_override(self, endpoint: str, target: bytes) -> bool:
         """Return whether `check_method_override` rejects any method for a POST to `endpoint`."""
-        return (endpoint in self.overridable or bool(script_name)) and self._probe_cached(
-            endpoint, target.partition(b"?")[0], script_name
+        return (endpoint in self.overridable or endpoint in self.mounts) and self._probe_cached(
+            endpoint, target.partition(b"?")[0]
         )
 
-    def _probe_overrides(self, endpoint: str, path: bytes, script_name: bytes) -> bool:
+    def _probe_overrides(self, endpoint: str, path: bytes) -> bool:
+        methods = self._named_methods if endpoint in self.mounts else self.overridable[endpoint]
         try:
-            for method in self._named_methods if script_name else self.overridable[endpoint]:
-                self.check_method_override(b"POST", path, method, script_name)
+            for method in methods:
+                self.check_method_override(b"POST", path, method)
         except BadPathError:
             return True
         return False
@@ -366,15 +357,10 @@ class RouteMatcher:
         return self._guards.get(endpoint, _UNGUARDED)
 
 
-def _spellings_of(path: bytes) -> Collection[str]:
-    readings = path_readings(path)
-    return folded_spellings([*readings, *split_readings(path, readings)])
-
-
 def _script_name_skips(route: str) -> BadPathError:
     return BadPathError(
-        "The path is ambiguous: without the prefix in the SCRIPT_NAME header, it belongs to the route "
-        f"{route[:80]!a}, which has other checks. Remove the header, or begin every route of this API with the prefix"
+        "The path is ambiguous: without a prefix in script_names, it belongs to the route "
+        f"{route[:80]!a}, which has other checks. Spell it as that route does, or begin every route of this API with the prefix"
     )
 
 

@@ -28,7 +28,7 @@ from crowd.producers.admission.rate_limit import ipv4_or_ipv6_64_prefix
 from crowd.producers.method_override import BodyOverrideScanner, overrides_in_head
 from crowd.producers.replies import DEFAULT_REPLIES, is_browser_navigation
 from crowd.producers.route_matcher import RouteMatcher
-from crowd.producers.route_table import endpoints_of
+from crowd.producers.route_table import endpoints_of, route_of_endpoint
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -54,7 +54,7 @@ class KleinRouter:
     A handler must call ``request.reply``, now or later. If it raises or its Deferred fails, the
     router sends the error response. `hosts` are lower-case; if empty, any host is accepted. The
     routes whose paths are in `streamed_routes` get large bodies as a stream. `url_paths` and
-    `origins` are for the `RouteMatcher`.
+    `script_names` are for the `RouteMatcher`.
     """
 
     log = Logger()
@@ -64,7 +64,7 @@ class KleinRouter:
         admissions: AdmissionChecksByRoute | None = None,
         replies: Mapping[str, ConfiguredProducerReplies] | None = None,
         streamed_routes: Collection[str] = (), url_paths: Collection[bytes] = (),
-        origins: Mapping[str, set[str]] | None = None,
+        script_names: Mapping[str, Collection[bytes]] | None = None,
     ) -> None:  # fmt: skip
         self._streamed = frozenset(streamed_routes)
         self.streams_body: Callable[[bytes, bytes, ParsedRequestHeaders], bool] | None = (
@@ -80,9 +80,9 @@ class KleinRouter:
         self._execute: Callable[..., Any] = app.execute_endpoint
         checks = admissions.by_route if admissions else {}
         guards = {route: each.guards for route, each in checks.items()}
-        self.matcher = RouteMatcher(endpoints_of(app), guards, url_paths, origins)
+        self.matcher = RouteMatcher(endpoints_of(app), guards, url_paths, script_names)
         self._match = self.matcher.match
-        self._has_guards = bool(checks)
+        self._has_guards = bool(checks or script_names)
         if admissions is not None:
             admissions.matcher = self.matcher
 
@@ -157,9 +157,7 @@ class KleinRouter:
         self, endpoint: str, method: bytes, target: bytes, fields: ParsedRequestHeaders
     ) -> BodyOverrideScanner | None:
         """Return a scanner if a request's body could name a method that has further guards."""
-        if method.upper() != b"POST" or not self.matcher.has_guarded_override(
-            endpoint, target, fields.script_name
-        ):
+        if method.upper() != b"POST" or not self.matcher.has_guarded_override(endpoint, target):
             return None
         checks = self._admissions.by_route.get(endpoint) if self._admissions else None
         is_split = bool(checks and checks.body_check.bulk_selector)
@@ -173,21 +171,19 @@ class KleinRouter:
         )
         if scanner is None:
             return
-        target, script_name = request.uri, request.fields.script_name
+        target = request.uri
         if request.body:
             for method in scanner.scan_body(request.body):
-                self.matcher.check_method_override(request.method, target, method, script_name)
+                self.matcher.check_method_override(request.method, target, method)
         elif (streamed := request.connection.streamed_body) is not None:
-            streamed.check_chunk = partial(
-                self._check_chunk_overrides, scanner, target, script_name
-            )
+            streamed.check_chunk = partial(self._check_chunk_overrides, scanner, target)
 
     def _check_chunk_overrides(
-        self, scanner: BodyOverrideScanner, target: bytes, script_name: bytes, chunk: bytes
+        self, scanner: BodyOverrideScanner, target: bytes, chunk: bytes
     ) -> Reply | None:
         try:
             for method in scanner.scan_chunk(chunk):
-                self.matcher.check_method_override(b"POST", target, method, script_name)
+                self.matcher.check_method_override(b"POST", target, method)
         except BadPathError as error:
             return _error_reply(error)
         return None
@@ -197,14 +193,20 @@ class KleinRouter:
 
         Responds 403 and returns False, or raises BadPathError.
         """
-        if script_name := request.fields.script_name:
-            head = request.endpoint, request.method, request.uri
-            routes = (*routes, *self.matcher.check_script_name(*head, script_name))
-        if request.fields.method_overrides or b"?" in request.uri:
-            for method in overrides_in_head(request.fields.method_overrides, request.uri):
-                self.matcher.check_method_override(request.method, request.uri, method, script_name)
         admissions = self._admissions
         assert admissions is not None
+        if script_name := request.fields.script_name:
+            proxies = admissions.trusted_proxies  # any other peer's header is removed
+            if proxies is not None and proxies.is_trusted_peer(request.connection.client):
+                own_route = route_of_endpoint(request.endpoint)
+                self.matcher.require_listed_script_name(own_route, script_name)
+        is_mounted = request.endpoint in self.matcher.mounts
+        if is_mounted:
+            head = request.endpoint, request.method, request.uri
+            routes = (*routes, *self.matcher.check_script_names(*head))
+        if request.fields.method_overrides or b"?" in request.uri:
+            for method in overrides_in_head(request.fields.method_overrides, request.uri):
+                self.matcher.check_method_override(request.method, request.uri, method)
         for route in routes:
             checks = admissions.by_route[route]
             if rejection := admissions.check_address(
@@ -213,7 +215,7 @@ class KleinRouter:
                 request.endpoint = route
                 self._send_error_reply(request, admissions.rejection_reply(rejection))
                 return False
-        if script_name or request.endpoint in self.matcher.overridable:
+        if is_mounted or request.endpoint in self.matcher.overridable:
             self._check_body_overrides(request)
         return True
 

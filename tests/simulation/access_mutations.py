@@ -120,9 +120,14 @@ ACCESS = (
         test=SPELLING_TESTS + "test_script_name_is_cut_from_the_path_that_the_api_receives",
     ),
     Mutation(
-        "SCRIPT_NAME replaces no mount", "no header leads past the guards of a mounted API",
-        "crowd/producers/mounts.py", "return cut != mount", "return False",
+        "unlisted SCRIPT_NAME is forwarded", "no header leads past the guards of a mounted API",
+        "crowd/producers/router.py", "self.matcher.require_listed_script_name(own_route, script_name)", "pass",
         test=SPELLING_TESTS + "test_script_name_does_not_replace_a_mount",
+    ),
+    Mutation(
+        "listed SCRIPT_NAME has no aliases", "no header leads past the guards of a mounted API",
+        "crowd/model/request_path.py", '(b"", *mounts)', '(b"",)',
+        test=SPELLING_TESTS + "test_listed_prefixes_share_their_guards",
     ),
     Mutation(
         "access allows an older member", "every member enforces a route's access control",

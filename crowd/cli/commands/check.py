@@ -29,6 +29,7 @@ from crowd.node.file_warnings import (
     unreadable_secret_warning,
     upgrade_notes,
 )
+from crowd.node.guard_notes import script_name_warnings
 
 if TYPE_CHECKING:
     import argparse
@@ -153,6 +154,7 @@ def check_file(file: str, node: str | None = None, *, loads_secrets: bool = Fals
         return FileVerdict([], list(dict.fromkeys(problems)), [])
     warnings = dict.fromkeys(warning for each in nodes for warning in all_warnings(each))
     for each in nodes:
+        warnings |= dict.fromkeys(script_name_warnings(each.configuration))
         setting = each.configuration.node.access_log
         warnings |= dict.fromkeys(access_log_warnings(setting, is_on_node=loads_secrets))
         if loads_secrets:

@@ -172,7 +172,7 @@ class ParsedRequestHeaders(msgspec.Struct, gc=False):
     - `idempotency`: the Idempotency-Key values.
     - `prefers`, `conditional`, `event`: there is a Prefer header, a precondition, a CloudEvent.
     - `method_overrides`: the values of X-HTTP-Method-Override and its synonyms.
-    - `script_name`: the last SCRIPT_NAME, which Gunicorn cuts from the start of the path.
+    - `script_name`: SCRIPT_NAME, which Gunicorn cuts from the path. Differing values are joined.
     - `crowd_hops`: how often crowd has already delivered or proxied the request, according to Via.
     - `has_through`: there is a Crowd-Through header, which is not among those `forwarded`.
     - `unusual`: there is a hop-by-hop header, a second host or an `error`, which the parser checks.
@@ -259,7 +259,8 @@ def _classify_uncommon_header(  # noqa: PLR0912  one branch for each kind
             # Gunicorn disagree on whether to trim the whitespace of Latin-1.
             if prefix in {b"", b"/"} or prefix != prefix.strip(b"\x85\xa0"):
                 return
-            fields.script_name = prefix
+            if prefix != fields.script_name:
+                fields.script_name = _join_header_values(fields.script_name or None, prefix)
     elif kind is _HOST:
         if fields.hosts and value == fields.host:
             return  # an identical duplicate

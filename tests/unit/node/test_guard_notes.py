@@ -27,6 +27,7 @@ DOMAIN = proxied("/domains/<name>")
         (DOMAIN + INTERNAL + proxied("/domains/<path:rest>"), None, 1, 2),
         (DOMAIN + KEYED + proxied("/shop/<path:rest>"), None, 0, 2),
         (DOMAIN + KEYED + CATCH_ALL + KEYED, None, 0, 1),
+        (DOMAIN + KEYED + CATCH_ALL + 'script_names = ["/app"]', None, 1, 1),
         (DOMAIN + CATCH_ALL, None, 0, 1),
         (stored("/a", KEYED) + stored("/b"), None, 0, 0),
         (DOMAIN + KEYED + CATCH_ALL, {}, 0, 0),
@@ -46,3 +47,11 @@ def test_advised_route_restores_the_result_of_0_4_0(tmp_path, guard):
     server = Server(tmp_path, DOMAIN + guard + CATCH_ALL + proxied("/domains/<name>/records"))
     assert server.result_of("GET /domains/a.pl/records", OUTSIDER) == "proxied"
     assert server.result_of("GET /domains/a.pl/other", OUTSIDER) in {400, 403}
+
+
+@pytest.mark.parametrize(
+    ("guard", "value", "count"), [(KEYED, "*", 1), (KEYED, "/app", 0), ("", "*", 0)]
+)
+def test_any_script_name_beside_a_guard_has_a_warning(tmp_path, guard, value, count):
+    warnings = check(tmp_path, f'{DOMAIN}{guard}{CATCH_ALL}script_names = "{value}"')
+    assert sum("script_names" in each for each in warnings) == count

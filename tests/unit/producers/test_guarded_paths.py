@@ -412,7 +412,12 @@ def test_no_message_of_a_bulk_request_reaches_a_guarded_method(
     assert [len(each) for each in server.log.groups] == [2, 2]
 
 
+def listed(*prefixes):
+    return f"script_names = {list(prefixes)}\n"
+
+
 PUBLIC = proxied("/public/<path:rest>")
+MOUNTED = PUBLIC + listed("/public", "/public/")
 
 
 @pytest.mark.parametrize(
@@ -432,8 +437,10 @@ PUBLIC = proxied("/public/<path:rest>")
     ],
 )
 def test_script_name_does_not_lead_past_a_guard(tmp_path, line, script_name, expected):
-    server = Server(tmp_path, KEYED + PUBLIC)
-    assert server.result_of(line, "SCRIPT_NAME: /first", f"script_name: {script_name}") == expected
+    header = f"script_name: {script_name}"
+    option = listed(script_name.strip()) if script_name.startswith("/") else ""
+    assert Server(tmp_path, KEYED + PUBLIC + option).result_of(line, header) == expected
+    assert Server(tmp_path, KEYED + PUBLIC).result_of(line, "SCRIPT_NAME: /first", header) == 400
 
 
 @pytest.mark.parametrize(("guard", "status"), [(KEYED, 400), (INTERNAL, 403)])
@@ -451,30 +458,33 @@ def test_script_name_does_not_lead_past_a_guard(tmp_path, line, script_name, exp
 def test_script_name_is_cut_from_the_path_that_the_api_receives(
     tmp_path, guard, status, tables, served
 ):
-    server = Server(tmp_path, guard + tables)
+    def result_of(path, prefix):
+        server = Server(tmp_path, guard + tables.replace('rest>"\n', f'rest>"\n{listed(prefix)}'))
+        return server.result_of(f"POST {path}", f"SCRIPT_NAME: {prefix}", OUTSIDER)
+
     for path in ("/public/leads", "/public/v1/leads", "/public/api/v1/leads"):
         for forged in ("/api/v1/public", "/public"):
-            assert server.result_of(f"POST {path}", f"SCRIPT_NAME: {forged}", OUTSIDER) == status
+            assert result_of(path, forged) == status
     for mount in ("/api", "/api/v1"):
-        assert server.result_of("POST /public/leads", f"SCRIPT_NAME: {mount}", OUTSIDER) == served
+        assert result_of("/public/leads", mount) == served
 
 
 def test_script_name_does_not_lead_past_allow_from(tmp_path):
-    server = Server(tmp_path, INTERNAL + PUBLIC)
+    server = Server(tmp_path, INTERNAL + MOUNTED)
     assert server.result_of("POST /public/leads", "SCRIPT_NAME: /public", OUTSIDER) == 403
     assert server.result_of("POST /public/leads", "SCRIPT_NAME: /public", INSIDER) == "proxied"
     assert server.result_of("GET /public/Leads", "SCRIPT_NAME: /public", OUTSIDER) == 403
 
 
 def test_script_name_does_not_lead_past_the_authentication_of_a_catch_all(tmp_path):
-    server = Server(tmp_path, PUBLIC + CATCH_ALL + KEYED)
+    server = Server(tmp_path, MOUNTED + CATCH_ALL + KEYED)
     assert server.result_of("GET /public/admin", "SCRIPT_NAME: /public") == 400
     assert server.result_of("GET /public/", "SCRIPT_NAME: /public/") == 400
 
 
 @pytest.mark.parametrize("guard", [KEYED, INTERNAL])
 def test_script_name_and_method_override_together_do_not_lead_past_a_guard(tmp_path, guard):
-    server = Server(tmp_path, proxied("/users", f'methods = ["DELETE"]\n{guard}') + PUBLIC)
+    server = Server(tmp_path, proxied("/users", f'methods = ["DELETE"]\n{guard}') + MOUNTED)
     line, headers = "POST /public/users", ("SCRIPT_NAME: /public", OUTSIDER)
     assert server.result_of(line, *headers, body=b"_method=DELETE") in {400, 403}
     assert server.result_of(line + "?_method=DELETE", *headers) in {400, 403}
@@ -483,7 +493,8 @@ def test_script_name_and_method_override_together_do_not_lead_past_a_guard(tmp_p
 
 @pytest.mark.parametrize("guard", ["", KEYED, INTERNAL, 'cors.origins = ["https://a.example"]\n'])
 def test_proxy_may_mount_the_api_with_script_name(tmp_path, guard):
-    server = Server(tmp_path, stored("/app/orders", KEYED) + CATCH_ALL + guard)
+    option = listed("/app")
+    server = Server(tmp_path, stored("/app/orders", KEYED + option) + CATCH_ALL + guard + option)
     headers = ("SCRIPT_NAME: /app", WITH_KEY, INSIDER)
     assert server.result_of("POST /app/orders", *headers) == "/app/orders"
     assert server.result_of("POST /app/page", *headers) == "proxied"
@@ -528,10 +539,13 @@ def test_guarded_variable_is_not_taken_for_a_directory_index(tmp_path):
     assert server.result_of("GET /shop") == "proxied"
 
 
-@pytest.mark.parametrize(("guard", "status"), [(KEYED, 400), (INTERNAL, 403)])
+@pytest.mark.parametrize("guard", [KEYED, INTERNAL])
+@pytest.mark.parametrize("option", ["", listed("/app/v1")])
 @pytest.mark.parametrize(
     ("guarded", "other", "path", "forged"),
     [
+        ("/app/admin", "/x/<path:rest>", "/x/admin", "/x"),
+        ("/app/v1/<name>", "/<path:rest>", "/app/admin", "/app"),
         ("/app/admin", "/app/public/<path:rest>", "/app/public/admin", "/app/public"),
         ("/app/admin", "/app/<path:rest>", "/app/xAdmin.json", "/app/x"),
         ("/app/admin", "/app/<path:rest>", "/%61pp/x/admin", "x/"),
@@ -544,10 +558,10 @@ def test_guarded_variable_is_not_taken_for_a_directory_index(tmp_path):
     ],
 )
 def test_script_name_does_not_replace_a_mount(
-    tmp_path, guard, status, guarded, other, path, forged
+    tmp_path, guard, option, guarded, other, path, forged
 ):
-    server = Server(tmp_path, proxied(guarded, guard) + proxied(other))
-    assert server.result_of(f"POST {path}", f"SCRIPT_NAME: {forged}", OUTSIDER) == status
+    server = Server(tmp_path, proxied(guarded, guard) + proxied(other, option))
+    assert server.result_of(f"POST {path}", f"SCRIPT_NAME: {forged}", OUTSIDER) == 400
     assert server.result_of(f"POST {path}", OUTSIDER) == "proxied"
 
 
@@ -572,6 +586,51 @@ def test_script_name_that_names_no_prefix_is_removed(tmp_path, forged):
     ],
 )
 def test_open_paths_of_a_mounted_api_stay_open(tmp_path, guard, mount, guarded, other):
-    server = Server(tmp_path, guarded + guard + proxied(other))
+    server = Server(tmp_path, guarded + guard + proxied(other, listed(mount)))
     for path in ("/app", "/app/", "/app/users", "/app/a/b"):
         assert server.result_of(f"POST {path}", f"SCRIPT_NAME: {mount}", OUTSIDER) == "proxied"
+
+
+@pytest.mark.parametrize("route", [stored, proxied])
+@pytest.mark.parametrize(
+    ("guard", "option", "values", "is_served"),
+    [
+        (KEYED, "", ["/app"], False),
+        (KEYED, listed("/app"), ["/app"], True),
+        (KEYED, listed("/app"), ["/App"], False),
+        (KEYED, listed("/app"), ["/app", "/app"], True),
+        (KEYED, listed("/app"), ["/x", "/app"], False),
+        (KEYED, listed("/app"), ["/app", "/x", ""], False),
+        (KEYED, listed("/app", "/x"), ["/x", "/app"], False),
+        (KEYED, 'script_names = "*"', ["/x", "/app"], True),
+        (KEYED, KEYED, ["/app"], True),
+        ("", "", ["/app"], True),
+        ("", listed(), ["/app"], False),
+    ],
+)
+def test_script_name_must_be_listed(tmp_path, route, guard, option, values, is_served):
+    server = Server(tmp_path, guard + route("/app/page", option))
+    result = server.result_of("POST /app/page", WITH_KEY, *(f"SCRIPT_NAME: {x}" for x in values))
+    assert result in ({"proxied", "/app/page"} if is_served else {400})
+
+
+@pytest.mark.parametrize(("guard", "status"), [(KEYED, 400), (INTERNAL, 403)])
+@pytest.mark.parametrize(
+    ("path", "value"), [("/appadmin", "/app"), ("/x/app/admin", "/app"), ("/old/admin", "/old")]
+)
+def test_listed_prefixes_share_their_guards(tmp_path, guard, status, path, value):
+    server = Server(tmp_path, proxied("/app/admin", guard) + CATCH_ALL + listed("/app", "/old"))
+    assert server.result_of(f"POST {path}", f"SCRIPT_NAME: {value}", OUTSIDER) == status
+    assert server.result_of(f"POST {path}", OUTSIDER) == status
+
+
+def test_script_name_of_a_proxied_read_must_be_listed(tmp_path):
+    reads = 'reads = "proxy"\nupstream = "http://api.test"\n'
+    server = Server(tmp_path, stored("/x/<name>", KEYED + reads) + proxied("/admin", KEYED))
+    assert server.result_of("GET /x/admin", "SCRIPT_NAME: /x") == 400
+
+
+def test_unlisted_script_name_of_an_untrusted_peer_is_removed(tmp_path):
+    node = Node(tmp_path, KEYED + PUBLIC)
+    node.send("SCRIPT_NAME: /public", line="POST /public/leads")
+    assert "script_name" not in repr(node.proxied_request()).lower()

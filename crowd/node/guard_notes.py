@@ -27,8 +27,8 @@ def guard_notes(configuration: Configuration) -> Iterator[str]:
     }
     if routes := [route for route in guards if any(_is_wider(x, route) for x in weaker[route])]:
         yield (
-            f"the guards of {', '.join(routes)} now also cover index.php and paths below a name like "
-            "a script's, so a path such as /domains/a.pl/records beside /domains/<name> can get 400 "
+            f"the guards of {', '.join(routes)} now also cover index.php, an omitted slash and paths "
+            "below a name like a script's, so a path such as /domains/a.pl/records beside /domains/<name> can get 400 "
             "or 403; to serve it as 0.4.0 did, give it a route of its own, such as /domains/<name>/records"
         )
     # No file shows whether a proxy sets the header.

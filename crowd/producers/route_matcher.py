@@ -32,6 +32,7 @@ from crowd.model.request_path import (
     INDEX_SCRIPT,
     BadPathError,
     decode_path,
+    fold_text,
     folded_spellings,
     is_plain,
     normalize_path,
@@ -92,6 +93,8 @@ class RouteMatcher:
         self._guards = {route: each for route, each in guards.items() if each != _UNGUARDED}
         guarded = [each for each in endpoints if each.route in self._guards]
         self._guarded = RouteTable(guarded, is_folded=True)
+        self._cuts = _cuts_by_joined_prefix(guarded)
+        self._joined_prefixes = tuple(self._cuts)
         indexes = [each for each in guarded if each.route.lower().endswith(INDEX_SCRIPT)]
         self._guarded_indexes = RouteTable(indexes, is_folded=True) if indexes else None
         most_specific = min((each.pattern.specificity for each in guarded), default=None)
@@ -326,12 +329,31 @@ class RouteMatcher:
             rivals += [
                 (each, chosen.pattern.specificity) for each in self._index_matches(spellings)
             ]
+        rivals += [
+            (self._guarded.matches(each), chosen.pattern.specificity)
+            for each in self._paths_with_restored_slash(spellings, chosen)
+        ]
         for matches, specificity in rivals:
             found = [each for each in matches if each.pattern.specificity < specificity]
             # As among routes, the most specific list replaces the others.
             restricted_by += [each.route for each in found if self.has_allowlist(each.route)][:1]
             bypassed = bypassed or self._first_with_other_checks(method, found, applied)
         return restricted_by, bypassed
+
+    def _paths_with_restored_slash(
+        self, spellings: Collection[str], chosen: Endpoint
+    ) -> Iterator[str]:
+        """Yield ``/app/admin`` for ``/appadmin``, unless `chosen` names that segment itself.
+
+        Gunicorn cuts the prefix ``/app`` even within a segment, and Flask adds the slash.
+        """
+        for spelling in spellings:
+            if not spelling.startswith(self._joined_prefixes):
+                continue
+            named_depth = len(chosen.pattern.rules[0].literal_prefix)
+            for prefix, cuts in self._cuts.items():
+                if spelling.startswith(prefix) and prefix.count("/") > named_depth:
+                    yield from (f"{spelling[:cut]}/{spelling[cut:]}" for cut in cuts)
 
     def _index_matches(self, spellings: Collection[str]) -> Iterator[Iterator[Endpoint]]:
         """Yield the guarded endpoints of each path that differs only by ``/index.php``."""
@@ -355,6 +377,18 @@ class RouteMatcher:
     def guards_of(self, endpoint: str) -> RouteGuards:
         """Return an endpoint's guards. Those of a stored route's reads and OPTIONS have none."""
         return self._guards.get(endpoint, _UNGUARDED)
+
+
+def _cuts_by_joined_prefix(endpoints: Iterable[Endpoint]) -> dict[str, set[int]]:
+    """Map each literal start of a route, folded and without its last slash, to that slash's offset."""
+    cuts: dict[str, set[int]] = {}
+    for endpoint in endpoints:
+        mount = ""
+        for segment in map(fold_text, endpoint.pattern.rules[0].literal_prefix):
+            if mount and segment:
+                cuts.setdefault(mount + segment, set()).add(len(mount))
+            mount += f"/{segment}"
+    return cuts
 
 
 def _script_name_skips(route: str) -> BadPathError:

@@ -125,6 +125,11 @@ ACCESS = (
         test=SPELLING_TESTS + "test_script_name_does_not_replace_a_mount",
     ),
     Mutation(
+        "a slash may be omitted", "no spelling leads past the guards of a mounted API",
+        "crowd/producers/route_matcher.py", "_cuts_by_joined_prefix(guarded)", "{}",
+        test=SPELLING_TESTS + "test_missing_slash_after_an_unlisted_prefix_keeps_the_guards",
+    ),
+    Mutation(
         "listed SCRIPT_NAME has no aliases", "no header leads past the guards of a mounted API",
         "crowd/model/request_path.py", '(b"", *mounts)', '(b"",)',
         test=SPELLING_TESTS + "test_listed_prefixes_share_their_guards",

@@ -624,6 +624,20 @@ def test_listed_prefixes_share_their_guards(tmp_path, guard, status, path, value
     assert server.result_of(f"POST {path}", OUTSIDER) == status
 
 
+@pytest.mark.parametrize(("guard", "status"), [(KEYED, 400), (INTERNAL, 403)])
+@pytest.mark.parametrize("path", ["/appv1/admin/7", "/app/v1admin/7", "/App/v1%61dmin/7.json"])
+def test_missing_slash_after_an_unlisted_prefix_keeps_the_guards(tmp_path, guard, status, path):
+    server = Server(tmp_path, proxied("/app/v1/admin/<id>", guard) + CATCH_ALL)
+    assert server.result_of(f"POST {path}", OUTSIDER) == status
+    assert server.result_of("POST /app/v1administration/7", OUTSIDER) == "proxied"
+
+
+@pytest.mark.parametrize("guard", [KEYED, INTERNAL])
+def test_joined_segments_may_have_a_route_of_their_own(tmp_path, guard):
+    server = Server(tmp_path, proxied("/web/hooks/a", guard) + proxied("/webhooks/<name>"))
+    assert server.result_of("POST /webhooks/a", OUTSIDER) == "proxied"
+
+
 def test_script_name_of_a_proxied_read_must_be_listed(tmp_path):
     reads = 'reads = "proxy"\nupstream = "http://api.test"\n'
     server = Server(tmp_path, stored("/x/<name>", KEYED + reads) + proxied("/admin", KEYED))

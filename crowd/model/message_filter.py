@@ -15,6 +15,10 @@ A batch that ``bulk`` did not split lacks the values of its events. So ``filter`
 a message lacks a value, and an array's items meet its failed conditions: ``json:/type`` = "paid"
 does not drop ``{"events": [{"type": "paid"}]}``.
 
+A form that is sent with GET has its fields in the query. So a table with ``form:NAME`` is unknown if
+a message has no form, and would match with its query as the form. Another table of the same option
+with ``query:NAME`` removes the doubt, whatever its patterns are.
+
 Text in another character set may contain UTF-8, as when a script adds a field to an old page's form.
 In Windows-1252, ``name=M%FCller&town=K%C3%B6ln`` has the town "KÃ¶ln", but "Köln" may be meant. A
 condition is unknown if its result depends on that choice.
@@ -23,6 +27,7 @@ condition is unknown if its result depends on that choice.
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
@@ -184,6 +189,7 @@ class MessageFilter(msgspec.Struct, frozen=True):
             if failed and unknown is None:
                 # Only now, so that the search uses no budget of a message that passes.
                 unknown = _unsplit_batch_error(self.only, failed, view)
+                unknown = unknown or _form_in_query_error(self.only, view)
                 if unknown is None:
                     return "only", failed
         for table in self.unless:
@@ -192,6 +198,8 @@ class MessageFilter(msgspec.Struct, frozen=True):
                     return "unless", table
             except UnreadableBodyError as error:
                 unknown = str(error)
+        if self.unless and unknown is None:
+            unknown = _form_in_query_error(self.unless, view, is_exclusion=True)
         if unknown is not None:
             raise UnreadableBodyError(unknown)
         return None
@@ -261,6 +269,53 @@ def _unsplit_batch_error(
         except UnreadableBodyError as error:
             return f"cannot evaluate {condition.selector}: {_UNSPLIT_BATCH} ({error})"
     return None
+
+
+def form_only_fields(tables: AnyOfConditionSets) -> list[str]:
+    """Return the sorted NAMEs of ``form:NAME`` for which no table has ``query:NAME`` instead."""
+    names = {name for table in tables for name in _field_names(table, "form")}
+    for table in tables if names else ():
+        names -= _field_names(table, "query") - _field_names(table, "form")
+    return sorted(names)
+
+
+def _field_names(table: Sequence[FilterCondition], source: str) -> set[str]:
+    return {each.selector.name for each in table if each.selector.source == source}
+
+
+def _form_in_query_error(
+    tables: AnyOfConditionSets, view: MessageView, *, is_exclusion: bool = False
+) -> str | None:
+    """Return the reason to keep a message that matches none of `tables`, if its query would."""
+    if b"?" not in view.target:
+        return None
+    form_only = form_only_fields(tables)
+    for table in tables if form_only else ():
+        names = _field_names(table, "form").intersection(form_only)
+        if names and _may_match_in_query(table, view, is_exclusion=is_exclusion):
+            return (
+                f"cannot evaluate form:{min(names)}: the message has no form, but its query has "
+                f"that field; add a table with query:{min(names)}"
+            )
+    return None
+
+
+def _may_match_in_query(
+    table: Sequence[FilterCondition], view: MessageView, *, is_exclusion: bool
+) -> bool:
+    in_query = [
+        msgspec.structs.replace(each, selector=MessageFieldSelector("query", each.selector.name))
+        if each.selector.source == "form"
+        else each
+        for each in table
+    ]
+    with suppress(UnreadableBodyError):  # an unreadable value may match
+        if _first_failed_condition(in_query, view, is_exclusion=is_exclusion):
+            return False
+    try:
+        return not (view.is_form and view.body())
+    except UnreadableBodyError:
+        return True
 
 
 def _is_absent(condition: FilterCondition, view: MessageView) -> bool:

@@ -13,7 +13,7 @@ from crowd.config.selector_uses import consumer_selectors
 from crowd.http.server.headers import classify_headers, without_forwarding_headers
 from crowd.model.header_classes import belongs_to_whole_request, is_reserved
 from crowd.model.message import CLAIM_HEADER_PREFIX
-from crowd.model.message_filter import ANY_VALUE
+from crowd.model.message_filter import ANY_VALUE, form_only_fields
 from crowd.model.selector import MessageFieldSelector
 from crowd.model.work_budget import SAFE_WORK_LIMIT_US
 
@@ -129,14 +129,13 @@ def _reason_of_route(selector: MessageFieldSelector, policy: AdmissionPolicy) ->
 
 
 def _stored_get_warnings(consumer: ConsumerSettings, route: str) -> Iterator[str]:
-    uses = dict.fromkeys(consumer_selectors(consumer))
-    in_query = {(key, each.name) for key, each in uses if each.source == "query"}
-    for key, selector in uses:
-        is_form_condition = key in {"filter", "exclude"} and selector.source == "form"
-        if is_form_condition and (key, selector.name) not in in_query:
+    for key, tables in (("filter", consumer.filter), ("exclude", consumer.exclude)):
+        for name in form_only_fields(tables or ()):
             yield (
-                f"consumer {consumer.name}: {key} selects {selector}, but route {route} stores GET "
-                f"requests, whose fields are in the query; add a table with query:{selector.name}"
+                f"consumer {consumer.name}: {key} selects form:{name}, but route {route} stores GET "
+                "requests, whose fields are in the query, so one that would match becomes a dead "
+                f"letter; add a table with query:{name} and the same pattern to match either, or "
+                "with an unused value to ignore the query, as 0.4.0 did"
             )
 
 

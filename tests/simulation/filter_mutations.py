@@ -125,6 +125,16 @@ FILTERS = (
         "::test_batch_is_kept_although_its_envelope_shares_a_field_with_its_events",
     ),
     Mutation(
+        "filter: a form sent with GET is dropped", "a message with its form field in the query is kept",
+        "crowd/model/message_filter.py", "_form_in_query_error(self.only, view)", "None",
+        test="tests/unit/model/test_message_filter.py::test_message_with_its_form_field_in_the_query_is_kept",
+    ),
+    Mutation(
+        "exclude: a form sent with GET leaks", "a message with its form field in the query is kept",
+        "crowd/model/message_filter.py", "_form_in_query_error(self.unless, view, is_exclusion=True)", "None",
+        test="tests/unit/model/test_message_filter.py::test_message_with_its_form_field_in_the_query_is_kept",
+    ),
+    Mutation(
         "charset: consumers share one view", "each consumer reads text in its own default charset",
         "crowd/delivery/message_reader.py", "key = position, default_charset", "key = position, None",
         profile="filters", seeds=10,

@@ -293,3 +293,44 @@ def test_search_for_events_cannot_withhold_a_message_that_passes():
     assert not exclusion([PAID, {"json:/v": 1}], VOID, body)
     with pytest.raises(UnreadableBodyError, match="work"):
         exclusion(PAID, None, body)
+
+
+IN_FORM, IN_QUERY = {"form:level": "ERROR"}, {"query:level": "ERROR"}
+
+
+def passes(option, tables, query=b"level=ERROR", body=b""):
+    headers = [(b"x-shop", b"7"), (b"content-type", b"application/x-www-form-urlencoded")]
+    view = MessageView(b"/?" + query, headers, body)
+    return not MessageFilter(**{option: parse_filter_conditions(tables)}).describe_exclusion(view)
+
+
+@pytest.mark.parametrize("option", ["only", "unless"])
+@pytest.mark.parametrize("tables", [IN_FORM, IN_FORM | SHOP, IN_FORM | IN_QUERY, [VOID, IN_FORM]])
+@pytest.mark.parametrize("query", [b"level=ERROR", b"level=%FF"])
+def test_message_with_its_form_field_in_the_query_is_kept(option, tables, query):
+    with pytest.raises(UnreadableBodyError, match="add a table with query:level"):
+        passes(option, tables, query)
+
+
+def test_exclusion_keeps_json_with_the_form_field_in_its_query():
+    with pytest.raises(UnreadableBodyError, match="query:level"):
+        passes("unless", IN_FORM, body=BODY)
+
+
+@pytest.mark.parametrize(
+    ("tables", "query", "body", "matches"),
+    [
+        (IN_FORM, b"level=INFO", b"", False),
+        (IN_FORM, b"other=%FF", b"", False),
+        (IN_FORM, b"level=ERROR", b"other=1", False),
+        (IN_FORM | OTHER_SHOP, b"level=ERROR", b"", False),
+        (IN_FORM | {"form:name": "a"}, b"level=ERROR&name=b", b"", False),
+        ([IN_FORM, SHOP], b"level=ERROR", b"", True),
+        ([IN_FORM, IN_QUERY], b"level=ERROR", b"", True),
+        ([IN_FORM, IN_QUERY], b"", b"level=ERROR", True),
+        ([IN_FORM, {"query:level": "unused"}], b"level=ERROR", b"", False),
+    ],
+)
+def test_query_that_leaves_no_doubt_makes_no_dead_letter(tables, query, body, matches):
+    assert passes("only", tables, query, body) == matches
+    assert passes("unless", tables, query, body) != matches

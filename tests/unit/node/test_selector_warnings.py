@@ -47,6 +47,7 @@ url = "http://127.0.0.1:1"
         ('exclude = { "form:website" = "*" }', "", 'filter = { "form:website" = "" }'),
         ('exclude = { "json:/*/test" = true }', "", "drops the whole message"),
         ('filter = { "form:level" = "ERROR" }', GET, "query:level"),
+        ('filter = { "form:level" = "ERROR", "query:level" = "ERROR" }', GET, "dead letter"),
         ('exclude = { "form:level" = "INFO" }\norder = "query:level"', GET, "query:level"),
         ("", 'idempotency = "header:Keep-Alive"', "route /a: idempotency selects"),
     ],

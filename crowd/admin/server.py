@@ -144,7 +144,7 @@ class AdminServer:
             DeadLetterApi(dead_letters, self._jobs, auth, mask),
             ReplayApi(ReplayAdmin(engine, commands, progress, rng, self._searches), auth, refresh),
             MessageSearchApi(self._searches, auth, mask),
-            MessageExplanationApi(explainer, auth, mask),
+            MessageExplanationApi(explainer, auth, mask, self._searches),
             EraseApi(engine, commands, auth),
             BackupApi(reactor, engine, auth, save_backup_time),
         )

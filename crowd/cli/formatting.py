@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import base64
-import re
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
-from urllib.parse import unquote
 
-from crowd.model.credential_mask import CredentialMask
+from crowd.model.credential_mask import REDACTED, CredentialMask
+from crowd.model.echoed_credentials import CUT_LENGTH_MIN, EchoMask
+from crowd.model.errors import CrowdError
 from crowd.model.printable import escape_unprintable
 from crowd.model.units import format_utc_time
 
 if TYPE_CHECKING:
-    from crowd.cli.admin_client import JsonObject
+    from collections.abc import Iterable
+
+    from crowd.cli.admin_client import AdminEndpoint, JsonObject
 
 MASK: Final = "(masked; use --reveal)"
-
-_SECRET_PART: Final = re.compile(r'[^\s=;,&?"]{8,}')
-"""A token, or the value of a cookie or parameter. Shorter ones would also match ordinary words."""
 
 _SEARCHED_MAX: Final = 100
 """Credentials of one request that are also searched for in other spellings, at about 10 ms each."""
@@ -44,30 +44,35 @@ def target_to_show(request: JsonObject, *, reveal: bool = False) -> str:
     return request.get("masked_target") or _USUAL_NAMES.mask_url(request["target"])
 
 
-def without_credentials_of(
-    message: JsonObject, text: str, mask: str = MASK, *, is_truncated: bool = False
-) -> str:
+def without_credentials_of(message: JsonObject | None, text: str, mask: str = MASK) -> str:
     """Mask the credentials of a stored request in `text`, such as a response that quotes them.
 
-    One that is escaped or cut off is redacted like a consumer's secret.
+    Unlike a node, a command has the time to also search for them as for a consumer's secrets.
     """
     # Imported here because they load Twisted and OpenSSL.
     from crowd.credentials.signing import Secret  # noqa: PLC0415
     from crowd.delivery.redaction import redact_text  # noqa: PLC0415
 
-    masked = message.get("masked_headers") or _USUAL_NAMES.mask_headers(message["headers"])
-    headers = zip(message["headers"], masked, strict=True)
-    pairs = [(value, shown or "") for (_, value), (_, shown) in headers]
-    secrets: set[str] = set()
-    for value, shown in [(message["target"], target_to_show(message)), *pairs]:
-        secrets |= {*_SECRET_PART.findall(value)} - {*_SECRET_PART.findall(shown)}
-    secrets |= {unquote(each) for each in secrets}
-    longest_first = sorted(secrets, key=lambda each: (-len(each), each))
-    for secret in longest_first:
-        text = text.replace(secret, mask)
+    echoes = EchoMask(message, mask)
     # A client chooses these values, and a run of backslashes has exponentially many readings.
-    searched = [Secret(each.encode()) for each in longest_first if "\\" not in each]
-    return redact_text(text, searched[:_SEARCHED_MAX], is_truncated=is_truncated)
+    searched = [Secret(each.encode()) for each in echoes.secrets if "\\" not in each]
+    masked = echoes.mask_error(text)
+    is_cut = len(text) >= CUT_LENGTH_MIN and not masked.endswith(mask)
+    return redact_text(masked, searched[:_SEARCHED_MAX], is_truncated=is_cut)
+
+
+def mask_last_error(consumer: JsonObject, endpoints: Iterable[AdminEndpoint]) -> None:
+    """Mask a consumer's ``last_error`` in place, using the first node that has the failed message."""
+    delivery = consumer.get("delivery") or {}
+    error = delivery.get("last_error")
+    if not error or any(error == public for public, _ in delivery["answers"]):
+        return
+    path, message = f"/api/find/{delivery['last_error_id']}", None
+    for endpoint in endpoints:
+        with suppress(CrowdError):
+            message = endpoint.request("GET", path, token=endpoint.read_token())["message"]
+            break
+    delivery["last_error"] = without_credentials_of(message, error, REDACTED)
 
 
 def format_message(message: JsonObject, *, reveal: bool = False) -> list[str]:

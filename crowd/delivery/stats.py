@@ -13,6 +13,7 @@ from crowd.delivery.scheduling.outcome import AttemptFailure, Outcome, describe_
 from crowd.delivery.scheduling.retry_state import dead_letter_number
 from crowd.http.client.failure import FailureKind
 from crowd.model.histogram import LatencyHistogram
+from crowd.model.message import Position
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from crowd.delivery.scheduling.attempt_history import AttemptHistory
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.ledger.queries import LedgerQueries
-    from crowd.model.message import ConsumerId, Position
+    from crowd.model.message import ConsumerId
 
 BURST_MIN: Final = 10
 """Dead letters within `BURST_WINDOW_S` that start a burst. Fewer are normal."""
@@ -92,6 +93,7 @@ class DeliveryStats:
         self.burst = DeadLetterSpikeDetector()
         self.activity = RecentDeliveryActivity(now_s)
         self.last_problem = ""
+        self._last_failed = Position(0)
         self._consumer = consumer
         self._ledger = ledger
         self._history = history
@@ -103,6 +105,11 @@ class DeliveryStats:
     def has_dead_letter_burst(self) -> bool:
         """Whether many dead letters were created recently, and not all were replayed or purged."""
         return bool(self.burst.count and self._ledger.dead_letters.stored_bytes(self._consumer))
+
+    @property
+    def last_failed_id(self) -> str:
+        """The message ID of the latest failure in `activity`, which must have one."""
+        return self._ledger.ids.id_for_position(self._last_failed)
 
     def record_attempt(
         self, position: Position, result: AttemptResult, outcome: Outcome, now_s: float,
@@ -128,6 +135,8 @@ class DeliveryStats:
             consumer, position = letter.consumer, letter.position
         record = make_attempt_record(result, now_s, is_delivered=is_delivered)
         self.activity.attempts.append(record)
+        if not is_delivered:
+            self._last_failed = position
         self._history.record(consumer, position, record)
 
     def record_ages_at_delivery(self, received_us: Sequence[int], now_s: float) -> None:

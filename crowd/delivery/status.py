@@ -43,6 +43,7 @@ class DeliveryProgress(msgspec.Struct, frozen=True):
     - ``answers``: recent results with their ages in seconds, oldest first.
     - ``result_codes``: the `result_code` of each of those, for programs.
     - ``last_error``: the full text of the latest failure among them. Only this field is private.
+    - ``last_error_id``: the ID of the message that failed, whose credentials that text may quote.
     - ``next_s``: the time until the next attempt, or None if none is scheduled.
     - ``per_s``: deliveries per second.
     - ``addresses``: the health of each address of an HTTP consumer.
@@ -83,6 +84,7 @@ class DeliveryProgress(msgspec.Struct, frozen=True):
     last_error: str = ""
     addresses: tuple[InstanceStatus, ...] = ()
     result_codes: tuple[int | str, ...] = ()
+    last_error_id: str = ""
 
 
 def result_code(result: AttemptResult) -> int | str:
@@ -184,5 +186,6 @@ def _add_pipeline_stats_to_progress(
         cause=cause,
         do=advice,
         last_error=describe_result_in_full(failures[-1]) if failures else "",
+        last_error_id=stats.last_failed_id if failures else "",
         **asdict(stats.counts),
     )

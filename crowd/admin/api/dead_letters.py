@@ -27,6 +27,7 @@ from crowd.model.content_encoding import (
     coding_of,
     decompress_chunks,
 )
+from crowd.model.echoed_credentials import EchoMask
 from crowd.model.errors import MalformedMessageError, UnknownDeadLetterError
 from crowd.model.message import INTERNAL_HEADER_NAMES, decode_message
 from crowd.model.struct import INTEGER_MAX
@@ -114,7 +115,10 @@ class DeadLetterApi:
                 detail = f"dead letter {number} has not been replicated to this node yet; retry"
                 return problem_reply(NOT_HERE, detail)
             message = stored_message_to_json(stored, self.mask)
-            return json_response(200, {"letter": letter, "message": message})
+            error_text = EchoMask(message).mask_error(letter["words"])
+            return json_response(
+                200, {"letter": letter, "message": message, "masked_error": error_text}
+            )
         except UnknownDeadLetterError as error:  # delivered or purged during the fetch
             return error_response(error)
         except MalformedMessageError as error:

@@ -57,19 +57,24 @@ async function fetchDeadLetters(filter, after, signal) {
   return {letters: letters.slice(0, PAGE_SIZE), next: letters.length > PAGE_SIZE ? letters[PAGE_SIZE - 1].number : null};
 }
 
-function createRow({number, id, buried_us: createdUs, reason, status, words: detail, attempts}) {
+function createRow({number, id, buried_us: createdUs, reason, status, attempts}) {
   const checkbox = el("input", {type: "checkbox", "aria-label": `Select dead letter ${number}`});
   const [path, preview] = ["path", "preview"].map((name) => el("td", {class: name}, "…"));
-  const error = [status && `HTTP ${status}`, detail].filter(Boolean).join(": ") || DEAD_LETTER_REASONS[reason];
+  const error = el("td", {class: "last-error"});
+  const showError = (text) => {
+    error.textContent = [status && `HTTP ${status}`, text].filter(Boolean).join(": ") || DEAD_LETTER_REASONS[reason];
+    error.title = `${error.textContent} (${formatCount(attempts, "attempt")})`;
+  };
+  // The list's text may quote credentials. Its masked form arrives with the preview.
+  showError("");
   const element = el("tr", {},
     el("td", {class: "select"}, checkbox),
     el("td", {class: "time"}, messageLink(id, formatTimestamp(createdUs))),
-    path, preview,
-    el("td", {class: "last-error", title: `${error} (${formatCount(attempts, "attempt")})`}, error));
-  return {number, element, checkbox, path, preview};
+    path, preview, error);
+  return {number, element, checkbox, path, preview, showError};
 }
 
-/** Fill in the path and body of each row. The list response does not include the stored requests. */
+/** Fill in the path, body and error of each row. The list response does not include the stored requests. */
 function loadPreviews(rows, signal) {
   const fill = (cell, text) => {
     cell.title = text;
@@ -79,7 +84,9 @@ function loadPreviews(rows, signal) {
   Array.from({length: PREVIEW_CONCURRENCY}, async () => {
     for (let row = queue.shift(); row && !signal.aborted; row = queue.shift()) {
       try {
-        const {method, target, text, decoded, body_bytes: size} = (await getJson(`/api/dead/${row.number}`, {signal})).message;
+        const {message, masked_error: maskedError} = await getJson(`/api/dead/${row.number}`, {signal});
+        const {method, masked_target: target, text, decoded, body_bytes: size} = message;
+        row.showError(maskedError);
         fill(row.path, `${method} ${target}`);
         fill(row.preview, (decoded?.text ?? text)?.slice(0, PREVIEW_LENGTH) ?? `(binary or large body, ${formatSize(size)})`);
       } catch (error) {

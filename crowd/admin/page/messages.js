@@ -53,7 +53,7 @@ function deliverySteps({name, state, reason, why, do: advice, attempts, next_us:
 
 export async function messageTimeline(id) {
   if (!isMessageId(id)) throw new Error("the link has no valid message ID");
-  const message = await getJson(`/api/why/${id}`);
+  const message = await getJson(`/api/why/${id}?masked=true`);
   const {accepted, consumers} = message;
   return [
     el("p", {}, badge(...messageState(message.state)), " Message ", el("code", {}, id),

@@ -15,6 +15,7 @@ from crowd.cli.arguments import CommandParser, parse_positive_int
 from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import can_downgrade, select_leader_or_freshest_node
 from crowd.cli.commands.find import add_search_output_options, search_messages
+from crowd.cli.formatting import mask_last_error
 from crowd.cli.output import fetch_and_print
 from crowd.cli.terminal import (
     ExitStatus,
@@ -110,11 +111,14 @@ def _run_show(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
     # Older releases do not say whether they redacted anything.
     assumed = {"redacted": not any(each.read_token_if_available() for each in endpoints)}
-    return fetch_and_print(
-        options,
-        lambda: fetch_consumer(endpoints, options.name),
-        lambda consumer: format_consumer(assumed | consumer),
-    )
+
+    def fetch() -> JsonObject:
+        consumer = fetch_consumer(endpoints, options.name)
+        if not options.json:
+            mask_last_error(consumer, endpoints)
+        return consumer
+
+    return fetch_and_print(options, fetch, lambda consumer: format_consumer(assumed | consumer))
 
 
 def format_consumer(consumer: JsonObject) -> list[str]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from crowd.cli.admin_client import JsonObject, endpoints_from_options
-from crowd.cli.cluster_status import fetch_cluster_status, most_up_to_date_node
-from crowd.cli.formatting import format_time
+from crowd.cli.cluster_status import endpoint_of, fetch_cluster_status, most_up_to_date_node
+from crowd.cli.formatting import format_time, mask_last_error
 from crowd.cli.output import CommandOutput, print_output
 from crowd.cli.terminal import ExitStatus, SeverityColor, colorize
 from crowd.delivery.scheduling.outcome import DETAILS_WITHHELD
@@ -43,6 +43,11 @@ def run_status(options: argparse.Namespace) -> ExitStatus:
 
     def fetch() -> CommandOutput:
         status = fetch_cluster_status(endpoints, state_hash_at_index=options.at)
+        if not options.json and any("error" not in node for node in status["nodes"]):
+            reporter = most_up_to_date_node(status)
+            endpoint = endpoint_of(reporter, endpoints)
+            for consumer in reporter.get("consumers", []):
+                mask_last_error(consumer, [endpoint])
         has_failed = status["leader"] is None or "split" in status or "duplicates" in status
         return CommandOutput(status, format_status(status), int(has_failed))
 

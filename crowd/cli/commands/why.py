@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from crowd.cli.admin_client import (
@@ -16,17 +16,13 @@ from crowd.cli.formatting import format_time, target_to_show, without_credential
 from crowd.cli.output import fetch_and_print
 from crowd.delivery.scheduling.outcome import to_printable_line
 from crowd.model.credential_mask import REDACTED
+from crowd.model.echoed_credentials import mask_attempts
 
 if TYPE_CHECKING:
     import argparse
 
     from crowd.cli.arguments import CommandParser
     from crowd.cli.terminal import ExitStatus
-
-_CUT_LENGTH_MIN: Final = 200
-"""A node may have cut off an error text of this length, even within a credential."""
-
-_WITHHELD: Final = "(may quote credentials; use --json)"
 
 
 def add_arguments(command: CommandParser) -> None:
@@ -64,22 +60,8 @@ def fetch_explanation(endpoint: AdminEndpoint, message_id: str, *, reveal: bool)
             return explanation
         message = None
     for consumer in explanation["consumers"]:
-        _mask_errors(consumer, message)
+        mask_attempts(consumer, lambda text: without_credentials_of(message, text, REDACTED))
     return explanation
-
-
-def _mask_errors(consumer: JsonObject, message: JsonObject | None) -> None:
-    for attempt in reversed(consumer["last"]):  # the last text is the longest, and `why` cites it
-        field = "answer" if attempt["status"] is None else "said"
-        if not (text := attempt[field]):
-            continue
-        if message is None:
-            attempt[field] = _WITHHELD
-        else:
-            is_cut = len(text) >= _CUT_LENGTH_MIN
-            attempt[field] = without_credentials_of(message, text, REDACTED, is_truncated=is_cut)
-        if field == "answer":
-            consumer["why"] = consumer["why"].replace(text, attempt[field])
 
 
 def format_explanation(explanation: JsonObject) -> list[str]:

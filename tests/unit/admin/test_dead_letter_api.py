@@ -46,7 +46,7 @@ class Letters:
     def describe_dead_letter_by_number(self, number):
         if number not in {7, 8}:
             raise UnknownDeadLetterError(f"found no letter {number}")
-        return {"number": number}
+        return {"number": number, "words": "bad s3cret-123"}
 
     def fetch_payload(self, number):
         return succeed(self.stored if number == 7 else None)
@@ -133,13 +133,18 @@ def test_invalid_query_returns_400(send, letters, query, text):
 
 def test_a_letter_is_shown_with_its_message(send):
     described = get(send, "/api/dead/7")
-    assert described["letter"] == {"number": 7}
+    assert described["letter"] == {"number": 7, "words": "bad s3cret-123"}
     message = described["message"]
     assert (message["method"], message["target"]) == ("POST", "/leads?x=1")
     assert message["headers"] == [["Host", "h"], ["X-Odd", "é"]]
     assert base64.b64decode(message["body"]) == MESSAGE.body
     assert message["text"] == '{"a": "é"}\n'
     assert message["body_bytes"] == len(MESSAGE.body)
+
+
+def test_error_is_also_shown_without_the_requests_credentials(send, letters):
+    letters.stored = encode_message(Message(b"GET", b"/?key=s3cret-123", (), b"", 7, b"", b"http"))
+    assert get(send, "/api/dead/7")["masked_error"] == "bad REDACTED"
 
 
 def test_unknown_letter_returns_404_and_unreadable_letter_503(send, letters):

@@ -11,6 +11,8 @@ from crowd.admin.api.consumers import ConsumerApi
 from crowd.admin.api.why import MessageExplanationApi
 from crowd.delivery.scheduling.outcome import DETAILS_WITHHELD
 from crowd.model.credential_mask import CredentialMask
+from crowd.model.echoed_credentials import WITHHELD
+from crowd.model.message import Message, encode_message
 from tests.unit.admin.port import AUTH, BEARER, admin_site, http_client, problem
 
 MESSAGE = {
@@ -36,6 +38,10 @@ class Explanations:
         self.calls.append(name)
         return self.answer
 
+    def fetch_message(self, position):
+        message = Message(b"POST", b"/?k=s3cret-123", (), b"", 1, b"", b"http")
+        return succeed(({}, encode_message(message)) if position == 1 else None)
+
 
 @pytest.fixture
 def known():
@@ -44,7 +50,9 @@ def known():
 
 @pytest.fixture
 def send(known):
-    return http_client(admin_site(MessageExplanationApi(known, AUTH, CredentialMask(["query:k"]))))
+    return http_client(
+        admin_site(MessageExplanationApi(known, AUTH, CredentialMask(["query:k"]), known))
+    )
 
 
 def test_full_explanation_is_returned_with_the_token(send, known):
@@ -105,3 +113,14 @@ def test_client_with_the_token_is_not_asked_for_it(send, known):
     known.answer = succeed(MESSAGE | {"consumers": [consumer]})
     (shown,) = json.loads(send("/api/why/x", headers=(BEARER,))[2])["consumers"]
     assert shown["why"] == "the breaker is open (misplaced: `crowd status` shows the full error)"
+
+
+@pytest.mark.parametrize(
+    ("query", "position", "error"),
+    [("", 1, "bad s3cret-123"), ("?masked=true", 1, "bad REDACTED"), ("?masked=true", 2, WITHHELD)],
+)
+def test_echoed_credential_is_masked_on_request(send, known, query, position, error):
+    consumer = {"why": "", "last": [{"status": 422, "answer": "", "said": "bad s3cret-123"}]}
+    known.answer = succeed(MESSAGE | {"position": position, "consumers": [consumer]})
+    (shown,) = json.loads(send(f"/api/why/x{query}", headers=(BEARER,))[2])["consumers"]
+    assert shown["last"][0]["said"] == error

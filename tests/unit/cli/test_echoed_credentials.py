@@ -1,4 +1,4 @@
-"""`crowd dlq show` and `crowd why` mask a request's credentials also where an error quotes them."""
+"""Commands and nodes mask a request's credentials also where an error quotes them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import pytest
 
 from crowd.cli.admin_client import AdminResponseError
 from crowd.cli.commands.why import fetch_explanation, format_explanation
-from crowd.cli.formatting import MASK, without_credentials_of
+from crowd.cli.formatting import MASK, mask_last_error, without_credentials_of
+from crowd.model.echoed_credentials import WITHHELD, EchoMask
 from tests.unit.cli.test_why import ATTEMPT, CONSUMER, FOUND
 
 
@@ -31,6 +32,8 @@ class Endpoint:
     def read_token_if_available(self):
         return "token"
 
+    read_token = read_token_if_available
+
     def request(self, _method, path, **_):
         if path.startswith("/api/why/"):
             return FOUND | {"consumers": [self.consumer]}
@@ -51,3 +54,29 @@ def test_why_masks_an_echoed_cookie(status, echo):
     assert "s3ss" not in why(Endpoint(status, error))
     assert "s3ss" not in why(Endpoint(status, error, has_message=False))
     assert error in why(Endpoint(status, error), reveal=True)
+
+
+@pytest.mark.parametrize(
+    ("error", "has_message", "shown"),
+    [
+        ("refused: bad s3ss/ion-6789", True, "refused: bad REDACTED"),
+        ("refused: bad s3ss/ion-6789", False, WITHHELD),
+        ("answered 500", False, "answered 500"),
+    ],
+)
+def test_last_error_is_masked_unless_it_is_public(error, has_message, shown):
+    delivery = {"last_error": error, "last_error_id": "1", "answers": [["answered 500", 1.0]]}
+    mask_last_error({"delivery": delivery}, [Endpoint(None, "", has_message=has_message)])
+    assert delivery["last_error"] == shown
+
+
+@pytest.mark.parametrize(
+    "echo",
+    [
+        "s3ss/ion-6789", r"s3ss\\\/ion-6789", r"s3ss\u002fion-6789", "s3ss&amp;#47;ion-6789",
+        "s3ss%252Fion-6789", "czNzcy9pb24tNjc4OQ", "." * 200 + "s3ss%2", "." * 200 + "s3ss/io",
+    ],
+)  # fmt: skip
+def test_node_masks_an_escaped_or_cut_credential(echo):
+    mask = EchoMask({"target": "/", "headers": [["Authorization", "Bearer s3ss/ion-6789"]]})
+    assert mask.mask_error(f"bad {echo}") == "bad REDACTED"

@@ -22,6 +22,7 @@ from crowd.admin.token import FILE_NAME as TOKEN_FILE
 from crowd.admin.token import read_token
 from crowd.cli.terminal import print_error
 from crowd.model.errors import ConfigurationError, CrowdError, UsageError
+from crowd.model.url_scheme import scheme_of
 
 if TYPE_CHECKING:
     import argparse
@@ -319,7 +320,7 @@ def auth_headers(address: str, token: str | None) -> dict[str, str]:
     headers = {"Crowd-Operator": operator_identity()}
     if token is not None:
         headers["Authorization"] = f"Bearer {token}"
-        if address.startswith("http://"):
+        if scheme_of(address) == "http":
             _warn_if_unencrypted(address)
     return headers
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from crowd.config import options
 from crowd.config.definition_tables import LOOPBACK_HOST, check_tls_and_egress_settings
 from crowd.config.value_types import URL
+from crowd.model.url_scheme import scheme_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -54,9 +55,7 @@ def _check_key_source(table: TableReader, jwt: JwtPolicy) -> None:
         table.add_problem(key, "a URL for OpenID discovery, because jwks_url is not set")
         return
     check_tls_and_egress_settings(table, key, url, jwt)
-    if url.lower().startswith("http:") and not LOOPBACK_HOST.fullmatch(
-        urlsplit(url).hostname or ""
-    ):
+    if scheme_of(url) == "http" and not LOOPBACK_HOST.fullmatch(urlsplit(url).hostname or ""):
         table.warn(key, "uses plain HTTP, so anybody on the network can forge tokens; use https://")
 
 

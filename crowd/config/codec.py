@@ -417,6 +417,7 @@ def with_legacy_key_quoting(definition: ConsumerDefinition) -> ConsumerDefinitio
 def features_by_log_format(definition: ConsumerDefinition) -> Iterator[tuple[int, str]]:
     """Yield the log format and a description of each feature that format 1 cannot hold."""
     consumer = decode_consumer(definition)
+    # Not `is_http`: the gate must equal that of earlier releases, which is case-sensitive.
     if not consumer.url.startswith(("http://", "https://")):
         yield 2, "the URL scheme"
     elif consumer.forward_headers is not None:

@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from crowd.config import codec, destinations, options, successors, value_types
+from crowd.config.destinations.destination import check_url_uses_tls
 from crowd.config.policy import ANY_METHOD
 from crowd.config.schema import TEXT_MAX
 from crowd.config.selector_uses import consumer_selectors
@@ -23,6 +24,7 @@ from crowd.model.definition import (
 )
 from crowd.model.message_filter import conditions_imply
 from crowd.model.route_pattern import parse_route_pattern
+from crowd.model.url_scheme import scheme_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -126,7 +128,7 @@ def read_consumer(table: TableReader, route_paths: frozenset[str] | None) -> Con
     _check_retry_delays(table, consumer)
     _check_status_rules(table.subtable("on_status"), consumer)
     token_url = consumer.auth.oauth2.token_url or ""
-    tls_url = token_url if token_url.startswith("https://") else consumer.url
+    tls_url = token_url if scheme_of(token_url) == "https" else consumer.url
     check_tls_and_egress_settings(table, "url", tls_url, consumer)
     _check_tls_server_name(table, consumer.url)
     _check_credentials(table, consumer)
@@ -209,15 +211,15 @@ def check_tls_and_egress_settings(
     if (tls.certificate is None) != (tls.private_key is None):
         expected = "both tls.certificate and tls.private_key, or neither"
         table.subtable("tls").add_problem("private_key", expected)
-    if tls.has_files and url.startswith("http://"):
-        table.add_problem(url_key, "an https:// URL, because tls is set")
+    if tls.has_files:
+        check_url_uses_tls(table, url_key, url)
     if service.egress.allow:
         table.subtable("egress").warn_no_effect("deny", "egress.allow is set")
 
 
 def _check_tls_server_name(table: TableReader, url: str) -> None:
     tls = table.subtable("tls")
-    if tls.has("server_name") and url and not url.startswith("https://"):
+    if tls.has("server_name") and url and scheme_of(url) != "https":
         tls.add_problem("server_name", "no value, because it applies only to https:// URLs")
 
 
@@ -255,7 +257,7 @@ def _check_oauth2(table: TableReader, consumer: ConsumerSettings) -> None:
         auth.subtable("oauth2").warn(
             "token_url", "uses plain HTTP, which exposes the client secret and tokens; use https://"
         )
-    if not consumer.url.startswith(("http", "kafka")) and consumer.url:
+    if not scheme_of(consumer.url).startswith(("http", "kafka")) and consumer.url:
         auth.add_problem("oauth2", "no value, because it applies only to HTTP and Kafka consumers")
 
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from crowd.model.definition import EgressRules, url_origin
 from crowd.model.message_filter import MessageFilter
+from crowd.model.url_scheme import is_http_url
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -246,7 +247,7 @@ class ConsumerSettings(ServiceSettings, frozen=True, kw_only=True):
 
     @property
     def is_http(self) -> bool:
-        return self.url.lower().startswith(("http://", "https://"))
+        return is_http_url(self.url)
 
     @property
     def gets_unmodified_request(self) -> bool:

@@ -52,6 +52,7 @@ from crowd.model.route_pattern import PLACEHOLDER
 from crowd.model.selector import SYNTAX, MessageFieldSelector
 from crowd.model.struct import INTEGER_MAX
 from crowd.model.units import format_utc_time, normalize_rate_unit, parse_rate_per_s
+from crowd.model.url_scheme import scheme_of
 
 _PATIENT_SCHEDULE: Final = ["5 s", "5 min", "30 min", "2 h", "5 h", "10 h", "14 h", "20 h", "24 h"]
 """The example retry schedule of the Standard Webhooks specification: 75 h 35 min 5 s in total."""
@@ -257,7 +258,7 @@ def _parse_next_url(value: Any, earlier: list[str]) -> str:
     first = earlier[0] if earlier else url
     if url in earlier:
         raise ExplainedValueError("repeats an earlier one")
-    if url.partition(":")[0].lower() != first.partition(":")[0].lower():
+    if scheme_of(url) != scheme_of(first):
         raise ExplainedValueError("has a different scheme from the first")
     if len({each.removeprefix(url_origin(each)).removeprefix(":") for each in (url, first)}) > 1:
         raise ExplainedValueError("has a different path from the first")
@@ -288,6 +289,7 @@ def _format_url_or_urls(urls: str | tuple[str, ...]) -> Any:
 
 def _unwrap_lone_url(value: Any) -> Any:
     """Return an array of one HTTP URL as that URL, which every release accepts."""
+    # Case-sensitive as in 0.4.0, because members must agree on the canonical value.
     is_lone = isinstance(value, list) and len(value) == 1 and str(value[0]).startswith("http")
     return value[0] if is_lone else value
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from crowd.config.schema import TableSchema
 
-_URL: Final = re.compile(r"[a-z]+://")
+_URL: Final = re.compile(r"[A-Za-z]+://")
 _PUBLIC_PREFIXES: Final = ("file:", "env:", "void:")
 
 

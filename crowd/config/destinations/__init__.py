@@ -100,7 +100,7 @@ class WarningWithAdvice(NamedTuple):
 
 def sqs_over_http_warning(consumer: ConsumerSettings) -> WarningWithAdvice | None:
     """Return a warning if an HTTP consumer's URL is that of an SQS queue, else None."""
-    suggestion = suggest_sqs_url(consumer.url) if consumer.url.startswith("http") else None
+    suggestion = suggest_sqs_url(consumer.url) if consumer.is_http else None
     if suggestion is None:
         return None
     return WarningWithAdvice(

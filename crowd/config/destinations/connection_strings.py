@@ -21,7 +21,7 @@ _URL: Final = re.compile(
 _BARE_HOSTS: Final = re.compile(rf"(?:bootstrap\.servers\s*=\s*)?({_HOSTS})\Z")
 _KEYWORD: Final = re.compile(r"""([A-Za-z][A-Za-z_ ]*?)\s*=\s*('[^']*'|"[^"]*"|[^\s;]*)""")
 _SQS_QUEUE: Final = re.compile(
-    r"(?:https?://(?:[\w-]+\.)?sqs(?:-fips)?\.|sqs://(?:sqs\.)?|arn:aws[\w-]*:sqs:)"
+    r"(?:(?i:https?)://(?:[\w-]+\.)?sqs(?:-fips)?\.|sqs://(?:sqs\.)?|arn:aws[\w-]*:sqs:)"
     r"([a-z]+(?:-[a-z]+)+-[0-9]+)"
     r"(?:\.(?:vpce\.)?amazonaws\.com(?:\.cn)?|\.api\.aws)?[/:]([0-9]{12})[/:]([\w-]+(?:\.fifo)?)/?\Z"
 )

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from crowd.model.url_scheme import scheme_of
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -14,6 +16,14 @@ if TYPE_CHECKING:
     from crowd.config.table_reader import TableReader
 
 FeatureNameOrEmpty = str
+
+
+def check_url_uses_tls(table: TableReader, key: str, url: str) -> None:
+    """Report a plain HTTP URL for which ``tls`` names files."""
+    if url.startswith("http:"):
+        table.add_problem(key, "an https:// URL, because tls is set")
+    elif scheme_of(url) == "http":  # 0.4.0 accepted the other spellings, so they must still load
+        table.warn(key, "uses plain HTTP, so tls has no effect; use https://")
 
 
 class DestinationType(msgspec.Struct, frozen=True):

@@ -8,7 +8,11 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.config import options, value_types
-from crowd.config.destinations.destination import DestinationType, FeatureNameOrEmpty
+from crowd.config.destinations.destination import (
+    DestinationType,
+    FeatureNameOrEmpty,
+    check_url_uses_tls,
+)
 from crowd.config.value_type import parser_from_predicate
 
 if TYPE_CHECKING:
@@ -68,8 +72,8 @@ def _check_consumer_table(table: TableReader, consumer: ConsumerSettings) -> Non
         table.add_problem(
             "pass_headers" if table.has("pass_headers") else "forward_headers", expected
         )
-    if consumer.tls.has_files and (consumer.sqs.endpoint or "").startswith("http://"):
-        table.subtable("sqs").add_problem("endpoint", "an https:// URL, because tls is set")
+    if consumer.tls.has_files:
+        check_url_uses_tls(table.subtable("sqs"), "endpoint", consumer.sqs.endpoint or "")
 
 
 options.CONSUMER.add_option("sqs.endpoint", value_types.URL, None, """

@@ -20,6 +20,7 @@ from crowd.http.client.request import parse_destination
 from crowd.model.definition import unix_socket_path, url_origin
 from crowd.model.disclosure import public_exception_text
 from crowd.model.errors import AttemptFailedError
+from crowd.model.url_scheme import scheme_of
 
 if TYPE_CHECKING:
     from crowd.config.policy import JwtPolicy
@@ -60,7 +61,7 @@ def parse_jwks_uri(metadata: bytes, issuer: str) -> str:
             "the discovery document names another issuer; jwt.issuer must match it exactly, "
             "including any final slash"
         )
-    if issuer.lower().startswith("https:") and not url.lower().startswith("https:"):
+    if scheme_of(issuer) == "https" and scheme_of(url) != "https":
         raise ValueError("the discovery document's jwks_uri does not use https")
     if unix_socket_path(url) is not None:  # the egress rules would not apply
         raise ValueError("the discovery document's jwks_uri is a UNIX socket")

@@ -11,7 +11,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from crowd.config.policy import UNIX
-from crowd.config.table_reader import format_redacted
+from crowd.config.table_reader import (
+    format_for_error,
+    format_redacted,
+    format_with_strings_redacted,
+)
 from crowd.config.value_type import (
     STRING_TABLE_SCHEMA,
     STRINGS_SCHEMA,
@@ -45,6 +49,7 @@ CLIENT_NETWORKS_MAX: Final = 1_024
 """Maximum entries of ``allow_from``. Webhook providers publish up to a few hundred networks."""
 
 _EMPTY_SHA256 = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
+_SOURCE_PREFIX = r"(?i:header|query|json|form|form-json|path|cookie):"
 _ORIGIN = r"[a-z][a-z0-9+.-]*://(\*\.)?([a-z0-9_.-]+|\[[0-9a-f:.]+\])(:[0-9]{1,5})?"
 
 _PLACEHOLDERS: Final = frozenset({
@@ -60,6 +65,20 @@ def _parse_api_key_source(value: Any) -> str:
     if not is_supported or (selector.source == "header" and not can_carry_api_key(selector.name)):
         raise ValueError
     return str(selector)
+
+
+def _format_api_key_sources(value: object) -> str:
+    """Format an invalid ``key_from``. An entry may have the key itself, as in "header:X-Key: KEY"."""
+
+    def redact(entry: object) -> str:
+        if re.fullmatch(rf"(?i:bearer|basic)|{_SOURCE_PREFIX}[\w./*-]*", str(entry)):
+            return str(entry)
+        prefix = re.match(_SOURCE_PREFIX, str(entry))
+        return f"{prefix[0]}…" if prefix else "…"
+
+    if isinstance(value, dict):
+        return format_with_strings_redacted(value)
+    return format_for_error(list(map(redact, value)) if isinstance(value, list) else redact(value))
 
 
 def _parse_event_id_selector(value: Any) -> str:
@@ -149,6 +168,7 @@ API_KEY_SOURCES: Final[ValueType[tuple[str, ...]]] = ValueType(
     "without duplicates",
     (),
     array_parser(_parse_api_key_source, 1, 4),
+    _format_api_key_sources,
     canonical=as_array,
     interpolation=Interpolation.NOWHERE,
     json_schema=STRINGS_SCHEMA,

@@ -67,8 +67,9 @@ def mask_last_error(consumer: JsonObject, endpoints: Iterable[AdminEndpoint]) ->
     error = delivery.get("last_error")
     if not error or any(error == public for public, _ in delivery["answers"]):
         return
-    path, message = f"/api/find/{delivery['last_error_id']}", None
-    for endpoint in endpoints:
+    message_id = delivery.get("last_error_id")  # nodes up to 0.4 do not report it
+    path, message = f"/api/find/{message_id}", None
+    for endpoint in endpoints if message_id else ():
         with suppress(CrowdError):
             message = endpoint.request("GET", path, token=endpoint.read_token())["message"]
             break

@@ -70,6 +70,13 @@ def test_last_error_is_masked_unless_it_is_public(error, has_message, shown):
     assert delivery["last_error"] == shown
 
 
+@pytest.mark.parametrize("fields", [{}, {"last_error_id": ""}], ids=["node", "leader"])
+def test_last_error_of_an_older_member_is_withheld(fields):
+    delivery = {"last_error": "refused: bad s3ss/ion-6789", "answers": []} | fields
+    mask_last_error({"delivery": delivery}, [Endpoint(None, "", has_message=True)])
+    assert delivery["last_error"] == WITHHELD
+
+
 @pytest.mark.parametrize(
     "echo",
     [

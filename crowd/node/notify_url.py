@@ -11,7 +11,6 @@ from crowd.config import value_types
 from crowd.credentials.secrets import load_secret_key
 from crowd.model.definition import url_origin
 from crowd.model.errors import ConfigurationError, SecretUnreadableError
-from crowd.model.url_scheme import scheme_of
 
 if TYPE_CHECKING:
     from crowd.config.settings import ConsumerSettings
@@ -27,7 +26,8 @@ def with_resolved_url(notify: ConsumerSettings) -> ConsumerSettings:
     except SecretUnreadableError as error:
         problem = f"notify.url: {notify.url}: cannot load the secret: {error.why}"
         raise ConfigurationError((problem,)) from None
-    if notify.tls.has_files and scheme_of(url) == "http":
+    # 0.4.0 accepted other spellings of the scheme, and an error here would stop their alerts.
+    if notify.tls.has_files and url.startswith("http://"):
         problem = f"notify.url: {notify.url}: expected an https:// URL, because tls is set"
         raise ConfigurationError((problem,))
     origin = url_origin(url)

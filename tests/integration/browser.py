@@ -95,7 +95,9 @@ class Browser:
 
     def console_messages(self):
         """Return the console messages since the last call, including CSP violations."""
-        return [each["message"] for each in self._request("POST", "/se/log", {"type": "browser"})]
+        entries = self._request("POST", "/se/log", {"type": "browser"})
+        # On a busy machine, the browser's own start page reports a slow network.
+        return [each["message"] for each in entries if not each["message"].startswith("chrome://")]
 
     def emulate_screen(self, *, width=1280, height=800, dark=False):
         """Emulate a screen of this size with the light or dark colour scheme."""

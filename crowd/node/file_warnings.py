@@ -17,6 +17,8 @@ from crowd.credentials.secrets import load_secret_key
 from crowd.delivery.scheduling.redirect import RedirectClassifier
 from crowd.ledger.route_coverage import routes_without_consumer
 from crowd.model.errors import SecretUnreadableError
+from crowd.model.message_filter import form_only_fields
+from crowd.model.url_scheme import scheme_of
 from crowd.node.auth_warnings import lost_auth_warnings, shared_credential_warnings
 from crowd.node.config_record import read_recorded_files
 from crowd.node.guard_notes import guard_notes
@@ -109,6 +111,7 @@ def warnings_since(last: FileDigests, configuration: Configuration) -> Iterator[
         yield from _keepalive_warnings(configuration)
         yield from _unchecked_bulk_warnings(configuration)
         yield from _unsplit_batch_warnings(configuration)
+        yield from _form_in_query_warnings(configuration)
         yield from _login_redirect_warnings(configuration)
         yield from _page_copy_warnings(configuration)
         yield from first_claims_warnings(configuration)
@@ -133,7 +136,7 @@ def _lost_burst_warnings(configuration: Configuration) -> Iterator[str]:
 
 def _keepalive_warnings(configuration: Configuration) -> Iterator[str]:
     for route in configuration.pass_through:
-        is_tls = decode_upstream(route).url.lower().startswith("https:")
+        is_tls = scheme_of(decode_upstream(route).url) == "https"
         if is_tls and route.methods and KEEPALIVE.value_or_default(route) is None:
             yield (
                 f"route {route.path}: writes now reuse connections to the https:// upstream, so one "
@@ -191,6 +194,17 @@ def _unsplit_batch_warnings(configuration: Configuration) -> Iterator[str]:
                 "a dead letter if an item of one of its arrays matches; to drop such messages, as "
                 "0.4.0 did, match them in `exclude`"
             )
+
+
+def _form_in_query_warnings(configuration: Configuration) -> Iterator[str]:
+    for consumer in configuration.consumer_settings:
+        for key, tables in (("filter", consumer.filter), ("exclude", consumer.exclude)):
+            for name in form_only_fields(tables or ()):
+                yield (
+                    f"consumer {consumer.name}: a message without a form now becomes a dead letter "
+                    f"if its query matches form:{name} in {key}; to ignore the query, as 0.4.0 did, "
+                    f"add a table with query:{name} and an unused value"
+                )
 
 
 def access_log_warnings(setting: str | None, *, is_on_node: bool) -> Iterator[str]:

@@ -6,6 +6,7 @@ import pytest
 
 from crowd.config.loader import from_text
 from crowd.node.selector_warnings import selector_warnings
+from tests.unit.node.test_kept_keys import check
 
 KEY = f'key = [{{ name = "shop", sha256 = ["{"a" * 64}"] }}]\n'
 JWT = 'jwt = { issuer = "https://login.example", audience = "a" }\n'
@@ -80,3 +81,12 @@ def test_selector_that_works_gets_no_warning(consumer, route, node):
 def test_selector_into_the_array_that_bulk_splits_gets_a_warning(pointer, count):
     found = warnings(f'filter = {{ "json:{pointer}" = 1 }}', 'bulk = "json:/data"')
     assert [each.endswith("select json:/id instead") for each in found] == [True] * count
+
+
+@pytest.mark.parametrize("record", [{}, {"kept_keys": None}], ids=["current", "0.4.0"])
+@pytest.mark.parametrize("other", ["", ', { "query:level" = "x" }'])
+def test_upgrade_warns_that_a_form_field_in_the_query_is_kept(tmp_path, record, other):
+    text = '[[route]]\npath = "/a"\n[[consumer]]\nname = "c"\nurl = "http://api.test"\n'
+    text += f'filter = [{{ "form:level" = "ERROR" }}{other}]\n'
+    found = check(tmp_path, text, text, **record)
+    assert any("query:level" in each for each in found) == bool(record and not other)

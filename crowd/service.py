@@ -85,6 +85,7 @@ from crowd.raft import consensus
 from crowd.replica.dependencies import DiskSpace, EngineDependencies, EngineLimits, NodeIdentity
 from crowd.replica.disk_reserve import TRAFFIC_FILE_RESERVES, is_log_space_low
 from crowd.replica.engine import RaftEngine
+from crowd.sockets.bind_probe import probe_endpoint
 from crowd.sockets.descriptors import open_file_soft_limit, raise_open_file_soft_limit
 from crowd.sockets.dns import install_threaded_resolver
 from crowd.sockets.error_text import describe_failure
@@ -302,9 +303,9 @@ class Node(Service):
         self.engine.applied_hooks.append(starter.on_entries_applied)
         self.engine.leading_hooks.append(starter.on_leadership_changed)
         self._start_admin(token)
-        self.ingress.listening.addErrback(
-            self._on_listen_failed, "node.listen", ", ".join(node.http)
-        )
+        probes = [probe_endpoint(parse_listener(text).endpoint) for text in node.http]
+        for opening in (*probes, self.ingress.listening):
+            opening.addErrback(self._on_listen_failed, "node.listen", ", ".join(node.http))
         self.ingress.listening.addCallback(self._readiness_reporter.on_ports_open)
         self.ingress.startService()
         if self._notifier is not None:

@@ -82,3 +82,18 @@ def test_stale_unix_socket_is_replaced_on_restart(tmp_path, start):
     assert post().startswith(b"HTTP/1.1 200 ")
     node.close()
     assert not path.exists()
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_no_port_opens_if_a_later_one_is_in_use(start, workers):
+    """The exit would reset a connection in the first port's queue, which a proxy cannot retry."""
+    node = start(f'listen = ["127.0.0.1:PORT", "127.0.0.1:NEXT"]\nworkers = {workers}')
+    node.close()
+    first_run = node.log()
+    with socket.create_server(("127.0.0.1", node.port + 1)), pytest.raises(AssertionError):
+        node.start()
+    second_run = node.log().removeprefix(first_run)
+    assert node.process.returncode == 1
+    assert "node.listen: cannot listen on" in second_run
+    assert f"starting on {node.port}" in first_run
+    assert f"starting on {node.port}" not in second_run

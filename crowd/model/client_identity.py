@@ -17,12 +17,15 @@ from crowd.model.header_classes import (
 from crowd.model.message import SUBJECT_HEADER
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Sequence
+    from collections.abc import Container, Iterable, Iterator, Sequence
 
 _NODE_ADDRESS: Final = re.compile(rb"(?:[0-9.]+|\[.*\]|localhost)(?::[0-9]*)?")
 """A Host that names a node and not a tenant, so that it changes in a retry at another node."""
 
 _HOST_HEADERS: Final = frozenset({b"host", b"x-forwarded-host"})
+
+_FORWARDED_HOST: Final = re.compile(rb'\bhost="?([^";, ]+)', re.IGNORECASE)
+_KEY_ID: Final = re.compile(rb'\bkeyid="([^"]+)', re.IGNORECASE)
 
 
 def hash_client_credentials(headers: Iterable[tuple[bytes, bytes]], *, with_cookies: bool) -> bytes:
@@ -62,7 +65,7 @@ def hash_user(headers: Sequence[tuple[bytes, bytes]], node_hosts: Container[byte
     """
     headers = [
         (name, value)
-        for name, value in headers
+        for name, value in (*headers, *_identifying_parameters(headers))
         if name.lower() not in _HOST_HEADERS or value.lower().partition(b":")[0] not in node_hosts
     ]
     identifying, host = identifying_headers_and_host(headers)
@@ -71,6 +74,27 @@ def hash_user(headers: Sequence[tuple[bytes, bytes]], node_hosts: Container[byte
     credentials = hash_client_credentials(unverified, with_cookies=False)
     user = identifying, unrecognized, host, credentials, _identifying_cookies(unverified)
     return sha256(pack(user)).digest()
+
+
+def hash_tenant(headers: Iterable[tuple[bytes, bytes]]) -> bytes:
+    """Return a hash of the headers that name a tenant, and never a node; empty if there are none."""
+    found = [
+        (name.lower(), value)
+        for name, value in headers
+        if selects_tenant(name) and name.lower() not in _HOST_HEADERS
+    ]
+    return sha256(pack(sorted(found))).digest() if found else b""
+
+
+def _identifying_parameters(
+    headers: Iterable[tuple[bytes, bytes]],
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield as headers the host or signer within a value that otherwise changes in a retry."""
+    for name, value in headers:
+        if (lowered := name.lower()) == b"forwarded":
+            yield from ((b"x-forwarded-host", each) for each in _FORWARDED_HOST.findall(value))
+        elif lowered in {b"signature", b"signature-input"}:  # RFC 9421 and its drafts
+            yield from ((b"key-id", each) for each in _KEY_ID.findall(value))
 
 
 def _is_verified(headers: Iterable[tuple[bytes, bytes]]) -> bool:

@@ -186,24 +186,31 @@ _PER_REQUEST: Final = re.compile(
 
 _INCIDENTAL: Final = re.compile(
     # the client's software, and the body
-    rb"\A(?:accept|content|cache-control|pragma|prefer|priority|referer|dnt|early-data|http2-settings"
-    rb"|upgrade-insecure-requests|x-requested-with|x-stainless)\b|\b(?:sdk|telemetry|version)\b"
+    rb"\A(?:accept(?:-charset|-encoding|-language)?|content-(?:type|length|encoding)|cache-control"
+    rb"|pragma|prefer|priority|referer|dnt|early-data|http2-settings|upgrade-insecure-requests"
+    rb"|x-requested-with)\Z|\A(?:crowd|if|sec-fetch|sec-ch|sec-gpc|x-stainless)\b"
+    rb"|user-?agent|\b(?:sdk|telemetry|version)\b"
     # the attempt
     rb"|(?:request|req|correlation|invocation|transmission|unique|message|delivery)-?(?:uu)?id\b"
     rb"|retr(?:y|ies|ied)|attempt|redeliver|(?:delivery|execution|receive)-?count|delivery\Z"
-    rb"|\b(?:try|tries|date|time|ts|timeout|deadline|expires|sent-at|dpop|sig|hmac)\b"
+    rb"|(?:webhook|event)-uuid|idempotency|[cx]srf|captcha|nonce|timestamp"
+    rb"|\b(?:try|tries|date|time|ts|timeout|deadline|expires|sent-at|dpop)\b"
+    rb"|(?:signature|\bsig|hmac)(?:-(?:[a-z]*-?\d+|input)){0,2}\Z"
     # tracing
-    rb"|trace|\b(?:span|b3|baggage|newrelic|datadog|instana|sw8|request-context)\b"
+    rb"|trace|\b(?:span|b3|baggage|newrelic|datadog|instana|sw8|dtpc|ms-cv|singularityheader)\b"
+    rb"|request-context"
     # proxies
-    rb"|\A(?:via|forwarded|cdn-loop|x-scheme|x-varnish|x-timer|x-amz-cf-id|x-arr-log-id)\Z"
-    rb"|forwarded-(?:for|by|port|proto|protocol|scheme|server|ssl)\Z|(?:request|queue)-start\Z"
-    rb"|\A(?:cf|cloudfront|fastly|fly|akamai|x-azure|x-envoy|x-vercel|x-cloudtasks)-|\bip\b"
+    rb"|\A(?:via|forwarded|cdn-loop|x-scheme|x-varnish|x-timer|x-amz-cf-id|x-arr-log-id|rndr-id)\Z"
+    rb"|forwarded-(?:for|by|proto|protocol|scheme|server|ssl)\Z|(?:request|queue)-start\Z"
+    rb"|\A(?:cf|cloudfront|fastly|fly|akamai|x-azure|x-envoy|x-vercel|x-cloudtasks)-(?!orig|.*host)"
+    rb"|\bip\b|-port\Z"
 )
 
 _INCIDENTAL_COOKIE: Final = re.compile(
     rb"_ga|_gid|_gat|_fb[pc]|_cl[cs]k|_uet[sv]id|_dd_s|__utm[a-z]|__hs(?:tc|sc|src)"
     rb"|(?:_ga_|_ga[ct]_|_gcl_|_hj|_pk_).*|mp_.*_mixpanel|ph_.*_posthog"
     rb"|AWS[AE]LB.*|ARRAffinity.*|BIGipServer.*|GCI?LB|INGRESSCOOKIE|SERVERID|__cf_bm|__cflb|_cfuvid"
+    rb"|SRV|lb|route|_[0-9a-f]{5}"  # HAProxy, Caddy, nginx and Traefik
 )
 
 
@@ -238,6 +245,7 @@ def identifies_user(name: bytes) -> bool:
     return bool(_IDENTIFYING.search(name)) and not _PER_REQUEST.search(name)
 
 
+@lru_cache(maxsize=128)  # asked of every header of a request with a key
 def selects_tenant(name: bytes) -> bool:
     """Return whether the header says for whom a user acts, and is no token. This set is fixed too."""
     name = name.lower().replace(b"_", b"-")
@@ -253,8 +261,7 @@ def is_unrecognized(name: bytes) -> bool:
     """
     if name.lower() == b"host" or is_in_key_namespace(name, with_cookies=True):
         return False
-    name = name.lower().replace(b"_", b"-")
-    return not (_INCIDENTAL.search(name) or _IDENTIFYING.search(name) or _PER_REQUEST.search(name))
+    return not (identifies_user(name) or _INCIDENTAL.search(name.lower().replace(b"_", b"-")))
 
 
 def is_incidental_cookie(name: bytes) -> bool:

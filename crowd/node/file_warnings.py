@@ -98,8 +98,8 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     if routes_that_compare_users(configuration):
         yield (
             "from log format 5, a retry with another cookie, token, custom header or Host name gets "
-            "422, unless its Idempotency-Key is a random UUID; for 200, as in 0.4.0, set "
-            "compare_users = false on its route"
+            "422, unless its Idempotency-Key is a random UUID and it names the same tenant; for 200, "
+            "as in 0.4.0, set compare_users = false on its route"
         )
 
 

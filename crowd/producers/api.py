@@ -29,7 +29,7 @@ from crowd.http.server.problems import (
 from crowd.http.server.response import make_reply
 from crowd.http.server.target import is_origin_form
 from crowd.http.server.trusted_proxies import identify_client
-from crowd.model.client_identity import hash_client_credentials, hash_user
+from crowd.model.client_identity import hash_client_credentials, hash_tenant, hash_user
 from crowd.model.definition import STORED_GET_SINCE
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.model.idempotency import (
@@ -544,8 +544,10 @@ class _IngestRequestHandler:
     def _user_hash(self, headers: Sequence[Header], idempotency_key: bytes) -> bytes:
         """Return the hash that a duplicate's user must share; empty if users are not compared."""
         is_supported = self.message_log.log_format_version >= USER_BINDING_SINCE
-        if not (is_supported and self.compares_users) or is_random_key(idempotency_key):
+        if not (is_supported and self.compares_users):
             return b""
+        if is_random_key(idempotency_key):  # one sender may still use an event's for each tenant
+            return hash_tenant(headers)
         return hash_user(headers, self.node_hosts)
 
     def _idempotency_sender_hash(self, admitted: AdmittedRequest, client_ip: bytes) -> bytes:

@@ -58,7 +58,8 @@ def routes_that_compare_users(configuration: Configuration) -> set[str]:
 def node_hosts(configuration: Configuration) -> set[bytes]:
     """Return the host names of the cluster's nodes, between which a producer's retry may move."""
     peers = configuration.cluster.peers.values() if configuration.cluster else ()
-    return {split_address(each)[0].lower().encode() for each in peers}
+    hosts = {split_address(each)[0].lower().encode() for each in peers}
+    return hosts | {each.partition(b".")[0] for each in hosts}  # also without the domain
 
 
 def pack_key_and_request_digests(  # noqa: PLR0913, PLR0917  each hashed value is one argument

@@ -205,7 +205,7 @@ def send_accept_result(
         detail = (
             "this idempotency key was already used for a different request, or with another cookie, "
             "Host, token or custom header; this one was not stored. To retry that request, send it "
-            "unchanged. For a new request, use a random UUID as the key"
+            "unchanged. For a new request, use a new random UUID as the key"
         )
         waiter.errback(KeyReusedError(detail))
     elif bulk_message_count:

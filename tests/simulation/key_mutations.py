@@ -48,6 +48,11 @@ KEYED = (
         profile="keys",
     ),
     Mutation(
+        "tenants share a random key", "another tenant's request is not a duplicate",
+        "crowd/producers/api.py", "return hash_tenant(headers)", 'return b""',
+        test=USER_TESTS + "test_tenants_may_not_share_a_random_key",
+    ),
+    Mutation(
         "only known headers are compared", "any header may identify a user",
         IDENTITY, "identifying, unrecognized, host", "identifying, host",
         profile="keys",

@@ -29,6 +29,10 @@ certificate = "a.pem"
 private_key = "a.key"
 ca_file = "ca.pem"
 """
+RESEMBLE_INCIDENTAL = (
+    "Content-Profile", "Content-Disposition", "Accept-Profile", "X-Signature-Key-Id", "Sec-Username",
+    "X-Envoy-Original-Host",
+)  # fmt: skip
 UUID = "c0dd0682-34eb-492f-a8a0-8dcc1989ba44"
 
 
@@ -62,6 +66,9 @@ def is_duplicate(first, second, log_format=5):
         ("", ALICE, "Accept: */*"),
         ("", "X-User-Id: 1", "X-User-Id: 2"),
         ("", "X-Mandant: 1", "X-Mandant: 2"),
+        *(("", f"{name}: 1", f"{name}: 2") for name in RESEMBLE_INCIDENTAL),
+        ("", 'Signature: keyId="a",signature="1"', 'Signature: keyId="b",signature="1"'),
+        ("", 'Signature-Input: s=();keyid="a"', 'Signature-Input: s=();keyid="b"'),
         ("", "X-Store: 1", "Accept: */*"),
         ("", "X-SSL-Fingerprint: 1", "X-SSL-Fingerprint: 2"),
         ("", "Cf-Access-Client-Id: 1", "Cf-Access-Client-Id: 2"),
@@ -84,6 +91,8 @@ def test_another_user_is_refused_and_the_first_can_retry(tmp_path, bulk, setting
         ("", "Cookie: s=1; t=2", "Cookie: _ga=2; t=2\r\ncookie: AWSALB=3;s=1"),
         ("", "X-Forwarded-Host: untrusted-a.test", "X-Forwarded-Host: untrusted-b.test"),
         (KEEP_HOST, "Host: 10.0.0.1:2104", "Host: [::1]:2114"),
+        ("", "Cookie: s=1", "Cookie: s=1; lb=2; _a4f79=3; SRV=4; route=5"),
+        ("", 'Signature: keyId="a",signature="1"', 'Signature: keyId="a",signature="2"'),
         ("compare_users = false\n", ALICE, BOB),
     ],
 )
@@ -98,7 +107,7 @@ def test_retry_may_differ_in_what_identifies_nobody(tmp_path, settings, first, r
      "Traceparent", "X-B3-SpanId", "X-Amzn-Trace-Id", "X-Datadog-Parent-Id", "Baggage", "CF-Ray",
      "X-Envoy-Attempt-Count", "X-Stainless-Retry-Count", "Amz-Sdk-Request", "X-Request-Start", "DPoP",
      "X-GitHub-Delivery", "Stripe-Signature", "X-CSRF-Token", "X-Forwarded-For", "True-Client-IP",
-     "X-App-Version", "Via"],
+     "X-App-Version", "Via", "MS-CV", "X-Client-Port", "X-Gitlab-Webhook-UUID", "Sec-Fetch-User"],
 )  # fmt: skip
 def test_retry_may_differ_in_a_header_of_its_attempt(tmp_path, name):
     node = Node(tmp_path, "")
@@ -109,6 +118,7 @@ def test_retry_may_move_between_the_names_of_nodes(tmp_path):
     node = Node(tmp_path, CLUSTER, 'name = "a"')
     stored = keys_of(node, "Host: node-a.test:2104")
     assert is_duplicate(stored, keys_of(node, "Host: NODE-B.test"))
+    assert is_duplicate(stored, keys_of(node, "Host: node-b:2104"))
     assert is_duplicate(stored, keys_of(node, "Host: 10.0.0.3:2104"))
     assert not is_duplicate(stored, keys_of(node, "Host: tenant.test:2104"))
 
@@ -132,6 +142,21 @@ def test_verified_user_may_refresh_its_token_and_cookie(tmp_path):
 def test_random_key_survives_a_new_session(tmp_path, key, is_random):
     node = Node(tmp_path, "")
     assert is_duplicate(keys_of(node, ALICE, key), keys_of(node, BOB, key)) == is_random
+
+
+def test_tenants_may_not_share_a_random_key(tmp_path):
+    node = Node(tmp_path, "")
+    stored = keys_of(node, f"X-Tenant-Id: 1\r\n{ALICE}", UUID)
+    assert is_duplicate(stored, keys_of(node, f"X-Tenant-Id: 1\r\n{BOB}", UUID))
+    assert not is_duplicate(stored, keys_of(node, f"X-Tenant-Id: 2\r\n{ALICE}", UUID))
+
+
+def test_only_the_host_in_forwarded_identifies_a_tenant():
+    def hashed(value):
+        return hash_user([(b"Forwarded", value)], {b"node.test"})
+
+    assert hashed(b"for=a;host=a.test") == hashed(b'for=b;Host="a.test"') != hashed(b"host=b.test")
+    assert hashed(b'host="node.test:2104"') == hashed(b"host=10.0.0.1") == hashed(b"for=a")
 
 
 def test_retry_is_a_duplicate_if_only_one_attempt_is_bound(tmp_path):

@@ -172,7 +172,7 @@ def shop(stored, received=None):
             stored.append(request.form["sku"])
             yield "done\n"
 
-        return Response(stream_with_context(lines()))
+        return Response(stream_with_context(lines()), mimetype="text/plain")
 
     return app
 

@@ -192,9 +192,10 @@ def paths_after_script_name(
 
     It receives `path` after one of `url_paths`. With ``/v1``, ``SCRIPT_NAME: /v1/x`` turns
     ``/x/v1/admin`` into ``/v1/admin``, which is what it receives for ``/admin``. Any of `mounts` may be
-    cut, and names the same resource: with ``/app``, ``/appadmin`` means ``/app/admin``.
+    cut, and names the same resource: with ``/app``, ``/appadmin`` means ``/app/admin``. So does
+    ``/admin``, if it arrives without the header.
     """
-    paths = set()
+    paths = set() if path.startswith(tuple(mounts)) else {x.rstrip(b"/") + path for x in mounts}
     for url_path, script_name in product((b"", *url_paths), mounts):
         # Gunicorn 21 and earlier cut at its first occurrence, even within the path.
         _, found, rest = (url_path + path).partition(script_name)

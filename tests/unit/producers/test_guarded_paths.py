@@ -562,7 +562,9 @@ def test_script_name_does_not_replace_a_mount(
 ):
     server = Server(tmp_path, proxied(guarded, guard) + proxied(other, option))
     assert server.result_of(f"POST {path}", f"SCRIPT_NAME: {forged}", OUTSIDER) == 400
-    assert server.result_of(f"POST {path}", OUTSIDER) == "proxied"
+    is_whole_api_guarded = option and guarded == "/app/<path:rest>"  # it includes the listed prefix
+    expected = {400, 403} if is_whole_api_guarded else {"proxied"}
+    assert server.result_of(f"POST {path}", OUTSIDER) in expected
 
 
 @pytest.mark.parametrize("forged", ["", " ", "/", "/x\xa0"])
@@ -616,7 +618,8 @@ def test_script_name_must_be_listed(tmp_path, route, guard, option, values, is_s
 
 @pytest.mark.parametrize(("guard", "status"), [(KEYED, 400), (INTERNAL, 403)])
 @pytest.mark.parametrize(
-    ("path", "value"), [("/appadmin", "/app"), ("/x/app/admin", "/app"), ("/old/admin", "/old")]
+    ("path", "value"),
+    [("/appadmin", "/app"), ("/x/app/admin", "/app"), ("/admin", "/app"), ("/old/admin", "/old")],
 )
 def test_listed_prefixes_share_their_guards(tmp_path, guard, status, path, value):
     server = Server(tmp_path, proxied("/app/admin", guard) + CATCH_ALL + listed("/app", "/old"))

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import html
 import re
-from base64 import b64encode
+from base64 import b64decode, b64encode
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
@@ -102,6 +103,11 @@ def _credentials_of(message: Mapping[str, Any]) -> set[str]:
     secrets: set[str] = set()
     for value, shown in [(message["target"], target), *pairs]:
         secrets |= {*_SECRET_PART.findall(value)} - {*_SECRET_PART.findall(shown)}
+        if value != shown and value[:6].lower() == "basic ":
+            with suppress(ValueError):  # some APIs take the key as the user, so both parts count
+                secrets.update(
+                    _SECRET_PART.findall(b64decode(value[6:]).decode().replace(":", " ", 1))
+                )
     decoded = set(map(unquote, secrets))
     # A decoded value, such as a cookie with JSON, can span several words of an error.
     return secrets.union(decoded, *map(_SECRET_PART.findall, decoded))

@@ -87,3 +87,9 @@ def test_last_error_of_an_older_member_is_withheld(fields):
 def test_node_masks_an_escaped_or_cut_credential(echo):
     mask = EchoMask({"target": "/", "headers": [["Authorization", "Bearer s3ss/ion-6789"]]})
     assert mask.mask_error(f"bad {echo}") == "bad REDACTED"
+
+
+@pytest.mark.parametrize("echo", ["ada:s3cret-word", "s3cret-word"])
+def test_decoded_basic_password_is_masked(echo):
+    headers = [["Authorization", "Basic YWRhOnMzY3JldC13b3Jk"], ["X-Auth", "Basic ?"]]
+    assert "s3cret" not in EchoMask({"target": "/", "headers": headers}).mask_error(f"bad {echo}")

@@ -125,7 +125,7 @@ class RoutesAndConsumers:
             old = None if consumer_id is None else self.consumers[consumer_id].definition
             if config.file_hash == NO_FILE_HASH:
                 self._conflicts.on_command(definition.name)
-                self.revisions.rollouts.on_command(definition.name)
+                self.revisions.record_command(old, definition)
             elif old is None or changes_filter(old, definition):
                 self._conflicts.on_filter_edited(definition.name)
             if consumer_id is None:

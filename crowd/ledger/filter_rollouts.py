@@ -8,7 +8,8 @@ received during the rollout and passes the old filter. For example:
     2. b and c still record the producer "shop". Their messages become dead letters.
     3. b and c load the file too. For later messages, only the new filter counts.
 
-A command that defines the consumer ends the rollout at once.
+A command that defines the consumer ends the rollout at once. But one that puts a member's table in
+force, as after that member's machine was replaced, begins the rollout of its file.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from crowd.ledger.filter_history import NO_FILTER, FilterText, may_exclude_more
 from crowd.ledger.snapshot_header import EARLIER_FILTERS_MAX, FilterRollout
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Mapping
 
     from crowd.ledger.position_index import PositionIndex
     from crowd.ledger.snapshot_header import RevisionsSnapshot, SnapshotFields
@@ -30,20 +31,38 @@ if TYPE_CHECKING:
 CLOCK_SKEW_US: Final = 1_000_000
 """Allowance for a member's clock, which dates the messages that it queues during its reload."""
 
+_ROUTE_PAIRS_MAX: Final = 20_000
+"""Limits the work of one log entry. Beyond it, routes are assumed to overlap, which drops nothing."""
+
 
 class StoredRoutes(NamedTuple):
-    """How a file turns requests into messages: its routes' labels, and its ``message_shape``."""
+    """How a file turns requests into messages: its routes' digests by label, and ``message_shape``."""
 
-    labels: frozenset[str]
+    digests: Mapping[str, object]
     message_shape: bytes
 
     @classmethod
-    def of(cls, table_labels: Iterable[str], message_shape: bytes) -> StoredRoutes:
-        return cls(frozenset(x for x in table_labels if x.startswith("route ")), message_shape)
+    def of(cls, tables: Mapping[str, object], message_shape: bytes) -> StoredRoutes:
+        return cls({x: tables[x] for x in tables if x.startswith("route ")}, message_shape)
 
     def covers(self, other: StoredRoutes) -> bool:
         """Return whether this file would store each message of `other` in the same way."""
-        return other.message_shape == self.message_shape and other.labels <= self.labels
+        has_routes = other.digests.keys() <= self.digests.keys()
+        return other.message_shape == self.message_shape and has_routes and not self._moves(other)
+
+    def _moves(self, other: StoredRoutes) -> bool:
+        """Return whether a new route, or new methods, may give a request other path variables."""
+        edited = [x for x, digest in self.digests.items() if other.digests.get(x) != digest]
+        return len(edited) * len(other.digests) > _ROUTE_PAIRS_MAX or any(
+            x != old and (_may_include(old, x) or _may_include(x, old))
+            for x in edited
+            for old in other.digests
+        )
+
+
+def _may_include(label: str, other_label: str) -> bool:
+    literal_start, variable, _ = label.partition("<")
+    return bool(variable) and other_label.startswith(literal_start)
 
 
 def may_depend_on_new_file(

@@ -184,10 +184,7 @@ class RevisionTable:
         own = StoredRoutes.of(digests, proposal.message_shape)
         changed = any(
             x != proposal.file_hash for x in definitions.files_before_revisions
-        ) or not all(
-            own.covers(StoredRoutes.of(dict(x.tables), x.message_shape))
-            for x in self.files.values()
-        )
+        ) or not self._covers_members(own)
         outgoing = [
             in_force[label]
             for label in replacing
@@ -195,6 +192,20 @@ class RevisionTable:
             and may_depend_on_new_file(in_force[label], tables[label], have_routes_changed=changed)
         ]
         return RevisionPlan(changes, digests, applied, agreeing, comes_into_force, outgoing)
+
+    def _covers_members(self, routes: StoredRoutes) -> bool:
+        return all(routes.covers(_stored_routes(each)) for each in self.files.values())
+
+    def record_command(self, old: ConsumerDefinition | None, new: ConsumerDefinition) -> None:
+        """Update the rollouts for a command that defines a consumer."""
+        self.rollouts.on_command(new.name)
+        table = consumer_label(new.name), _digest(definition_as_cbor_values(new))
+        holders = [each for each in self.files.values() if table in each.tables]
+        behind = [node for node in self.files if self.differing_tables(node, [new])]
+        if old is not None and holders and behind:
+            changed = not all(self._covers_members(_stored_routes(each)) for each in holders)
+            if may_depend_on_new_file(old, new, have_routes_changed=changed):
+                self.rollouts.begin(old, behind)
 
     def record(self, proposal: ProposeRevision, plan: RevisionPlan, log_time_us: int) -> None:
         """Record a member's file, once the definitions of its `plan` are merged."""
@@ -284,6 +295,10 @@ class RevisionTable:
             all(number <= self.last_number for number in self._versions.values()),
             part="configuration revisions",
         )
+
+
+def _stored_routes(file: MemberFile) -> StoredRoutes:
+    return StoredRoutes.of(dict(file.tables), file.message_shape)
 
 
 class _Edits:

@@ -51,6 +51,16 @@ DEFINITIONS = (
         test="tests/unit/node/test_filter_rollouts.py::test_old_filter_applies_while_a_member_lacks_an_earlier_rename",
     ),
     Mutation(
+        "revision: a new route moves no request", "a filter for a more specific route waits for every member",
+        "crowd/ledger/filter_rollouts.py", " and not self._moves(other)", "",
+        test="tests/unit/node/test_filter_rollouts.py::test_old_filter_applies_until_the_last_member_has_the_edit",
+    ),
+    Mutation(
+        "revision: a command begins no rollout", "applying a new machine's file keeps the old filter",
+        REVISIONS, "self.rollouts.begin(old, behind)", "pass",
+        test="tests/unit/node/test_filter_rollouts.py::test_command_that_puts_a_new_machines_file_in_force_begins_a_rollout",
+    ),
+    Mutation(
         "revision: a removal proposes nothing", "a filter that no file has any more is rolled back",
         "crowd/node/revision_proposer.py", "            self._roll_back_abandoned_filters()\n", "",
         test="tests/unit/node/test_abandoned_edits.py::test_removing_the_edited_members_rolls_back_a_narrower_filter",

@@ -7,6 +7,7 @@ import pytest
 from crowd.config.loader import from_text, load_file
 from crowd.ledger import Ledger
 from crowd.ledger.filter_history import NO_FILTER, FilterText
+from crowd.ledger.filter_rollouts import StoredRoutes
 from crowd.ledger.snapshot_header import EARLIER_FILTERS_MAX
 from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE
 from crowd.model.message import PRODUCER_HEADER
@@ -20,6 +21,7 @@ from tests.unit.node.test_revisions import (
     RELOAD,
     RESTART,
     UNSUBSCRIBED,
+    replace_disk,
     roll_out,
     shop,
     start,
@@ -47,7 +49,13 @@ def claim(header):
 
 OLD, NEW = producers("shop"), producers("store")
 PAID, BATCH = '"json:/type" = "paid"', '"json:/type" = "batch"'
+SPECIFIC = '[[route]]\npath = "/s/<shop>"\n'
 RENAMED = NARROW.replace("/a'", "/v2'").replace('/a"', '/v2"')
+
+
+def by_path(variable, routes=""):
+    consumer = '[[consumer]]\nname = "shop"\nurl = "http://shop.test"\n'
+    return f'[[route]]\npath = "/<path:rest>"\n{routes}{consumer}filter = {{ "path:{variable}" = "*a" }}\n'
 
 
 def filter_of(text):
@@ -74,6 +82,12 @@ def promised(cluster, position=1_000, delay_us=HOUR_US):
         pytest.param(with_route("", BATCH), with_route("bulk = true", PAID), id="bulk on"),
         pytest.param(with_route("bulk = true", PAID), with_route("", BATCH), id="bulk off"),
         pytest.param(WIDE, RENAMED, id="renamed route"),
+        pytest.param(by_path("rest"), by_path("shop", SPECIFIC), id="more specific route"),
+        pytest.param(
+            by_path("rest", SPECIFIC + 'methods = ["PUT"]\n'),
+            by_path("shop", SPECIFIC),
+            id="method",
+        ),
         pytest.param(
             shop(["/a"], []), shop(["/v2"], []) + f"filter = {{ {PAID} }}", id="all routes"
         ),
@@ -146,6 +160,24 @@ def test_upgrade_of_a_cluster_has_a_note(tmp_path, is_cluster):
 
 def test_command_ends_the_rollout():
     assert promised(roll_out(start(OLD), NEW, "a").apply(NEW)) == []
+
+
+def test_command_that_puts_a_new_machines_file_in_force_begins_a_rollout():
+    cluster = start(OLD)
+    replace_disk(cluster, cluster.followers[0], NEW).run(5)
+    assert promised(cluster) == []
+    assert promised(cluster.apply(NEW)) == [filter_of(OLD)]
+    assert promised(roll_out(cluster, NEW, "abc")) == []
+
+
+def test_command_applies_at_once_if_no_member_has_its_table():
+    assert promised(start(OLD).apply(NEW)) == []
+
+
+def test_too_many_edited_routes_count_as_overlapping():
+    labels = [f"route /{number}" for number in range(200)]
+    old, new = (StoredRoutes.of(dict.fromkeys(labels, digest), b"") for digest in (1, 2))
+    assert (old.covers(old), new.covers(old)) == (True, False)
 
 
 def test_rollback_ends_the_rollout():

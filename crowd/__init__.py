@@ -3,4 +3,4 @@
 ``docs/internals/architecture.md`` describes the subpackages and the direction of their imports.
 """
 
-__version__ = "0.5.0"
+__version__ = "0.5.1.dev0"

@@ -6,4 +6,4 @@ configMapGenerator: # the name changes with the file, which triggers a rolling r
     files: [node.toml] # add the schemas and response files that it refers to
 images:
   - name: crowd
-    newTag: 0.5.0
+    newTag: 0.5.1.dev0

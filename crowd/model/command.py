@@ -66,7 +66,7 @@ docs/internals/log-format.md lists what each version introduced, and when to rai
 """
 
 PREVIOUS_FORMAT: Final = 4
-"""The newest format of the previous release. A node can be downgraded until the log exceeds it."""
+"""The newest format of the previous minor release, to which a node can return until the log exceeds it."""
 
 ERASE_SINCE: Final = 2
 """The format that introduced `EraseMessages`. From this format on, messages omitted from a batch

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import threading
@@ -130,22 +131,52 @@ STREAMING = ["nginx", "HAProxy with the PROXY protocol", "one-cluster.cfg"]
 
 
 @pytest.fixture(params=STREAMING)
-def port(request, node, tmp_path):
+def balancer(request, node, tmp_path):
     port = free_ports(1)
     command = command_for(request.param, tmp_path, port, node)
     if shutil.which(command[0]) is None:
         pytest.skip(f"{command[0]} is not installed")
 
-    def listens():
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
-
-    with subprocess.Popen(command, cwd=tmp_path) as balancer:
+    with subprocess.Popen(command, cwd=tmp_path) as process:
         try:
-            eventually("the balancer", lambda: balancer.poll() is not None or listens())
-            yield port
+            eventually("the balancer", lambda: process.poll() is not None or listens(port))
+            yield process, port
         finally:
-            balancer.kill()
+            process.kill()
+
+
+@pytest.fixture
+def port(balancer):
+    return balancer[1]
+
+
+def listens(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+@pytest.mark.parametrize("balancer", [*STREAMING[1:], "several-clusters.cfg"], indirect=True)
+def test_reloaded_haproxy_serves_one_more_request_on_an_idle_connection(balancer):
+    process, port = balancer
+    with closing(HTTPConnection("127.0.0.1", port, timeout=30)) as client:
+
+        def put():
+            client.request("PUT", "/api")
+            with client.getresponse() as response:
+                return response.status, response.will_close
+
+        assert put() == (200, False)
+        process.send_signal(signal.SIGUSR1)  # as its successor does
+        eventually("the closed listener", lambda: not listens(port))
+        assert put() == (200, True)
+
+
+@pytest.mark.skipif(shutil.which("haproxy") is None, reason="haproxy is not installed")
+@pytest.mark.parametrize("names", [["one-cluster", "https"], ["several-clusters"]])
+def test_haproxy_files_cause_no_warning(names, tmp_path):
+    texts = ((ROOT / f"cluster/haproxy/{each}.cfg").read_text() for each in names)
+    (tmp_path / "conf").write_text("".join(texts))
+    assert subprocess.call(["haproxy", "-dW", "-c", "-f", tmp_path / "conf"]) == 0
 
 
 def test_quiet_websocket_event_stream_and_large_slow_upload_pass(port):
@@ -180,7 +211,7 @@ def proxy_only_names():
 
 
 @pytest.mark.parametrize(
-    "port", [*STREAMING, "several-clusters.cfg", "Caddy", "Traefik"], indirect=True
+    "balancer", [*STREAMING, "several-clusters.cfg", "Caddy", "Traefik"], indirect=True
 )
 def test_api_gets_the_clients_address_and_no_forged_header(port):
     forged = dict.fromkeys(["x-forwarded-for", *proxy_only_names()], "192.0.2.9")

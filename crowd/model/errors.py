@@ -183,6 +183,14 @@ class TruncatedLogError(CorruptDataError):
     """The newest log segment has lost its end, which may have held acknowledged entries."""
 
 
+class LogEndsBeforeCheckpointError(TruncatedLogError):
+    """The log lost entries that a checkpoint includes. ``entries`` are the remaining indices."""
+
+    def __init__(self, what: str, *, place: str, entries: range) -> None:
+        super().__init__(what, place=place)
+        self.entries = entries
+
+
 class DataDirectoryError(FatalError):
     """The data directory belongs to another node or cluster, or is in use by another process."""
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from twisted.logger import Logger
 
-from crowd.model.errors import CorruptDataError, FatalError
+from crowd.model.errors import CorruptDataError, FatalError, LogEndsBeforeCheckpointError
 from crowd.storage.checkpoints import CHUNK_BYTES, CheckpointStore
 from crowd.storage.journal import open_journal
 
@@ -130,8 +130,11 @@ def _align_log_with_checkpoint(
         journal.clear()
         journal.add(*loaded.entry)
         return
-    raise CorruptDataError(
+    problem = (
         f"the log (entries {journal.first_index} to {journal.last_index}) does not contain "
-        f"the checkpoint's entry (index {index}, term {term})",
-        place=directory,
+        f"the checkpoint's entry (index {index}, term {term})"
     )
+    if index > journal.last_index:
+        entries = range(journal.first_index, journal.last_index + 1)
+        raise LogEndsBeforeCheckpointError(problem, place=directory, entries=entries)
+    raise CorruptDataError(problem, place=directory)

@@ -106,6 +106,11 @@ DISASTERS = (
         "lost_letters = blank_letters | missing_letters", "lost_letters = blank_letters", test=CATCH_UP,
     ),
     Mutation(
+        "recover keeps later checkpoints", "the rest of a truncated log can be recovered",
+        "crowd/storage/data_directory.py", "if index > journal.last_index:", "if False:",
+        test="tests/unit/cli/test_incomplete_backups.py::test_recover_accepts_a_log_that_ends_before_its_checkpoint",
+    ),
+    Mutation(
         "recover leaves a relocation unfinished", "delivery reads the copies after a recovery",
         FIRST_COMMANDS, "        yield AllowCompaction(Index(base.index))\n", "", test=CATCH_UP,
     ),

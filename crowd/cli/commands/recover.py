@@ -27,10 +27,9 @@ from crowd.config.shared_file import NO_SELECTION, NodeSelection
 from crowd.model.errors import CrowdError, TruncatedLogError
 from crowd.model.units import format_count
 from crowd.storage.journal import DiskFileSystem
-from crowd.storage.journal.length_marker import remove_length_marker
 from crowd.storage.journal.metadata_file import FILE_NAME as METADATA_FILE
-from crowd.storage.journal.shutdown_marker import remove_shutdown_marker
 from crowd.storage.repair.audit import audit_node
+from crowd.storage.repair.truncated_log import accept_truncated_log
 
 if TYPE_CHECKING:
     import argparse
@@ -40,6 +39,9 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
     from crowd.storage.repair.offline_node import OfflineNode, StateAfterApplyingLog
 
+_TRUNCATION_WARNING: Final = (
+    "WARNING: the log has lost its end. Recovery drops those messages, and cannot list them."
+)
 _INCOMPLETE_ADVICE: Final = (
     "Nothing was changed. Recover from another node, or restore a backup. "
     "If this is the only copy, pass --partial, without --show, to drop what is missing"
@@ -173,18 +175,19 @@ def _open_survivor(
     """Open the node's data. Opening a truncated log makes it valid, so that needs `confirm_loss`."""
     directory = Path(configuration.node.directory)
     with ExitStack() as stack:
-        try:
-            node = stack.enter_context(open_stopped_node_data(configuration, directory))
-        except TruncatedLogError as error:
-            report(
-                "WARNING: the log has lost its end. Recovery drops those messages, and cannot list them."
-            )
-            if confirm_loss is None or not confirm_loss():
-                raise CrowdError(f"{error}. {_INCOMPLETE_ADVICE}") from None
-            with closing(lock_data_directory(directory)):
-                remove_length_marker(DiskFileSystem(), str(directory))
-                remove_shutdown_marker(DiskFileSystem(), str(directory))
-            node = stack.enter_context(open_stopped_node_data(configuration, directory))
+        node, is_accepted = None, False
+        while node is None:  # first the log's markers show the loss, and then its checkpoints
+            try:
+                node = stack.enter_context(open_stopped_node_data(configuration, directory))
+            except TruncatedLogError as error:
+                if not is_accepted:
+                    report(_TRUNCATION_WARNING)
+                    is_accepted = confirm_loss is not None and confirm_loss()
+                if not is_accepted:
+                    raise CrowdError(f"{error}. {_INCOMPLETE_ADVICE}") from None
+                with closing(lock_data_directory(directory)):
+                    cluster = configuration.cluster_name
+                    accept_truncated_log(DiskFileSystem(), str(directory), cluster, error)
         yield node
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -26,11 +27,12 @@ from crowd.model.command import (
     OpenProposalSession,
     RelocateMessages,
 )
-from crowd.model.errors import CrowdError
+from crowd.model.errors import CorruptDataError, CrowdError, LogEndsBeforeCheckpointError
 from crowd.storage.checkpoints.format import CheckpointEncoder, LastIncludedEntry
 from crowd.storage.journal import DiskFileSystem
 from crowd.storage.repair.audit import audit_node
 from crowd.storage.repair.offline_node import OfflineNode, apply_entry, decode_log_entry
+from crowd.storage.repair.truncated_log import accept_truncated_log
 from tests.unit.cli.test_backup import A, FakeNode, contents, entry, put, stream
 from tests.unit.cli.test_restore import MEMBERS
 from tests.unit.replica.cluster import LEADS, REST_API
@@ -196,13 +198,74 @@ def test_recover_accepts_a_truncated_log_only_once_its_loss_is_confirmed(site, c
     with OfflineNode(str(site.directory), cluster="crowd", node="a") as node:
         last = AcceptMessages(4, 3, 1, (1,), (body(8),))
         node.append_entries([(entry(13, last)[3], 13, 1)])
-    segment = max(site.directory.glob("*.segment"))
-    segment.write_bytes(segment.read_bytes().partition(body(8))[0])
+    truncate_log(site, body(8))
     for flags in (["--show", "--partial"], ["--partial"], ["--yes"]):
         assert main(["recover", site.file, *flags]) == 1
         assert "truncated log segment" in capsys.readouterr().err
     assert main(["recover", site.file, "--yes", "--partial"]) == 0
     assert readable(site) == ([2, 3, 5, 6], [1, 7])
+
+
+def write_whole_log(site, checkpoint_suffixes):
+    """Write all of `LOG`, and a checkpoint at each index in `checkpoint_suffixes`."""
+    ledger = Ledger()
+    ledger.apply_noop(1, 0)
+    with OfflineNode(str(site.directory), cluster="crowd", node="a") as node:
+        node.store_dead_letters([(1, body(1)), (2, body(7))])
+        for index, command in LOG.items():
+            data = entry(index, command)[3]
+            node.append_entries([(data, index, 1)])
+            node.mark_whole_log_committed()
+            apply_entry(ledger, data, index, 1)
+            if suffix := checkpoint_suffixes.get(index):
+                last = LastIncludedEntry(index, 1, ledger.last_position, 1)
+                chunks = CheckpointEncoder(last, "crowd", (data, *ledger.take_snapshot()), 100)
+                (site.directory / f"{index:016d}{suffix}").write_bytes(b"".join(chunks))
+
+
+@pytest.mark.parametrize(
+    ("checkpoint_suffixes", "first_lost", "expected"),
+    [
+        ({12: ".checkpoint"}, 9, ([2, 3, 5, 6, 7], [1])),
+        ({6: ".checkpoint", 12: ".checkpoint"}, 9, ([2, 3, 5, 6, 7], [1])),
+        ({BASE: ".floor", 11: ".checkpoint", 12: ".checkpoint"}, 11, ([2, 3, 5, 6, 7], [1])),
+        ({BASE: ".floor", 12: ".checkpoint"}, 6, ([1, 2, 3, 4, 5, 6], [])),
+    ],
+)
+def test_recover_accepts_a_log_that_ends_before_its_checkpoint(
+    site, checkpoint_suffixes, first_lost, expected
+):
+    write_whole_log(site, checkpoint_suffixes)
+    truncate_log(site, entry(first_lost, LOG[first_lost])[3])
+    names = sorted(site.directory.iterdir())
+    assert main(["recover", site.file, "--yes"]) == 1
+    assert sorted(site.directory.iterdir()) == names
+    assert main(["recover", site.file, "--yes", "--partial"]) == 0
+    assert readable(site) == expected
+
+
+def test_recover_keeps_the_dead_letters_of_a_log_that_ends_before_its_base(site, capsys):
+    write_whole_log(site, {BASE: ".floor", 12: ".checkpoint"})
+    truncate_log(site, entry(6, LOG[6])[3])
+    error = LogEndsBeforeCheckpointError("", place="", entries=range(3, 6))  # after a compaction
+    accept_truncated_log(DiskFileSystem(), str(site.directory), "crowd", error)
+    assert main(["recover", site.file, "--yes", "--partial", "--json"]) == 0
+    assert lost_positions(json.loads(capsys.readouterr().out)) == [2, 3, 5, 6]
+    assert readable(site) == ([], [1])
+
+
+@pytest.mark.parametrize(("first_index", "kept"), [(3, [6]), (7, [6, 12])])
+def test_compacted_log_loses_a_checkpoint_only_if_it_has_an_earlier_one(site, first_index, kept):
+    write_whole_log(site, {6: ".checkpoint", 12: ".checkpoint"})
+    error = LogEndsBeforeCheckpointError("", place="", entries=range(first_index, 9))
+    with pytest.raises(CorruptDataError) if 12 in kept else nullcontext():
+        accept_truncated_log(DiskFileSystem(), str(site.directory), "crowd", error)
+    assert sorted(int(each.stem) for each in site.directory.glob("*.checkpoint")) == kept
+
+
+def truncate_log(site, first_lost):
+    segment = max(site.directory.glob("*.segment"))
+    segment.write_bytes(segment.read_bytes().partition(first_lost)[0])
 
 
 def test_recover_names_dead_letters_without_a_payload(site, capsys):

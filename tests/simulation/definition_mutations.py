@@ -41,6 +41,10 @@ DEFINITIONS = (
         test="tests/unit/node/test_filter_rollouts.py::test_message_with_the_old_name_of_its_producer_becomes_a_dead_letter",
     ),
     Mutation(
+        "revision: an edit begins no rollout", "a filter for new routes drops nothing on the old ones",
+        REVISIONS, "self.rollouts.begin(replaced, nodes)", "pass", profile="files", seeds=60,
+    ),
+    Mutation(
         "revision: a removed member's filter stays", "a filter that no file has any more is rolled back",
         REVISIONS, "(edits.is_first_or_unchanged(label) or edits", "(edits",
         test="tests/unit/node/test_abandoned_edits.py::test_successor_of_the_only_edited_member_rolls_back_unless_a_command_confirmed",

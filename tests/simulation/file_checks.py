@@ -18,8 +18,8 @@ class FilePromises:
         """By consumer name and outdated definition: the definition that it replaced."""
         self.tables = {}
         """By position and consumer name: the accepting node's table, unless it was overridden."""
-        self._newer_tables = {}
-        """By node and consumer name: a table that was loaded after the last change of the filter."""
+        self._binding_tables = {}
+        """By node and consumer name: a table that the last change of the filter did not override."""
         self._in_force, self._edition_number, self._logged = {}, {}, {}
 
     def request_received(self, process, attempt):
@@ -32,7 +32,7 @@ class FilePromises:
         subscribers = [each.subscribers(attempt.post.spec.path) for each in editions]
         storing = [each for each in subscribers if each is not None]
         self.recipients[position] = set.intersection(*storing) if storing else set()
-        for (node, name), table in self._newer_tables.items():
+        for (node, name), table in self._binding_tables.items():
             if node == attempt.process.name and name in self.recipients[position]:
                 self.tables[position, name] = table
 
@@ -43,7 +43,7 @@ class FilePromises:
         if ledger.config_hash_by_node.get(command.node) == command.file_hash:
             self._logged[command.node] = command
             for table in {*command.consumers} - {*(previous.consumers if previous else ())}:
-                self._newer_tables[command.node, table.name] = table
+                self._binding_tables[command.node, table.name] = table
         is_same_disk = previous is not None and previous.journal_id == command.journal_id
         for consumer in ledger.non_replay_consumers():
             new = consumer.definition
@@ -52,10 +52,19 @@ class FilePromises:
                 continue
             if old is None or dict(old.options).get("only") != dict(new.options).get("only"):
                 for node in self._logged:
-                    self._newer_tables.pop((node, new.name), None)
+                    self._binding_tables.pop((node, new.name), None)
+                self._keep_old_table(old, command, ledger)
             is_edit_of_old = is_same_disk and old in previous.consumers
             if self._is_outdated(old, new, ledger, is_edit_of_old=is_edit_of_old):
                 self.reverted[new] = old
+
+    def _keep_old_table(self, old, command, ledger):
+        """A filter that is written for other routes does not override a member's table."""
+        paths = {each.path for each in command.routes}
+        for node, file in self._logged.items():
+            has_other_route = any(each.path not in paths for each in file.routes)
+            if node in ledger.members and old in file.consumers and has_other_route:
+                self._binding_tables[node, old.name] = old
 
     def _is_outdated(self, old, new, ledger, *, is_edit_of_old):
         """Return whether the operator never wrote `new`, or the cluster could know it was replaced."""

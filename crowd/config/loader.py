@@ -267,8 +267,8 @@ def read_consumer(
     return codec.encode_consumer(consumer)
 
 
-def load_consumer_tables(
-    path: str | Path, on_warning: Callable[[str], None] = lambda _: None
+def read_consumer_tables(
+    content: dict[str, Any], source: str, on_warning: Callable[[str], None] = lambda _: None
 ) -> list[dict[str, Any]]:
     """Validate the ``[[consumer]]`` tables of a file, and return them for the admin API.
 
@@ -276,8 +276,7 @@ def load_consumer_tables(
     The file may be a full configuration or contain only consumers. Raises ConfigurationError if it
     has no consumer or any is invalid.
     """
-    source = str(path)
-    contents = read_toml_file(path).get("consumer")
+    contents = content.get("consumer")
     if not (isinstance(contents, list) and contents and all(isinstance(t, dict) for t in contents)):
         raise ConfigurationError((f"{source}: found no [[consumer]]; expected at least one",))
     report = _new_report(source, Path())

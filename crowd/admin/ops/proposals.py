@@ -52,6 +52,16 @@ class OperatorCommandProposer:
         require_cluster_bootstrapped(self.ledger)
         return self.ledger.consumers
 
+    def require_proposable(self, command: OperatorCommand) -> None:
+        """Raise ChangeRefusedError if `command` is invalid, or a member would not understand it."""
+        request = IdempotentOperatorCommand(bytes(REQUEST_ID_BYTES), command)
+        try:
+            decode_command(encode_command(request))
+        except MalformedError as error:
+            raise ChangeRefusedError(f"invalid command: {error}") from None
+        if reason := self._engine.formats.rejection_reason(request):
+            raise ChangeRefusedError(reason)
+
     def propose(
         self,
         proposal_name: str,
@@ -61,16 +71,10 @@ class OperatorCommandProposer:
         """Propose `command` until it is applied, `is_redundant` is true or it times out.
 
         Returns the request ID, for `Ledger.has_applied_request`. Replaces any pending proposal with
-        the same `proposal_name`. Raises ChangeRefusedError if the command is invalid, or a member
-        would not understand it.
+        the same `proposal_name`. Raises the errors of `require_proposable`.
         """
         request = IdempotentOperatorCommand(self._rng.randbytes(REQUEST_ID_BYTES), command)
-        try:
-            decode_command(encode_command(request))
-        except MalformedError as error:
-            raise ChangeRefusedError(f"invalid command: {error}") from None
-        if reason := self._engine.formats.rejection_reason(request):
-            raise ChangeRefusedError(reason)
+        self.require_proposable(command)
         until_s = self._seconds() + PROPOSAL_TIMEOUT_S
 
         def done(ledger: Ledger) -> bool:

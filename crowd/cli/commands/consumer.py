@@ -5,16 +5,24 @@ A change is complete once the node that received the request has applied it.
 
 from __future__ import annotations
 
-from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
-from crowd.cli.admin_client import AdminEndpoint, JsonObject, endpoints_from_options
+from crowd.cli.admin_client import (
+    AdminEndpoint,
+    JsonObject,
+    endpoints_from_options,
+)
 from crowd.cli.arguments import CommandParser, parse_positive_int
 from crowd.cli.change_poller import ClusterChangePoller
-from crowd.cli.cluster_status import can_downgrade, select_leader_or_freshest_node
+from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.commands.find import add_search_output_options, search_messages
+from crowd.cli.consumer_queries import (
+    fetch_consumer,
+    fetch_consumers,
+    fetch_consumers_from_node,
+    settings_of,
+)
 from crowd.cli.formatting import mask_last_error
 from crowd.cli.output import fetch_and_print
 from crowd.cli.terminal import (
@@ -22,10 +30,8 @@ from crowd.cli.terminal import (
     SeverityColor,
     colorize,
     format_table,
-    print_error,
     require_confirmation,
 )
-from crowd.model.command import FILTER_HISTORY_SINCE
 from crowd.model.errors import CrowdError
 from crowd.model.units import format_count
 
@@ -33,7 +39,6 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Iterator, Sequence
 
-    from crowd.config.settings import ConsumerSettings
 
 _CONDITION_LABELS: Final = {
     "held": "circuit breaker open",
@@ -132,7 +137,7 @@ def format_consumer(consumer: JsonObject) -> list[str]:
             "WARNING: do not paste this table. Without the admin token, parts that may be secret, "
             "such as the path of url, are omitted or replaced."
         )
-    return [*(f"# {each}" for each in comments), *format_toml_table(_settings_of(consumer))]
+    return [*(f"# {each}" for each in comments), *format_toml_table(settings_of(consumer))]
 
 
 def _state_lines(consumer: JsonObject) -> Iterator[str]:
@@ -152,26 +157,6 @@ def _state_lines(consumer: JsonObject) -> Iterator[str]:
         yield f"last attempt: {delivery['last_answer']}"
     if delivery.get("last_error"):
         yield f"last error: {delivery['last_error']}"
-
-
-def _settings_of(consumer: JsonObject) -> ConsumerSettings:
-    # Imported here because the configuration takes longer to load than other subcommands run.
-    from crowd.config.codec import decode_consumer  # noqa: PLC0415
-    from crowd.config.definition_json import (  # noqa: PLC0415
-        definition_from_json,
-        with_valid_placeholders,
-    )
-
-    fields = consumer["definition"]
-    if consumer.get("redacted"):
-        fields = with_valid_placeholders(fields)
-    try:
-        return decode_consumer(definition_from_json(fields))
-    except ValueError as error:
-        raise CrowdError(
-            f"cannot read the definition of consumer {consumer['name']} ({error}); "
-            "use the node's version of crowd, or pass --json"
-        ) from None
 
 
 def _run_list_pending(options: argparse.Namespace) -> ExitStatus:
@@ -247,98 +232,10 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
 
 
 def _run_apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
-    """Create or update the consumers in a TOML file. The whole file is validated first."""
     # Imported here because configuration parsing takes longer to load than other subcommands run.
-    from crowd.config.codec import decode_consumer  # noqa: PLC0415
-    from crowd.config.definition_json import definition_to_json  # noqa: PLC0415
-    from crowd.config.loader import load_consumer_tables, read_consumer  # noqa: PLC0415
-    from crowd.node.route_warnings import missing_route_warning  # noqa: PLC0415
+    from crowd.cli.consumer_apply import apply_consumer_file  # noqa: PLC0415
 
-    endpoints = endpoints_from_options(options)
-    poller = ClusterChangePoller(options.wait, options.json)
-    file = Path(options.file)
-    tables = load_consumer_tables(file, lambda text: print_error(f"WARNING: {text}"))
-    endpoint = select_leader_or_freshest_node(endpoints)
-    token = endpoint.read_token()
-    existing = _fetch_consumers_from_node(endpoint)
-    starts = {old["name"]: _settings_of(old).from_ for old in existing}
-    definitions = [read_consumer(table, str(file), None) for table in tables]
-    _require_safe_filter_changes(endpoint, existing, list(map(decode_consumer, definitions)))
-    could_downgrade = can_downgrade(endpoint)
-    for table, definition in zip(tables, definitions, strict=True):
-        settings, expected = decode_consumer(definition), definition_to_json(definition)
-        name = settings.name
-        response = endpoint.request("POST", "/api/consumers", table, token=token)
-        poller.wait_until(endpoint, partial(_is_definition_applied, endpoint, expected))
-        missed, unserved = response.get("left_behind", 0), response.get("unserved", [])
-        text = f"consumer {name} configured from {file}"
-        poller.print_result(text, "apply", name=name, left_behind=missed, unserved=unserved)
-        if could_downgrade and not (could_downgrade := can_downgrade(endpoint)):
-            print_error("WARNING: this change raised the log format, which rules out a downgrade")
-        if unserved:
-            warning = missing_route_warning([name], unserved)
-            poller.print_progress(f"WARNING: {warning.one_line_text}")
-        if missed:
-            poller.print_progress(
-                f"{format_count(missed, 'message')} arrived before {name} was created, and no consumer has received "
-                f'them. To deliver them, run `crowd consumer remove {name}` and apply {file} with from = "earliest". '
-                "Do this soon: log compaction may delete them"
-            )
-        if settings.from_ not in {"latest", starts.get(name, settings.from_)}:
-            poller.print_progress(
-                f"`from` applies only to a new consumer; use `crowd replay {name}` to deliver earlier messages"
-            )
-    return 0
-
-
-def _require_safe_filter_changes(
-    endpoint: AdminEndpoint, consumers: Sequence[JsonObject], tables: Sequence[ConsumerSettings]
-) -> None:
-    """Raise CrowdError if `endpoint` is an older node that would apply a new filter to a backlog.
-
-    It would drop the messages that the filter excludes. Choosing an upgraded node does not help:
-    that refuses the same change while the older one is connected (`crowd.replica.format_version`).
-    """
-    filters = {each.name: each.message_filter for each in tables}
-    for consumer in consumers:
-        name = consumer.get("replay_of") or consumer["name"]
-        new = filters.get(name)
-        if not (consumer["backlog"] and new and new != _settings_of(consumer).message_filter):
-            continue
-        status = endpoint.request("GET", "/api/status")
-        node = status["name"]
-        if status.get("format", {}).get("members", {}).get(node, 1) < FILTER_HISTORY_SINCE:
-            raise CrowdError(
-                f"changing the filter of consumer {name} could drop its pending messages, because "
-                f"{node} runs an older version of crowd. Nothing was changed; upgrade every node "
-                "first, or wait until the backlog is delivered"
-            )
-
-
-def fetch_consumers(endpoints: Sequence[AdminEndpoint]) -> list[JsonObject]:
-    """Fetch all consumers from the leader, or else from the most up-to-date node."""
-    # Prefer even a leader of release 0.1: it does not report delivery state to its peers.
-    endpoint = select_leader_or_freshest_node(endpoints, avoid_release_0_1=False)
-    return _fetch_consumers_from_node(endpoint)
-
-
-def fetch_consumer(endpoints: Sequence[AdminEndpoint], name: str) -> JsonObject:
-    """Fetch the consumer with this name; raise CrowdError if it does not exist."""
-    consumers = {consumer["name"]: consumer for consumer in fetch_consumers(endpoints)}
-    if name not in consumers:
-        names = ", ".join(consumers) or "none"
-        raise CrowdError(f"consumer {name!r} does not exist; existing consumers: {names}")
-    return consumers[name]
-
-
-def _fetch_consumers_from_node(endpoint: AdminEndpoint) -> list[JsonObject]:
-    # Without the token, the consumer's path and the path of its URL are redacted.
-    token = endpoint.read_token_if_available()
-    return list(endpoint.request("GET", "/api/consumers", token=token)["consumers"])
-
-
-def _is_definition_applied(endpoint: AdminEndpoint, definition: JsonObject) -> bool:
-    return any(each["definition"] == definition for each in _fetch_consumers_from_node(endpoint))
+    return apply_consumer_file(options)
 
 
 def _change_consumer_and_wait(
@@ -354,7 +251,7 @@ def _change_consumer_and_wait(
     response = endpoint.request("POST", path, body, token=endpoint.read_token())
 
     def is_applied() -> bool:
-        consumer = {each["name"]: each for each in _fetch_consumers_from_node(endpoint)}.get(name)
+        consumer = {each["name"]: each for each in fetch_consumers_from_node(endpoint)}.get(name)
         if action in {"pause", "resume"}:
             return consumer is not None and consumer["paused"] == (action == "pause")
         if action == "skip":

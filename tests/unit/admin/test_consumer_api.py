@@ -117,6 +117,14 @@ def test_consumer_definition_is_applied(send, consumers):
     assert consumers.calls == [("apply", {"name": "audit", "url": "http://h"})]
 
 
+def test_check_needs_the_token_and_applies_nothing(send, consumers):
+    checked = []
+    consumers.check_definition = checked.append
+    assert post(send, "/api/check/consumer", b'{"name": "a"}', [JSON])[0] == 401
+    assert post(send, "/api/check/consumer", b'{"name": "b"}')[0] == 200
+    assert (checked, consumers.calls) == ([{"name": "b"}], [])
+
+
 def test_all_problems_of_a_definition_are_reported(send, consumers):
     response = post(send, "/api/consumers", b'{"name": "audit"}')
     assert problem(response) == (

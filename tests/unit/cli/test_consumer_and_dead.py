@@ -49,6 +49,7 @@ class FakeAdminApi:
             "body_bytes": 2, "body": "aGk=", "text": "hi",
         }  # fmt: skip
         self.error_response = None
+        self.responses = []
         self.on_change = lambda path: None
         self.jobs = [{"order": 1, "done": 2, "ended": True, "problem": None}]
         port = self
@@ -68,7 +69,7 @@ class FakeAdminApi:
                     self.reply(*port.error_response)
                     return
                 port.on_change(self.path)
-                self.reply(202, {"order": 1, "through": 20})
+                self.reply(*(port.responses or [(202, {"order": 1, "through": 20})]).pop(0))
 
             def reply(self, status, value):
                 data = json.dumps(value).encode()
@@ -239,10 +240,39 @@ def test_consumers_of_a_file_are_applied(run, port, tmp_path):
     assert run("consumer", "apply", str(file)).splitlines() == [
         f"consumer audit configured from {file}", f"consumer new configured from {file}",
     ]  # fmt: skip
-    assert [request[1] for request in port.requests] == [
-        {"name": "audit", "url": "http://h"},
-        {"name": "new", "url": "http://h", "routes": ["/x"]},
+    new = {"name": "new", "url": "http://h", "routes": ["/x"]}
+    assert [request[:2] for request in port.requests] == [
+        ("/api/check/consumer", new),
+        ("/api/consumers", {"name": "audit", "url": "http://h"}),
+        ("/api/consumers", new),
     ]
+
+
+@pytest.mark.parametrize(
+    ("statuses", "expected"),
+    [([400], "Nothing was changed"), ([404, 202, 400], "the consumers before new were changed")],
+    ids=["checked", "older node"],
+)
+def test_rejection_of_a_later_table_says_what_was_changed(run, port, tmp_path, statuses, expected):
+    file = tmp_path / "file.toml"
+    file.write_text(
+        "".join(f'[[consumer]]\nname = "{x}"\nurl = "http://h"\n' for x in ("audit", "new"))
+    )
+    port.responses = [(each, {}) for each in statuses]
+    assert expected in run("consumer", "apply", str(file), status=1)
+    assert len(port.requests) == len(statuses)
+
+
+@pytest.mark.parametrize("route", ["", '[[route]]\npath = "/a"\n'])
+@pytest.mark.parametrize("response", [{}, {"narrows_filter": True}])
+def test_narrower_filter_beside_routes_gets_a_warning(port, tmp_path, capsys, route, response):
+    file, token = tmp_path / "file.toml", tmp_path / "token"
+    token.write_text(TOKEN)
+    file.write_text(f'{route}[[consumer]]\nname = "audit"\nurl = "http://h"')
+    port.responses = [(202, response)]
+    where = ["--admin", port.admin, "--token-file", str(token)]
+    assert main(["consumer", "apply", str(file), *where]) == 0
+    assert ("applies at once" in capsys.readouterr().err) == bool(route and response)
 
 
 @pytest.mark.parametrize(

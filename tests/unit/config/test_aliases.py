@@ -7,7 +7,8 @@ import tomllib
 import pytest
 
 from crowd.config import aliases
-from crowd.config.loader import from_text, load_consumer_tables, read_consumer
+from crowd.config.files import read_toml_file
+from crowd.config.loader import from_text, read_consumer, read_consumer_tables
 from crowd.model.command import ApplyConfig
 from crowd.model.errors import ConfigurationError
 from crowd.replica.format_version import required_log_format
@@ -209,7 +210,10 @@ def test_admin_api_accepts_both_spellings():
 
 def test_applied_consumers_are_sent_with_the_names_that_older_nodes_know(tmp_path):
     (tmp_path / "new.toml").write_text(NEW)
-    assert load_consumer_tables(tmp_path / "new.toml") == tomllib.loads(OLD)["consumer"]
+    assert (
+        read_consumer_tables(read_toml_file(tmp_path / "new.toml"), "f")
+        == tomllib.loads(OLD)["consumer"]
+    )
 
 
 @pytest.mark.parametrize(

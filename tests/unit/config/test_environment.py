@@ -10,11 +10,12 @@ import pytest
 
 from crowd.config.codec import decode_consumer
 from crowd.config.environment import InterpolationError, expand_variables
+from crowd.config.files import read_toml_file
 from crowd.config.loader import (
     from_text,
-    load_consumer_tables,
     load_with_defaults_and_warnings,
     read_consumer,
+    read_consumer_tables,
 )
 from crowd.model.errors import ConfigurationError
 from crowd.node.notify_url import with_resolved_url
@@ -139,13 +140,13 @@ def test_admin_api_does_not_reveal_the_environment_of_the_node():
 
 def test_applied_consumer_is_expanded_by_the_command(tmp_path):
     (tmp_path / "f").write_text(CONSUMER + 'path = "/${A}/$${A}"')
-    assert load_consumer_tables(tmp_path / "f")[0]["path"] == "/north/${A}"
+    assert read_consumer_tables(read_toml_file(tmp_path / "f"), "f")[0]["path"] == "/north/${A}"
 
 
 def test_applied_consumer_names_the_defaults_that_it_used(tmp_path):
     (tmp_path / "f").write_text(CONSUMER + 'path = "/${A:-x}/${CROWD_UNSET:-y}"')
     warnings = []
-    load_consumer_tables(tmp_path / "f", warnings.append)
+    read_consumer_tables(read_toml_file(tmp_path / "f"), "f", warnings.append)
     (warning,) = warnings
     assert "uses the default of ${CROWD_UNSET}" in warning
 

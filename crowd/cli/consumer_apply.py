@@ -7,6 +7,8 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from crowd.cli.admin_client import (
     AdminClientError,
     AdminEndpoint,
@@ -14,22 +16,20 @@ from crowd.cli.admin_client import (
     JsonObject,
     endpoints_from_options,
 )
+from crowd.cli.apply_plan import order_without_gap, require_no_drop_on_other_routes
 from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import can_downgrade, select_leader_or_freshest_node
-from crowd.cli.consumer_queries import (
-    fetch_consumers_from_node,
-    settings_of,
-)
-from crowd.cli.terminal import (
-    ExitStatus,
-    print_error,
-)
+from crowd.cli.consumer_queries import fetch_consumers_from_node, settings_of
+from crowd.cli.terminal import ExitStatus, print_error
 from crowd.config.codec import decode_consumer
 from crowd.config.definition_json import definition_to_json
 from crowd.config.files import read_toml_file
-from crowd.config.loader import read_consumer, read_consumer_tables
+from crowd.config.loader import read_consumer, read_consumer_tables, read_definitions
+from crowd.ledger.command_effects import CommandEffects
+from crowd.ledger.filter_rollouts import StoredRoutes
+from crowd.ledger.revisions import digest_routes
 from crowd.model.command import FILTER_HISTORY_SINCE
-from crowd.model.errors import CrowdError
+from crowd.model.errors import ConfigurationError, CrowdError
 from crowd.model.units import format_count
 from crowd.node.route_warnings import missing_route_warning
 
@@ -51,30 +51,30 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
     token = endpoint.read_token()
     existing = fetch_consumers_from_node(endpoint)
     starts = {old["name"]: settings_of(old).from_ for old in existing}
-    definitions = [read_consumer(table, str(file), None) for table in tables]
-    _require_safe_filter_changes(endpoint, existing, list(map(decode_consumer, definitions)))
-    _require_acceptable_tables(endpoint, tables[1:], token)  # the first one's request is its check
+    by_name = {table["name"]: table for table in tables}
+    definitions = {name: read_consumer(table, str(file), None) for name, table in by_name.items()}
+    _require_safe_filter_changes(
+        endpoint, existing, list(map(decode_consumer, definitions.values()))
+    )
+    effects = {name: _check_table(endpoint, table, token) for name, table in by_name.items()}
+    if "route" in content and not options.force:
+        require_no_drop_on_other_routes(effects, routes_digest_of(content, file))
     could_downgrade = can_downgrade(endpoint)
-    for number, (table, definition) in enumerate(zip(tables, definitions, strict=True)):
+    for number, name in enumerate(order_without_gap(effects, force=options.force)):
+        table, definition = by_name[name], definitions[name]
         settings, expected = decode_consumer(definition), definition_to_json(definition)
-        name = settings.name
         try:
             response = endpoint.request("POST", "/api/consumers", table, token=token)
             poller.wait_until(endpoint, partial(_is_definition_applied, endpoint, expected))
         except AdminClientError:
             if number:
-                print_error(f"{file} is partly applied: the consumers before {name} were changed")
+                print_error(f"{file} is partly applied: the command stopped at consumer {name}")
             raise
         missed, unserved = response.get("left_behind", 0), response.get("unserved", [])
         text = f"consumer {name} configured from {file}"
         poller.print_result(text, "apply", name=name, left_behind=missed, unserved=unserved)
         if could_downgrade and not (could_downgrade := can_downgrade(endpoint)):
             print_error("WARNING: this change raised the log format, which rules out a downgrade")
-        if response.get("narrows_filter") and "route" in content:
-            print_error(
-                f"WARNING: the new filter of {name} applies at once, but the routes in {file} were not applied. "
-                f"If it needs an edited route, reload every node now, and see `crowd find --consumer {name} --state filtered`"
-            )
         if unserved:
             warning = missing_route_warning([name], unserved)
             poller.print_progress(f"WARNING: {warning.one_line_text}")
@@ -91,16 +91,24 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
     return 0
 
 
-def _require_acceptable_tables(
-    endpoint: AdminEndpoint, tables: Sequence[JsonObject], token: str
-) -> None:
-    """Raise CrowdError if the node would reject one of `tables`. Nodes up to 0.5.0 cannot tell."""
+def routes_digest_of(content: JsonObject, file: Path) -> str | None:
+    """Return None if the routes are invalid, for example without the nodes' environment."""
     try:
-        for table in tables:
-            endpoint.request("POST", "/api/check/consumer", table, token=token)
+        parsed = read_definitions(content, file)
+    except ConfigurationError:
+        return None
+    return StoredRoutes(digest_routes(parsed.routes), parsed.message_shape).digest
+
+
+def _check_table(endpoint: AdminEndpoint, table: JsonObject, token: str) -> CommandEffects:
+    """Raise CrowdError if the node would reject `table`. Nodes up to 0.5.0 report no effects."""
+    try:
+        response = endpoint.request("POST", "/api/check/consumer", table, token=token)
     except AdminResponseError as error:
-        if error.status != HTTPStatus.NOT_FOUND:
-            raise CrowdError(f"{error}. Nothing was changed") from None
+        if error.status == HTTPStatus.NOT_FOUND:
+            return CommandEffects()
+        raise CrowdError(f"{error}. Nothing was changed") from None
+    return msgspec.convert(response, CommandEffects)
 
 
 def _require_safe_filter_changes(

@@ -190,6 +190,12 @@ def load_node_settings(path: str | Path) -> list[Configuration]:
     ]
 
 
+def read_definitions(content: dict[str, Any], path: Path) -> Configuration:
+    """Parse only the routes, consumers and limits of a file. Raises ConfigurationError."""
+    tables = {name: content[name] for name in content.keys() & {"route", "consumer", "limits"}}
+    return _check(tables, NO_SELECTION, _new_report(str(path), path.parent)).configuration
+
+
 def check_restart_only_tables(
     text: str, source: str, directory: Path, selection: NodeSelection
 ) -> CheckedConfiguration:

@@ -14,12 +14,14 @@ force, as after that member's machine was replaced, begins the rollout of its fi
 
 from __future__ import annotations
 
+import hashlib
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import astuple, replace
 
 from crowd.ledger.filter_history import NO_FILTER, FilterText, may_exclude_more
 from crowd.ledger.snapshot_header import EARLIER_FILTERS_MAX, FilterRollout
+from crowd.model.codec import pack
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -44,6 +46,11 @@ class StoredRoutes(NamedTuple):
     @classmethod
     def of(cls, tables: Mapping[str, object], message_shape: bytes) -> StoredRoutes:
         return cls({x: tables[x] for x in tables if x.startswith("route ")}, message_shape)
+
+    @property
+    def digest(self) -> str:
+        values = [sorted(map(list, self.digests.items())), self.message_shape]
+        return hashlib.sha256(pack(values)).hexdigest()
 
     def covers(self, other: StoredRoutes) -> bool:
         """Return whether this file would store each message of `other` in the same way."""
@@ -87,6 +94,9 @@ class FilterRollouts:
             for each in self._by_consumer.get(consumer, ())
             if each.members or position <= each.through or received_us <= each.until_us
         ]
+
+    def is_open(self, consumer: str) -> bool:
+        return any(each.members for each in self._by_consumer.get(consumer, ()))
 
     def begin(self, replaced: ConsumerDefinition, members: Iterable[str]) -> None:
         rollouts = self._by_consumer.setdefault(replaced.name, [])

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, TypeAlias, TypeVar
 import msgspec
 
 from crowd.config.placeholders import is_placeholder
+from crowd.ledger.command_effects import CommandEffects, effects_of_command
 from crowd.ledger.members import MembershipChange
 from crowd.ledger.queries import LedgerQueries
 from crowd.ledger.relocations import Relocation
@@ -268,6 +269,9 @@ class Ledger(LedgerQueries):
             [x for node, x in self.config_hash_by_node.items() if node not in self.revisions.files],
         )
         return self.revisions.plan(proposal, in_force, len(self.members))
+
+    def effects_of_command(self, definition: ConsumerDefinition) -> CommandEffects:
+        return effects_of_command(self._definitions, definition)
 
     def _try_merge(self, config: ApplyConfig) -> bool:
         return self._definitions.try_merge_config(

@@ -64,16 +64,19 @@ class PromiseTable:
         promised = self.files[node].by_consumer.get(consumer, 0)
         return promised & ~route_mask & ~self._ended.get(consumer, 0)
 
-    def on_defined_by_operator(
-        self, consumer: str, before: int, current: int, defined: int
-    ) -> None:
-        """End the subscriptions that the command removes from the definition `before`.
+    def ended_by_command(self, before: int, current: int, defined: int) -> int:
+        """Return the subscriptions that a command removes from the definition `before`.
 
         It also ends those that are kept on a route which every member stores. One that is kept for
         a renamed route stays, because only messages that were promised it arrive there.
         """
         stored_by_all = reduce(and_, (each.stored for each in self.files.values()), current)
-        self.end(consumer, (before | stored_by_all) & ~defined)
+        return (before | stored_by_all) & ~defined
+
+    def on_defined_by_operator(
+        self, consumer: str, before: int, current: int, defined: int
+    ) -> None:
+        self.end(consumer, self.ended_by_command(before, current, defined))
         self._set_ended(consumer, self._ended.get(consumer, 0) & ~defined)
 
     def on_defined_by_file(self, consumer: str, defined: int) -> None:

@@ -199,13 +199,22 @@ class RevisionTable:
     def record_command(self, old: ConsumerDefinition | None, new: ConsumerDefinition) -> None:
         """Update the rollouts for a command that defines a consumer."""
         self.rollouts.on_command(new.name)
+        if old is not None and (behind := self.members_awaited_after_command(old, new)):
+            self.rollouts.begin(old, behind)
+
+    def members_awaited_after_command(
+        self, old: ConsumerDefinition, new: ConsumerDefinition
+    ) -> list[str]:
+        """Return the members of the rollout that a command begins, if it begins one."""
         table = consumer_label(new.name), _digest(definition_as_cbor_values(new))
         holders = [each for each in self.files.values() if table in each.tables]
         behind = [node for node in self.files if self.differing_tables(node, [new])]
-        if old is not None and holders and behind:
-            changed = not all(self._covers_members(_stored_routes(each)) for each in holders)
-            if may_depend_on_new_file(old, new, have_routes_changed=changed):
-                self.rollouts.begin(old, behind)
+        changed = not all(self._covers_members(_stored_routes(each)) for each in holders)
+        begins = holders and may_depend_on_new_file(old, new, have_routes_changed=changed)
+        return behind if begins else []
+
+    def routes_digests(self) -> dict[str, str]:
+        return {node: _stored_routes(self.files[node]).digest for node in sorted(self.files)}
 
     def record(self, proposal: ProposeRevision, plan: RevisionPlan, log_time_us: int) -> None:
         """Record a member's file, once the definitions of its `plan` are merged."""
@@ -397,12 +406,14 @@ def _replicated_tables(proposal: ProposeRevision) -> dict[str, Any]:
 
 def _digest_tables(proposal: ProposeRevision) -> dict[str, bytes]:
     """Digest each table's encoding in the log, which no later release changes."""
-    values = {route_label(each.path): definition_as_cbor_values(each) for each in proposal.routes}
-    for each in proposal.consumers:
-        values[consumer_label(each.name)] = definition_as_cbor_values(each)
+    values = {consumer_label(x.name): definition_as_cbor_values(x) for x in proposal.consumers}
     if proposal.keys is not None:
         values[LIMITS_LABEL] = msgspec.to_builtins(proposal.keys)
-    return {label: _digest(value) for label, value in values.items()}
+    return digest_routes(proposal.routes) | {x: _digest(value) for x, value in values.items()}
+
+
+def digest_routes(routes: Iterable[RouteDefinition]) -> dict[str, bytes]:
+    return {route_label(each.path): _digest(definition_as_cbor_values(each)) for each in routes}
 
 
 def _digest(value: object) -> bytes:

@@ -15,11 +15,13 @@ from crowd.config.destinations import error_text_if_library_missing, sqs_over_ht
 from crowd.config.options import DEFAULT_CONCURRENCY, KEEPALIVE, THANKS
 from crowd.credentials.secrets import load_secret_key
 from crowd.delivery.scheduling.redirect import RedirectClassifier
+from crowd.ledger.filter_rollouts import StoredRoutes
 from crowd.ledger.route_coverage import routes_without_consumer
 from crowd.model.errors import SecretUnreadableError
 from crowd.model.message_filter import form_only_fields
 from crowd.model.url_scheme import scheme_of
 from crowd.node.auth_warnings import lost_auth_warnings, shared_credential_warnings
+from crowd.node.config_edits import digest_tables, edited_tables
 from crowd.node.config_record import read_recorded_files
 from crowd.node.guard_notes import guard_notes
 from crowd.node.key_scope_warnings import first_claims_warnings, scope_change_warnings
@@ -86,6 +88,11 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     They are not warnings, because ``--strict`` would then fail for nearly every file.
     """
     files = read_recorded_files(DiskFileSystem(), configuration.node.directory)
+    if files and _edits_routes_and_consumers(files[-1], digest_tables(configuration)):
+        yield (
+            "this file changes both routes and consumers, so reload it; `crowd consumer apply` "
+            "ignores its routes, and from log format 5 needs --force if that may drop messages"
+        )
     if not files or files[-1].kept_keys is not None:  # 0.4.0 did not write the record
         return
     yield from guard_notes(configuration)
@@ -93,7 +100,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         yield (
             "an edit that takes a route from a consumer, or changes routes and a filter together, "
             "now needs log format 5, and keeps the affected messages until every member has the file; to drop them "
-            "at once, as 0.4.0 did, run `crowd consumer apply` first"
+            "at once, as 0.4.0 did, run `crowd consumer apply --force` first"
         )
     if routes_that_compare_users(configuration):
         yield (
@@ -101,6 +108,12 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
             "422, unless its Idempotency-Key is a random UUID and it names the same tenant; for 200, "
             "as in 0.4.0, set compare_users = false on its route"
         )
+
+
+def _edits_routes_and_consumers(old: FileDigests, new: FileDigests) -> bool:
+    before, after = (StoredRoutes.of(each.tables, each.message_shape) for each in (old, new))
+    edited = edited_tables([old, new]) & old.tables.keys() - before.digests.keys()
+    return before != after and bool(edited)
 
 
 def warnings_since(last: FileDigests, configuration: Configuration) -> Iterator[str]:

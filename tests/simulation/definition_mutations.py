@@ -65,6 +65,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_filter_rollouts.py::test_command_that_puts_a_new_machines_file_in_force_begins_a_rollout",
     ),
     Mutation(
+        "revision: apply overlooks a lost route", "a file's consumers drop nothing on the members' routes",
+        "crowd/ledger/command_effects.py", "paths(lost)", "()",
+        test="tests/unit/cli/test_apply_plan.py::test_table_for_routes_that_no_member_has_is_refused",
+    ),
+    Mutation(
         "revision: a removal proposes nothing", "a filter that no file has any more is rolled back",
         "crowd/node/revision_proposer.py", "            self._roll_back_abandoned_filters()\n", "",
         test="tests/unit/node/test_abandoned_edits.py::test_removing_the_edited_members_rolls_back_a_narrower_filter",

@@ -68,8 +68,8 @@ class ConsumerApi:
     @route("POST", "/api/check/consumer", BAD_CHANGE)
     def check_table(self, request: Any) -> Reply:
         # Not a parameter of `create_or_update`: an older node would ignore it, and apply the table.
-        self.consumers.check_definition(self.auth.read_json_body(request, dict[str, Any], _EXAMPLE))
-        return json_response(200, {"valid": True})
+        table = self.auth.read_json_body(request, dict[str, Any], _EXAMPLE)
+        return json_response(200, msgspec.to_builtins(self.consumers.check_definition(table)))
 
     @route("POST", "/api/consumers/<name>/<action>", BAD_CHANGE)
     def pause_resume_skip_or_remove(self, request: Any, name: str, action: str) -> Reply:

@@ -11,7 +11,6 @@ from crowd.admin.ops.proposals import require_cluster_bootstrapped
 from crowd.config.codec import decode_consumer
 from crowd.config.definition_json import definition_to_json
 from crowd.config.loader import read_consumer
-from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.route_coverage import count_messages_no_consumer_will_get
 from crowd.model.command import (
     NO_FILE_HASH,
@@ -31,6 +30,7 @@ if TYPE_CHECKING:
     from crowd.admin.ops.proposals import OperatorCommandProposer
     from crowd.delivery.status import DeliveryProgress
     from crowd.ledger import Consumer, Ledger
+    from crowd.ledger.command_effects import CommandEffects
 
 
 @dataclass(frozen=True)
@@ -66,8 +66,7 @@ class ConsumerAdmin:
 
         Returns its ``name``. For a new consumer, ``left_behind`` counts the earlier messages that
         no other consumer has received. ``unserved`` lists its routes that are missing from this
-        node's configuration file, and ``narrows_filter`` is set if it may exclude more messages.
-        Raises ConfigurationError with every problem in the table.
+        node's configuration file. Raises ConfigurationError with every problem in the table.
         """
         command = self._defining_command(consumer_config)
         (definition,) = command.consumers
@@ -76,16 +75,16 @@ class ConsumerAdmin:
         change: dict[str, Any] = {"name": name}
         if ledger.consumer_id(name) is None:
             change["left_behind"] = count_messages_no_consumer_will_get(ledger, definition)
-        elif may_exclude_more(self._get_consumer_or_raise(name).definition, definition):
-            change["narrows_filter"] = True
         if unserved := sorted({*settings.routes}.difference(self.own_routes())):
             change["unserved"] = unserved
         self.commands.propose(f"definition of {name}", command)
         return change
 
-    def check_definition(self, consumer_config: dict[str, Any]) -> None:
-        """Raise the errors of `propose_definition`, and change nothing."""
-        self.commands.require_proposable(self._defining_command(consumer_config))
+    def check_definition(self, consumer_config: dict[str, Any]) -> CommandEffects:
+        """Return the effects of `propose_definition`, or raise its errors. Changes nothing."""
+        command = self._defining_command(consumer_config)
+        self.commands.require_proposable(command)
+        return self.commands.ledger.effects_of_command(command.consumers[0])
 
     def _defining_command(self, consumer_config: dict[str, Any]) -> ApplyConfig:
         require_cluster_bootstrapped(self.commands.ledger)

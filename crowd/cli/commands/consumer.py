@@ -101,6 +101,11 @@ def add_arguments(command: CommandParser) -> None:
         "apply", "create or update consumers from a file", _run_apply_consumer_file, "audit.toml"
     )
     apply.add_argument("file", metavar="FILE", help="TOML file with [[consumer]] tables")
+    apply.add_argument(
+        "--force",
+        action="store_true",
+        help="apply the tables even if that drops messages which a reload of the file would keep",
+    )
     for subcommand in (show, pending, pause, resume, retry, skip, remove):
         subcommand.add_name_argument("name", "consumers")
     for subcommand in (pause, resume, skip, remove, apply):

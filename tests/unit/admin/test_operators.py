@@ -142,14 +142,6 @@ def test_adding_a_consumer_leaves_file_hashes_unchanged(node, consumers):
     assert node.wanted == {}
 
 
-def test_only_a_narrower_filter_is_reported(node, consumers):
-    node.apply(UpgradeLogFormat(4))
-    for producers, is_narrower in ((["a"], True), (["a", "b"], False), (["b"], True)):
-        table = {"name": "first", "url": "http://h", "filter": {"producer": producers}}
-        assert ("narrows_filter" in consumers.propose_definition(table)) == is_narrower
-        node.commit()
-
-
 def test_check_raises_the_errors_of_a_proposal_and_proposes_nothing(node, consumers):
     table = {"name": "second", "url": "http://h"}
     consumers.check_definition(table)

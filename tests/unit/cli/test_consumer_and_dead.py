@@ -68,7 +68,8 @@ class FakeAdminApi:
                 if port.error_response is not None:
                     self.reply(*port.error_response)
                     return
-                port.on_change(self.path)
+                if self.path != "/api/check/consumer":
+                    port.on_change(self.path)
                 self.reply(*(port.responses or [(202, {"order": 1, "through": 20})]).pop(0))
 
             def reply(self, status, value):
@@ -242,6 +243,7 @@ def test_consumers_of_a_file_are_applied(run, port, tmp_path):
     ]  # fmt: skip
     new = {"name": "new", "url": "http://h", "routes": ["/x"]}
     assert [request[:2] for request in port.requests] == [
+        ("/api/check/consumer", {"name": "audit", "url": "http://h"}),
         ("/api/check/consumer", new),
         ("/api/consumers", {"name": "audit", "url": "http://h"}),
         ("/api/consumers", new),
@@ -250,7 +252,7 @@ def test_consumers_of_a_file_are_applied(run, port, tmp_path):
 
 @pytest.mark.parametrize(
     ("statuses", "expected"),
-    [([400], "Nothing was changed"), ([404, 202, 400], "the consumers before new were changed")],
+    [([200, 400], "Nothing was changed"), ([404, 404, 202, 400], "partly applied")],
     ids=["checked", "older node"],
 )
 def test_rejection_of_a_later_table_says_what_was_changed(run, port, tmp_path, statuses, expected):
@@ -264,15 +266,14 @@ def test_rejection_of_a_later_table_says_what_was_changed(run, port, tmp_path, s
 
 
 @pytest.mark.parametrize("route", ["", '[[route]]\npath = "/a"\n'])
-@pytest.mark.parametrize("response", [{}, {"narrows_filter": True}])
-def test_narrower_filter_beside_routes_gets_a_warning(port, tmp_path, capsys, route, response):
-    file, token = tmp_path / "file.toml", tmp_path / "token"
-    token.write_text(TOKEN)
+@pytest.mark.parametrize("flags", [[], ["--force"]])
+def test_drop_needs_force_only_if_the_file_has_routes(run, port, tmp_path, route, flags):
+    file, is_refused = tmp_path / "file.toml", bool(route and not flags)
     file.write_text(f'{route}[[consumer]]\nname = "audit"\nurl = "http://h"')
-    port.responses = [(202, response)]
-    where = ["--admin", port.admin, "--token-file", str(token)]
-    assert main(["consumer", "apply", str(file), *where]) == 0
-    assert ("applies at once" in capsys.readouterr().err) == bool(route and response)
+    port.responses = [(200, {"lost_routes": ["/b"], "routes_digests": {"a": "other"}})]
+    output = run("consumer", "apply", str(file), *flags, status=is_refused)
+    assert ("would drop the messages on /b" in output) == is_refused
+    assert len(port.requests) == 2 - is_refused
 
 
 @pytest.mark.parametrize(

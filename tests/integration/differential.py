@@ -144,6 +144,8 @@ def _without_other_servers(route):
         route["key"] = [route["key"][0] | {"sha256": [sha256(API_KEY).hexdigest()]}]
     if route.pop("signature", {}).get("type") == "github":
         route["signature"] = {"type": "github", "secrets": ["env:SECRET"]}
+    if route.get("bulk"):
+        route.pop("response", None)  # only the default response lists each message's id
     if "rate" in route:
         route["rate"] = {"limit": "10000/s"}
     if "allow_from" in route:

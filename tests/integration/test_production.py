@@ -303,7 +303,7 @@ def push_broken_files(machines):
 )
 @pytest.mark.parametrize(
     ("first_version", "machines"),
-    [("this", "without pip"), (released.PREVIOUS, "with packages")],
+    [("this", "without pip"), ("0.4.0", "with packages"), (released.PREVIOUS, "with packages")],
     indirect=["machines"],
 )
 def test_no_request_fails_during_any_deployment(machines, traffic, tmp_path, first_version):
@@ -316,9 +316,10 @@ def test_no_request_fails_during_any_deployment(machines, traffic, tmp_path, fir
         old_tree = machines.unpack_release(first_version)
         old_page = blocks(old_tree / "docs/operate/production.md")
         machines.type(f"cd {old_tree}\n{old_page['1. Generate the configuration'][0]}")
-        _, install, wait = old_page["2. Install the nodes"]
-        on_nodes(machines, install)
-        machines.type(f"{wait}cd -")
+        *earlier, last = old_page["2. Install the nodes"]
+        if earlier:  # 0.4.0 is installed on each node by hand
+            on_nodes(machines, earlier[-1])
+        machines.type(f"{last}cd -")
     follow(machines, "3. Set up the load balancer")
     url = f"http://{machines.address('e')}"
     post_until_accepted(traffic, url, b'{"first": true}')

@@ -18,7 +18,8 @@ Invariant: an outdated file never replaces a definition. For example:
 
 A reload that another revision overtook, as in a partition, counts as a restart.
 Even by a reload, a member that missed an edit needs a majority for a new version with another URL or
-a narrower filter, which may be left from its outdated table.
+a narrower filter, which may be left from its outdated table. Only the member knows which other
+options are left from it, and then proposes its reload as a restart.
 A table that returns to a file, as after a truncation, is ignored if a member has a later version.
 A member on a new disk has no previous file, so it only adds what the cluster never had. The exception
 is a narrower filter that only its lost disk had. If it returns with the table that all others still
@@ -98,6 +99,8 @@ class RevisionPlan(NamedTuple):
     comes_into_force: bool
     outgoing: Sequence[ConsumerDefinition]
     """The replaced definitions whose filters still apply during the rollout."""
+    outdated: Sequence[ConsumerDefinition]
+    """The definitions that a minority's edit of an outdated table replaces."""
 
 
 class RevisionTable:
@@ -191,7 +194,14 @@ class RevisionTable:
             if label in applied
             and may_depend_on_new_file(in_force[label], tables[label], have_routes_changed=changed)
         ]
-        return RevisionPlan(changes, digests, applied, agreeing, comes_into_force, outgoing)
+        outdated = [
+            in_force[label]
+            for label in replacing
+            if label in applied and edits.is_minority_edit_of_outdated_table(label)
+        ]
+        return RevisionPlan(
+            changes, digests, applied, agreeing, comes_into_force, outgoing, outdated
+        )
 
     def _covers_members(self, routes: StoredRoutes) -> bool:
         return all(routes.covers(_stored_routes(each)) for each in self.files.values())
@@ -266,6 +276,9 @@ class RevisionTable:
     def version_number(self, digest: bytes | None) -> int:
         """Return the last revision in which a table had this digest and was in force, or 0."""
         return self._versions.get(digest or b"", 0)
+
+    def was_in_force(self, table: ConsumerDefinition) -> bool:
+        return _digest(definition_as_cbor_values(table)) in self._versions
 
     def _number_version(self, digest: bytes, number: int) -> None:
         self._versions.pop(digest, None)

@@ -13,10 +13,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
 from twisted.logger import Logger
 
 from crowd.model.command import REVISIONS_SINCE, ProposeRevision, SessionId
 from crowd.model.units import format_utc_time
+from crowd.node.reverted_options import reverts_an_option
 from crowd.node.startup_refusals import RefusedConfigurationError, refusals_from_ledger
 
 if TYPE_CHECKING:
@@ -49,6 +51,8 @@ class RevisionProposer:
         self._engine, self._first_labels = engine, first_labels
         self._reloaded_after: int | None = None
         self._is_reported = False
+        self._unedited = {each.name: each for each in configuration.consumers}
+        """Each table as this node had it before the edits that have not come into force."""
         self._checked_members: set[str] = set()
         self._set_configuration(configuration)
 
@@ -57,6 +61,8 @@ class RevisionProposer:
 
     def replace_configuration(self, configuration: Configuration) -> None:
         is_edited = configuration.file_hash != self._configuration.file_hash
+        loaded = filter(self._engine.ledger.revisions.was_in_force, self._configuration.consumers)
+        self._unedited |= {each.name: each for each in loaded}
         self._set_configuration(configuration)
         if is_edited:
             self._reloaded_after = self._engine.ledger.revisions.last_number
@@ -67,7 +73,7 @@ class RevisionProposer:
     def build_command(self, configuration: Configuration) -> ProposeRevision:
         engine = self._engine
         edited, overridden = self._first_labels() if self._logged_file is None else ((), ())
-        return ProposeRevision(
+        command = ProposeRevision(
             configuration.node.name, configuration.file_hash, configuration.routes,
             configuration.consumers, configuration.idempotency,
             session=engine.proposer.session or SessionId(0), journal_id=engine.journal.journal_id,
@@ -75,6 +81,16 @@ class RevisionProposer:
             variables=configuration.set_variables, message_shape=configuration.message_shape,
             edited=tuple(sorted(edited)), overridden=tuple(sorted(overridden)),
         )  # fmt: skip
+        if self._reloaded_after is not None and self._reverts_missed_edit(command):
+            return replace(command, reloaded_after=None)
+        return command
+
+    def _reverts_missed_edit(self, command: ProposeRevision) -> bool:
+        before, after = self._unedited, {each.name: each for each in command.consumers}
+        return any(
+            reverts_an_option(before.get(each.name, after[each.name]), after[each.name], each)
+            for each in self._engine.ledger.plan_revision(command).outdated
+        )
 
     def _set_configuration(self, configuration: Configuration) -> None:
         self._configuration = configuration

@@ -70,6 +70,10 @@ DEFINITIONS = (
         test="tests/unit/cli/test_apply_plan.py::test_table_for_routes_that_no_member_has_is_refused",
     ),
     Mutation(
+        "revision: a reload undoes a missed edit", "an outdated table restores no lower retention",
+        PROPOSER, "return replace(command, reloaded_after=None)", "pass", profile="files", seeds=40,
+    ),
+    Mutation(
         "revision: a removal proposes nothing", "a filter that no file has any more is rolled back",
         "crowd/node/revision_proposer.py", "            self._roll_back_abandoned_filters()\n", "",
         test="tests/unit/node/test_abandoned_edits.py::test_removing_the_edited_members_rolls_back_a_narrower_filter",
@@ -146,7 +150,7 @@ DEFINITIONS = (
     Mutation(
         "revision: an outdated table is edited", "an edit reverts no filter or URL that its member missed",
         REVISIONS, "label not in withheld and ", "",
-        test=REVISION_TESTS + "edit_of_an_outdated_table_reverts_no_filter_or_url",
+        test=REVISION_TESTS + "edit_of_an_outdated_table_reverts_no_missed_edit",
     ),
     Mutation(
         "revision: a conflict is served", "a filter drops nothing that a newer file promises",

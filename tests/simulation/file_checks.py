@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from crowd.config.codec import decode_consumer
 from crowd.model.command import ProposeRevision
 
 
@@ -16,6 +17,9 @@ class FilePromises:
         """By position: the names of the consumers to which a 200 for that message is a promise."""
         self.reverted = {}
         """By consumer name and outdated definition: the definition that it replaced."""
+        self.reverted_options = []
+        """The consumers that lost an option's value through an edit of an outdated table."""
+        self._ever_in_force = set()
         self.tables = {}
         """By position and consumer name: the accepting node's table, unless it was overridden."""
         self._binding_tables = {}
@@ -57,6 +61,19 @@ class FilePromises:
             is_edit_of_old = is_same_disk and old in previous.consumers
             if self._is_outdated(old, new, ledger, is_edit_of_old=is_edit_of_old):
                 self.reverted[new] = old
+            elif is_same_disk and self._reverts_missed_option(old, new, previous, ledger):
+                self.reverted_options.append(new.name)
+            self._ever_in_force.add(new)
+
+    def _reverts_missed_option(self, old, new, previous, ledger):
+        """Return whether a minority's edit restored a ``max_age`` that it did not edit."""
+        own = next((each for each in previous.consumers if each.name == new.name), None)
+        if None in {old, own} or new in self._ever_in_force:
+            return False
+        files = [each.consumers for name, each in self._logged.items() if name in ledger.members]
+        is_minority = 2 * sum(new in each for each in files) <= len(ledger.members)
+        had, has, replaced = (decode_consumer(x).dead_letter.max_age_us for x in (own, new, old))
+        return is_minority and had == has != replaced and any(old in each for each in files)
 
     def _keep_old_table(self, old, command, ledger):
         """A filter that is written for other routes does not override a member's table."""

@@ -41,6 +41,7 @@ class Table(msgspec.Struct, frozen=True):
     routes: tuple[str, ...] = ()
     keys: list[int] | None = None
     concurrency: int = 4
+    max_age_days: int = 30
 
 
 class Edition(msgspec.Struct, frozen=True):
@@ -61,6 +62,7 @@ class Edition(msgspec.Struct, frozen=True):
                 f'[[consumer]]\nname = "{name}"\ntimeout = "300 ms"',
                 f'url = "http://{name}.${{STAGE:-test}}.example/"',
                 f"concurrency = {table.concurrency}",
+                f'dead_letter.max_age = "{table.max_age_days} d"',
                 'retry = { initial_interval = "50 ms", max_interval = "500 ms" }',
             ]
             lines += [f"routes = {json.dumps(table.routes)}"] if table.routes else []
@@ -240,6 +242,21 @@ class Files:
         node.start_in(0.6 + fault.for_s / 2)
         return None
 
+    def _edit_outdated_copy(self, fault, node, rng):
+        """Change an option on all machines but one. Then change another option in that one's file."""
+        last = self.editions[-1]
+        name = rng.choice(list(last.consumers))
+        self._publish(last.with_table(name, max_age_days=30 + len(self.editions)))
+        for other in self._cluster.present():
+            if other is not node:
+                self._deploy(other, "reload")
+        self._cluster.world.after(0.3, self._edit_own_copy, node, name, rng.choice((2, 3)))
+
+    def _edit_own_copy(self, node, name, concurrency):
+        if self._cluster.world.now < START_S + FAULTS_S:
+            self._publish(self._machine(node).edition.with_table(name, concurrency=concurrency))
+            self._deploy(node, "reload")
+
     def _widen_on_new_disk(self, fault, node, rng):
         """Roll out a filter. Then remove it from the file, by replacing one machine."""
         name = rng.choice(list(self.editions[-1].consumers))
@@ -321,6 +338,7 @@ FAULTS = {
     "file-edit": Files._edit,
     "file-rollback": Files._roll_back,
     "file-missed": Files._miss_an_edit,
+    "file-outdated-edit": Files._edit_outdated_copy,
     "file-truncated": Files._truncate,
     "file-variable": Files._lose_variable,
     "file-new-image": Files._widen_on_new_disk,

@@ -452,11 +452,26 @@ def test_new_member_without_a_consumers_variable_is_refused(monkeypatch):
 
 @pytest.mark.parametrize(
     ("first", "missed"),
-    [(BOTH + 'filter."header:X" = 1\n', BOTH), (BOTH, BOTH.replace("//shop", "//moved"))],
+    [
+        (BOTH + 'filter."header:X" = 1\n', BOTH),
+        (BOTH, BOTH.replace("//shop", "//moved")),
+        (BOTH + 'dead_letter.max_age = "5 s"\n', BOTH),
+        (BOTH + 'when_full = "skip"\n', BOTH),
+        (BOTH, BOTH + 'path = "/v2"\n'),
+        (BOTH, BOTH + "idempotent = false\n"),
+    ],
 )
 @pytest.mark.parametrize("second_node", "ab")  # one that missed nothing, or a majority
-def test_edit_of_an_outdated_table_reverts_no_filter_or_url(first, missed, second_node):
+def test_edit_of_an_outdated_table_reverts_no_missed_edit(first, missed, second_node):
     cluster, edited = roll_out(start(first), missed, "a"), first + "concurrency = 3\n"
     assert roll_out(cluster, edited, "c").in_force()["shop"] != 3
     assert cluster.warnings("c")
     assert roll_out(cluster, edited, second_node).in_force()["shop"] == 3
+
+
+def test_repeated_edits_of_an_outdated_table_apply_once_they_revert_nothing():
+    missed = BOTH + 'dead_letter.max_age = "90 d"\n'
+    cluster = roll_out(start(BOTH), missed, "ab")
+    for more in ("concurrency = 2\n", 'concurrency = 3\ndead_letter.max_bytes = "1 MiB"\n'):
+        assert roll_out(cluster, BOTH + more, "c").in_force()["shop"] > 3
+    assert roll_out(cluster, missed + "concurrency = 3\n", "c").in_force()["shop"] == 3

@@ -10,13 +10,14 @@ from __future__ import annotations
 import inspect
 import ipaddress
 import socket
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from klein import Klein
 from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.logger import Logger
 from twisted.web.server import Request, Site
 
+from crowd.admin import REQUEST_BYTES_MAX
 from crowd.http.server.problems import (
     BODY_TOO_LARGE,
     FOREIGN_HOST,
@@ -36,9 +37,6 @@ if TYPE_CHECKING:
 
     from crowd.admin.audit_log import AuditLog
     from crowd.http.server.response import Reply
-
-REQUEST_BYTES_MAX: Final = 16 * 1024
-"""Maximum request body. The largest valid ones hold a consumer definition, or 1,024 numbers."""
 
 
 def collect_routes(apis: Iterable[object]) -> dict[str, dict[str, Callable[..., Any]]]:

@@ -1,14 +1,16 @@
-"""Decides whether `crowd consumer apply` may apply a file's tables, and in which order. No I/O.
+"""Decides whether `crowd consumer apply` may apply a file's tables, and in which steps. No I/O.
 
-The command applies one table at a time, and no routes. Either can drop messages that both the old
-and the new file deliver.
+A command overrides the members' files, and applies no routes. So it can drop messages that a reload
+of the same file would keep.
 """
 
 from __future__ import annotations
 
-from graphlib import CycleError, TopologicalSorter
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
+from crowd.admin import REQUEST_BYTES_MAX
 from crowd.model.errors import CrowdError
 
 if TYPE_CHECKING:
@@ -16,46 +18,67 @@ if TYPE_CHECKING:
 
     from crowd.ledger.command_effects import CommandEffects
 
-_ADVICE: Final = (
-    "Nothing was changed. Reload the nodes with the file instead, or first apply tables that list "
-    "both the old and the new routes and filters. To drop such messages, pass --force"
+_FINISH_ROLLOUT: Final = (
+    "Reload every node with the new file instead, and remove lost members. While you replace "
+    "machines, apply a table that lists both the old and the new routes and filters"
 )
 
 
-def require_no_drop_on_other_routes(
-    effects: Mapping[str, CommandEffects], routes_digest: str | None
+def describe_drop(effects: CommandEffects) -> str:
+    """Return what a table drops that the definition in force keeps, or ""."""
+    if effects.lost_routes:
+        return f"the messages on {', '.join(effects.lost_routes)}"
+    if effects.narrows_filter:
+        return "messages that only its old filter passes"
+    return "older dead letters, or messages beyond its backlog" if effects.keeps_less else ""
+
+
+def require_no_unintended_drop(
+    effects: Mapping[str, CommandEffects], *, has_routes: bool, routes_digest: str | None
 ) -> None:
-    """Raise CrowdError if a table drops more, and is written for routes that a member lacks.
+    """Raise CrowdError if a table drops more, and may not be written for the members' files.
 
     `routes_digest` is that of the file, or None if its routes cannot be read.
     """
     for name, each in effects.items():
-        others = ", ".join(x for x, own in each.routes_digests.items() if own != routes_digest)
-        if not (others and (each.lost_routes or each.narrows_filter)):
+        if not (messages := describe_drop(each)):
             continue
-        messages = "messages that only its old filter passes"
-        if each.lost_routes:
-            messages = f"the messages on {', '.join(each.lost_routes)}"
-        relation = "differ" if routes_digest else "are invalid in this shell, and so may differ"
-        raise CrowdError(
-            f"consumer {name} would drop {messages}: this command does not apply the file's "
-            f"routes, which {relation} from those of {others}. {_ADVICE}"
+        drop = f"consumer {name} would drop {messages}"
+        others = ", ".join(x for x, own in each.routes_digests.items() if own != routes_digest)
+        if has_routes and others and (each.lost_routes or each.narrows_filter):
+            relation = "differ" if routes_digest else "are invalid in this shell, and so may differ"
+            cause = f"this command does not apply the file's routes, which {relation} from those of {others}"
+            raise _refusal(f"{drop}: {cause}", _FINISH_ROLLOUT)
+        if each.in_rollout and each.narrows_filter:
+            raise _refusal(f"{drop}: its last edit has not reached every member", _FINISH_ROLLOUT)
+        if has_routes and each.is_outvoted:
+            raise _refusal(
+                f"{drop}: most members have the table in force, so this file may be outdated",
+                "Give its node the current file, or reload the other nodes with this one",
+            )
+
+
+def steps_without_gap(
+    tables: Mapping[str, Any], effects: Mapping[str, CommandEffects], *, force: bool
+) -> list[list[str]]:
+    """Group the consumers by request. Those that give up messages come last, and together.
+
+    A message that moves from one consumer to another then always has one of them.
+    """
+    last = [name for name, each in effects.items() if each.lost_routes or each.narrows_filter]
+    steps = [[name] for name in effects if name not in last]
+    if len(last) > 1 and len(msgspec.json.encode([tables[x] for x in last])) <= REQUEST_BYTES_MAX:
+        return [*steps, last]
+    if len(last) > 1 and not force:
+        raise _refusal(
+            f"the tables that give up messages exceed {REQUEST_BYTES_MAX:,} bytes, so a message "
+            "that moves between them could reach none",
+            "Reload a node with the file instead",
         )
+    return steps + [[name] for name in last]
 
 
-def order_without_gap(effects: Mapping[str, CommandEffects], *, force: bool) -> list[str]:
-    """Return the consumers so that one that takes over a route precedes the one that gives it up."""
-    sorter: TopologicalSorter[str] = TopologicalSorter(dict.fromkeys(effects, ()))
-    for name, each in effects.items():
-        lost = set(each.lost_routes)
-        sorter.add(name, *(x for x, other in effects.items() if lost & {*other.new_routes}))
-    try:
-        return list(sorter.static_order())
-    except CycleError as error:
-        if force:
-            return list(effects)
-        names = ", ".join(sorted(set(error.args[1])))
-        raise CrowdError(
-            f"consumers {names} exchange routes, so for a moment a route's messages would reach "
-            f"none of them. {_ADVICE}"
-        ) from None
+def _refusal(problem: str, advice: str) -> CrowdError:
+    return CrowdError(
+        f"{problem}. Nothing was changed. {advice}. To drop such messages, pass --force"
+    )

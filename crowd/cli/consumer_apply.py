@@ -16,7 +16,7 @@ from crowd.cli.admin_client import (
     JsonObject,
     endpoints_from_options,
 )
-from crowd.cli.apply_plan import order_without_gap, require_no_drop_on_other_routes
+from crowd.cli.apply_plan import describe_drop, require_no_unintended_drop, steps_without_gap
 from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import can_downgrade, select_leader_or_freshest_node
 from crowd.cli.consumer_queries import fetch_consumers_from_node, settings_of
@@ -35,7 +35,7 @@ from crowd.node.route_warnings import missing_route_warning
 
 if TYPE_CHECKING:
     import argparse
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from crowd.config.settings import ConsumerSettings
 
@@ -48,7 +48,6 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
     content = read_toml_file(file)
     tables = read_consumer_tables(content, str(file), lambda text: print_error(f"WARNING: {text}"))
     endpoint = select_leader_or_freshest_node(endpoints)
-    token = endpoint.read_token()
     existing = fetch_consumers_from_node(endpoint)
     starts = {old["name"]: settings_of(old).from_ for old in existing}
     by_name = {table["name"]: table for table in tables}
@@ -56,39 +55,62 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
     _require_safe_filter_changes(
         endpoint, existing, list(map(decode_consumer, definitions.values()))
     )
-    effects = {name: _check_table(endpoint, table, token) for name, table in by_name.items()}
-    if "route" in content and not options.force:
-        require_no_drop_on_other_routes(effects, routes_digest_of(content, file))
+    endpoint, effects = _check_tables(endpoint, endpoints, by_name)
+    if not options.force:
+        digest = routes_digest_of(content, file)
+        require_no_unintended_drop(effects, has_routes="route" in content, routes_digest=digest)
     could_downgrade = can_downgrade(endpoint)
-    for number, name in enumerate(order_without_gap(effects, force=options.force)):
-        table, definition = by_name[name], definitions[name]
-        settings, expected = decode_consumer(definition), definition_to_json(definition)
+    for number, names in enumerate(steps_without_gap(by_name, effects, force=options.force)):
         try:
-            response = endpoint.request("POST", "/api/consumers", table, token=token)
-            poller.wait_until(endpoint, partial(_is_definition_applied, endpoint, expected))
+            responses = _post_tables(endpoint, [by_name[name] for name in names])
+            for name in names:
+                expected = definition_to_json(definitions[name])
+                poller.wait_until(endpoint, partial(_is_definition_applied, endpoint, expected))
         except AdminClientError:
             if number:
-                print_error(f"{file} is partly applied: the command stopped at consumer {name}")
+                print_error(f"{file} is partly applied: the command stopped at {', '.join(names)}")
             raise
-        missed, unserved = response.get("left_behind", 0), response.get("unserved", [])
-        text = f"consumer {name} configured from {file}"
-        poller.print_result(text, "apply", name=name, left_behind=missed, unserved=unserved)
+        for name, response in zip(names, responses, strict=True):
+            _report(poller, file, decode_consumer(definitions[name]), starts.get(name), response)
+            if messages := describe_drop(effects[name]):
+                print_error(f"WARNING: consumer {name} now drops {messages}")
         if could_downgrade and not (could_downgrade := can_downgrade(endpoint)):
             print_error("WARNING: this change raised the log format, which rules out a downgrade")
-        if unserved:
-            warning = missing_route_warning([name], unserved)
-            poller.print_progress(f"WARNING: {warning.one_line_text}")
-        if missed:
-            poller.print_progress(
-                f"{format_count(missed, 'message')} arrived before {name} was created, and no consumer has received "
-                f'them. To deliver them, run `crowd consumer remove {name}` and apply {file} with from = "earliest". '
-                "Do this soon: log compaction may delete them"
-            )
-        if settings.from_ not in {"latest", starts.get(name, settings.from_)}:
-            poller.print_progress(
-                f"`from` applies only to a new consumer; use `crowd replay {name}` to deliver earlier messages"
-            )
     return 0
+
+
+def _post_tables(endpoint: AdminEndpoint, tables: Sequence[JsonObject]) -> list[JsonObject]:
+    token = endpoint.read_token()
+    if len(tables) == 1:
+        return [endpoint.request("POST", "/api/consumers", tables[0], token=token)]
+    return list(endpoint.request("POST", "/api/apply/consumers", tables, token=token)["consumers"])
+
+
+def _report(
+    poller: ClusterChangePoller,
+    file: Path,
+    settings: ConsumerSettings,
+    start: str | None,
+    response: JsonObject,
+) -> None:
+    """Print the result for one table. `start` is the ``from`` that its consumer had, if it existed."""
+    name = settings.name
+    missed, unserved = response.get("left_behind", 0), response.get("unserved", [])
+    text = f"consumer {name} configured from {file}"
+    poller.print_result(text, "apply", name=name, left_behind=missed, unserved=unserved)
+    if unserved:
+        warning = missing_route_warning([name], unserved)
+        poller.print_progress(f"WARNING: {warning.one_line_text}")
+    if missed:
+        poller.print_progress(
+            f"{format_count(missed, 'message')} arrived before {name} was created, and no consumer has received "
+            f'them. To deliver them, run `crowd consumer remove {name}` and apply {file} with from = "earliest". '
+            "Do this soon: log compaction may delete them"
+        )
+    if settings.from_ not in {"latest", start or settings.from_}:
+        poller.print_progress(
+            f"`from` applies only to a new consumer; use `crowd replay {name}` to deliver earlier messages"
+        )
 
 
 def routes_digest_of(content: JsonObject, file: Path) -> str | None:
@@ -100,15 +122,26 @@ def routes_digest_of(content: JsonObject, file: Path) -> str | None:
     return StoredRoutes(digest_routes(parsed.routes), parsed.message_shape).digest
 
 
-def _check_table(endpoint: AdminEndpoint, table: JsonObject, token: str) -> CommandEffects:
-    """Raise CrowdError if the node would reject `table`. Nodes up to 0.5.0 report no effects."""
-    try:
-        response = endpoint.request("POST", "/api/check/consumer", table, token=token)
-    except AdminResponseError as error:
-        if error.status == HTTPStatus.NOT_FOUND:
-            return CommandEffects()
-        raise CrowdError(f"{error}. Nothing was changed") from None
-    return msgspec.convert(response, CommandEffects)
+def _check_tables(
+    leader: AdminEndpoint, endpoints: Sequence[AdminEndpoint], tables: Mapping[str, JsonObject]
+) -> tuple[AdminEndpoint, dict[str, CommandEffects]]:
+    """Return a node that can check tables, and their effects. Raises CrowdError if it rejects one."""
+    for endpoint in (leader, *(each for each in endpoints if each is not leader)):
+        try:
+            check = partial(
+                endpoint.request, "POST", "/api/check/consumer", token=endpoint.read_token()
+            )
+            return endpoint, {x: msgspec.convert(check(tables[x]), CommandEffects) for x in tables}
+        except CrowdError as error:
+            status = error.status if isinstance(error, AdminResponseError) else None
+            is_verdict = status in {HTTPStatus.BAD_REQUEST, HTTPStatus.CONFLICT}
+            if is_verdict or (endpoint is leader and status != HTTPStatus.NOT_FOUND):
+                raise CrowdError(f"{error}. Nothing was changed") from None
+    print_error(
+        "WARNING: no node that responds is newer than 0.5.0, so the tables are applied one at a "
+        "time, and without a check of what they drop"
+    )
+    return leader, dict.fromkeys(tables, CommandEffects())
 
 
 def _require_safe_filter_changes(

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from crowd.ledger.filter_history import may_exclude_more
+from crowd.config.codec import decode_consumer
+from crowd.ledger.filter_history import FilterText, may_exclude_more
 
 if TYPE_CHECKING:
     from crowd.ledger.definitions import RoutesAndConsumers
@@ -16,30 +17,45 @@ if TYPE_CHECKING:
 class CommandEffects(msgspec.Struct, frozen=True):
     """The response of ``/api/check/consumer``.
 
-    - ``new_routes``, ``lost_routes``: the routes that the consumer would begin and stop to receive.
+    - ``lost_routes``: the routes that the consumer would no longer receive.
     - ``narrows_filter``: it may drop a message that it would now receive or keep as a dead letter.
+    - ``keeps_less``: its dead letters would expire earlier, or a full backlog would skip messages.
+    - ``in_rollout``: an earlier filter still applies, because a member lacks an edit.
+    - ``is_outvoted``: a member's file has this table, and most have the one in force.
     - ``routes_digests``: by member with a revision, the `StoredRoutes.digest` of its file.
     """
 
-    new_routes: tuple[str, ...] = ()
     lost_routes: tuple[str, ...] = ()
     narrows_filter: bool = False
+    keeps_less: bool = False
+    in_rollout: bool = False
+    is_outvoted: bool = False
     routes_digests: dict[str, str] = {}
 
 
 def effects_of_command(state: RoutesAndConsumers, new: ConsumerDefinition) -> CommandEffects:
-    def paths(mask: int) -> tuple[str, ...]:
-        return tuple(path for path, route in state.routes.items() if mask >> route.id & 1)
-
     revisions, defined = state.revisions, state.route_bitmask_for_paths(new.routes)
     digests = revisions.routes_digests()
     if new.name not in state.consumer_ids:
-        return CommandEffects(paths(defined), routes_digests=digests)
+        return CommandEffects(routes_digests=digests)
     consumer = state.consumers[state.consumer_ids[new.name]]
     old, current = consumer.definition, consumer.route_mask
     before = state.route_bitmask_for_paths(old.routes)
     lost = current & state.promises.ended_by_command(before, current, defined)
-    narrows = revisions.rollouts.is_open(new.name) or (
-        may_exclude_more(old, new) and not revisions.members_awaited_after_command(old, new)
+    earlier = revisions.rollouts.open_filters(new.name)
+    narrows = may_exclude_more(old, new) and not revisions.members_awaited_after_command(old, new)
+    has_majority = 2 * len(revisions.files_with(old)) > len(digests)
+    return CommandEffects(
+        lost_routes=tuple(path for path, route in state.routes.items() if lost >> route.id & 1),
+        narrows_filter=narrows or not all(map(FilterText.of(new).passes_all_of, earlier)),
+        keeps_less=_keeps_less(old, new),
+        in_rollout=bool(earlier),
+        is_outvoted=old != new and has_majority and bool(revisions.files_with(new)),
+        routes_digests=digests,
     )
-    return CommandEffects(paths(defined & ~current), paths(lost), narrows, digests)
+
+
+def _keeps_less(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
+    before, after = decode_consumer(old), decode_consumer(new)
+    begins_to_skip = after.when_full == "skip" != before.when_full
+    return begins_to_skip or after.dead_letter.max_age_us < before.dead_letter.max_age_us

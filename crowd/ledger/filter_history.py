@@ -45,6 +45,12 @@ class FilterText(NamedTuple):
             *(parse_filter_conditions(msgspec.json.decode(text)) if text else () for text in self)
         )
 
+    def passes_all_of(self, other: FilterText) -> bool:
+        try:
+            return self.parse().passes_all_of(other.parse())
+        except ValueError:
+            return False
+
 
 NO_FILTER: Final = FilterText()
 
@@ -55,10 +61,7 @@ def may_exclude_more(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
         return False
     if stored_json(old, "default_charset") != stored_json(new, "default_charset"):
         return True
-    try:
-        return not FilterText.of(new).parse().passes_all_of(FilterText.of(old).parse())
-    except ValueError:
-        return True
+    return not FilterText.of(new).passes_all_of(FilterText.of(old))
 
 
 def changes_filter(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:

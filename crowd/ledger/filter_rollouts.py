@@ -95,8 +95,10 @@ class FilterRollouts:
             if each.members or position <= each.through or received_us <= each.until_us
         ]
 
-    def is_open(self, consumer: str) -> bool:
-        return any(each.members for each in self._by_consumer.get(consumer, ()))
+    def open_filters(self, consumer: str) -> list[FilterText]:
+        """Return the replaced filters that still apply to new messages."""
+        rollouts = self._by_consumer.get(consumer, ())
+        return [FilterText(each.only, each.unless) for each in rollouts if each.members]
 
     def begin(self, replaced: ConsumerDefinition, members: Iterable[str]) -> None:
         rollouts = self._by_consumer.setdefault(replaced.name, [])

@@ -216,12 +216,15 @@ class RevisionTable:
         self, old: ConsumerDefinition, new: ConsumerDefinition
     ) -> list[str]:
         """Return the members of the rollout that a command begins, if it begins one."""
-        table = consumer_label(new.name), _digest(definition_as_cbor_values(new))
-        holders = [each for each in self.files.values() if table in each.tables]
+        holders = self.files_with(new)
         behind = [node for node in self.files if self.differing_tables(node, [new])]
         changed = not all(self._covers_members(_stored_routes(each)) for each in holders)
         begins = holders and may_depend_on_new_file(old, new, have_routes_changed=changed)
         return behind if begins else []
+
+    def files_with(self, consumer: ConsumerDefinition) -> list[MemberFile]:
+        table = consumer_label(consumer.name), _digest(definition_as_cbor_values(consumer))
+        return [each for each in self.files.values() if table in each.tables]
 
     def routes_digests(self) -> dict[str, str]:
         return {node: _stored_routes(self.files[node]).digest for node in sorted(self.files)}

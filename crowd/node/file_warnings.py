@@ -15,7 +15,7 @@ from crowd.config.destinations import error_text_if_library_missing, sqs_over_ht
 from crowd.config.options import DEFAULT_CONCURRENCY, KEEPALIVE, THANKS
 from crowd.credentials.secrets import load_secret_key
 from crowd.delivery.scheduling.redirect import RedirectClassifier
-from crowd.ledger.filter_rollouts import StoredRoutes
+from crowd.ledger.revisions import consumer_label
 from crowd.ledger.route_coverage import routes_without_consumer
 from crowd.model.errors import SecretUnreadableError
 from crowd.model.message_filter import form_only_fields
@@ -88,10 +88,10 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     They are not warnings, because ``--strict`` would then fail for nearly every file.
     """
     files = read_recorded_files(DiskFileSystem(), configuration.node.directory)
-    if files and _edits_routes_and_consumers(files[-1], digest_tables(configuration)):
+    if files and _edits_a_consumer(files[-1], configuration):
         yield (
-            "this file changes both routes and consumers, so reload it; `crowd consumer apply` "
-            "ignores its routes, and from log format 5 needs --force if that may drop messages"
+            "this file edits a consumer, so reload it; `crowd consumer apply` needs --force to drop "
+            "messages that a reload would keep"
         )
     if not files or files[-1].kept_keys is not None:  # 0.4.0 did not write the record
         return
@@ -110,10 +110,9 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         )
 
 
-def _edits_routes_and_consumers(old: FileDigests, new: FileDigests) -> bool:
-    before, after = (StoredRoutes.of(each.tables, each.message_shape) for each in (old, new))
-    edited = edited_tables([old, new]) & old.tables.keys() - before.digests.keys()
-    return before != after and bool(edited)
+def _edits_a_consumer(old: FileDigests, new: Configuration) -> bool:
+    edited = edited_tables([old, digest_tables(new)]) & old.tables.keys()
+    return any(consumer_label(each.name) in edited for each in new.consumers)
 
 
 def warnings_since(last: FileDigests, configuration: Configuration) -> Iterator[str]:

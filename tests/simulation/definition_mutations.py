@@ -66,7 +66,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: apply overlooks a lost route", "a file's consumers drop nothing on the members' routes",
-        "crowd/ledger/command_effects.py", "paths(lost)", "()",
+        "crowd/ledger/command_effects.py", "if lost >> route.id & 1", "if False",
         test="tests/unit/cli/test_apply_plan.py::test_table_for_routes_that_no_member_has_is_refused",
     ),
     Mutation(

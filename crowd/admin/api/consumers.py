@@ -65,6 +65,12 @@ class ConsumerApi:
         table = self.auth.read_json_body(request, dict[str, Any], _EXAMPLE)
         return json_response(202, {"asked": "apply", **self.consumers.propose_definition(table)})
 
+    @route("POST", "/api/apply/consumers", BAD_CHANGE)
+    def apply_together(self, request: Any) -> Reply:
+        tables = self.auth.read_json_body(request, list[dict[str, Any]], f"[{_EXAMPLE}]")
+        changes = self.consumers.propose_definitions(tables)
+        return json_response(202, {"asked": "apply", "consumers": changes})
+
     @route("POST", "/api/check/consumer", BAD_CHANGE)
     def check_table(self, request: Any) -> Reply:
         # Not a parameter of `create_or_update`: an older node would ignore it, and apply the table.

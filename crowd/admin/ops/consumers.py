@@ -25,7 +25,7 @@ from crowd.model.units import format_count
 from crowd.node.redirect_report import describe_redirects
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
     from crowd.admin.ops.proposals import OperatorCommandProposer
     from crowd.delivery.status import DeliveryProgress
@@ -68,17 +68,25 @@ class ConsumerAdmin:
         no other consumer has received. ``unserved`` lists its routes that are missing from this
         node's configuration file. Raises ConfigurationError with every problem in the table.
         """
-        command = self._defining_command(consumer_config)
-        (definition,) = command.consumers
-        settings = decode_consumer(definition)
-        name, ledger = settings.name, self.commands.ledger
-        change: dict[str, Any] = {"name": name}
-        if ledger.consumer_id(name) is None:
-            change["left_behind"] = count_messages_no_consumer_will_get(ledger, definition)
-        if unserved := sorted({*settings.routes}.difference(self.own_routes())):
-            change["unserved"] = unserved
-        self.commands.propose(f"definition of {name}", command)
-        return change
+        return self.propose_definitions([consumer_config])[0]
+
+    def propose_definitions(self, tables: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Like `propose_definition`, for tables that take effect in one log entry."""
+        command, ledger = self._defining_command(*tables), self.commands.ledger
+        changes = []
+        for definition in command.consumers:
+            settings = decode_consumer(definition)
+            change: dict[str, Any] = {"name": settings.name}
+            if ledger.consumer_id(settings.name) is None:
+                change["left_behind"] = count_messages_no_consumer_will_get(ledger, definition)
+            if unserved := sorted({*settings.routes}.difference(self.own_routes())):
+                change["unserved"] = unserved
+            changes.append(change)
+        names = [each["name"] for each in changes]
+        if not names or len(set(names)) < len(names):
+            raise ValueError("request body: expected one or more tables with different names")
+        self.commands.propose(f"definition of {', '.join(names)}", command)
+        return changes
 
     def check_definition(self, consumer_config: dict[str, Any]) -> CommandEffects:
         """Return the effects of `propose_definition`, or raise its errors. Changes nothing."""
@@ -86,10 +94,11 @@ class ConsumerAdmin:
         self.commands.require_proposable(command)
         return self.commands.ledger.effects_of_command(command.consumers[0])
 
-    def _defining_command(self, consumer_config: dict[str, Any]) -> ApplyConfig:
+    def _defining_command(self, *tables: dict[str, Any]) -> ApplyConfig:
         require_cluster_bootstrapped(self.commands.ledger)
-        definition = read_consumer(consumer_config, "request body", self.commands.ledger.routes)
-        return ApplyConfig(self.node_name, NO_FILE_HASH, routes=(), consumers=(definition,))
+        routes = self.commands.ledger.routes
+        definitions = tuple(read_consumer(each, "request body", routes) for each in tables)
+        return ApplyConfig(self.node_name, NO_FILE_HASH, routes=(), consumers=definitions)
 
     def pause_or_resume(self, name: str, action: Literal["pause", "resume"]) -> None:
         consumer = self._get_consumer_or_raise(name).id

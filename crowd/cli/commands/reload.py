@@ -144,7 +144,8 @@ def _print_warnings(result: bytes) -> None:
     if NOT_IN_FORCE in result:
         print_error(
             "WARNING: the cluster keeps definitions that differ from the file; the node's log "
-            "names them. To use the file's consumers, run `crowd consumer apply FILE`"
+            "names them. If the file is outdated, reload the current one. To use all its consumers "
+            "instead, run `crowd consumer apply FILE`"
         )
     if NOT_COMMITTED in result:
         print_error("WARNING: the cluster has not committed the file yet; run `crowd status`")

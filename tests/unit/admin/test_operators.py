@@ -142,6 +142,17 @@ def test_adding_a_consumer_leaves_file_hashes_unchanged(node, consumers):
     assert node.wanted == {}
 
 
+def test_several_tables_take_effect_in_one_entry(node, consumers):
+    tables = [{"name": name, "url": "http://new"} for name in ("first", "second")]
+    for invalid in ([], tables[:1] * 2):
+        with pytest.raises(ValueError, match="different names"):
+            consumers.propose_definitions(invalid)
+    assert [each["name"] for each in consumers.propose_definitions(tables)] == ["first", "second"]
+    node.commit()
+    assert len(node.applied) == 1
+    assert [each["url"] for each in consumers.describe_consumers()] == ["http://new"] * 2
+
+
 def test_check_raises_the_errors_of_a_proposal_and_proposes_nothing(node, consumers):
     table = {"name": "second", "url": "http://h"}
     consumers.check_definition(table)

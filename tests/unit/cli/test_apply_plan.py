@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from crowd.cli.apply_plan import order_without_gap, require_no_drop_on_other_routes
+from crowd.cli.apply_plan import require_no_unintended_drop, steps_without_gap
 from crowd.cli.consumer_apply import routes_digest_of
 from crowd.config.loader import load_file
 from crowd.model.command import PREVIOUS_FORMAT
@@ -28,14 +28,14 @@ from tests.unit.node.test_revisions import (
     start,
 )
 
-UNCHANGED_ORDER = ["audit", "shop"]
+UNCHANGED_ORDER = [["audit"], ["shop"]]
 
 
-def plan(cluster, text, *, force=False, more_routes=""):
+def plan(cluster, text, *, force=False, more_routes="", has_routes=True, table=""):
     effects = {x.name: cluster.ledger.effects_of_command(x) for x in parse(text).consumers}
     digest = routes_digest_of(tomllib.loads(text + more_routes), Path("file.toml"))
-    require_no_drop_on_other_routes(effects, digest)
-    return order_without_gap(effects, force=force)
+    require_no_unintended_drop(effects, has_routes=has_routes, routes_digest=digest)
+    return steps_without_gap(dict.fromkeys(effects, table), effects, force=force)
 
 
 @pytest.mark.parametrize(
@@ -93,18 +93,53 @@ def divided(audit, routes):
 
 def test_consumer_that_takes_over_a_route_is_applied_first():
     cluster = start(divided(["/a", "/b"], ["/a"]))
-    assert plan(cluster, divided(["/a"], ["/a", "/b"])) == ["shop", "audit"]
+    assert plan(cluster, divided(["/a"], ["/a", "/b"])) == [["shop"], ["audit"]]
 
 
-def test_exchange_of_routes_needs_force():
-    cluster, exchanged = start(divided(["/a"], ["/b"])), divided(["/b"], ["/a"])
-    with pytest.raises(CrowdError, match="audit, shop exchange routes"):
-        plan(cluster, exchanged)
-    assert plan(cluster, exchanged, force=True) == UNCHANGED_ORDER
+def filtered(audit, values):
+    text = BOTH.replace('//audit"\n', f'//audit"\nfilter."header:X" = {audit}\n')
+    return f'{text}filter."header:X" = {values}\n'
 
 
-@pytest.mark.parametrize(("new", "count"), [(BOTH, 0), (UNSUBSCRIBED, 0), (RENAMED, 1)])
-def test_check_mentions_force_for_an_edit_of_routes_and_consumers(tmp_path, new, count):
+def test_wider_filter_is_applied_first():
+    assert plan(start(filtered([1, 2], [3])), filtered([1], [2, 3])) == [["shop"], ["audit"]]
+
+
+@pytest.mark.parametrize("file", [divided, filtered])
+def test_exchange_is_applied_in_one_step_or_needs_force(file):
+    cluster, exchanged = start(file(["/a"], ["/b"])), file(["/b"], ["/a"])
+    assert plan(cluster, exchanged) == [["audit", "shop"]]
+    with pytest.raises(CrowdError, match="exceed 16,384 bytes"):
+        plan(cluster, exchanged, table="x" * 9_000)
+    assert plan(cluster, exchanged, table="x" * 9_000, force=True) == UNCHANGED_ORDER
+
+
+def test_table_during_a_rollout_must_pass_both_filters():
+    cluster = roll_out(start(OLD), NEW, "a")
+    for text in (OLD, NEW):
+        with pytest.raises(CrowdError, match="has not reached every member"):
+            plan(cluster, text + 'timeout = "9 s"', has_routes=False)
+    assert plan(cluster, producers("store", "shop")) == UNCHANGED_ORDER
+
+
+@pytest.mark.parametrize(
+    ("outdated", "current"),
+    [
+        (UNSUBSCRIBED, BOTH),
+        (NARROW, WIDE),
+        (BOTH + 'dead_letter.max_age = "1 h"', BOTH),
+        (BOTH + 'when_full = "skip"', BOTH),
+    ],
+)
+def test_file_that_only_a_minority_still_has_drops_nothing(outdated, current):
+    cluster = roll_out(start(outdated), current, "a")
+    assert plan(cluster, outdated) == UNCHANGED_ORDER
+    with pytest.raises(CrowdError, match="may be outdated"):
+        plan(roll_out(cluster, current, "b"), outdated)
+
+
+@pytest.mark.parametrize(("new", "count"), [(BOTH, 0), (UNSUBSCRIBED, 1), (RENAMED, 1)])
+def test_check_mentions_force_for_an_edited_consumer(tmp_path, new, count):
     check(tmp_path, new, BOTH)
     notes = upgrade_notes(load_file(tmp_path / "node.toml"))
     assert sum("--force" in each for each in notes) == count

@@ -252,8 +252,12 @@ def test_consumers_of_a_file_are_applied(run, port, tmp_path):
 
 @pytest.mark.parametrize(
     ("statuses", "expected"),
-    [([200, 400], "Nothing was changed"), ([404, 404, 202, 400], "partly applied")],
-    ids=["checked", "older node"],
+    [
+        ([200, 400], "Nothing was changed"),
+        ([404, 202, 400], "partly applied"),
+        ([404, 400], "without a check"),
+    ],
+    ids=["checked", "older node", "its warning"],
 )
 def test_rejection_of_a_later_table_says_what_was_changed(run, port, tmp_path, statuses, expected):
     file = tmp_path / "file.toml"
@@ -301,6 +305,16 @@ def test_older_node_is_not_sent_a_new_filter_for_a_backlog(
     output = run("consumer", "apply", str(file), status=1)
     assert ("because a runs an older version of crowd" in output) == is_refused
     assert len(port.requests) == (not is_refused)
+
+
+def test_tables_that_give_up_messages_are_sent_together(run, port, tmp_path):
+    file, names = tmp_path / "file.toml", ("audit", "crm")
+    file.write_text("".join(f'[[consumer]]\nname = "{x}"\nurl = "http://h"\n' for x in names))
+    port.consumers = list(map(consumer, names))
+    port.responses = [(200, {"narrows_filter": True})] * 2 + [(202, {"consumers": [{}, {}]})]
+    assert run("consumer", "apply", str(file)).count("configured") == 2
+    tables = [{"name": name, "url": "http://h"} for name in names]
+    assert port.requests[-1][:2] == ("/api/apply/consumers", tables)
 
 
 def test_apply_warns_about_an_option_without_effect(port, tmp_path, capsys):

@@ -28,9 +28,7 @@ def describe_drop(effects: CommandEffects) -> str:
     """Return what a table drops that the definition in force keeps, or ""."""
     if effects.lost_routes:
         return f"the messages on {', '.join(effects.lost_routes)}"
-    if effects.narrows_filter:
-        return "messages that only its old filter passes"
-    return "older dead letters, or messages beyond its backlog" if effects.keeps_less else ""
+    return "messages that only its old filter passes" if effects.narrows_filter else ""
 
 
 def require_no_unintended_drop(
@@ -41,19 +39,19 @@ def require_no_unintended_drop(
     `routes_digest` is that of the file, or None if its routes cannot be read.
     """
     for name, each in effects.items():
-        if not (messages := describe_drop(each)):
-            continue
+        messages, keys = describe_drop(each), ", ".join(each.unsafe_options)
         drop = f"consumer {name} would drop {messages}"
         others = ", ".join(x for x, own in each.routes_digests.items() if own != routes_digest)
-        if has_routes and others and (each.lost_routes or each.narrows_filter):
+        if has_routes and others and messages:
             relation = "differ" if routes_digest else "are invalid in this shell, and so may differ"
             cause = f"this command does not apply the file's routes, which {relation} from those of {others}"
             raise _refusal(f"{drop}: {cause}", _FINISH_ROLLOUT)
         if each.in_rollout and each.narrows_filter:
             raise _refusal(f"{drop}: its last edit has not reached every member", _FINISH_ROLLOUT)
-        if has_routes and each.is_outvoted:
+        if has_routes and each.is_outvoted and (messages or keys):
+            effect = drop if messages else f"consumer {name} would change {keys}"
             raise _refusal(
-                f"{drop}: most members have the table in force, so this file may be outdated",
+                f"{effect}: most members have another table, so this file may be outdated",
                 "Give its node the current file, or reload the other nodes with this one",
             )
 
@@ -80,5 +78,5 @@ def steps_without_gap(
 
 def _refusal(problem: str, advice: str) -> CrowdError:
     return CrowdError(
-        f"{problem}. Nothing was changed. {advice}. To drop such messages, pass --force"
+        f"{problem}. Nothing was changed. {advice}. To apply it although messages may be lost, pass --force"
     )

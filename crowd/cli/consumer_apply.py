@@ -74,6 +74,8 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
             _report(poller, file, decode_consumer(definitions[name]), starts.get(name), response)
             if messages := describe_drop(effects[name]):
                 print_error(f"WARNING: consumer {name} now drops {messages}")
+            if keys := ", ".join(effects[name].unsafe_options):
+                poller.print_progress(f"the change of {keys} also applies to stored messages")
         if could_downgrade and not (could_downgrade := can_downgrade(endpoint)):
             print_error("WARNING: this change raised the log format, which rules out a downgrade")
     return 0

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from crowd.config.codec import decode_consumer
 from crowd.ledger.filter_history import FilterText, may_exclude_more
+from crowd.ledger.table_changes import unsafe_options
 
 if TYPE_CHECKING:
     from crowd.ledger.definitions import RoutesAndConsumers
@@ -19,15 +19,15 @@ class CommandEffects(msgspec.Struct, frozen=True):
 
     - ``lost_routes``: the routes that the consumer would no longer receive.
     - ``narrows_filter``: it may drop a message that it would now receive or keep as a dead letter.
-    - ``keeps_less``: its dead letters would expire earlier, or a full backlog would skip messages.
+    - ``unsafe_options``: the other changed options, except for those that only set the pace.
     - ``in_rollout``: an earlier filter still applies, because a member lacks an edit.
-    - ``is_outvoted``: a member's file has this table, and most have the one in force.
+    - ``is_outvoted``: a member's file has this table, and most have another.
     - ``routes_digests``: by member with a revision, the `StoredRoutes.digest` of its file.
     """
 
     lost_routes: tuple[str, ...] = ()
     narrows_filter: bool = False
-    keeps_less: bool = False
+    unsafe_options: tuple[str, ...] = ()
     in_rollout: bool = False
     is_outvoted: bool = False
     routes_digests: dict[str, str] = {}
@@ -44,18 +44,13 @@ def effects_of_command(state: RoutesAndConsumers, new: ConsumerDefinition) -> Co
     lost = current & state.promises.ended_by_command(before, current, defined)
     earlier = revisions.rollouts.open_filters(new.name)
     narrows = may_exclude_more(old, new) and not revisions.members_awaited_after_command(old, new)
-    has_majority = 2 * len(revisions.files_with(old)) > len(digests)
+    others = [node for node in digests if revisions.differing_tables(node, [new])]
+    has_majority = 2 * len(others) > len(digests)
     return CommandEffects(
         lost_routes=tuple(path for path, route in state.routes.items() if lost >> route.id & 1),
         narrows_filter=narrows or not all(map(FilterText.of(new).passes_all_of, earlier)),
-        keeps_less=_keeps_less(old, new),
+        unsafe_options=tuple(unsafe_options(old, new)),
         in_rollout=bool(earlier),
         is_outvoted=old != new and has_majority and bool(revisions.files_with(new)),
         routes_digests=digests,
     )
-
-
-def _keeps_less(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
-    before, after = decode_consumer(old), decode_consumer(new)
-    begins_to_skip = after.when_full == "skip" != before.when_full
-    return begins_to_skip or after.dead_letter.max_age_us < before.dead_letter.max_age_us

@@ -18,8 +18,8 @@ Invariant: an outdated file never replaces a definition. For example:
 
 A reload that another revision overtook, as in a partition, counts as a restart.
 Even by a reload, a member that missed an edit needs a majority for a new version with another URL or
-a narrower filter, which may be left from its outdated table. Only the member knows which other
-options are left from it, and then proposes its reload as a restart.
+a narrower filter, which may be left from its outdated table. For other options, and for an earlier
+version, the member proposes its reload as a restart instead (`crowd.ledger.table_changes`).
 A table that returns to a file, as after a truncation, is ignored if a member has a later version.
 A member on a new disk has no previous file, so it only adds what the cluster never had. The exception
 is a narrower filter that only its lost disk had. If it returns with the table that all others still
@@ -69,8 +69,8 @@ def route_label(path: str) -> str:
     return f"route {path}"
 
 
-def may_divert_messages(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
-    """Return whether `table` may exclude a message of `current`, or send it elsewhere."""
+def _may_divert_messages(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
+    """Decide the part of `table_changes.may_lose_messages` that log format 5 enforces."""
     is_moved = decode_consumer(current).urls != decode_consumer(table).urls
     return is_moved or may_exclude_more(current, table)
 
@@ -163,7 +163,8 @@ class RevisionTable:
             label
             for label in replacing
             if edits.is_minority_edit_of_outdated_table(label)
-            and may_divert_messages(in_force[label], tables[label])
+            and not self.version_number(digests[label])
+            and _may_divert_messages(in_force[label], tables[label])
         }
         applied = [
             label
@@ -367,10 +368,10 @@ class _Edits:
         return self._previous.get(consumer_label(table.name)) == digest
 
     def is_minority_edit_of_outdated_table(self, label: str) -> bool:
-        """Return whether the table is a new version of one that another member has replaced."""
+        """Return whether a minority has the table, and another member replaced its predecessor."""
         number, digest = self._table.version_number, self._digests[label]
         others = [each.get(label) for each in self._other_digests]
-        if not self.has_baseline or number(digest):
+        if not self.has_baseline:
             return False
         is_outdated = max(map(number, others), default=0) > number(self._previous.get(label))
         return is_outdated and 2 * (1 + others.count(digest)) <= self._member_count

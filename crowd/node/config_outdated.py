@@ -4,7 +4,7 @@ This approximates the rule of `crowd.ledger.revisions` from what older formats h
 file hash, and this node's record. It writes nothing new, so a downgrade stays possible.
 
 Members whose files differ on purpose look the same. So only edits that can lose messages are
-withheld: another filter or URL, or fewer routes.
+withheld: those of `crowd.ledger.table_changes`, and fewer routes.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ import msgspec
 
 from crowd.config.placeholders import is_placeholder
 from crowd.ledger.filter_history import may_exclude_more
-from crowd.ledger.revisions import consumer_label, may_divert_messages
+from crowd.ledger.revisions import consumer_label
+from crowd.ledger.table_changes import may_lose_messages
 from crowd.model.definition import LIST_ITEMS_MAX
 from crowd.node.config_edits import consumers_in_force, digest_table, reconstruct_baseline
 
@@ -45,7 +46,7 @@ def outdated_tables(
     in_force = consumers_in_force(ledger)
     for table in config.consumers:
         label, current = consumer_label(table.name), in_force.get(table.name)
-        if current is None or is_placeholder(current) or not _may_lose_messages(current, table):
+        if current is None or is_placeholder(current) or not _is_unsafe(current, table):
             continue
         own_versions = {each.tables.get(label) for each in since_baseline}
         # Unless a member has another file, the difference comes from an operator's command.
@@ -74,8 +75,8 @@ def abandoned_tables(config: Configuration, ledger: Ledger) -> set[str]:
     return {label for label, digest in narrowed.items() if lost.tables.get(label) == digest}
 
 
-def _may_lose_messages(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
-    return may_divert_messages(current, table) or _lacks_routes(table, current)
+def _is_unsafe(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
+    return may_lose_messages(current, table) or _lacks_routes(table, current)
 
 
 def _lacks_routes(consumer: ConsumerDefinition, other: ConsumerDefinition) -> bool:

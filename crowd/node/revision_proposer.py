@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 from twisted.logger import Logger
 
+from crowd.ledger.table_changes import changed_delivery_options, may_lose_messages
 from crowd.model.command import REVISIONS_SINCE, ProposeRevision, SessionId
 from crowd.model.units import format_utc_time
-from crowd.node.reverted_options import reverts_an_option
 from crowd.node.startup_refusals import RefusedConfigurationError, refusals_from_ledger
 
 if TYPE_CHECKING:
@@ -86,11 +86,14 @@ class RevisionProposer:
         return command
 
     def _reverts_missed_edit(self, command: ProposeRevision) -> bool:
-        before, after = self._unedited, {each.name: each for each in command.consumers}
-        return any(
-            reverts_an_option(before.get(each.name, after[each.name]), after[each.name], each)
-            for each in self._engine.ledger.plan_revision(command).outdated
-        )
+        tables = {each.name: each for each in command.consumers}
+        for current in self._engine.ledger.plan_revision(command).outdated:
+            table = tables[current.name]
+            edited = changed_delivery_options(self._unedited.get(table.name, table), table)
+            reverted = changed_delivery_options(current, table) - edited
+            if reverted or may_lose_messages(current, table):
+                return True
+        return False
 
     def _set_configuration(self, configuration: Configuration) -> None:
         self._configuration = configuration

@@ -74,6 +74,16 @@ DEFINITIONS = (
         PROPOSER, "return replace(command, reloaded_after=None)", "pass", profile="files", seeds=40,
     ),
     Mutation(
+        "revision: an outdated node's own edits are safe", "a withheld value replaces no later one",
+        PROPOSER, "if reverted or may_lose_messages(current, table):", "if reverted:",
+        test="tests/unit/node/test_outdated_tables.py::test_value_that_was_never_in_force_does_not_replace_a_later_one",
+    ),
+    Mutation(
+        "revision: an outdated node rolls back alone", "a rollback undoes no missed edit",
+        REVISIONS, "        if not self.has_baseline:", "        if not self.has_baseline or number(digest):",
+        profile="files", seeds=150,
+    ),
+    Mutation(
         "revision: a removal proposes nothing", "a filter that no file has any more is rolled back",
         "crowd/node/revision_proposer.py", "            self._roll_back_abandoned_filters()\n", "",
         test="tests/unit/node/test_abandoned_edits.py::test_removing_the_edited_members_rolls_back_a_narrower_filter",

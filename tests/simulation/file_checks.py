@@ -19,7 +19,6 @@ class FilePromises:
         """By consumer name and outdated definition: the definition that it replaced."""
         self.reverted_options = []
         """The consumers that lost an option's value through an edit of an outdated table."""
-        self._ever_in_force = set()
         self.tables = {}
         """By position and consumer name: the accepting node's table, unless it was overridden."""
         self._binding_tables = {}
@@ -63,12 +62,11 @@ class FilePromises:
                 self.reverted[new] = old
             elif is_same_disk and self._reverts_missed_option(old, new, previous, ledger):
                 self.reverted_options.append(new.name)
-            self._ever_in_force.add(new)
 
     def _reverts_missed_option(self, old, new, previous, ledger):
-        """Return whether a minority's edit restored a ``max_age`` that it did not edit."""
+        """Return whether a minority's edit or rollback restored a ``max_age`` that it did not edit."""
         own = next((each for each in previous.consumers if each.name == new.name), None)
-        if None in {old, own} or new in self._ever_in_force:
+        if None in {old, own}:
             return False
         files = [each.consumers for name, each in self._logged.items() if name in ledger.members]
         is_minority = 2 * sum(new in each for each in files) <= len(ledger.members)

@@ -33,6 +33,16 @@ def drops_promised_messages(table: ConsumerDefinition, in_force: ConsumerDefinit
     return in_force is None or may_exclude_more(table, in_force)
 
 
+def undelivered_paths(
+    table: ConsumerDefinition, in_force: ConsumerDefinition | None, paths: set[str]
+) -> set[str]:
+    """Return those of `paths` on which `table` promises more than `in_force` delivers."""
+    promised = paths.intersection(table.routes or paths)
+    if in_force is None or drops_promised_messages(table, in_force):
+        return promised
+    return promised.difference(in_force.routes or paths)
+
+
 class ConflictTable:
     def __init__(self, revisions: RevisionTable) -> None:
         self._revisions = revisions

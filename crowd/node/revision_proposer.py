@@ -20,6 +20,7 @@ from crowd.ledger.table_changes import changed_delivery_options, may_lose_messag
 from crowd.model.command import REVISIONS_SINCE, ProposeRevision, SessionId
 from crowd.model.units import format_utc_time
 from crowd.node.startup_refusals import RefusedConfigurationError, refusals_from_ledger
+from crowd.replica.partial_revisions import PARTIAL_SHAPE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable
@@ -114,6 +115,7 @@ class RevisionProposer:
             and file.file_hash == own.file_hash
             and file.variables == self._variables
             and file.has_routes == own.has_routes
+            and file.message_shape != PARTIAL_SHAPE
         )
 
     @property

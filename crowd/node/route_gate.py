@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from crowd.ledger.conflicts import drops_promised_messages
+from crowd.ledger.conflicts import undelivered_paths
 from crowd.ledger.revisions import consumer_label
 from crowd.model.command import REVISIONS_SINCE
 
@@ -39,10 +39,7 @@ def routes_with_broken_promises(
     stored, broken = {each.path for each in config.routes}, set[str]()
     for table in config.consumers:
         if consumer_label(table.name) not in overridden:
-            promised = stored.intersection(table.routes or stored)
-            if not drops_promised_messages(table, definitions.get(table.name)):
-                promised.difference_update(definitions[table.name].routes or stored)
-            broken |= promised
+            broken |= undelivered_paths(table, definitions.get(table.name), stored)
     return broken
 
 

@@ -20,6 +20,7 @@ from crowd.model.command import (
     DemoteVoter,
     IdempotentOperatorCommand,
     Index,
+    ProposeRevision,
     RecordConsumerRejections,
     RemoveMember,
     ReplayDeadLetters,
@@ -42,6 +43,7 @@ from crowd.replica.hooks import call_hooks
 from crowd.replica.housekeeper import Housekeeper
 from crowd.replica.log_clock import EntryTimestampClock
 from crowd.replica.message_reader import LogMessageReader
+from crowd.replica.partial_revisions import revision_to_append
 from crowd.replica.peer_dispatcher import PeerDispatcher
 from crowd.replica.proposer import Proposer
 from crowd.replica.recent_rejections import RecentRejections
@@ -59,7 +61,7 @@ from crowd.storage.snapshots import SnapshotTransferManager
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from twisted.python.failure import Failure
 
@@ -458,17 +460,17 @@ class RaftEngine(Service):
 
     def has_unapplied_replay(self) -> bool:
         """Return whether this leader has appended a replay of dead letters that is not applied."""
-        commands = (
-            each.command if isinstance(each, IdempotentOperatorCommand) else each
-            for _, each, _ in self.applier.unapplied_commands
-        )
-        return any(isinstance(each, ReplayDeadLetters) for each in commands)
+        return any(isinstance(each, ReplayDeadLetters) for each in self._unapplied_commands())
+
+    def _unapplied_commands(self) -> Iterator[Command]:
+        for _, each, _ in self.applier.unapplied_commands:
+            yield each.command if isinstance(each, IdempotentOperatorCommand) else each
 
     def _append_command(self, command: Command, encoded_command: bytes) -> None:
         """Timestamp a command and pass it to Raft, unless it must be dropped. Leader only.
 
-        A resent batch that is already appended is dropped. So is a command that the membership or
-        the log format does not allow yet; its proposer will retry.
+        A resent batch that is already appended is dropped. So is a command that the membership,
+        the log format or an unapplied edit does not allow yet; its proposer will retry.
         """
         if isinstance(command, AcceptMessages):
             if self.housekeeper.split_refusal is not None:
@@ -481,6 +483,11 @@ class RaftEngine(Service):
             return  # one change at a time
         elif not self.formats.can_append(command):
             return
+        elif isinstance(command, ProposeRevision):
+            unapplied = self._unapplied_commands() if self.raft.is_caught_up_leader else None
+            if (revision := revision_to_append(command, self.ledger, unapplied)) is None:
+                return
+            command, encoded_command = revision, encode_command(revision)
         if self._synced_term != self.raft.term:
             self._synced_term = self.raft.term
             self._sync_log_clock()

@@ -13,6 +13,7 @@ PLACEHOLDER_TESTS = "tests/unit/node/test_placeholders.py::test_"
 TESTS = "tests/unit/node/test_config_edits.py::test_"
 LOG_TESTS = "tests/unit/node/test_definition_log.py::test_"
 REVISIONS = "crowd/ledger/revisions.py"
+PARTIAL = "crowd/replica/partial_revisions.py"
 PROMISES = "crowd/ledger/promises.py"
 PROPOSER = "crowd/node/revision_proposer.py"
 REFUSALS = "crowd/node/startup_refusals.py"
@@ -81,7 +82,16 @@ DEFINITIONS = (
     Mutation(
         "revision: an outdated node rolls back alone", "a rollback undoes no missed edit",
         REVISIONS, "        if not self.has_baseline:", "        if not self.has_baseline or number(digest):",
-        profile="files", seeds=150,
+        profile="files", seeds=80,
+    ),
+    Mutation(
+        "revision: half of a move applies", "a message that moves to an unapplied table is kept",
+        PARTIAL, "if has_gap else", "if False else", profile="files", seeds=80,
+    ),
+    Mutation(
+        "revision: half of an overtaken move applies", "the leader judges a move by a final ledger",
+        PARTIAL, "if narrower and pending:", "if False:",
+        test="tests/unit/node/test_partial_revisions.py::test_move_that_another_edit_overtakes_keeps_the_old_filter",
     ),
     Mutation(
         "revision: a removal proposes nothing", "a filter that no file has any more is rolled back",

@@ -6,6 +6,10 @@ from crowd.config.codec import decode_consumer
 from crowd.model.command import ProposeRevision
 
 
+def _receives_all(table):
+    return not table.routes and "only" not in dict(table.options)
+
+
 class FilePromises:
     """The part of `Accounting` for nodes that have configuration files."""
 
@@ -74,11 +78,17 @@ class FilePromises:
         return is_minority and had == has != replaced and any(old in each for each in files)
 
     def _keep_old_table(self, old, command, ledger):
-        """A filter that is written for other routes does not override a member's table."""
+        """A filter that is written for other routes or tables does not override a member's table."""
+        in_force = {x.definition.name: x.definition for x in ledger.non_replay_consumers()}
+        lacks_catch_all = any(
+            _receives_all(each) and "only" in dict(in_force[each.name].options)
+            for each in command.consumers
+        )
         paths = {each.path for each in command.routes}
         for node, file in self._logged.items():
             has_other_route = any(each.path not in paths for each in file.routes)
-            if node in ledger.members and old in file.consumers and has_other_route:
+            is_dependent = has_other_route or lacks_catch_all
+            if node in ledger.members and old in file.consumers and is_dependent:
                 self._binding_tables[node, old.name] = old
 
     def _is_outdated(self, old, new, ledger, *, is_edit_of_old):

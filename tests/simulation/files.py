@@ -244,13 +244,39 @@ class Files:
 
     def _edit_outdated_copy(self, fault, node, rng):
         """Change an option on all machines but one. Then change another option in that one's file."""
-        last = self.editions[-1]
-        name = rng.choice(list(last.consumers))
-        self._publish(last.with_table(name, max_age_days=30 + len(self.editions)))
-        for other in self._cluster.present():
-            if other is not node:
-                self._deploy(other, "reload")
+        name = rng.choice(list(self.editions[-1].consumers))
+        self._edit_without(node, name)
         self._cluster.world.after(0.3, self._edit_own_copy, node, name, rng.choice((2, 3)))
+
+    def _edit_without(self, node, name):
+        edition = self.editions[-1].with_table(name, max_age_days=30 + len(self.editions))
+        self._load_on([each for each in self._cluster.present() if each is not node], edition)
+
+    def _load_on(self, nodes, edition, how="reload"):
+        if self._cluster.world.now < START_S + FAULTS_S:
+            self._publish(edition)
+            for node in nodes:
+                self._deploy(node, how)
+
+    def _roll_back_outdated_copy(self, fault, node, rng):
+        """Roll out an edit. Then undo it on a machine that missed the next one."""
+        world, first = self._cluster.world, self.editions[-1]
+        name = rng.choice(list(first.consumers))
+        self._load_on(self._cluster.present(), first.with_table(name, concurrency=6))
+        world.after(0.2, self._edit_without, node, name)
+        world.after(0.4, self._load_on, [node], first)
+
+    def _move_on_outdated_node(self, fault, node, rng):
+        """Exchange two consumers' filters, on a machine that missed an edit of one of them."""
+        world, last = self._cluster.world, self.editions[-1]
+        names = rng.sample(list(last.consumers), 2)
+        before, after = (
+            last.with_table(wide, routes=(), keys=None).with_table(narrow, routes=(), keys=[0])
+            for wide, narrow in (names, names[::-1])
+        )
+        self._load_on(self._cluster.present(), before)
+        world.after(0.2, self._edit_without, node, names[1])
+        world.after(0.4, self._load_on, [node], after, rng.choice(("reload", "restart")))
 
     def _edit_own_copy(self, node, name, concurrency):
         if self._cluster.world.now < START_S + FAULTS_S:
@@ -270,10 +296,7 @@ class Files:
             self._restart_or_replace(msgspec.structs.replace(fault, power=True), node)
 
     def _set_filter(self, name, keys, nodes):
-        if self._cluster.world.now < START_S + FAULTS_S:
-            self._publish(self.editions[-1].with_table(name, keys=keys))
-            for node in nodes:
-                self._deploy(node, "reload")
+        self._load_on(nodes, self.editions[-1].with_table(name, keys=keys))
 
     def _truncate(self, fault, node, rng):
         # The checks of keys assume that every request is on its own route, never the default one.
@@ -339,6 +362,8 @@ FAULTS = {
     "file-rollback": Files._roll_back,
     "file-missed": Files._miss_an_edit,
     "file-outdated-edit": Files._edit_outdated_copy,
+    "file-outdated-move": Files._move_on_outdated_node,
+    "file-outdated-rollback": Files._roll_back_outdated_copy,
     "file-truncated": Files._truncate,
     "file-variable": Files._lose_variable,
     "file-new-image": Files._widen_on_new_disk,

@@ -63,7 +63,7 @@ def steps_without_gap(
 
     A message that moves from one consumer to another then always has one of them.
     """
-    last = [name for name, each in effects.items() if each.lost_routes or each.narrows_filter]
+    last = [name for name, each in effects.items() if each.drops_more]
     steps = [[name] for name in effects if name not in last]
     if len(last) > 1 and len(msgspec.json.encode([tables[x] for x in last])) <= REQUEST_BYTES_MAX:
         return [*steps, last]

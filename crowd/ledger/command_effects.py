@@ -32,6 +32,10 @@ class CommandEffects(msgspec.Struct, frozen=True):
     is_outvoted: bool = False
     routes_digests: dict[str, str] = {}
 
+    @property
+    def drops_more(self) -> bool:
+        return bool(self.lost_routes) or self.narrows_filter
+
 
 def effects_of_command(state: RoutesAndConsumers, new: ConsumerDefinition) -> CommandEffects:
     revisions, defined = state.revisions, state.route_bitmask_for_paths(new.routes)

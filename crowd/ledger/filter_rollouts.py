@@ -76,8 +76,12 @@ def may_depend_on_new_file(
     old: ConsumerDefinition, new: ConsumerDefinition, *, have_routes_changed: bool
 ) -> bool:
     """Return whether the filter of `new` may be written for messages that only its file stores."""
-    takes_route = bool(new.routes) and not (old.routes and set(old.routes) <= set(new.routes))
-    return (takes_route or have_routes_changed) and may_exclude_more(old, new)
+    return (takes_route(old, new) or have_routes_changed) and may_exclude_more(old, new)
+
+
+def takes_route(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
+    """Return whether `old` has a route that `new` lacks. No routes means all of them."""
+    return bool(new.routes) and not (old.routes and set(old.routes) <= set(new.routes))
 
 
 class FilterRollouts:

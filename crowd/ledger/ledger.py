@@ -243,9 +243,8 @@ class Ledger(LedgerQueries):
     def _merge_revision(self, proposal: ProposeRevision) -> ApplyConfig | None:
         """Record a member's file, and return the definitions that it changed. None if it is void."""
         node = proposal.node
-        session = self.sessions.next_session_and_proposal_number(node)
-        if session is not None and session[0] > proposal.session:
-            return None  # the member has since restarted or reloaded
+        if self.is_void_revision(proposal):
+            return None
         previous, had_file = self.revisions.files.get(node), node in self.config_hash_by_node
         plan = self.plan_revision(proposal)
         if not self._try_merge(plan.changes):
@@ -256,6 +255,11 @@ class Ledger(LedgerQueries):
             proposal, plan.changes.consumers, previous, had_file=had_file
         )
         return plan.changes
+
+    def is_void_revision(self, proposal: ProposeRevision) -> bool:
+        """Return whether its member has since restarted, reloaded or been removed."""
+        session = self.sessions.next_session_and_proposal_number(proposal.node)
+        return proposal.node not in self.members or bool(session and session[0] > proposal.session)
 
     def plan_revision(self, proposal: ProposeRevision) -> RevisionPlan:
         """Return what a member's file would change."""

@@ -26,6 +26,7 @@ is a narrower filter that only its lost disk had. If it returns with the table t
 serve, that is a rollback: no file is left that could undo the edit. The same holds for any member's
 file once the members that had the filter are removed.
 A member's first revision counts as having missed every table that another revision has applied.
+The leader corrects some results (`crowd.replica.revision_guard`).
 See docs/internals/decisions/0023-configuration-revisions.md.
 """
 
@@ -101,6 +102,10 @@ class RevisionPlan(NamedTuple):
     """The replaced definitions whose filters still apply during the rollout."""
     outdated: Sequence[ConsumerDefinition]
     """The definitions that a minority's edit of an outdated table replaces."""
+    ignored_edits: Sequence[ConsumerDefinition]
+    """The tables that do not apply, although the member's previous one is in force."""
+    unrequested: Sequence[ConsumerDefinition]
+    """The tables that apply without an edit, to undo a lost member's filter."""
 
 
 class RevisionTable:
@@ -200,9 +205,16 @@ class RevisionTable:
             for label in replacing
             if label in applied and edits.is_minority_edit_of_outdated_table(label)
         ]
+        ignored = [
+            tables[x]
+            for x in replacing
+            if x not in applied and edits.has_baseline and edits.previously_had(in_force[x])
+        ]
+        unrequested = [tables[x] for x in applied if x in abandoned and not edits.has(x)]
         return RevisionPlan(
-            changes, digests, applied, agreeing, comes_into_force, outgoing, outdated
-        )
+            changes, digests, applied, agreeing, comes_into_force, outgoing, outdated, ignored,
+            unrequested,
+        )  # fmt: skip
 
     def _covers_members(self, routes: StoredRoutes) -> bool:
         return all(routes.covers(_stored_routes(each)) for each in self.files.values())
@@ -280,6 +292,14 @@ class RevisionTable:
     def version_number(self, digest: bytes | None) -> int:
         """Return the last revision in which a table had this digest and was in force, or 0."""
         return self._versions.get(digest or b"", 0)
+
+    def is_from_command(self, in_force: ConsumerDefinition) -> bool:
+        """Return whether a definition has no number, or a lower one than a member's table."""
+        label = consumer_label(in_force.name)
+        numbers = [self.version_number(dict(x.tables).get(label)) for x in self.files.values()]
+        return self.version_number(_digest(definition_as_cbor_values(in_force))) < max(
+            [1, *numbers]
+        )
 
     def was_in_force(self, table: ConsumerDefinition) -> bool:
         return _digest(definition_as_cbor_values(table)) in self._versions

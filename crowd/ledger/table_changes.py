@@ -8,9 +8,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from crowd.config.codec import decode_consumer
+from msgspec.structs import replace
+
+from crowd.config.codec import decode_consumer, encode_consumer
 from crowd.config.consumer_table import toml_values
 from crowd.ledger.filter_history import may_exclude_more
+from crowd.ledger.filter_rollouts import takes_route
 
 if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
@@ -26,10 +29,22 @@ _PACE: Final = {
 """Options and groups that at worst delay a message, refuse it or make it a dead letter."""
 
 
+def _changed_options(old: ConsumerDefinition, new: ConsumerDefinition) -> set[str]:
+    before, after = (toml_values(decode_consumer(each)) for each in (old, new))
+    return {key for key in before | after if before.get(key) != after.get(key)}
+
+
 def changed_delivery_options(old: ConsumerDefinition, new: ConsumerDefinition) -> set[str]:
     """Return the keys whose values differ, except for those that select messages."""
-    before, after = (toml_values(decode_consumer(each)) for each in (old, new))
-    return {key for key in before | after if before.get(key) != after.get(key)} - _SELECTION
+    return _changed_options(old, new) - _SELECTION
+
+
+def unsafe_selections(current: ConsumerDefinition, table: ConsumerDefinition) -> set[str]:
+    """Return the changed options by which `table` may select fewer messages."""
+    keys = {"routes"} if takes_route(current, table) else set()
+    if may_exclude_more(current, table):
+        keys |= _changed_options(current, table) & {"filter", "exclude"}
+    return keys
 
 
 def unsafe_options(current: ConsumerDefinition, table: ConsumerDefinition) -> list[str]:
@@ -42,3 +57,13 @@ def unsafe_options(current: ConsumerDefinition, table: ConsumerDefinition) -> li
 
 def may_lose_messages(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
     return bool(unsafe_options(current, table)) or may_exclude_more(current, table)
+
+
+def with_longer_retention(
+    table: ConsumerDefinition, current: ConsumerDefinition
+) -> ConsumerDefinition:
+    """Return a `table` that deletes no dead letter which `current` keeps."""
+    age_us = max(decode_consumer(each).dead_letter.max_age_us for each in (table, current))
+    settings = decode_consumer(table)
+    retention = replace(settings.dead_letter, max_age_us=age_us)
+    return encode_consumer(replace(settings, dead_letter=retention))

@@ -285,7 +285,7 @@ class ProposeRevision(ApplyConfig, frozen=True, tag=28):
     - ``overridden``: those of the tables that it served before the format was raised. Only an
       operator's command, which the ledger did not record then, can explain a difference from them.
     - ``message_shape``: see `crowd.config.file_hash.digest_message_shape`, and
-      `crowd.replica.partial_revisions`.
+      `crowd.replica.revision_guard`.
     """
 
     session: Annotated[SessionId, Meta(ge=0, le=INTEGER_MAX)] = SessionId(0)

@@ -8,7 +8,7 @@ Invariant: a file changes a definition that the cluster has, or had, only if its
     1. The file has the consumer `crm` with the filter `invoice.*`.
     2. `crowd consumer apply` widens the filter. The file's table is now outdated.
     3. A route is edited. The node proposes that route and omits `crm`, whose filter stays wide.
-    4. The table of `crm` is edited. The node proposes the whole table, with the file's filter.
+    4. The filter in the file is edited. The node proposes the whole table of `crm`.
 
 An edit is a difference from the *baseline*, the file that the ledger last applied for this node
 (`crowd.node.config_record`). A node on a new disk has no baseline. It cannot distinguish an edited
@@ -19,16 +19,18 @@ subscriptions to those routes.
 from __future__ import annotations
 
 import hashlib
+from functools import lru_cache
 from itertools import chain, combinations, islice
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.config.codec import with_legacy_key_quoting
+from crowd.config.codec import decode_consumer, with_legacy_key_quoting
+from crowd.config.consumer_table import toml_values
 from crowd.config.placeholders import is_placeholder
 from crowd.ledger.filter_rollouts import StoredRoutes, may_depend_on_new_file
 from crowd.model.command import ApplyConfig
-from crowd.model.definition import LIST_ITEMS_MAX
+from crowd.model.definition import CONSUMERS_MAX, LIST_ITEMS_MAX
 from crowd.node.auth_warnings import required_auth
 from crowd.node.config_record import FileDigests
 from crowd.node.key_scope_warnings import key_scopes
@@ -50,6 +52,11 @@ _HASHED_TABLES_MAX: Final = 2_048
 
 def digest_table(table: object) -> bytes:
     return hashlib.blake2b(msgspec.msgpack.encode(table), digest_size=12).digest()
+
+
+@lru_cache(2 * CONSUMERS_MAX)
+def digest_options(table: ConsumerDefinition) -> dict[str, bytes]:
+    return {key: digest_table(value) for key, value in toml_values(decode_consumer(table)).items()}
 
 
 def digest_tables(config: Configuration, earlier: Sequence[FileDigests] = ()) -> FileDigests:
@@ -77,6 +84,7 @@ def digest_tables(config: Configuration, earlier: Sequence[FileDigests] = ()) ->
         config.file_hash, digests, variables, lost_variables, required_auth(config),
         config.has_routes, config.set_variables, kept_keys(config), key_scopes(config),
         config.node.admin, config.message_shape,
+        {f"consumer {each.name}": digest_options(each) for each in config.consumers},
     )  # fmt: skip
 
 

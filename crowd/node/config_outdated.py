@@ -15,10 +15,12 @@ import msgspec
 
 from crowd.config.placeholders import is_placeholder
 from crowd.ledger.filter_history import may_exclude_more
+from crowd.ledger.filter_rollouts import takes_route
 from crowd.ledger.revisions import consumer_label
 from crowd.ledger.table_changes import may_lose_messages
 from crowd.model.definition import LIST_ITEMS_MAX
 from crowd.node.config_edits import consumers_in_force, digest_table, reconstruct_baseline
+from crowd.node.undone_commands import tables_that_undo
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator, Sequence
@@ -39,14 +41,18 @@ def outdated_tables(
     node started with `config`, and had loaded it before that one.
     """
     others = [x for node, x in ledger.config_hash_by_node.items() if node != config.node.name]
+    in_force = {
+        x: each for x, each in consumers_in_force(ledger).items() if not is_placeholder(each)
+    }
+    has_missed_file = bool({*others} - {each.file_hash for each in since_baseline})
+    if not has_missed_file:  # so every difference comes from a command
+        yield from tables_that_undo(in_force, config.consumers, since_baseline)
     if 2 * (1 + others.count(config.file_hash)) > len(ledger.members):
         return  # a majority has this file
-    has_missed_file = bool({*others} - {each.file_hash for each in since_baseline})
     is_minority_rollback = is_rollback and since_baseline[0].file_hash in others
-    in_force = consumers_in_force(ledger)
     for table in config.consumers:
         label, current = consumer_label(table.name), in_force.get(table.name)
-        if current is None or is_placeholder(current) or not _is_unsafe(current, table):
+        if current is None or not _is_unsafe(current, table):
             continue
         own_versions = {each.tables.get(label) for each in since_baseline}
         # Unless a member has another file, the difference comes from an operator's command.
@@ -76,12 +82,7 @@ def abandoned_tables(config: Configuration, ledger: Ledger) -> set[str]:
 
 
 def _is_unsafe(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
-    return may_lose_messages(current, table) or _lacks_routes(table, current)
-
-
-def _lacks_routes(consumer: ConsumerDefinition, other: ConsumerDefinition) -> bool:
-    """Return whether `other` has a route that `consumer` lacks. No routes means all of them."""
-    return bool(consumer.routes) and not (other.routes and {*other.routes} <= {*consumer.routes})
+    return may_lose_messages(current, table) or takes_route(current, table)
 
 
 def with_promised_routes(
@@ -93,7 +94,7 @@ def with_promised_routes(
     """
     in_force = consumers_in_force(ledger)
     for table in config.consumers:
-        if consumer_label(table.name) in outdated and _lacks_routes(in_force[table.name], table):
+        if consumer_label(table.name) in outdated and takes_route(table, in_force[table.name]):
             current = in_force[table.name]
             routes = tuple(dict.fromkeys((*current.routes, *table.routes)))
             needs_all = not table.routes or len(routes) > LIST_ITEMS_MAX

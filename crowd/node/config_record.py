@@ -68,6 +68,8 @@ class FileDigests(msgspec.Struct, frozen=True):
     admin: str = ""
     """The node's admin endpoint, for a command that is given only the data directory."""
     message_shape: bytes = b""
+    options: dict[str, dict[str, bytes]] = {}
+    """By label and key: the digest of each option of a consumer (`crowd.node.undone_commands`)."""
 
 
 class _Contents(msgspec.Struct, frozen=True):

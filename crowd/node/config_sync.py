@@ -15,6 +15,7 @@ from twisted.logger import Logger
 from crowd.config.placeholders import placeholders_for
 from crowd.ledger.conflicts import drops_promised_messages
 from crowd.ledger.revisions import consumer_label
+from crowd.ledger.table_changes import with_longer_retention
 from crowd.model.command import NO_FILE_HASH, REVISIONS_SINCE, ApplyConfig, UpgradeLogFormat
 from crowd.model.errors import ConfigurationError, UpgradeRequiredError
 from crowd.node.config_edits import (
@@ -76,7 +77,9 @@ class ConfigFileProposer:
         self._startup_hash = self._last_applied_hash = configuration.file_hash
         self._may_be_upgrade = False  # the data directory had a log, but no record
         self._is_rollback = False  # the node started with a file that it had loaded before
-        self._revisions = RevisionProposer(engine, configuration, self._labels_of_first_revision)
+        self._revisions = RevisionProposer(
+            engine, configuration, self._labels_of_first_revision, self._files_since_applied
+        )
         self._broken: BrokenPromises | None = None  # cache
         self.route_gate = FileRouteGate(engine, self._revisions, self._own_broken_promises)
 
@@ -226,8 +229,12 @@ class ConfigFileProposer:
             has_baseline=self._record.has_file(applied_hash),
             is_ledger_final=engine.housekeeper.is_only_unapplied_change(_PROPOSAL),
         )  # fmt: skip
+        abandoned = edited - edited_tables(self._files_since_applied(configuration))
         widened = with_promised_routes(configuration, ledger, outdated)
         consumers = {each.name: each for each in (*command.consumers, *widened)}
+        for name, current in consumers_in_force(ledger).items():
+            if name in consumers and consumer_label(name) in abandoned:
+                consumers[name] = with_longer_retention(consumers[name], current)
         return msgspec.structs.replace(command, consumers=tuple(consumers.values()))
 
     def _own_broken_promises(self) -> BrokenPromises | None:

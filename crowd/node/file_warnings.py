@@ -90,8 +90,8 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     files = read_recorded_files(DiskFileSystem(), configuration.node.directory)
     if files and _edits_a_consumer(files[-1], configuration):
         yield (
-            "this file edits a consumer, so reload it on every node; if this one missed an edit, the "
-            "change may wait for the others. `crowd consumer apply --force` never waits, but can "
+            "this file edits a consumer, so reload it on every node; if this one missed an edit or a "
+            "command, the table may be withheld. `crowd consumer apply --force` applies it, but can "
             "drop messages that a reload would keep"
         )
     if not files or files[-1].kept_keys is not None:  # 0.4.0 did not write the record

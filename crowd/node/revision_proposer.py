@@ -16,29 +16,35 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 from twisted.logger import Logger
 
+from crowd.config.placeholders import is_placeholder
 from crowd.ledger.table_changes import changed_delivery_options, may_lose_messages
 from crowd.model.command import REVISIONS_SINCE, ProposeRevision, SessionId
 from crowd.model.units import format_utc_time
+from crowd.node.config_edits import consumers_in_force
 from crowd.node.startup_refusals import RefusedConfigurationError, refusals_from_ledger
-from crowd.replica.partial_revisions import PARTIAL_SHAPE
+from crowd.node.undone_commands import tables_that_undo
+from crowd.replica.revision_guard import PARTIAL_SHAPE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable
+    from collections.abc import Callable, Container, Iterable, Sequence
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
     from crowd.ledger.snapshot_header import MemberFile
     from crowd.model.message import RouteId
+    from crowd.node.config_record import FileDigests
     from crowd.replica.engine import RaftEngine
 
 _PROPOSAL: Final = "revision"
 _ROLLBACK: Final = "revision of an unchanged file"
+_NO_DISK: Final = bytes(16)
 
 
 class RevisionProposer:
     """Proposes the node's file until the ledger has it.
 
     `first_labels` returns ``edited`` and ``overridden`` of the first `ProposeRevision` from a disk.
+    `files_since_applied` returns the recorded versions of a file, from the last logged one on.
     """
 
     _log = Logger()
@@ -48,8 +54,10 @@ class RevisionProposer:
         engine: RaftEngine,
         configuration: Configuration,
         first_labels: Callable[[], tuple[Iterable[str], Iterable[str]]],
+        files_since_applied: Callable[[Configuration], Sequence[FileDigests]],
     ) -> None:
         self._engine, self._first_labels = engine, first_labels
+        self._files_since_applied = files_since_applied
         self._reloaded_after: int | None = None
         self._is_reported = False
         self._unedited = {each.name: each for each in configuration.consumers}
@@ -59,6 +67,12 @@ class RevisionProposer:
 
     def start(self) -> None:
         self._engine.applied_hooks.append(self._on_entries_applied)
+        self._engine.applier.define_hooks.append(self._retry_at_once)
+
+    def _retry_at_once(self, _: object) -> None:
+        """Resend a file that the leader may have dropped because of this entry. Producers wait."""
+        if self._is_due and not self.is_blocked:
+            self._engine.housekeeper.is_due = True
 
     def replace_configuration(self, configuration: Configuration) -> None:
         is_edited = configuration.file_hash != self._configuration.file_hash
@@ -83,8 +97,28 @@ class RevisionProposer:
             edited=tuple(sorted(edited)), overridden=tuple(sorted(overridden)),
         )  # fmt: skip
         if self._reloaded_after is not None and self._reverts_missed_edit(command):
-            return replace(command, reloaded_after=None)
-        return command
+            command = replace(command, reloaded_after=None)
+        if self._logged_file is None:
+            return command
+        return self._without_undoing_commands(command, self._files_since_applied(configuration))
+
+    def _without_undoing_commands(
+        self, command: ProposeRevision, files: Sequence[FileDigests]
+    ) -> ProposeRevision:
+        """Withhold each table that would undo a command.
+
+        Only a file from another disk can name its edits. The node then logs it again, as its own.
+        """
+        ledger = self._engine.ledger
+        commanded = {
+            name: each
+            for name, each in consumers_in_force(ledger).items()
+            if ledger.revisions.is_from_command(each) and not is_placeholder(each)
+        }
+        if not (withheld := tables_that_undo(commanded, command.consumers, files)):
+            return command
+        edited = tuple(x for x in ledger.plan_revision(command).applied_labels if x not in withheld)
+        return replace(command, journal_id=_NO_DISK, edited=edited)
 
     def _reverts_missed_edit(self, command: ProposeRevision) -> bool:
         tables = {each.name: each for each in command.consumers}

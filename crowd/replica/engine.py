@@ -43,12 +43,12 @@ from crowd.replica.hooks import call_hooks
 from crowd.replica.housekeeper import Housekeeper
 from crowd.replica.log_clock import EntryTimestampClock
 from crowd.replica.message_reader import LogMessageReader
-from crowd.replica.partial_revisions import revision_to_append
 from crowd.replica.peer_dispatcher import PeerDispatcher
 from crowd.replica.proposer import Proposer
 from crowd.replica.recent_rejections import RecentRejections
 from crowd.replica.reconfiguration import MembershipManager
 from crowd.replica.relocation import Relocator
+from crowd.replica.revision_guard import command_for_revision
 from crowd.replica.scheduler import TICK_S, TickScheduler
 from crowd.replica.snapshot_installer import SnapshotInstaller
 from crowd.replica.state_hash import MissingHashDetector
@@ -484,10 +484,12 @@ class RaftEngine(Service):
         elif not self.formats.can_append(command):
             return
         elif isinstance(command, ProposeRevision):
-            unapplied = self._unapplied_commands() if self.raft.is_caught_up_leader else None
-            if (revision := revision_to_append(command, self.ledger, unapplied)) is None:
+            if not self.raft.is_caught_up_leader:
+                return  # it does not know the unapplied entries of earlier terms
+            guarded = command_for_revision(command, self.ledger, self._unapplied_commands())
+            if guarded is None:
                 return
-            command, encoded_command = revision, encode_command(revision)
+            command, encoded_command = guarded, encode_command(guarded)
         if self._synced_term != self.raft.term:
             self._synced_term = self.raft.term
             self._sync_log_clock()

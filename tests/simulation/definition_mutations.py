@@ -13,11 +13,12 @@ PLACEHOLDER_TESTS = "tests/unit/node/test_placeholders.py::test_"
 TESTS = "tests/unit/node/test_config_edits.py::test_"
 LOG_TESTS = "tests/unit/node/test_definition_log.py::test_"
 REVISIONS = "crowd/ledger/revisions.py"
-PARTIAL = "crowd/replica/partial_revisions.py"
+GUARD = "crowd/replica/revision_guard.py"
 PROMISES = "crowd/ledger/promises.py"
 PROPOSER = "crowd/node/revision_proposer.py"
 REFUSALS = "crowd/node/startup_refusals.py"
 REVISION_TESTS = "tests/unit/node/test_revisions.py::test_"
+COMMAND_TESTS = "tests/unit/node/test_commands_and_files.py::test_"
 CONFLICT_TESTS = "tests/unit/node/test_conflicts.py::test_"
 
 DEFINITIONS = (
@@ -72,7 +73,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a reload undoes a missed edit", "an outdated table restores no lower retention",
-        PROPOSER, "return replace(command, reloaded_after=None)", "pass", profile="files", seeds=40,
+        PROPOSER, "command = replace(command, reloaded_after=None)", "pass", profile="files", seeds=40,
     ),
     Mutation(
         "revision: an outdated node's own edits are safe", "a withheld value replaces no later one",
@@ -86,12 +87,26 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: half of a move applies", "a message that moves to an unapplied table is kept",
-        PARTIAL, "if has_gap else", "if False else", profile="files", seeds=80,
+        GUARD, "if has_gap else", "if False else", profile="files", seeds=80,
     ),
     Mutation(
         "revision: half of an overtaken move applies", "the leader judges a move by a final ledger",
-        PARTIAL, "if narrower and pending:", "if False:",
+        GUARD, "if pending:", "if False:",
         test="tests/unit/node/test_partial_revisions.py::test_move_that_another_edit_overtakes_keeps_the_old_filter",
+    ),
+    Mutation(
+        "revision: an edit undoes a command", "only an edit of the same option replaces its value",
+        "crowd/node/undone_commands.py", "labels.add(label)", "pass", profile="files", seeds=80,
+    ),
+    Mutation(
+        "revision: a command blocks a rollout", "an edit can be repeated after a rollback by command",
+        GUARD, "if not plan.ignored_edits:", "if True:",
+        test=COMMAND_TESTS + "reload_repeats_an_edit_that_a_command_rolled_back",
+    ),
+    Mutation(
+        "revision: a lost member's retention ends", "an automatic rollback deletes no dead letter",
+        GUARD, "_safe_rollbacks(plan, in_force) or ", "",
+        test=COMMAND_TESTS + "rollback_by_a_removal_keeps_the_longer_retention",
     ),
     Mutation(
         "revision: a removal proposes nothing", "a filter that no file has any more is rolled back",
@@ -170,7 +185,7 @@ DEFINITIONS = (
     Mutation(
         "revision: an outdated table is edited", "an edit reverts no filter or URL that its member missed",
         REVISIONS, "label not in withheld and ", "",
-        test=REVISION_TESTS + "edit_of_an_outdated_table_reverts_no_missed_edit",
+        test=REVISION_TESTS + "ledger_alone_withholds_the_url_of_an_outdated_table",
     ),
     Mutation(
         "revision: a conflict is served", "a filter drops nothing that a newer file promises",

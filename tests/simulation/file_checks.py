@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from crowd.config.codec import decode_consumer
-from crowd.model.command import ProposeRevision
+from crowd.model.command import NO_FILE_HASH, ApplyConfig, ProposeRevision
+from tests.simulation.files import COMMANDED_AGE_US
 
 
 def _receives_all(table):
@@ -27,6 +28,11 @@ class FilePromises:
         """By position and consumer name: the accepting node's table, unless it was overridden."""
         self._binding_tables = {}
         """By node and consumer name: a table that the last change of the filter did not override."""
+        self._commands = {}
+        """By consumer name: the log index of the command whose definition is in force."""
+        self._unsubscribed = set()
+        """The consumer names and paths of the promises that a command has ended."""
+        self._overridden = set()
         self._in_force, self._edition_number, self._logged = {}, {}, {}
 
     def request_received(self, process, attempt):
@@ -39,18 +45,35 @@ class FilePromises:
         subscribers = [each.subscribers(attempt.post.spec.path) for each in editions]
         storing = [each for each in subscribers if each is not None]
         self.recipients[position] = set.intersection(*storing) if storing else set()
+        self.recipients[position] -= {
+            name for name, path in self._unsubscribed if path == attempt.post.spec.path
+        }
         for (node, name), table in self._binding_tables.items():
             if node == attempt.process.name and name in self.recipients[position]:
                 self.tables[position, name] = table
 
+    def _override(self, table, ledger):
+        self._in_force[table.name], self._commands[table.name] = table, ledger.applied_index
+        self._edition_number.pop(table.name, None)
+        lacking = ledger.routes.keys() - {*(table.routes or ledger.routes)}
+        self._unsubscribed |= {(table.name, path) for path in lacking}
+        for node, file in self._logged.items():
+            self._binding_tables.pop((node, table.name), None)
+            self._overridden |= {each for each in file.consumers if each.name == table.name}
+
     def command_applied(self, command, ledger):
+        if isinstance(command, ApplyConfig) and command.file_hash == NO_FILE_HASH:
+            for table in command.consumers if command.node in ledger.members else ():
+                self._override(table, ledger)
         if not isinstance(command, ProposeRevision):
             return
         previous = self._logged.get(command.node)
         if ledger.config_hash_by_node.get(command.node) == command.file_hash:
             self._logged[command.node] = command
             for table in {*command.consumers} - {*(previous.consumers if previous else ())}:
-                self._binding_tables[command.node, table.name] = table
+                self._binding_tables.pop((command.node, table.name), None)
+                if table not in self._overridden:
+                    self._binding_tables[command.node, table.name] = table
         is_same_disk = previous is not None and previous.journal_id == command.journal_id
         for consumer in ledger.non_replay_consumers():
             new = consumer.definition
@@ -64,18 +87,23 @@ class FilePromises:
             is_edit_of_old = is_same_disk and old in previous.consumers
             if self._is_outdated(old, new, ledger, is_edit_of_old=is_edit_of_old):
                 self.reverted[new] = old
-            elif is_same_disk and self._reverts_missed_option(old, new, previous, ledger):
+            elif is_same_disk and self._reverts_missed_option(old, new, previous, command, ledger):
                 self.reverted_options.append(new.name)
+            self._commands.pop(new.name, None)
 
-    def _reverts_missed_option(self, old, new, previous, ledger):
-        """Return whether a minority's edit or rollback restored a ``max_age`` that it did not edit."""
+    def _reverts_missed_option(self, old, new, previous, command, ledger):
+        """Return whether a ``max_age`` that was not edited replaced a command's, or a missed one."""
         own = next((each for each in previous.consumers if each.name == new.name), None)
         if None in {old, own}:
             return False
         files = [each.consumers for name, each in self._logged.items() if name in ledger.members]
         is_minority = 2 * sum(new in each for each in files) <= len(ledger.members)
         had, has, replaced = (decode_consumer(x).dead_letter.max_age_us for x in (own, new, old))
-        return is_minority and had == has != replaced and any(old in each for each in files)
+        is_missed = is_minority and any(old in each for each in files)
+        # A session's number is its log index. A later command is concurrent with the edit.
+        follows_command = self._commands.get(new.name, command.session) < command.session
+        is_commanded = follows_command and replaced == COMMANDED_AGE_US
+        return had == has != replaced and (is_missed or is_commanded)
 
     def _keep_old_table(self, old, command, ledger):
         """A filter that is written for other routes or tables does not override a member's table."""

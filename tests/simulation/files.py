@@ -15,6 +15,7 @@ from unittest import mock
 import msgspec
 
 from crowd.config.loader import from_text
+from crowd.model.command import NO_FILE_HASH, ApplyConfig
 from crowd.model.errors import ConfigurationError
 from crowd.node.config_record import ConfigRecord
 from crowd.node.config_sync import ConfigFileProposer
@@ -29,6 +30,7 @@ RENAMED = "/sales"
 FILTERS = (None, None, [0, 1, 2], [1, 3, 4], [0, 1, 2, 3, 4, 5])
 ENVIRONMENT = {"STAGE": "production"}
 """Without the variable, the consumers' URLs are those of a test system."""
+COMMANDED_AGE_US = 300 * 86_400_000_000
 MISSED = 0.15
 """Fraction of the machines that a rollout misses."""
 REPAIR_S = 0.5
@@ -278,6 +280,19 @@ class Files:
         world.after(0.2, self._edit_without, node, names[1])
         world.after(0.4, self._load_on, [node], after, rng.choice(("reload", "restart")))
 
+    def _edit_after_command(self, fault, node, rng):
+        """Raise a consumer's retention by a command. Then change another option in one file."""
+        leader = self._cluster.leader
+        if leader is None or not (consumers := list(leader.engine.ledger.non_replay_consumers())):
+            return False
+        old = rng.choice(consumers).definition
+        retention = msgspec.structs.replace(old.dead, for_us=COMMANDED_AGE_US)
+        new = msgspec.structs.replace(old, dead=retention)
+        command = ApplyConfig(leader.name, NO_FILE_HASH, (), (new,))
+        node.world.at(node.world.now, leader.engine.try_propose, command, owner=leader)
+        node.world.after(0.3, self._edit_own_copy, node, new.name, rng.choice((2, 3)))
+        return None
+
     def _edit_own_copy(self, node, name, concurrency):
         if self._cluster.world.now < START_S + FAULTS_S:
             self._publish(self._machine(node).edition.with_table(name, concurrency=concurrency))
@@ -338,7 +353,9 @@ class Files:
 
     def publish_last_edition(self):
         """Store every route again, so that all producers finish, and edit every consumer."""
-        tables = {name: Table(concurrency=5) for name in self.editions[-1].consumers}
+        tables = {
+            name: Table(concurrency=5, max_age_days=29) for name in self.editions[-1].consumers
+        }
         self._publish(Edition(self._paths, (), tables))
 
     def missing(self):
@@ -364,6 +381,7 @@ FAULTS = {
     "file-outdated-edit": Files._edit_outdated_copy,
     "file-outdated-move": Files._move_on_outdated_node,
     "file-outdated-rollback": Files._roll_back_outdated_copy,
+    "file-command": Files._edit_after_command,
     "file-truncated": Files._truncate,
     "file-variable": Files._lose_variable,
     "file-new-image": Files._widen_on_new_disk,

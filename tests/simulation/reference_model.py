@@ -188,6 +188,7 @@ class ReferenceModel:
         for route in value.routes:
             self._paths.setdefault(route.path, len(self._paths) + 1)
         self._define_consumers(value.consumers, ledger, now_s)
+        self._follow_revisions(index, value, ledger, now_s)
 
     def _follow_revisions(self, index, value, ledger, now_s):
         if ledger.revisions.in_force is None:

@@ -21,6 +21,7 @@ from crowd.model.errors import ConfigurationError, RouteNotReplicatedError, Upgr
 from crowd.model.warning import WarningKind
 from crowd.node.config_edits import digest_tables
 from crowd.node.config_record import FileDigests, write_first_record
+from crowd.node.revision_proposer import RevisionProposer
 from crowd.node.route_warnings import kept_subscription_warnings, refusal_warnings, route_warnings
 from crowd.node.startup_refusals import (
     RefusedConfigurationError,
@@ -33,6 +34,12 @@ from tests.unit.ledger.history import digests
 from tests.unit.node.configured_cluster import ConfiguredCluster, file, parse
 
 RELOAD, RESTART = ConfiguredCluster.reload, ConfiguredCluster.restart
+
+
+@pytest.fixture
+def members_of_0_5_0(monkeypatch):
+    """Leave outdated tables to the ledger, whose rule the members' own would otherwise hide."""
+    monkeypatch.setattr(RevisionProposer, "_reverts_missed_edit", lambda *_: False)
 
 
 def start(text, size=3, **more):
@@ -131,6 +138,7 @@ def test_new_disk_with_an_old_file_changes_nothing(old_crm):
 
 
 @pytest.mark.parametrize("truncate", [RELOAD, RESTART, replace_disk])
+@pytest.mark.usefixtures("members_of_0_5_0")
 def test_repairing_a_truncated_outdated_file_is_not_a_rollback(truncate):
     cluster = roll_out(start(file()), file(crm=2), "ab")
     roll_out(cluster, file(crm=None, audit=None), "c", truncate)
@@ -475,3 +483,9 @@ def test_repeated_edits_of_an_outdated_table_apply_once_they_revert_nothing():
     for more in ("concurrency = 2\n", 'concurrency = 3\ndead_letter.max_bytes = "1 MiB"\n'):
         assert roll_out(cluster, BOTH + more, "c").in_force()["shop"] > 3
     assert roll_out(cluster, missed + "concurrency = 3\n", "c").in_force()["shop"] == 3
+
+
+@pytest.mark.usefixtures("members_of_0_5_0")
+def test_ledger_alone_withholds_the_url_of_an_outdated_table():
+    cluster = roll_out(start(BOTH), BOTH.replace("//shop", "//moved"), "a")
+    assert roll_out(cluster, BOTH + "concurrency = 3\n", "c").in_force()["shop"] != 3

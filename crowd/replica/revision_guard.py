@@ -1,0 +1,91 @@
+"""What the leader logs for a member's file, where the rule of log format 5 falls short. No I/O.
+
+That rule (`crowd.ledger.revisions`) cannot change, because every release must apply the log alike.
+So the leader corrects three of its results, with entries that the format already has:
+
+- **Half of a move.** The rule decides each table alone. If a file moves messages between two
+  filters, and only the narrower one applies, neither consumer gets what other members accept.
+  The leader logs such a file with `PARTIAL_SHAPE`. That begins a rollout, which keeps those messages
+  as dead letters. The member then logs its file again, without any edit.
+- **A repeated edit.** A command gives no version a number. After a rollback by a command, the edit
+  therefore looks superseded forever. If a member goes from the definition in force to that edit, it
+  has missed nothing, and the leader defines the consumer.
+- **A rollback that nobody requested.** Undoing a lost member's filter restores a whole table, which
+  may delete dead letters. The leader defines that table with the longer retention instead.
+
+After a definition, the member's next attempt logs its file.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from crowd.ledger.conflicts import undelivered_paths
+from crowd.ledger.filter_history import may_exclude_more
+from crowd.ledger.table_changes import with_longer_retention
+from crowd.model.command import NO_FILE_HASH, AddMember, ApplyConfig, RemoveConsumer, RemoveMember
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from crowd.ledger import Ledger
+    from crowd.ledger.revisions import RevisionPlan
+    from crowd.model.command import Command, ProposeRevision
+    from crowd.model.definition import ConsumerDefinition
+
+    Tables = tuple[ConsumerDefinition, ...]
+    TablesByName = Mapping[str, ConsumerDefinition]
+
+PARTIAL_SHAPE: Final = b"partial"
+"""A ``message_shape`` that no file has."""
+
+_DecidesTables = ApplyConfig | RemoveConsumer | AddMember | RemoveMember
+
+
+def command_for_revision(
+    proposal: ProposeRevision, ledger: Ledger, unapplied: Iterable[Command]
+) -> ApplyConfig | None:
+    """Return what to log for `proposal`, or None while `unapplied` entries may change its effect."""
+    if ledger.is_void_revision(proposal):
+        return proposal
+    pending = [each for each in unapplied if isinstance(each, _DecidesTables)]
+    in_force = {each.definition.name: each.definition for each in ledger.non_replay_consumers()}
+    tables = {each.name: each for each in proposal.consumers}
+    possible = [x for each in pending if isinstance(each, ApplyConfig) for x in each.consumers]
+    if all(tables.get(each.name, each) == each for each in (*in_force.values(), *possible)):
+        return proposal
+    if pending:
+        return None
+    plan = ledger.plan_revision(proposal)
+    if defined := _safe_rollbacks(plan, in_force) or _repeated_edits(proposal, plan, ledger):
+        return ApplyConfig(proposal.node, NO_FILE_HASH, (), defined)
+    has_gap = _is_half_of_a_move(proposal, plan.changes.consumers, in_force)
+    return replace(proposal, message_shape=PARTIAL_SHAPE) if has_gap else proposal
+
+
+def _is_half_of_a_move(proposal: ProposeRevision, applied: Tables, in_force: TablesByName) -> bool:
+    stored = {each.path for each in proposal.routes}
+    narrower = [each for each in applied if may_exclude_more(in_force.get(each.name, each), each)]
+    paths = {path for each in narrower for path in each.routes or stored}
+    unapplied = {*proposal.consumers} - {*applied}
+    return any(undelivered_paths(each, in_force.get(each.name), paths) for each in unapplied)
+
+
+def _repeated_edits(proposal: ProposeRevision, plan: RevisionPlan, ledger: Ledger) -> Tables:
+    """Return the tables to define. One that drops more ends promises, so it waits for all members."""
+    if not plan.ignored_edits:
+        return ()
+    revisions, edits = ledger.revisions, (*plan.ignored_edits, *plan.changes.consumers)
+    others = ledger.members.keys() - {proposal.node}
+    if all(x in revisions.files and not revisions.differing_tables(x, edits) for x in others):
+        return edits
+    if proposal.reloaded_after != revisions.last_number:
+        return ()
+    return tuple(x for x in plan.ignored_edits if not ledger.effects_of_command(x).drops_more)
+
+
+def _safe_rollbacks(plan: RevisionPlan, in_force: TablesByName) -> Tables:
+    safe = tuple(with_longer_retention(x, in_force[x.name]) for x in plan.unrequested)
+    return () if safe == tuple(plan.unrequested) else safe

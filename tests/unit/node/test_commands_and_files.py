@@ -1,0 +1,119 @@
+"""An edit undoes no command by accident, and a command blocks no later rollout."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.node.config_edits import consumers_in_force
+from tests.unit.cli.test_apply_plan import filtered
+from tests.unit.node.test_conflicts import NARROW, WIDE, refused
+from tests.unit.node.test_filter_rollouts import promised
+from tests.unit.node.test_outdated_tables import EDITS, SLOWER, each_format, is_in_force
+from tests.unit.node.test_revisions import (
+    BOTH,
+    RELOAD,
+    RESTART,
+    UNSUBSCRIBED,
+    replace_disk,
+    roll_out,
+    start,
+)
+
+each_load = pytest.mark.parametrize("load", [RELOAD, RESTART])
+COMMANDS = {**EDITS, "routes": (UNSUBSCRIBED, BOTH)}
+MOVED = EDITS["url"][1]
+LONGER = 'dead_letter.max_age = "90 d"\n'
+
+
+@each_load
+@each_format
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize(("old", "new"), COMMANDS.values(), ids=COMMANDS)
+def test_edit_of_another_option_does_not_undo_a_command(old, new, size, log_format, load):
+    cluster = start(old, size, first_format=log_format).apply(new)
+    for edit in ("concurrency = 2\n", SLOWER):
+        assert is_in_force(roll_out(cluster, old + edit, cluster.names, load).run(2), new)
+    assert cluster.warnings("a")
+    assert not refused(cluster, "a")
+    merged = new + "concurrency = 4\n"
+    assert is_in_force(roll_out(cluster, merged, cluster.names, load), merged)
+
+
+@each_load
+@each_format
+@pytest.mark.parametrize(
+    ("command", "edit"),
+    [
+        pytest.param(MOVED, BOTH.replace("//shop", "//third"), id="the same option"),
+        pytest.param(MOVED, MOVED + 'path = "/v2"\n', id="the command's value is copied"),
+        pytest.param(BOTH + SLOWER, MOVED, id="the command set the pace"),
+        pytest.param(UNSUBSCRIBED, BOTH + SLOWER, id="the command took a route"),
+    ],
+)
+def test_other_edits_override_a_command(command, edit, log_format, load):
+    cluster = start(BOTH, first_format=log_format).apply(command)
+    assert is_in_force(roll_out(cluster, edit, "a", load), edit)
+
+
+@each_format
+def test_other_tables_apply_beside_one_that_would_undo_a_command(log_format):
+    cluster = start(BOTH, first_format=log_format).apply(MOVED)
+    roll_out(cluster, BOTH.replace("//audit", "//books") + SLOWER, "a").run(2)
+    assert is_in_force(cluster, MOVED)
+    assert "books" in consumers_in_force(cluster.ledger)["audit"].url
+
+
+def rolled_back(old, new):
+    return roll_out(start(old), new, "a").apply(old)
+
+
+def test_edit_on_the_first_node_does_not_undo_a_rollback_by_command():
+    assert is_in_force(roll_out(rolled_back(WIDE, NARROW), NARROW + SLOWER, "a").run(2), WIDE)
+
+
+@pytest.mark.parametrize(("old", "new"), [(NARROW, WIDE), (UNSUBSCRIBED, BOTH), (BOTH, MOVED)])
+def test_reload_repeats_an_edit_that_a_command_rolled_back(old, new):
+    assert is_in_force(roll_out(rolled_back(old, new), new, "b"), new)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "load"),
+    [(NARROW, WIDE, RESTART), (WIDE, NARROW, RELOAD), (BOTH, UNSUBSCRIBED, RELOAD)],
+)
+def test_restart_or_narrower_table_repeats_it_on_the_last_member(old, new, load):
+    cluster = rolled_back(old, new)
+    assert is_in_force(roll_out(cluster, new, "b", load), old)
+    assert is_in_force(roll_out(cluster, new, "c", load), new)
+
+
+@each_load
+def test_end_of_a_rollout_does_not_undo_a_later_command(load):
+    cluster = roll_out(start(BOTH), MOVED, "a").apply(MOVED + LONGER)
+    assert is_in_force(roll_out(cluster, MOVED, "bc", load), MOVED + LONGER)
+
+
+@each_load
+def test_move_can_be_repeated_after_its_only_member_lost_its_disk(load):
+    old, new = filtered([1], [2, 3]), filtered([1, 2], [3])
+    cluster = replace_disk(roll_out(start(old), new, "a"), "a", old).sync().apply(old)
+    roll_out(cluster, new, "abc", load).run(2)
+    assert not any(cluster.warnings(name) or refused(cluster, name) for name in "abc")
+    assert promised(cluster) == []
+
+
+@each_format
+def test_rollback_by_a_new_disk_keeps_the_longer_retention(log_format):
+    cluster = roll_out(start(WIDE, first_format=log_format), NARROW + LONGER, "c").run(15)
+    assert is_in_force(replace_disk(cluster, "c", WIDE).sync().run(2), WIDE + LONGER)
+    assert not refused(cluster, "c")
+
+
+def test_rollback_by_a_removal_keeps_the_longer_retention():
+    cluster = start(WIDE)
+    edited = cluster.followers[0]
+    roll_out(cluster, NARROW + LONGER, [edited]).remove_member(edited, cluster.leader)
+    assert is_in_force(cluster.run(3), WIDE + LONGER)
+
+
+def test_rollback_by_a_reload_restores_the_retention():
+    assert is_in_force(roll_out(roll_out(start(WIDE), NARROW + LONGER, "c"), WIDE, "c"), WIDE)

@@ -21,9 +21,10 @@ from crowd.ledger.table_changes import changed_delivery_options, may_lose_messag
 from crowd.model.command import REVISIONS_SINCE, ProposeRevision, SessionId
 from crowd.model.units import format_utc_time
 from crowd.node.config_edits import consumers_in_force
+from crowd.node.config_record import FileDigests
 from crowd.node.startup_refusals import RefusedConfigurationError, refusals_from_ledger
 from crowd.node.undone_commands import tables_that_undo
-from crowd.replica.revision_guard import PARTIAL_SHAPE
+from crowd.replica.revision_guard import PARTIAL_SHAPE, alias_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Sequence
@@ -32,12 +33,10 @@ if TYPE_CHECKING:
     from crowd.ledger import Ledger
     from crowd.ledger.snapshot_header import MemberFile
     from crowd.model.message import RouteId
-    from crowd.node.config_record import FileDigests
     from crowd.replica.engine import RaftEngine
 
 _PROPOSAL: Final = "revision"
 _ROLLBACK: Final = "revision of an unchanged file"
-_NO_DISK: Final = bytes(16)
 
 
 class RevisionProposer:
@@ -86,39 +85,38 @@ class RevisionProposer:
             self._engine.proposer.replace_session()
 
     def build_command(self, configuration: Configuration) -> ProposeRevision:
-        engine = self._engine
-        edited, overridden = self._first_labels() if self._logged_file is None else ((), ())
+        engine, logged = self._engine, self._logged_file
+        edited, overridden = (
+            ((), self._tables_that_undo_commands(configuration, logged))
+            if logged
+            else self._first_labels()
+        )
         command = ProposeRevision(
             configuration.node.name, configuration.file_hash, configuration.routes,
             configuration.consumers, configuration.idempotency,
-            session=engine.proposer.session or SessionId(0), journal_id=engine.journal.journal_id,
+            session=engine.proposer.session or SessionId(0), journal_id=(logged or engine.journal).journal_id,
             reloaded_after=self._reloaded_after, has_routes=configuration.has_routes,
             variables=configuration.set_variables, message_shape=configuration.message_shape,
             edited=tuple(sorted(edited)), overridden=tuple(sorted(overridden)),
         )  # fmt: skip
         if self._reloaded_after is not None and self._reverts_missed_edit(command):
             command = replace(command, reloaded_after=None)
-        if self._logged_file is None:
-            return command
-        return self._without_undoing_commands(command, self._files_since_applied(configuration))
+        return command
 
-    def _without_undoing_commands(
-        self, command: ProposeRevision, files: Sequence[FileDigests]
-    ) -> ProposeRevision:
-        """Withhold each table that would undo a command.
-
-        Only a file from another disk can name its edits. The node then logs it again, as its own.
-        """
-        ledger = self._engine.ledger
+    def _tables_that_undo_commands(
+        self, configuration: Configuration, logged: MemberFile
+    ) -> set[str]:
+        revisions, in_force = self._engine.ledger.revisions, consumers_in_force(self._engine.ledger)
         commanded = {
-            name: each
-            for name, each in consumers_in_force(ledger).items()
-            if ledger.revisions.is_from_command(each) and not is_placeholder(each)
+            name: in_force[name]
+            for name in revisions.differing_tables(self._configuration.node.name, in_force.values())
+            if revisions.is_from_command(in_force[name]) and not is_placeholder(in_force[name])
         }
-        if not (withheld := tables_that_undo(commanded, command.consumers, files)):
-            return command
-        edited = tuple(x for x in ledger.plan_revision(command).applied_labels if x not in withheld)
-        return replace(command, journal_id=_NO_DISK, edited=edited)
+        files = self._files_since_applied(configuration)
+        if files[0].file_hash != logged.file_hash:
+            # The record lost that file, so any table may be edited, and any option left over.
+            files = FileDigests(logged.file_hash, {x: b"" for x, _ in logged.tables}), *files
+        return tables_that_undo(commanded, configuration.consumers, files)
 
     def _reverts_missed_edit(self, command: ProposeRevision) -> bool:
         tables = {each.name: each for each in command.consumers}
@@ -139,7 +137,8 @@ class RevisionProposer:
     def _logged_file(self) -> MemberFile | None:
         """The ledger's record of this node's file, unless that is from another disk."""
         file = self._engine.ledger.revisions.files.get(self._configuration.node.name)
-        return file if file and file.journal_id == self._engine.journal.journal_id else None
+        own = self._engine.journal.journal_id
+        return file if file and file.journal_id in {own, alias_of(own)} else None
 
     @property
     def _is_logged(self) -> bool:

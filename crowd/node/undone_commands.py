@@ -3,12 +3,13 @@
     1. `crowd consumer apply` raises ``dead_letter.max_age``. The files keep the lower value.
     2. An operator edits ``timeout`` in the files. The whole table would delete dead letters.
 
-Invariant: only an edit of the same option replaces a command's value, if that is unsafe.
+Invariant: only an edit of the same option replaces a command's value, if that is unsafe. An
+edit of a collection does not, because it may only add to the file's outdated items.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from crowd.ledger.revisions import consumer_label
 from crowd.ledger.table_changes import unsafe_options, unsafe_selections
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
 
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
+
+_COLLECTIONS: Final = {"routes", "filter", "exclude", "headers", "forward_headers"}
 
 
 def tables_that_undo(
@@ -35,6 +38,7 @@ def tables_that_undo(
         after = digest_options(table)
         before = baseline.options.get(label, after)  # the record of an older release shows no edit
         keys = *unsafe_options(current, table), *unsafe_selections(current, table)
-        if any(before.get(key) == after.get(key) for key in keys):
+        missed = [key for key in keys if before.get(key) != digest_options(current).get(key)]
+        if any(key in _COLLECTIONS or before.get(key) == after.get(key) for key in missed):
             labels.add(label)
     return labels

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from crowd.config.codec import decode_consumer
 from crowd.model.command import NO_FILE_HASH, ApplyConfig, ProposeRevision
+from crowd.replica.revision_guard import alias_of
 from tests.simulation.files import COMMANDED_AGE_US
 
 
@@ -74,7 +75,8 @@ class FilePromises:
                 self._binding_tables.pop((command.node, table.name), None)
                 if table not in self._overridden:
                     self._binding_tables[command.node, table.name] = table
-        is_same_disk = previous is not None and previous.journal_id == command.journal_id
+        disk = command.journal_id, alias_of(command.journal_id)
+        is_same_disk = previous is not None and previous.journal_id in disk
         for consumer in ledger.non_replay_consumers():
             new = consumer.definition
             old, self._in_force[new.name] = self._in_force.get(new.name), new

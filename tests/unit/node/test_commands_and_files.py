@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.node.config_edits import consumers_in_force
+from crowd.node.config_record import FILES_MAX
 from tests.unit.cli.test_apply_plan import filtered
 from tests.unit.node.test_conflicts import NARROW, WIDE, refused
 from tests.unit.node.test_filter_rollouts import promised
@@ -16,6 +17,7 @@ from tests.unit.node.test_revisions import (
     UNSUBSCRIBED,
     replace_disk,
     roll_out,
+    shop,
     start,
 )
 
@@ -61,6 +63,26 @@ def test_other_tables_apply_beside_one_that_would_undo_a_command(log_format):
     roll_out(cluster, BOTH.replace("//audit", "//books") + SLOWER, "a").run(2)
     assert is_in_force(cluster, MOVED)
     assert "books" in consumers_in_force(cluster.ledger)["audit"].url
+
+
+@each_format
+@pytest.mark.parametrize(
+    "file",
+    [lambda x: shop(["/a", "/b", "/c"], x), lambda x: filtered([1], x)],
+    ids=["routes", "filter"],
+)
+def test_added_item_does_not_replace_that_of_a_command(file, log_format):
+    cluster = start(file(["/a"]), first_format=log_format).apply(file(["/a", "/b"]))
+    assert "/b" in str(consumers_in_force(roll_out(cluster, file(["/a", "/c"])).ledger)["shop"])
+    assert is_in_force(roll_out(cluster, file(["/a", "/b", "/c"])), file(["/a", "/b", "/c"]))
+
+
+def test_edit_does_not_undo_a_command_if_the_record_lacks_the_logged_file():
+    cluster = start(BOTH).apply(MOVED)
+    cluster.reload("a", BOTH.replace("//shop", "//third"))
+    for number in range(1, FILES_MAX):
+        cluster.reload("a", f"{BOTH}concurrency = {number}")
+    assert is_in_force(cluster.sync(), MOVED)
 
 
 def rolled_back(old, new):

@@ -94,6 +94,16 @@ RESEND_DETAIL: Final = (
 AbandonedOriginalCheck = Callable[["RouteId", Sequence[DuplicateMessageRange]], bool]
 """Returns whether a request's duplicates include one whose original will never be delivered."""
 
+MissedRejectionCheck = Callable[["RouteId", float, Position], bool]
+"""Returns whether a duplicate, given its route and time of arrival, could get 200 although the API
+rejects its original.
+"""
+
+_UNDECIDED_DETAIL: Final = (
+    "the API may still reject the first request with this key, which was accepted under another "
+    "configuration; retry"
+)
+
 MESSAGE_OVERHEAD_BYTES: Final = 16
 """Maximum overhead of a message in an entry: its route id and two lengths."""
 
@@ -148,6 +158,7 @@ class ProposedMessageBatch:
         first_position: int,
         duplicate_spans: bytes,
         has_abandoned_original: AbandonedOriginalCheck,
+        may_miss_rejection: MissedRejectionCheck,
     ) -> None:
         """Send the waiting producers the positions that their committed messages received.
 
@@ -156,7 +167,7 @@ class ProposedMessageBatch:
         if duplicate_spans:
             duplicates = list(unpack_duplicate_message_ranges(duplicate_spans))
             self._notify_committed_with_duplicates(
-                first_position, duplicates, has_abandoned_original
+                first_position, duplicates, has_abandoned_original, may_miss_rejection
             )
             return
         for number, request in enumerate(self.requests):
@@ -171,6 +182,7 @@ class ProposedMessageBatch:
         first_position: int,
         duplicates: Sequence[DuplicateMessageRange],
         has_abandoned_original: AbandonedOriginalCheck,
+        may_miss_rejection: MissedRejectionCheck,
     ) -> None:
         offset = at = 0
         for number, request in enumerate(self.requests):
@@ -183,6 +195,12 @@ class ProposedMessageBatch:
             if is_lost and number >= self.notified:
                 # Not a refusal, because a bulk request's other messages may be stored.
                 request.waiter.errback(OutcomeUnknownError(RESEND_DETAIL))
+            elif number >= self.notified and any(
+                position != MISMATCH
+                and may_miss_rejection(request.route, request.received_s, Position(position))
+                for _, _, position in (() if count else own)  # a bulk request never waits
+            ):
+                request.waiter.errback(OutcomeUnknownError(_UNDECIDED_DETAIL))
             elif number >= self.notified:
                 send_accept_result(request.waiter, first_position, offset, count, own)
             first_position += end - offset - sum([size for _, size, _ in own])

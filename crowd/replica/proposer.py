@@ -78,7 +78,7 @@ if TYPE_CHECKING:
     from crowd.model.command import Command, SessionId
     from crowd.model.idempotency import BulkRequestResult, DuplicateOfStoredMessage
     from crowd.model.message import Position, RouteId
-    from crowd.replica.proposal import AcceptResultReceiver, ProducerRequest
+    from crowd.replica.proposal import AcceptResultReceiver, MissedRejectionCheck, ProducerRequest
     from crowd.replica.recent_rejections import RecentRejections
 
 IN_FLIGHT_MAX: Final = 4
@@ -177,6 +177,7 @@ class Proposer:
         self.refusals: Mapping[RouteId, RefusedError] = {}
         """Like `refusal`, but per route: for the routes of a consumer whose backlog is full."""
         self.route_gate: RouteGate | None = None
+        self.may_miss_rejection: MissedRejectionCheck = lambda *_: False
         self.refused = 0
         """Number of requests rejected since startup."""
         self.acknowledged = LatencyHistogram()
@@ -385,7 +386,12 @@ class Proposer:
                 self._record_ack_latencies(batch)
                 duplicates = sessions.duplicate_messages_of_proposal(session, number)
                 assert self._ledger is not None
-                batch.notify_committed(position, duplicates, self._ledger.has_abandoned_original)
+                batch.notify_committed(
+                    position,
+                    duplicates,
+                    self._ledger.has_abandoned_original,
+                    self.may_miss_rejection,
+                )
 
     def _record_ack_latencies(self, batch: ProposedMessageBatch) -> None:
         """Record how long each producer in a committed batch waited for its acknowledgement."""

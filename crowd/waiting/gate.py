@@ -7,10 +7,9 @@ which takes at most the route's `wait` plus one commit.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-from crowd.model.errors import MalformedMessageError
-from crowd.model.message import RESPONSE_MARK, ConsumerId, pack_headers, peek_headers_tail_and_time
+from crowd.waiting.marks import api_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -19,10 +18,6 @@ if TYPE_CHECKING:
     from crowd.model.message import Position
     from crowd.waiting.table import WaiterTable
     from crowd.waiting.window import RegistrationWindow
-
-_MARK: Final = pack_headers([RESPONSE_MARK])[1:]
-_HEAD_BYTES_MAX: Final = 64 << 10
-"""A stored message's headers end within this many bytes."""
 
 
 class RejectionGate:
@@ -53,21 +48,10 @@ class RejectionGate:
         return len(pending)
 
     def _may_api_reject(self, position: Position, now_s: float, *, is_recent: bool) -> bool:
-        api = self._api_of(position)
+        api = api_of(self._reader.read_encoded_unless_corrupt(position) or b"")
         if api is None or api == self._consumer or api not in self._ledger.consumers:
             return False
         if self._ledger.is_settled(api, position):
             return False
         may_register = is_recent and not self._waiters.has_final_result_for_client(api, position)
         return may_register or self._waiters.is_waiting(api, position, now_s)
-
-    def _api_of(self, position: Position) -> ConsumerId | None:
-        """Return the consumer whose HTTP response is relayed to this message's client, if any."""
-        stored = self._reader.read_encoded_unless_corrupt(position)
-        if stored is None or stored.find(_MARK, 0, _HEAD_BYTES_MAX) < 0:
-            return None  # nearly always, and without decoding
-        try:
-            marks, _ = peek_headers_tail_and_time(stored)
-        except MalformedMessageError:
-            return None
-        return ConsumerId(int(marks[1][1])) if marks[:1] == (RESPONSE_MARK,) and marks[1:] else None

@@ -36,6 +36,7 @@ from crowd.peers.wire import (
     SubscribeToDelivery,
 )
 from crowd.waiting.duplicates import is_same_client
+from crowd.waiting.marks import MarkReader
 from crowd.waiting.results import (
     DEAD_WITHOUT_RESPONSE,
     KEY_OF_ANOTHER_CLIENT,
@@ -53,7 +54,7 @@ from crowd.waiting.transfer import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Sequence
+    from collections.abc import Callable, Collection, Sequence
 
     from crowd.config.loader import Configuration
     from crowd.model.clock import Clock, Timer
@@ -125,7 +126,7 @@ class WaitingClientRegistry:
     def __init__(self, clock: Clock, engine: RaftEngine, waiters: WaiterTable) -> None:
         self.preferred_consumers: Sequence[str] = ()
         """The configuration file's consumer names, in order, to choose whose response is returned."""
-        self.upstream_routes: Container[str] = ()
+        self.upstream_routes: Collection[str] = ()
         """Paths of the routes with ``response_from = "upstream"``, where a rejection drops the write."""
         self.counters = ResponseWaitCounters()
         self._clock = clock
@@ -138,14 +139,33 @@ class WaitingClientRegistry:
         self._resend_scheduled = False
         self._closed = False
         self._drain_ends_s = math.inf
+        self._marks = MarkReader(engine)
+        self._changed_s = -math.inf
+        self._former_routes: set[str] = set()  # those that were among `upstream_routes`
+        engine.proposer.may_miss_rejection = self._may_miss_rejection
         engine.peers.await_hooks.append(self._on_peer_message)
         engine.leader_hooks.append(self._on_leader_changed)
 
     def configure(self, configuration: Configuration) -> None:
+        before = self.preferred_consumers, self.upstream_routes
         self.preferred_consumers = [each.name for each in configuration.consumers]
         self.upstream_routes = {
             each.path for each in configuration.policies if each.answer == "upstream"
         }
+        if before != (self.preferred_consumers, self.upstream_routes):
+            self._changed_s = self._clock.seconds()
+            self._former_routes = self._former_routes.union(before[1]) - self.upstream_routes
+
+    def _may_miss_rejection(self, route: RouteId, received_s: float, original: Position) -> bool:
+        """Return whether a duplicate would not wait for the API that can drop its original."""
+        ledger = self._engine.ledger
+        if received_s > self._changed_s and ledger.route_path(route) in self.upstream_routes:
+            return bool(
+                self._marks.possible_rejecters(original) - {self.consumer_to_wait_for(route)}
+            )
+        return ledger.was_rejected_by_consumer(original) or bool(
+            self._marks.possible_rejecters(original)
+        )
 
     def consumer_to_wait_for(self, route: RouteId) -> ConsumerId | None:
         """Return the consumer whose response goes back to the clients of `route`, or None.
@@ -433,7 +453,11 @@ class WaitingClientRegistry:
             return False
         if ledger.is_settled(consumer, position):
             return False
-        return ledger.route_path(ledger.log_span_containing(position).route) in self.upstream_routes
+        path = ledger.route_path(ledger.log_span_containing(position).route)
+        is_marked = path in self._former_routes and consumer in self._marks.possible_rejecters(
+            position
+        )
+        return path in self.upstream_routes or is_marked
 
     def _end_wait(self, key: _WaitKey) -> None:
         """Respond to a message's clients now, or once the leader has released their wait."""

@@ -198,8 +198,13 @@ FRONT = (
         test="tests/unit/delivery/test_properties.py::test_end_of_a_burst_does_not_wait_for_the_progress_timer",
     ),
     Mutation(
+        "acknowledge a duplicate that does not wait", "a change of response_from drops no write that got 200",
+        "crowd/waiting/registry.py", "engine.proposer.may_miss_rejection = self._may_miss_rejection", "pass",
+        test="tests/unit/waiting/test_changed_routes.py::test_duplicate_is_refused_unless_it_waits_for_the_same_api",
+    ),
+    Mutation(
         "acknowledge an expired wait unasked", "a client never gets 200 for a rejected write",
-        "crowd/waiting/registry.py", ".route) in self.upstream_routes", ".route) in ()",
+        "crowd/waiting/registry.py", "return path in self.upstream_routes or ", "return False and ",
         test="tests/unit/waiting/test_results_table.py::test_client_and_log_get_what_the_table_says",
     ),
     Mutation(

@@ -507,6 +507,7 @@ class Node(Service):
             self._reactor, path, checked, self._apply_configuration,
             self._reload_files, self._run_in_thread,
             self._config.is_file_applied, self._config_monitor.warnings,
+            consumers_in_force=self._config_monitor.consumers_in_force,
             prevents_downgrade=self._config.prevents_downgrade,
             load=lambda file: load_with_defaults_and_warnings(file, self._selection, secret_warning),
         )  # fmt: skip

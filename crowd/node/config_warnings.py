@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
+    from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_sync import ConfigFileProposer, LostVariables
     from crowd.replica.engine import RaftEngine
 
@@ -62,6 +63,9 @@ class ConfigMonitor:
         about_routes = route_warnings(ledger, own.routes)
         keys = cluster_key_warnings(own, (x.settings for x in ledger.non_replay_consumers()))
         return [*refusals, *kept, *about_routes, *keys, *about_consumers, *overridden]
+
+    def consumers_in_force(self) -> Collection[ConsumerDefinition]:
+        return consumers_in_force(self._engine.ledger).values()
 
     def warnings_including_drift(self) -> list[ConfigWarning]:
         """Return the warnings of all members, and first one if their configurations differ."""

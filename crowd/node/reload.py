@@ -21,10 +21,12 @@ from crowd.credentials.files import credential_files
 from crowd.model.errors import ConfigurationError, UpgradeRequiredError
 from crowd.model.warning import WarningKind
 from crowd.node.auth_warnings import lost_auth_warnings, required_auth
+from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.file_warnings import startup_warnings
 from crowd.node.key_scope_warnings import key_scopes, scope_change_warnings
 from crowd.node.key_warnings import key_change_warnings
 from crowd.node.reload_result import (
+    BYPASSING_CONSUMER,
     CHANGING_KEYS,
     KEEPING_CREDENTIAL,
     NEEDING_RESTART,
@@ -45,6 +47,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from crowd.config.loader import CheckedConfiguration, Configuration
+    from crowd.model.definition import ConsumerDefinition
     from crowd.model.warning import ConfigWarning
 
 RESTART_ONLY_SECTIONS: Final = ("node", "cluster", "limits", "notify")
@@ -90,6 +93,7 @@ class ConfigReloader:
     """Loads the file as at startup, with the node's command-line flags."""
     prevents_downgrade: Callable[[Configuration], bool] = lambda _: False
     """Whether applying a configuration would raise the log format beyond the previous release's."""
+    consumers_in_force: Callable[[], Iterable[ConsumerDefinition]] = tuple
 
     def __post_init__(self) -> None:
         self._reload_lock = DeferredLock()
@@ -182,6 +186,7 @@ class ConfigReloader:
             result += CHANGING_KEYS
         if any(changed_keys_needing_restart(old, read)):
             result += NEEDING_RESTART
+        result += self._warn_of_bypassed_consumers(old, read)
         result += await self._report_effect_on_cluster()
         return result + REMOVING_AUTH if lost_auth else result
 
@@ -198,6 +203,12 @@ class ConfigReloader:
         for each in warnings:
             self._log.warn("configuration reloaded: {words}", words=each.one_line_text)
         return b"".join(sorted({_RESULT_BY_KIND[each.kind] for each in warnings}))
+
+    def _warn_of_bypassed_consumers(self, old: Configuration, new: Configuration) -> bytes:
+        warnings = list(bypass_warnings(old, new, self.consumers_in_force()))
+        for warning in warnings:
+            self._log.warn("configuration reloaded: {warning}", warning=warning)
+        return BYPASSING_CONSUMER if warnings else b""
 
     def _warn_of_key_changes(self, old: Configuration, effective: Configuration) -> bool:
         """Log the changes of idempotency keys, and return whether there are any."""

@@ -23,6 +23,7 @@ NEEDING_RESTART: Final = b", needing a restart"
 NOT_IN_FORCE: Final = b", not in force"
 NOT_COMMITTED: Final = b", not committed"
 WITHOUT_CONSUMER: Final = b", without a consumer"
+BYPASSING_CONSUMER: Final = b", bypassing a consumer"
 REMOVING_AUTH: Final = b", removing authentication"
 """Warnings, which may follow `RELOADED`."""
 

@@ -16,6 +16,7 @@ from crowd.cli.admin_client import discover_endpoints
 from crowd.cli.terminal import ExitStatus, print_error, print_line
 from crowd.model.errors import CrowdError, UsageError
 from crowd.node.reload_result import (
+    BYPASSING_CONSUMER,
     CHANGING_KEYS,
     KEEPING_CREDENTIAL,
     NEEDING_RESTART,
@@ -153,6 +154,11 @@ def _print_warnings(result: bytes) -> None:
         print_error(
             "WARNING: a route has no consumer, so its messages are not delivered; the node's log "
             "names it. Check that the file is complete"
+        )
+    if BYPASSING_CONSUMER in result:
+        print_error(
+            "WARNING: a consumer that is not in this file may no longer receive its messages; the "
+            "node's log names it. Check its routes and filter"
         )
     if NEEDING_RESTART in result:
         print_error("WARNING: some changes apply only after a restart; the node's log names them")

@@ -196,7 +196,9 @@ class FullSocket:
         self._fill()
         for _ in range(8):
             self.receiver.recv(1 << 16, socket.MSG_WAITALL)
-        select.select([self.receiver], [], [])
+        poller = select.poll()  # unlike select(), it accepts descriptors above 1,023
+        poller.register(self.receiver, select.POLLIN)
+        poller.poll()
 
 
 @pytest.fixture

@@ -493,6 +493,7 @@ class PoisonBlocksNothing(Check):
         super().__init__(checks)
         self._leads_s = {}
         self._new_s = {}
+        self._polled_through = {}
 
     def attempted(self, request):
         if not request.letter and any(metadata.attempt == 1 for _, metadata in request.items):
@@ -506,8 +507,12 @@ class PoisonBlocksNothing(Check):
         leads_s = self._leads_s.setdefault(process, now_s)
         for number, known in engine.ledger.consumers.items():
             pipeline = process.dispatcher._pipelines.get(number)
+            # A filter can settle every message without an attempt.
+            has_caught_up = known.watermark >= self._polled_through.get(number, 0)
+            self._polled_through[number] = engine.ledger.last_position
             if (
                 pipeline is None
+                or has_caught_up
                 or not engine.lease.is_valid()
                 or not self._has_new(engine, pipeline, known)
             ):

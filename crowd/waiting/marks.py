@@ -46,8 +46,10 @@ class MarkReader:
         if not (pending := {x for x in ledger.consumers if not ledger.is_settled(x, position)}):
             return pending
         try:
-            location = ledger.locate_message(position)
-            return pending & {self._apis_in_entry(location.index).get(location.offset)}
+            span = ledger.log_span_containing(position)
+            return pending & {
+                self._apis_in_entry(span.index).get(span.offset + position - span.first)
+            }
         except (LookupError, CorruptEntryError):
             return pending
 

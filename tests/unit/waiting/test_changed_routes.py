@@ -7,10 +7,12 @@ import pytest
 from crowd.model.errors import OutcomeUnknownError
 from crowd.model.idempotency import DIGESTS_BYTES, DuplicateOfStoredMessage
 from crowd.model.message import RESPONSE_MARK, encode_message_fields, make_waiting_client_header
+from crowd.waiting.marks import MarkReader
 from crowd.waiting.registry import WaitingClientRegistry
 from crowd.waiting.table import WaiterTable
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_revisions import start
+from tests.unit.replica.test_relocation import started, traffic
 from tests.unit.waiting.test_registry import FIRST, start_rejecting, wait
 
 MARKS = RESPONSE_MARK, make_waiting_client_header(FIRST)
@@ -74,3 +76,11 @@ def test_wait_needs_a_release_after_its_route_has_lost_the_option(cluster):
     start_rejecting(cluster.run(0.5))
     cluster.run(1.0)
     assert results == []
+
+
+def test_relocated_write_is_read_from_its_copy():
+    cluster = traffic(started(), 8).converge()
+    for engine in cluster.engines.values():
+        assert engine.ledger.compactable_position > 2
+        assert not engine.ledger.is_settled(FIRST, 2)
+        assert MarkReader(engine).possible_rejecters(2) == set()

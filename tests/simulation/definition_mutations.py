@@ -125,7 +125,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: an earlier session's file applies", "a member's files apply in order",
-        "crowd/ledger/ledger.py", "session[0] > proposal.session:", "False:",
+        "crowd/ledger/ledger.py", "session[0] > proposal.session", "False",
         test=REVISION_TESTS + "delayed_proposal_of_an_earlier_file_is_void",
     ),
     Mutation(

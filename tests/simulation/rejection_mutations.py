@@ -55,7 +55,7 @@ FRONT = (
     ),
     Mutation(
         "append a stale attempt before catching up", "a new leader first applies earlier rejections", ENGINE,
-        "        if not self.raft.is_caught_up_leader:\n", "        if False:\n",
+        "        if not self.raft.is_caught_up_leader:\n            return True", "        if False:\n            return True",
         test=STALE + "test_new_leader_drops_the_attempt_before_it_has_applied_the_rejection",
     ),
     Mutation(

@@ -107,7 +107,7 @@ def test_node_warns_of_a_key_that_was_removed_while_it_was_stopped():
 
 
 NODE = """
-import sys
+import select, sys
 from types import SimpleNamespace
 from crowd.config.loader import load_with_defaults_and_warnings as load
 from crowd.node.reload import ConfigReloader
@@ -118,7 +118,9 @@ async def apply(_):
 reactor = SimpleNamespace(callFromThread=lambda call: call())
 ConfigReloader(reactor, sys.argv[1], load(sys.argv[1]), apply).start()
 print(flush=True)
-sys.stdin.read()
+# Python defers a signal that arrives just before a blocking call until that call returns.
+while not select.select([sys.stdin], [], [], 0.05)[0]:
+    pass
 """
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import signal
@@ -25,6 +26,9 @@ from crowd.cli.dev.local_cluster import (
 
 WITHIN_S = 60.0
 
+_RANGE_PORTS = 60
+_RANGE_BASES = range(12_000, 32_000, _RANGE_PORTS)  # the kernel's ephemeral ports begin at 32768
+
 
 def eventually(what, condition, within_s=WITHIN_S):
     """Poll `condition` and return its first true result. Fail after `within_s` seconds."""
@@ -37,14 +41,24 @@ def eventually(what, condition, within_s=WITHIN_S):
     raise AssertionError(f"timed out after {within_s:g} s waiting for: {what}")
 
 
+@functools.cache
+def reserve_port(port):
+    """Hold `port` until this process exits. Raise `OSError` if another process holds it."""
+    with socket.socket() as lock:
+        lock.bind(("127.0.0.1", port))
+        lock.detach()
+
+
 def free_ports(size):
     """Return the base of a range of free ports for a cluster of `size` nodes.
 
-    The range is below 32768, where the kernel's ephemeral ports begin. The search starts at an
-    offset derived from the PID, so concurrent test processes with similar PIDs start far apart.
+    No other test process gets that range, so a port stays free while its server starts or is down.
+    The search starts at an offset derived from the PID, to avoid servers that an earlier run left.
     """
-    for base in range(12_000 + os.getpid() * 37 % 300 * 60, 32_000, 60):
+    first = os.getpid() * 37 % len(_RANGE_BASES)
+    for base in (*_RANGE_BASES[first:], *_RANGE_BASES[:first]):
         try:
+            reserve_port(base + _RANGE_PORTS - 1)
             for k in range(size):
                 for offset in range(3):
                     with socket.socket() as probe:

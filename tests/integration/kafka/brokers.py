@@ -23,7 +23,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from crowd.peers.certificates import create_cluster_ca, create_node_certificate
-from tests.integration.cluster import eventually
+from tests.integration.cluster import eventually, reserve_port
 
 HERE = Path(__file__).parent
 LIBRARIES = Path.home() / ".cache/crowd-kafka"
@@ -75,6 +75,10 @@ def _is_listening(port):
 def _free_port_range():
     """Return the first of 30 ports below those of `free_ports`, which could take a stopped broker's."""
     for base in range(10_000 + os.getpid() % 50 * 30, 11_970, 30):
+        try:
+            reserve_port(base + 29)
+        except OSError:
+            continue
         if not any(map(_is_listening, range(base, base + 30))):
             return base
     raise AssertionError("no free ports")

@@ -14,7 +14,6 @@ import pytest
 from crowd.cli.cluster_files.configs import NewClusterSettings
 from crowd.cli.cluster_files.new_cluster import write_cluster_files
 from crowd.cli.cluster_status import fetch_statuses_concurrently
-from crowd.cli.dev.demo import find_free_base_port
 from crowd.cli.dev.local_cluster import (
     NodeNotReadyError,
     is_running,
@@ -25,6 +24,7 @@ from crowd.cli.dev.local_cluster import (
 )
 from crowd.config.loader import load_file
 from crowd.model.errors import CrowdError
+from tests.integration.cluster import free_ports
 
 
 def test_reused_pid_of_another_program_is_not_signalled(tmp_path):
@@ -64,7 +64,7 @@ def test_invalid_toml_is_reported(tmp_path, capsys):
 @pytest.mark.processes
 def test_up_twice_and_down(tmp_path, capsys):
     """The second `up` starts only the node that was killed; the others keep their processes."""
-    port = find_free_base_port(23_104, 3)
+    port = free_ports(3)
     own = tmp_path / "own.toml"
     own.write_text('[limits]\nbody = "2 MiB"\n')
     directory = tmp_path / "cluster"
@@ -94,9 +94,7 @@ def test_up_twice_and_down(tmp_path, capsys):
 
 @pytest.mark.processes
 def test_startup_failure_is_reported_with_the_nodes_last_output(tmp_path):
-    (config,) = write_cluster_files(
-        tmp_path, NewClusterSettings(nodes=1, port=find_free_base_port(23_504, 1))
-    )
+    (config,) = write_cluster_files(tmp_path, NewClusterSettings(nodes=1, port=free_ports(1)))
     (tmp_path / "a.pem").unlink()
     with pytest.raises(CrowdError, match=r"node a exited:\n.*a\.pem"):
         start_cluster(tmp_path, NewClusterSettings())
@@ -105,7 +103,7 @@ def test_startup_failure_is_reported_with_the_nodes_last_output(tmp_path):
 
 @pytest.mark.processes
 def test_nodes_of_a_shared_file_run_as_separate_processes(tmp_path):
-    settings = NewClusterSettings(nodes=2, port=find_free_base_port(23_704, 2), is_single_file=True)
+    settings = NewClusterSettings(nodes=2, port=free_ports(2), is_single_file=True)
     write_cluster_files(tmp_path, settings)
     try:
         nodes = start_cluster(tmp_path, settings)

@@ -399,6 +399,7 @@ class Node(Service):
         """
         await self._run_in_thread(_validate_route_secrets, configuration, self._reactor.seconds)
         activate = await self._run_in_thread(self.ingress.prepare_reload, configuration)
+        self._config.require_no_bypass(configuration)
         self._config.require_log_format_supports_config(configuration)
         activate()
         self._traffic.configure(configuration)
@@ -507,7 +508,6 @@ class Node(Service):
             self._reactor, path, checked, self._apply_configuration,
             self._reload_files, self._run_in_thread,
             self._config.is_file_applied, self._config_monitor.warnings,
-            consumers_in_force=self._config_monitor.consumers_in_force,
             prevents_downgrade=self._config.prevents_downgrade,
             load=lambda file: load_with_defaults_and_warnings(file, self._selection, secret_warning),
         )  # fmt: skip

@@ -162,8 +162,11 @@ class NodeStatusReporter:
         detail = f"{missing} of {len(paths)} not committed yet" if missing else "all committed"
         return ReadinessCheck("routes", not missing or missing < len(paths), detail)
 
-    def _check_accepting(self, warnings: Iterable[ConfigWarning]) -> ReadinessCheck:
+    def _check_accepting(self, warnings: list[ConfigWarning]) -> ReadinessCheck:
         """Report "yes" if this node accepts messages, or else why it rejects them with 503."""
+        for each in warnings:
+            if each.kind is WarningKind.FILE_WITHHELD:  # stops a rolling restart at this node
+                return ReadinessCheck("accepting", False, each.one_line_text)
         proposer = self.engine.proposer
         refusals = [proposer.refusal] if proposer.refusal is not None else []
         reasons = {each.reason for each in refusals or proposer.refusals.values()}

@@ -262,6 +262,12 @@ class AdmissionPolicy(msgspec.Struct, frozen=True):
         return next(filter(None, methods), set())  # the first method names the producer
 
     @property
+    def key_selectors(self) -> tuple[str, ...]:
+        """The request values that may hold an API key."""
+        sources = self.key_from if self.keys else ()
+        return tuple("header:authorization" if x in {"bearer", "basic"} else x for x in sources)
+
+    @property
     def idempotency_selectors(self) -> tuple[str, ...]:
         """The request values, such as ``json:/id``, by which webhooks are deduplicated."""
         return () if isinstance(self.idempotency, str) else self.idempotency

@@ -199,9 +199,25 @@ class RoutesAndConsumers:
             elif name in self.consumer_ids:
                 kept = self.consumers[self.consumer_ids[name]].route_mask
             else:
-                kept = self.routes_in_use()
+                kept = self.routes_in_use() & ~self._missed_by_successors(node, name)
             broken |= self.promises.broken(node, name, kept)
         return broken
+
+    def _missed_by_successors(self, node: str, removed: str) -> int:
+        """Return the routes of `node` whose messages may not reach a removed consumer's new name.
+
+        Any consumer that the node's file lacks may be that successor. It misses messages if it is
+        written for the routes of another file.
+        """
+        own, missed = self.promises.files[node], 0
+        for other, file in self.promises.files.items():
+            if removed in file.by_consumer or self.revisions.covers(other, node):
+                continue
+            for name in self.consumer_ids.keys() & file.by_consumer.keys() - own.by_consumer.keys():
+                successor = self.consumers[self.consumer_ids[name]]
+                missed |= ~successor.route_mask if file.by_consumer[name] & ~own.stored else 0
+                missed |= successor.route_mask if successor.settings.message_filter else 0
+        return missed
 
     def routes_in_use(self) -> int:
         """Return the mask of the routes that a consumer receives, or that every member stores.
@@ -281,7 +297,7 @@ class RoutesAndConsumers:
         self.revisions.forget_member(node)
         self._conflicts.forget_member(node)
         self.promises.files.pop(node, None)
-        self._served_routes.pop(node, None)
+        self._served_routes.clear()
 
     def _add_consumer(
         self, definition: ConsumerDefinition, resolve_start: StartPositionResolver

@@ -216,6 +216,10 @@ class RevisionTable:
             unrequested,
         )  # fmt: skip
 
+    def covers(self, node: str, other: str) -> bool:
+        """Return whether `node` would store each message of the member `other` in the same way."""
+        return _stored_routes(self.files[node]).covers(_stored_routes(self.files[other]))
+
     def _covers_members(self, routes: StoredRoutes) -> bool:
         return all(routes.covers(_stored_routes(each)) for each in self.files.values())
 

@@ -27,6 +27,7 @@ class WarningKind(StrEnum):
     LIMITS_OVERRIDDEN = auto()
     SUBSCRIPTION_KEPT = auto()
     ROUTE_REFUSED = auto()
+    FILE_WITHHELD = auto()
 
     # Readiness checks.
     REJECTING_MESSAGES = auto()

@@ -34,6 +34,7 @@ from crowd.model.definition import CONSUMERS_MAX, LIST_ITEMS_MAX
 from crowd.node.auth_warnings import required_auth
 from crowd.node.config_record import FileDigests
 from crowd.node.key_scope_warnings import key_scopes
+from crowd.node.route_edits import route_shapes
 from crowd.producers.shared_keys import kept_keys
 from crowd.replica.format_version import required_log_format
 
@@ -85,6 +86,7 @@ def digest_tables(config: Configuration, earlier: Sequence[FileDigests] = ()) ->
         config.has_routes, config.set_variables, kept_keys(config), key_scopes(config),
         config.node.admin, config.message_shape,
         {f"consumer {each.name}": digest_options(each) for each in config.consumers},
+        route_shapes(config),
     )  # fmt: skip
 
 

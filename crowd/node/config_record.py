@@ -5,7 +5,7 @@ a digest of each table, which shows which tables of a later file were edited. A 
 before it is proposed, like a write-ahead log, so a crash at any point leaves the two consistent.
 
 From log format 5 on, the ledger has those digests itself (`crowd.ledger.revisions`). The record then
-serves only a node's first revision, and the checks that precede its contact with the cluster.
+serves a node's first revision, and the checks of a file before it is proposed.
 
 The record is local, holds no secrets, and may be lost: `crowd.node.config_edits` then
 keeps the cluster's definitions. Releases before 0.4.0 ignore it.
@@ -46,6 +46,25 @@ class KeyScope(msgspec.Struct, frozen=True, omit_defaults=True):
     claims: tuple[tuple[str, str], ...] = ()
 
 
+class MessageShape(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a route does to the values that a filter reads (`crowd.node.route_edits`).
+
+    ``producers`` are names by a digest of their credential. ``values`` has, by selector, the setting
+    that adds, removes or changes its value.
+    """
+
+    producers: dict[str, str] = {}
+    values: dict[str, str] = {}
+
+
+class RouteShape(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Which requests a route takes, and how it stores them. ``message`` is None if that is unknown."""
+
+    methods: tuple[str, ...]
+    message: MessageShape | None = None
+    is_stored: bool = True
+
+
 class FileDigests(msgspec.Struct, frozen=True):
     """One version of a configuration file: its hash, and the digest of each table by its label.
 
@@ -70,6 +89,7 @@ class FileDigests(msgspec.Struct, frozen=True):
     message_shape: bytes = b""
     options: dict[str, dict[str, bytes]] = {}
     """By label and key: the digest of each option of a consumer (`crowd.node.undone_commands`)."""
+    routes: dict[str, RouteShape] = {}
 
 
 class _Contents(msgspec.Struct, frozen=True):

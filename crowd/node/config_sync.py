@@ -18,6 +18,7 @@ from crowd.ledger.revisions import consumer_label
 from crowd.ledger.table_changes import with_longer_retention
 from crowd.model.command import NO_FILE_HASH, REVISIONS_SINCE, ApplyConfig, UpgradeLogFormat
 from crowd.model.errors import ConfigurationError, UpgradeRequiredError
+from crowd.node.bypassed_consumers import bypass_warnings, describe_bypasses, unconfirmed_bypasses
 from crowd.node.config_edits import (
     build_command,
     consumers_in_force,
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
     from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import ConfigRecord, FileDigests
+    from crowd.node.route_edits import Bypass
     from crowd.replica.engine import RaftEngine
 
     LostVariables = Mapping[str, tuple[str, ...]]
@@ -78,8 +80,11 @@ class ConfigFileProposer:
         self._may_be_upgrade = False  # the data directory had a log, but no record
         self._is_rollback = False  # the node started with a file that it had loaded before
         self._revisions = RevisionProposer(
-            engine, configuration, self._labels_of_first_revision, self._files_since_applied
-        )
+            engine, configuration, self._labels_of_first_revision, self._files_since_applied,
+            lambda: bool(self.bypasses()),
+        )  # fmt: skip
+        self._bypasses: list[Bypass] = []
+        self._checked_members: set[str] | None = None  # None if `_bypasses` is outdated
         self._broken: BrokenPromises | None = None  # cache
         self.route_gate = FileRouteGate(engine, self._revisions, self._own_broken_promises)
 
@@ -90,7 +95,8 @@ class ConfigFileProposer:
         self._is_rollback = record.has_file(self._startup_hash)
         if record.files:
             self._last_applied_hash = record.files[-1].file_hash
-            for warning in warnings_since(record.files[-1], self.configuration):
+            last, own = record.files[-1], self.configuration
+            for warning in (*warnings_since(last, own), *bypass_warnings(last, own)):
                 self._log.warn("configuration warning: {warning}", warning=warning)
         else:
             self._may_be_upgrade = engine.journal.last_index > 1
@@ -107,6 +113,25 @@ class ConfigFileProposer:
         engine.installer.installed_hooks.append(self._forget_broken_promises)
         engine.proposer.route_gate = self.route_gate
         self._revisions.start()
+
+    def require_no_bypass(self, configuration: Configuration) -> None:
+        """Raise ConfigurationError if an edited `configuration` would be withheld."""
+        if configuration.file_hash != self.configuration.file_hash and self._is_caught_up:
+            found = unconfirmed_bypasses(configuration, self._engine.ledger, self._record.files)
+            if found:
+                raise ConfigurationError(tuple(describe_bypasses(found)))
+
+    def bypasses(self) -> list[Bypass]:
+        """Return the reasons why this node withholds its file, and log them when they change."""
+        if self.is_file_applied() or not self._is_caught_up:
+            return []
+        ledger = self._engine.ledger
+        if self._checked_members != set(ledger.members):
+            found = unconfirmed_bypasses(self.configuration, ledger, self._record.files)
+            for reason in describe_bypasses(found if found != self._bypasses else ()):
+                self._log.error("this node withholds its file: {reason}", reason=reason)
+            self._bypasses, self._checked_members, self._broken = found, set(ledger.members), None
+        return self._bypasses
 
     def require_log_format_supports_config(self, configuration: Configuration) -> None:
         """Raise ConfigurationError if `configuration` needs a newer Raft log format than the cluster's.
@@ -130,7 +155,7 @@ class ConfigFileProposer:
 
     def replace_configuration(self, configuration: Configuration) -> None:
         if configuration.file_hash != self.configuration.file_hash:
-            self._is_rollback = False
+            self._is_rollback, self._bypasses = False, []
         self.configuration = configuration
         self._record.add_newest(digest_tables(configuration, self._record.files))
         self._forget_broken_promises()
@@ -158,7 +183,7 @@ class ConfigFileProposer:
         return self._engine.proposer.has_open_session
 
     def _should_propose(self, ledger: Ledger) -> bool:
-        if ledger.format >= REVISIONS_SINCE:
+        if ledger.format >= REVISIONS_SINCE or self.bypasses():
             return False
         is_ready = self._is_caught_up and not self._record.is_saving
         return is_ready and not is_file_applied(self.configuration, ledger)
@@ -248,12 +273,13 @@ class ConfigFileProposer:
             paths, command = retired_routes(own, ledger), None
             if not is_applied:
                 paths |= self._broken_promises(own, consumers_in_force(ledger))
+                paths |= {each.path for each in self.bypasses()}
                 command = self._next_command()
             self._broken = BrokenPromises(paths, command)
         return self._broken if self._broken.paths else None
 
     def _forget_broken_promises(self, *_: object) -> None:
-        self._broken = None
+        self._broken = self._checked_members = None
 
     def _broken_promises(
         self, configuration: Configuration, definitions: Mapping[str, ConsumerDefinition]

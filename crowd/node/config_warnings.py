@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from crowd.config.options import CONSUMER, IDEMPOTENCY_LIMITS
 from crowd.model.warning import ConfigWarning, WarningKind
+from crowd.node.bypassed_consumers import withheld_file_warning
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.config_sync import is_file_applied
 from crowd.node.consumer_warnings import ConsumerWarningTracker
@@ -26,7 +27,6 @@ if TYPE_CHECKING:
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
-    from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_sync import ConfigFileProposer, LostVariables
     from crowd.replica.engine import RaftEngine
 
@@ -51,6 +51,8 @@ class ConfigMonitor:
     def warnings(self) -> list[ConfigWarning]:
         """Return warnings about routes without consumers, leftover consumers and overridden tables."""
         own, ledger = self._file.configuration, self._engine.ledger
+        if bypasses := self._file.bypasses():
+            return [withheld_file_warning(own.node.name, bypasses)]
         gate = self._file.route_gate
         is_settled = self._engine.proposer.has_open_session and gate.is_open
         served = gate.served_routes() if is_settled else None
@@ -63,9 +65,6 @@ class ConfigMonitor:
         about_routes = route_warnings(ledger, own.routes)
         keys = cluster_key_warnings(own, (x.settings for x in ledger.non_replay_consumers()))
         return [*refusals, *kept, *about_routes, *keys, *about_consumers, *overridden]
-
-    def consumers_in_force(self) -> Collection[ConsumerDefinition]:
-        return consumers_in_force(self._engine.ledger).values()
 
     def warnings_including_drift(self) -> list[ConfigWarning]:
         """Return the warnings of all members, and first one if their configurations differ."""

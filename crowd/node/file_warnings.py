@@ -15,12 +15,14 @@ from crowd.config.destinations import error_text_if_library_missing, sqs_over_ht
 from crowd.config.options import DEFAULT_CONCURRENCY, KEEPALIVE, THANKS
 from crowd.credentials.secrets import load_secret_key
 from crowd.delivery.scheduling.redirect import RedirectClassifier
+from crowd.ledger.filter_rollouts import StoredRoutes
 from crowd.ledger.revisions import consumer_label
 from crowd.ledger.route_coverage import routes_without_consumer
 from crowd.model.errors import SecretUnreadableError
 from crowd.model.message_filter import form_only_fields
 from crowd.model.url_scheme import scheme_of
 from crowd.node.auth_warnings import lost_auth_warnings, shared_credential_warnings
+from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import digest_tables, edited_tables
 from crowd.node.config_record import read_recorded_files
 from crowd.node.guard_notes import guard_notes
@@ -94,6 +96,8 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
             "command, the table may be withheld. `crowd consumer apply --force` applies it, but can "
             "drop messages that a reload would keep"
         )
+    if files:
+        yield from _route_edit_notes(files[-1], configuration)
     if not files or files[-1].kept_keys is not None:  # 0.4.0 did not write the record
         return
     yield from guard_notes(configuration)
@@ -108,6 +112,17 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
             "from log format 5, a retry with another cookie, token, custom header or Host name gets "
             "422, unless its Idempotency-Key is a random UUID and it names the same tenant; for 200, "
             "as in 0.4.0, set compare_users = false on its route"
+        )
+
+
+def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
+    yield from bypass_warnings(old, new)
+    before, after = (StoredRoutes.of(x.tables, x.message_shape) for x in (old, digest_tables(new)))
+    if old.kept_keys is not None and not after.covers(before):
+        yield (
+            "this file edits routes, so the node refuses it if they take messages from a consumer that "
+            "a command defined; to allow that, first add the consumer's table to every member's file. "
+            "Reload every member before you remove a consumer, or an outdated one may respond 503"
         )
 
 

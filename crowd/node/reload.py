@@ -22,6 +22,7 @@ from crowd.model.errors import ConfigurationError, UpgradeRequiredError
 from crowd.model.warning import WarningKind
 from crowd.node.auth_warnings import lost_auth_warnings, required_auth
 from crowd.node.bypassed_consumers import bypass_warnings
+from crowd.node.config_edits import digest_tables
 from crowd.node.file_warnings import startup_warnings
 from crowd.node.key_scope_warnings import key_scopes, scope_change_warnings
 from crowd.node.key_warnings import key_change_warnings
@@ -47,7 +48,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from crowd.config.loader import CheckedConfiguration, Configuration
-    from crowd.model.definition import ConsumerDefinition
     from crowd.model.warning import ConfigWarning
 
 RESTART_ONLY_SECTIONS: Final = ("node", "cluster", "limits", "notify")
@@ -93,7 +93,6 @@ class ConfigReloader:
     """Loads the file as at startup, with the node's command-line flags."""
     prevents_downgrade: Callable[[Configuration], bool] = lambda _: False
     """Whether applying a configuration would raise the log format beyond the previous release's."""
-    consumers_in_force: Callable[[], Iterable[ConsumerDefinition]] = tuple
 
     def __post_init__(self) -> None:
         self._reload_lock = DeferredLock()
@@ -153,7 +152,7 @@ class ConfigReloader:
             return result
         old = self.loaded.configuration
         try:
-            checked = await self.run_in_thread(self.load, self.path)
+            checked, bypasses = await self.run_in_thread(self._load_and_compare, self.path)
             require_essential_parts(self.path, self.loaded, checked)
             read = checked.configuration
             effective = msgspec.structs.replace(
@@ -178,7 +177,7 @@ class ConfigReloader:
         for warning in startup_warnings(checked):
             self._log.warn("configuration warning: {warning}", warning=warning)
         lost_auth = list(lost_auth_warnings(required_auth(old), read))
-        for warning in lost_auth:
+        for warning in (*lost_auth, *bypasses):
             self._log.warn("configuration reloaded: {warning}", warning=warning)
         self._log_changes(old, read)
         result += RAISING_FORMAT if raises_format else b""
@@ -186,7 +185,7 @@ class ConfigReloader:
             result += CHANGING_KEYS
         if any(changed_keys_needing_restart(old, read)):
             result += NEEDING_RESTART
-        result += self._warn_of_bypassed_consumers(old, read)
+        result += BYPASSING_CONSUMER if bypasses else b""
         result += await self._report_effect_on_cluster()
         return result + REMOVING_AUTH if lost_auth else result
 
@@ -204,11 +203,10 @@ class ConfigReloader:
             self._log.warn("configuration reloaded: {words}", words=each.one_line_text)
         return b"".join(sorted({_RESULT_BY_KIND[each.kind] for each in warnings}))
 
-    def _warn_of_bypassed_consumers(self, old: Configuration, new: Configuration) -> bytes:
-        warnings = list(bypass_warnings(old, new, self.consumers_in_force()))
-        for warning in warnings:
-            self._log.warn("configuration reloaded: {warning}", warning=warning)
-        return BYPASSING_CONSUMER if warnings else b""
+    def _load_and_compare(self, path: Path) -> tuple[CheckedConfiguration, list[str]]:
+        """Return the file, and the warnings about the consumers that it bypasses. Runs in a thread."""
+        checked, previous = self.load(path), digest_tables(self.loaded.configuration)
+        return checked, list(bypass_warnings(previous, checked.configuration))
 
     def _warn_of_key_changes(self, old: Configuration, effective: Configuration) -> bool:
         """Log the changes of idempotency keys, and return whether there are any."""

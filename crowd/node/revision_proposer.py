@@ -44,6 +44,7 @@ class RevisionProposer:
 
     `first_labels` returns ``edited`` and ``overridden`` of the first `ProposeRevision` from a disk.
     `files_since_applied` returns the recorded versions of a file, from the last logged one on.
+    `is_withheld` returns whether the file must not be logged (`crowd.node.bypassed_consumers`).
     """
 
     _log = Logger()
@@ -54,7 +55,9 @@ class RevisionProposer:
         configuration: Configuration,
         first_labels: Callable[[], tuple[Iterable[str], Iterable[str]]],
         files_since_applied: Callable[[Configuration], Sequence[FileDigests]],
+        is_withheld: Callable[[], bool],
     ) -> None:
+        self.is_withheld = is_withheld
         self._engine, self._first_labels = engine, first_labels
         self._files_since_applied = files_since_applied
         self._reloaded_after: int | None = None
@@ -165,8 +168,8 @@ class RevisionProposer:
 
     @property
     def is_blocked(self) -> bool:
-        """Whether the file is not logged because the cluster would exceed a limit."""
-        return bool(self._exceeds_limits) and self._is_due
+        """Whether the file is not logged because it is withheld, or would exceed a limit."""
+        return self._is_due and (self._exceeds_limits or self.is_withheld())
 
     def served_routes(self) -> Container[RouteId] | None:
         return self._engine.ledger.served_routes(self._configuration.node.name)
@@ -206,12 +209,16 @@ class RevisionProposer:
         if is_start and (refusals := list(refusals_from_ledger(own, engine.ledger))):
             engine.scheduler.on_fatal_error(RefusedConfigurationError("; ".join(refusals)))
             return
+        if self.is_withheld():
+            return
         if self._exceeds_limits is None:
             self._exceeds_limits = engine.formats.exceeds_limits(self.build_command(own))
             engine.housekeeper.is_due = True  # producers are waiting
             engine.scheduler.schedule_tick()
         engine.housekeeper.propose_until(
-            _PROPOSAL, lambda _: not self._is_due, lambda: self.build_command(self._configuration)
+            _PROPOSAL,
+            lambda _: not self._is_due or self.is_withheld(),
+            lambda: self.build_command(self._configuration),
         )
 
     def _log_revision(self) -> None:

@@ -3,7 +3,7 @@
 From format 5 on, the ledger knows (`crowd.node.revision_proposer`). Older formats record no
 promises, so there a file is logged only if the cluster then keeps them all. Until it is, the
 promises that are not kept yet delay messages, or cause 503s if the file must wait for a member.
-In any format, they also cause 503s while the file exceeds the cluster's limits.
+In any format, they also cause 503s while the file exceeds the cluster's limits, or is withheld.
 A new consumer causes no 503 while it waits: see `crowd.config.placeholders`.
 """
 
@@ -73,7 +73,7 @@ class FileRouteGate:
         if self._engine.ledger.format >= REVISIONS_SINCE:
             return self._revisions.is_open
         broken = self._broken_promises()
-        if broken is None or broken.command is None:
+        if broken is None or broken.command is None or self._revisions.is_withheld():
             return True
         return bool(self._engine.formats.rejection_reason(broken.command))
 

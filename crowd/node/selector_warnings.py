@@ -105,11 +105,7 @@ def _reason_of_consumer(selector: MessageFieldSelector, consumer: ConsumerSettin
 
 
 def _reason_of_route(selector: MessageFieldSelector, policy: AdmissionPolicy) -> str:
-    key_sources = {
-        "header:authorization" if each in {"bearer", "basic"} else each
-        for each in (policy.key_from if policy.keys else ())
-    }
-    if str(selector) in key_sources and not selector.reads_body:
+    if str(selector) in policy.key_selectors and not selector.reads_body:
         return f'route {policy.path} removes the API key from it; select "producer" instead'
     if policy.jwt and not policy.jwt.forward_token and str(selector) == "header:authorization":
         return (

@@ -19,6 +19,7 @@ PROPOSER = "crowd/node/revision_proposer.py"
 REFUSALS = "crowd/node/startup_refusals.py"
 REVISION_TESTS = "tests/unit/node/test_revisions.py::test_"
 COMMAND_TESTS = "tests/unit/node/test_commands_and_files.py::test_"
+BYPASS_TESTS = "tests/unit/node/test_bypassed_consumers.py::test_"
 CONFLICT_TESTS = "tests/unit/node/test_conflicts.py::test_"
 
 DEFINITIONS = (
@@ -26,6 +27,20 @@ DEFINITIONS = (
         "revision: every edit applies", "an outdated file never changes the cluster",
         REVISIONS, "(label not in withheld and edits.has(label) and edits.may_apply_table(label))", "edits.has(label)",
         profile="files", seeds=40,
+    ),
+    Mutation(
+        "bypass: the file is logged", "no edit of the routes bypasses a command's subscription",
+        SYNC, "lambda: bool(self.bypasses())", "lambda: False", profile="files", seeds=60,
+    ),
+    Mutation(
+        "bypass: a withheld file is served", "a route that bypasses a consumer responds 503",
+        SYNC, "paths |= {each.path for each in self.bypasses()}", "pass",
+        test=BYPASS_TESTS + "loaded_file_is_withheld_until_the_consumer_is_gone",
+    ),
+    Mutation(
+        "bypass: a successor misses an old route", "renaming a consumer loses nothing on an outdated member",
+        "crowd/ledger/definitions.py", " & ~self._missed_by_successors(node, name)", "",
+        test=BYPASS_TESTS + "outdated_member_refuses_what_a_renamed_consumer_would_miss",
     ),
     Mutation(
         "revision: a new disk applies its file", "a member without a previous file only adds",

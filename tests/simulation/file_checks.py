@@ -25,6 +25,8 @@ class FilePromises:
         """By consumer name and outdated definition: the definition that it replaced."""
         self.reverted_options = []
         """The consumers that lost an option's value through an edit of an outdated table."""
+        self.bypassed = []
+        """The consumers that a command subscribed to a route which a new file then renamed."""
         self.tables = {}
         """By position and consumer name: the accepting node's table, unless it was overridden."""
         self._binding_tables = {}
@@ -33,7 +35,7 @@ class FilePromises:
         """By consumer name: the log index of the command whose definition is in force."""
         self._unsubscribed = set()
         """The consumer names and paths of the promises that a command has ended."""
-        self._overridden = set()
+        self._overridden, self._known_files = set(), set()
         self._in_force, self._edition_number, self._logged = {}, {}, {}
 
     def request_received(self, process, attempt):
@@ -70,6 +72,9 @@ class FilePromises:
             return
         previous = self._logged.get(command.node)
         if ledger.config_hash_by_node.get(command.node) == command.file_hash:
+            if previous is not None and command.file_hash not in self._known_files:
+                self.bypassed += self._bypassed(previous, command)
+            self._known_files.add(command.file_hash)
             self._logged[command.node] = command
             for table in {*command.consumers} - {*(previous.consumers if previous else ())}:
                 self._binding_tables.pop((command.node, table.name), None)
@@ -92,6 +97,19 @@ class FilePromises:
             elif is_same_disk and self._reverts_missed_option(old, new, previous, command, ledger):
                 self.reverted_options.append(new.name)
             self._commands.pop(new.name, None)
+
+    def _bypassed(self, previous, command):
+        before, after = ({route.path for route in each.routes} for each in (previous, command))
+        added = after - before
+        for table in {*previous.consumers} & {*command.consumers} if added else ():
+            if table.routes and self._commands.get(table.name, command.session) < command.session:
+                routes = {*self._in_force[table.name].routes}
+                if routes & (before - after - self._passed_through(command)) and not routes & added:
+                    yield table.name
+
+    def _passed_through(self, command):
+        files = (x for x in self._cluster.files.configurations if x.file_hash == command.file_hash)
+        return {route.path for each in files for route in each.pass_through}
 
     def _reverts_missed_option(self, old, new, previous, command, ledger):
         """Return whether a ``max_age`` that was not edited replaced a command's, or a missed one."""

@@ -293,6 +293,25 @@ class Files:
         node.world.after(0.3, self._edit_own_copy, node, new.name, rng.choice((2, 3)))
         return None
 
+    def _rename_commanded_route(self, fault, node, rng):
+        """Subscribe a consumer to a second route by a command. Then rename that route in the files."""
+        world, last = self._cluster.world, self.editions[-1]
+        name = rng.choice(list(last.consumers))
+        kept, old, new = rng.sample(self._paths, 3)
+        tables = {x: msgspec.structs.replace(t, routes=(kept,)) for x, t in last.consumers.items()}
+        before, nodes = Edition((kept, old), (), tables), self._cluster.present()
+        self._load_on(nodes, before)
+        world.after(0.2, self._apply_table, before.with_table(name, routes=(kept, old)), name)
+        how = rng.choice(("reload", "restart"))
+        world.after(0.4, self._load_on, [node], before.without_route(old, new), how)
+
+    def _apply_table(self, edition, name):
+        world, leader = self._cluster.world, self._cluster.leader
+        if leader is not None and world.now < START_S + FAULTS_S:
+            tables = tuple(each for each in load(edition.text()).consumers if each.name == name)
+            command = ApplyConfig(leader.name, NO_FILE_HASH, (), tables)
+            world.at(world.now, leader.engine.try_propose, command, owner=leader)
+
     def _edit_own_copy(self, node, name, concurrency):
         if self._cluster.world.now < START_S + FAULTS_S:
             self._publish(self._machine(node).edition.with_table(name, concurrency=concurrency))
@@ -382,6 +401,7 @@ FAULTS = {
     "file-outdated-move": Files._move_on_outdated_node,
     "file-outdated-rollback": Files._roll_back_outdated_copy,
     "file-command": Files._edit_after_command,
+    "file-command-route": Files._rename_commanded_route,
     "file-truncated": Files._truncate,
     "file-variable": Files._lose_variable,
     "file-new-image": Files._widen_on_new_disk,

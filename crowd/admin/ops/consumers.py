@@ -96,7 +96,7 @@ class ConsumerAdmin:
 
     def _defining_command(self, *tables: dict[str, Any]) -> ApplyConfig:
         require_cluster_bootstrapped(self.commands.ledger)
-        routes = self.commands.ledger.routes
+        routes = {*self.commands.ledger.routes, *self.own_routes()}  # its file may be withheld
         definitions = tuple(read_consumer(each, "request body", routes) for each in tables)
         return ApplyConfig(self.node_name, NO_FILE_HASH, routes=(), consumers=definitions)
 

@@ -157,7 +157,7 @@ def _print_warnings(result: bytes) -> None:
         )
     if BYPASSING_CONSUMER in result:
         print_error(
-            "WARNING: a consumer that is not in this file may no longer receive its messages; the "
+            "WARNING: the edited routes may take messages from a consumer; the "
             "node's log names it. Check its routes and filter"
         )
     if NEEDING_RESTART in result:

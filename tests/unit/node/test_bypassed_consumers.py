@@ -1,28 +1,137 @@
-"""A reload warns if its routes may take messages from a consumer that only a command defines."""
+"""No edit of the routes takes messages from a consumer that the edited file does not show."""
 
 from __future__ import annotations
 
 import pytest
 
+from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE
+from crowd.model.errors import ConfigurationError, RouteNotReplicatedError
 from crowd.node.bypassed_consumers import bypass_warnings
+from crowd.node.config_edits import digest_tables
 from tests.unit.node.configured_cluster import parse
-from tests.unit.node.test_filter_rollouts import NEW, OLD
-from tests.unit.node.test_revisions import shop
+from tests.unit.node.test_revisions import RELOAD, RESTART, post, replace_disk, roll_out, start
+from tests.unit.node.test_route_edits import HOOKS, ONE, keys, route, table
 
-ORDERS = shop(["/o/<id>"], ["/o/<id>"])
+BASE = route("/other") + table(name="archive")
+OLD, RENAMED, SPLIT = BASE + HOOKS, BASE + route("/h/<y>"), BASE + HOOKS + ONE
+ON_OLD, ON_RENAMED = table('routes = ["/h/<x>"]'), table('routes = ["/h/<y>"]')
+KEY_A, KEY_B = BASE + keys(a=1), BASE + keys(b=1)
+FROM_A, FROM_B = table('filter.producer = "a"'), table('filter.producer = "b"')
+
+
+def commanded(text, definition, **more):
+    return start(text, **more).apply(text.replace(BASE, route("/other")) + definition)
+
+
+def is_refused(cluster, text, name="a"):
+    try:
+        cluster.proposers[name].require_no_bypass(parse(text, name))
+    except ConfigurationError as error:
+        return "crowd consumer show shop" in str(error)
+    return False
+
+
+@pytest.mark.parametrize("log_format", [PREVIOUS_FORMAT, REVISIONS_SINCE])
+@pytest.mark.parametrize(
+    ("old", "definition", "new"),
+    [(OLD, ON_OLD, RENAMED), (OLD, ON_OLD, SPLIT), (KEY_A, FROM_A, KEY_B)],
+)
+def test_reload_is_refused(old, definition, new, log_format):
+    cluster = commanded(old, definition, first_format=log_format)
+    assert is_refused(cluster, new)
+    assert not is_refused(cluster, old + route("/more"))
+
+
+@pytest.mark.parametrize(
+    ("load", "log_format"),
+    [(RESTART, PREVIOUS_FORMAT), *((x, REVISIONS_SINCE) for x in (RELOAD, RESTART, replace_disk))],
+)
+def test_loaded_file_is_withheld_until_the_consumer_is_gone(load, log_format):
+    cluster = commanded(KEY_A, FROM_A, first_format=log_format)
+    for each in (load, RESTART):
+        each(cluster, "a", KEY_B).run(5)
+        assert not cluster.is_applied("a")
+        assert post(cluster, "a", "/k") is RouteNotReplicatedError
+        if load is not replace_disk:  # which cannot know the route whose keys changed
+            assert post(cluster, "a", "/other") is True
+        assert post(cluster, "b", "/k") is True
+    assert not cluster.remove("shop").sync().proposers["a"].bypasses()
+
+
+def test_command_that_lists_both_producers_releases_the_file():
+    cluster = commanded(KEY_A, FROM_A).restart("a", KEY_B).run(5)
+    cluster.apply(table('filter.producer = ["a", "b"]')).sync()
+    assert post(cluster, "a", "/k") is True
+
+
+def test_previous_file_ends_the_refusal():
+    cluster = commanded(KEY_A, FROM_A).restart("a", KEY_B).run(5)
+    assert post(cluster.reload("a", KEY_A).sync(), "a", "/k") is True
+
+
+def test_rename_needs_the_table_in_every_file_and_then_loses_nothing():
+    cluster = commanded(OLD, ON_OLD)
+    for name in "abc":
+        assert is_refused(cluster, RENAMED + ON_RENAMED)
+        roll_out(cluster, OLD + ON_OLD, name)
+    roll_out(cluster, RENAMED + ON_RENAMED, "a")
+    assert [post(cluster, "a", "/h/<y>"), post(cluster, "c", "/h/<x>")] == [True, True]
+
+
+@pytest.mark.parametrize("routes", [["/h/<x>"], ["/h/<x>", "/h/one"]])
+def test_table_that_keeps_the_old_route_decides_in_one_edit(routes):
+    cluster = roll_out(commanded(OLD, ON_OLD), SPLIT + table(f"routes = {routes}"))
+    assert post(cluster, "a", "/h/one") is ("/h/one" in routes)
+
+
+def test_outdated_table_does_not_confirm_for_a_command():
+    outdated = table('routes = ["/other"]')
+    cluster = start(OLD + outdated).apply(OLD + table('routes = ["/other", "/h/<x>"]'))
+    assert is_refused(cluster, RENAMED + outdated)
+    assert is_refused(start(KEY_A + table()).apply(FROM_A), KEY_B + table())
+
+
+def test_command_that_only_set_the_pace_blocks_no_rename():
+    cluster = start(OLD + ON_OLD).apply(OLD + ON_OLD + "concurrency = 3\n")
+    assert not is_refused(cluster, RENAMED + ON_RENAMED)
+
+
+def test_removed_route_cannot_return_under_another_name():
+    cluster = roll_out(commanded(OLD, ON_OLD), BASE)
+    assert is_refused(cluster, RENAMED)
+    assert not is_refused(cluster, OLD)
+
+
+def test_member_may_follow_the_revision_in_force():
+    cluster = roll_out(start(OLD), SPLIT, "a").apply(SPLIT + ON_OLD)
+    assert not is_refused(cluster, SPLIT, "b")
 
 
 @pytest.mark.parametrize(
     ("old", "new", "count"),
     [
-        pytest.param(ORDERS, shop(["/o/<key>"], []), 1, id="renamed variable"),
-        pytest.param(ORDERS, shop(["/o/<id>", "/o/one"], []), 1, id="more specific route"),
-        pytest.param(OLD, NEW, 1, id="renamed producer"),
-        pytest.param(ORDERS, shop(["/o/<id>", "/leads"], []), 0, id="unrelated route"),
+        (OLD + ON_OLD, SPLIT + ON_OLD, 1),
+        (KEY_A + FROM_A, KEY_B + FROM_A, 1),
+        (KEY_A + FROM_A, KEY_B + FROM_B, 0),
+        (OLD + ON_OLD, RENAMED + ON_RENAMED, 0),
+        (OLD, SPLIT + ON_OLD, 0),
     ],
 )
-def test_only_a_selective_consumer_outside_the_file_gets_a_warning(old, new, count):
-    before, without_tables = parse(old), parse(new.partition("[[consumer]]")[0])
-    warnings = list(bypass_warnings(before, without_tables, before.consumers))
+def test_unedited_table_in_the_file_gets_a_warning(old, new, count):
+    warnings = bypass_warnings(digest_tables(parse(old)), parse(new))
     assert [each.split()[1] for each in warnings] == ["shop"] * count
-    assert not list(bypass_warnings(before, parse(new), before.consumers))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "path", "expected"),
+    [
+        (OLD + ON_OLD, RENAMED + ON_RENAMED, "/h/<x>", RouteNotReplicatedError),
+        (OLD + ON_OLD, RENAMED + ON_RENAMED, "/other", False),
+        (KEY_A + FROM_A, KEY_B + FROM_B, "/k", RouteNotReplicatedError),
+        (OLD + ON_OLD, RENAMED + table(), "/h/<x>", True),
+        (KEY_A + FROM_A, KEY_A + FROM_A, "/k", True),
+    ],
+)
+def test_outdated_member_refuses_what_a_renamed_consumer_would_miss(old, new, path, expected):
+    cluster = roll_out(start(old.replace("shop", "former")), new, "ab").remove("former")
+    assert post(cluster, "c", path) is expected

@@ -1,0 +1,180 @@
+"""Finds the requests that an edit of the routes takes from an unchanged consumer. No I/O.
+
+A consumer selects messages by route and by what the route stores. So it is *bypassed* if a request
+that it receives gets another route, or another value that its filter reads:
+
+    1. The consumer `audit` subscribes to /hooks/<source>.
+    2. An edit adds /hooks/shop, to limit its rate. `audit` would no longer get those requests.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from functools import cache
+from itertools import product
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from crowd.config.policy import ANY_METHOD
+from crowd.model.route_pattern import most_specific_route, parse_route_pattern
+from crowd.node.config_record import MessageShape, RouteShape
+from crowd.producers.admission.jwt import PRODUCER_NAME
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Iterable, Iterator, Mapping
+
+    from crowd.config.loader import Configuration
+    from crowd.config.policy import AdmissionPolicy
+    from crowd.config.settings import ConsumerSettings
+    from crowd.model.message_filter import AnyOfConditionSets, MessageFilter
+
+_BODY: Final = "the body"
+_ANONYMOUS: Final = {"": ""}
+
+
+class Bypass(NamedTuple):
+    """Requests of `old_path` that are now stored on `path`, and that `consumer` may not get."""
+
+    consumer: str
+    old_path: str
+    path: str
+    filtered_value: str = ""
+    """The changed value that its filter reads; empty if it does not subscribe to `path`."""
+
+    def __str__(self) -> str:
+        cause = f"route {self.path} takes them, and is not in its `routes`"
+        if self.filtered_value:
+            cause = f"route {self.path} changes {self.filtered_value}, which its filter reads"
+        return f"consumer {self.consumer} may miss requests of {self.old_path}, because {cause}"
+
+
+def route_shapes(config: Configuration) -> dict[str, RouteShape]:
+    messages = {each.path: _message_shape(each) for each in config.policies}
+    shapes = {each.path: RouteShape(each.methods, is_stored=False) for each in config.pass_through}
+    for each in config.routes:
+        shapes[each.path] = RouteShape(each.methods, messages.get(each.path, MessageShape()))
+    return shapes
+
+
+def _message_shape(policy: AdmissionPolicy) -> MessageShape:
+    names = {digest: key.name for key in policy.keys for digest in key.sha256}
+    names |= {subject: each.name for each in policy.certificates for subject in each.names}
+    names |= {"signature": policy.signature.name} if policy.signature else {}
+    recorded = policy.producer_names
+    producers = {
+        hashlib.sha256(credential.encode()).hexdigest()[:16]: name
+        for credential, name in names.items()
+        if name in recorded
+    }
+    values = dict.fromkeys(policy.key_selectors, "removed")
+    values |= {_BODY: str(policy.many)} if policy.many else {}
+    if jwt := policy.jwt:
+        if policy.require == "any" or not producers:
+            producers["token"] = PRODUCER_NAME
+        values |= dict.fromkeys(("header:crowd-issuer", "header:crowd-subject"), str(jwt.issuer))
+        values |= {f"header:{name.lower()}": claim for claim, name in jwt.claim_to_headers or ()}
+        values |= {} if jwt.forward_token else {"header:authorization": "removed"}
+    return MessageShape(producers, values)
+
+
+class RouteEdit:
+    """The difference between the routes of two files, by path."""
+
+    def __init__(self, old: Mapping[str, RouteShape], new: Mapping[str, RouteShape]) -> None:
+        self._old, self._new = old, new
+        self._stored = [path for path, each in new.items() if each.is_stored]
+        self._added = [path for path in self._stored if path not in old]
+        self._rerouted = [
+            x for x in self._stored if x not in old or old[x].methods != new[x].methods
+        ]
+        self._added_by_shape = {parse_route_pattern(each).shape: each for each in self._added}
+        self._successors = cache(self._find_successors)
+
+    def bypasses(self, consumer: ConsumerSettings) -> Iterator[Bypass]:
+        message_filter, subscribed = consumer.message_filter, {*(consumer.routes or self._new)}
+        for old_path in consumer.routes or (self._old if message_filter else ()):
+            old = self._old.get(old_path)
+            if old is None or not old.is_stored:
+                # An earlier edit removed the route, and this one may restore it under another name.
+                path = self._added_by_shape.get(parse_route_pattern(old_path).shape)
+                if path is not None and path not in subscribed:
+                    yield Bypass(consumer.name, old_path, path)
+                continue
+            for path in self._successors(old_path) or self._possible_names(old_path, subscribed):
+                if path not in subscribed:
+                    yield Bypass(consumer.name, old_path, path)
+                elif value := _changed_value(message_filter, old.message, self._new[path].message):
+                    yield Bypass(consumer.name, old_path, path, value)
+
+    def _possible_names(self, old_path: str, subscribed: Container[str]) -> list[str]:
+        """Return the routes to which the producers of a removed one may move."""
+        if old_path in self._new:
+            return []
+        return [each for each in self._added if each in subscribed] or self._added
+
+    def _find_successors(self, old_path: str) -> list[str]:
+        """Return the stored routes that now get requests of `old_path`, which may be one of them."""
+        now = self._new.get(old_path)
+        is_unchanged = now is not None and now.methods == self._old[old_path].methods
+        candidates = overlapping_routes(old_path, self._rerouted if is_unchanged else self._stored)
+        others = [each for each in candidates if each != old_path and self._takes(each, old_path)]
+        return [old_path, *others] if now is not None and now.is_stored else others
+
+    def _takes(self, path: str, old_path: str) -> bool:
+        old, new = parse_route_pattern(old_path), parse_route_pattern(path)
+        before = {each: self._old[each] for each in overlapping_routes(path, self._old)}
+        after = {each: self._new[each] for each in overlapping_routes(path, self._new)}
+        # The shared example never has an empty <path:...>, which the other two cover.
+        examples = old.example_path(new), old.example_path(), new.example_path()
+        return any(
+            _route_of(before, *request) == old_path and _route_of(after, *request) == path
+            for request in product(self._old[old_path].methods, examples)
+        )
+
+
+def _route_of(routes: Mapping[str, RouteShape], method: str, path: str) -> str:
+    allowing = (x for x, each in routes.items() if {method, ANY_METHOD}.intersection(each.methods))
+    return most_specific_route(allowing, path)
+
+
+def overlapping_routes(path: str, others: Iterable[str]) -> list[str]:
+    pattern = parse_route_pattern(path)
+    return [each for each in others if pattern.may_overlap(parse_route_pattern(each))]
+
+
+def _changed_value(
+    message_filter: MessageFilter | None, old: MessageShape | None, new: MessageShape | None
+) -> str:
+    if message_filter is None or old == new:
+        return ""
+    if old is None or new is None:
+        return "possibly a value"
+    for table in (*message_filter.only, *message_filter.unless):
+        for value in (_BODY if x.selector.reads_body else str(x.selector) for x in table):
+            if old.values.get(value) != new.values.get(value):
+                return value
+    before, after = old.producers or _ANONYMOUS, new.producers or _ANONYMOUS
+    remaining = {*after.values()}
+    added = remaining.difference(before.values())
+    for credential, name in before.items():
+        # A name that goes with its credential was revoked, unless a new name may replace it.
+        names = {after[credential]} if credential in after else ({name} & remaining or added)
+        if names and not any(_selects_alike(message_filter, name, each) for each in names):
+            return "the producer"
+    return ""
+
+
+def _selects_alike(message_filter: MessageFilter, old: str, new: str) -> bool:
+    """Return whether a message that passes with the producer `old` also does with `new`."""
+    return _for_producer(message_filter.only, old) <= _for_producer(message_filter.only, new) and (
+        _for_producer(message_filter.unless, old) >= _for_producer(message_filter.unless, new)
+    )
+
+
+def _for_producer(tables: AnyOfConditionSets, name: str) -> set[tuple[str, ...]]:
+    """Return the other conditions of each table that a message from this producer can match."""
+    remaining = set()
+    for table in tables:
+        own = [x for x in table if str(x.selector) in {"producer", "header:crowd-producer"}]
+        if all(each.matches([name] if name else []) for each in own):
+            remaining.add(tuple(each.text for each in table if each not in own))
+    return remaining

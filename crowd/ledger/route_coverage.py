@@ -11,6 +11,7 @@ from crowd.model.message import Position
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable
 
+    from crowd.ledger.consumers import Consumer
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
@@ -63,6 +64,29 @@ def kept_subscriptions(ledger: LedgerQueries) -> dict[str, list[str]]:
             paths = [path for path, route in ledger.routes.items() if mask >> route.id & 1]
             kept[consumer.definition.name] = paths
     return kept
+
+
+def former_routes(ledger: LedgerQueries, consumer: Consumer, first: int, last: int) -> list[str]:
+    """Return the routes outside a consumer's definition that may have its messages in that range.
+
+    Settled subscriptions are forgotten, so any route that no member stores may be an old name.
+    """
+    stored = reduce(or_, (each.stored for each in ledger.promises.files.values()), 0)
+    defined = ledger.route_bitmask_for_paths(consumer.definition.routes)
+    kept, retired = consumer.route_mask & ~defined, ~(stored | defined)
+    after, count = (
+        Position(max(first - 1, consumer.from_position)),
+        ledger.count_stored_messages_up_to,
+    )
+    last_retired = min(last, consumer.position_of_last_route_change)
+
+    def has_messages(mask: int) -> bool:
+        end = Position(last if mask & kept else last_retired)
+        return (
+            bool(mask & (kept | retired)) and end > after and count(end, mask) > count(after, mask)
+        )
+
+    return [path for path, route in ledger.routes.items() if has_messages(1 << route.id)]
 
 
 def routes_without_consumer(

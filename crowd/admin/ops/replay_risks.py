@@ -5,6 +5,14 @@ from __future__ import annotations
 import msgspec
 
 from crowd.model.units import format_count
+from crowd.node.route_warnings import abbreviate_names
+
+
+def former_routes_warning(consumer_name: str, paths: list[str]) -> str:
+    return (
+        f"The replay leaves out the messages on {abbreviate_names(paths)}, which {consumer_name} may "
+        "have received before its routes changed. To cover them, replay the period with --route."
+    )
 
 
 class ReplaySideEffects(msgspec.Struct, frozen=True):

@@ -14,7 +14,7 @@ import msgspec
 from twisted.internet.defer import Deferred, succeed
 
 from crowd.admin.ops.consumers import get_consumer_id_or_raise
-from crowd.admin.ops.replay_risks import ReplaySideEffects
+from crowd.admin.ops.replay_risks import ReplaySideEffects, former_routes_warning
 from crowd.admin.ops.search_filter import SearchCriteria
 from crowd.admin.ops.search_records import SearchProgress, SearchRecord
 from crowd.config import options
@@ -22,6 +22,7 @@ from crowd.config.codec import decode_consumer, encode_consumer
 from crowd.config.replays import build_replay_consumer
 from crowd.config.schema import TEXT_MAX
 from crowd.ledger.resends import find_resent
+from crowd.ledger.route_coverage import former_routes
 from crowd.model.command import (
     NO_FILE_HASH,
     ApplyConfig,
@@ -342,6 +343,12 @@ class ReplayAdmin:
             resent=resent,
             unchecked=unchecked,
         )
+        warnings = (
+            risks.format_warnings(request.consumer) if replayed or forgotten or resent else []
+        )
+        since = ledger.resolve_start_position(settings.from_) + 1
+        if not request.routes and (omitted := former_routes(ledger, consumer, since, last)):
+            warnings.append(former_routes_warning(request.consumer, omitted))
         return {
             "new": risks.new,
             "maybe_new": risks.maybe_new,
@@ -349,9 +356,7 @@ class ReplayAdmin:
             "truncated": risks.is_truncated,
             "forgotten": forgotten,
             "resent": resent,
-            "warnings": (
-                risks.format_warnings(request.consumer) if replayed or forgotten or resent else []
-            ),
+            "warnings": warnings,
         }
 
     def _count_resent_and_unchecked(self, settings: ConsumerSettings) -> tuple[int, int]:

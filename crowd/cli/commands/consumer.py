@@ -227,7 +227,8 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
     if backlog and not drop:
         raise CrowdError(
             f"removing {name} would drop {format_count(backlog, 'pending message')}, so nothing was changed; "
-            "wait until its backlog is delivered, or pass --backlog drop"
+            "wait until its backlog is delivered, or pass --backlog drop. If messages keep arriving, "
+            "first set its `routes` to one that gets none"
         )
     body = {"backlog": "drop"} if drop else None
     _change_consumer_and_wait(endpoints, poller, name, "remove", body)

@@ -164,21 +164,24 @@ def _wait_until_committed(endpoint: AdminEndpoint, name: str) -> None:
 def format_replay_preview(preview: JsonObject) -> list[str]:
     consumer, text = preview["consumer"], preview.get("text")
     log_start = format_log_start_time(preview["log_from_us"])
+    omissions = [f"warning: {each}" for each in preview.get("warnings", ())]
     if not preview["messages"] and preview.get("filtered"):
         return [
             f"nothing to replay: no message in that time range is recorded as filtered for {consumer} and not yet replayed; {log_start}",
-            *(f"warning: {each}" for each in preview["warnings"]),
+            *omissions,
         ]
     if not preview["messages"]:
         return [
             f"nothing to replay: the log has no messages delivered to {consumer} in that time range; {log_start}",
             "messages that are still pending need no replay: they will be delivered normally",
+            *omissions,
         ]
     noun = "filtered message" if preview.get("filtered") else "message"
     messages, matches = format_count(preview["messages"], noun), preview.get("meant")
     if matches == 0:
         return [
-            f"nothing to replay: {text!r} was not found in {messages} in that time range; {log_start}"
+            f"nothing to replay: {text!r} was not found in {messages} in that time range; {log_start}",
+            *omissions,
         ]
     duration = f"at {preview['rate']}, this takes {format_duration(preview['takes_s'])}"
     if matches is not None:

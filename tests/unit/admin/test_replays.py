@@ -14,6 +14,7 @@ from crowd.admin.api.replays import ReplayApi
 from crowd.admin.ops.proposals import OperatorCommandProposer
 from crowd.admin.ops.replays import SCANNED_PER_S, ReplayAdmin, ReplayRequest
 from crowd.admin.ops.search_records import FoundMessage, SearchProgress
+from crowd.cli.commands.replay import format_replay_preview
 from crowd.model.command import (
     NO_FILE_HASH,
     AllowCompaction,
@@ -160,6 +161,16 @@ def define(cluster, *definitions, routes=()):
 def risks(replays, *arguments, **selection):
     found = preview(replays, ReplayRequest(*arguments, **selection))
     return (found["messages"], found["new"], found["maybe_new"], found["later"]), found["warnings"]
+
+
+def test_messages_on_a_former_route_are_not_omitted_silently(replays, cluster):
+    old = replays.engine.ledger.routes["/leads"].definition
+    renamed = msgspec.structs.replace(old, path="/contacts")
+    define(cluster, msgspec.structs.replace(REST_API, routes=("/contacts",)), routes=(renamed,))
+    lines = format_replay_preview(preview(replays, ReplayRequest(NAME)))
+    assert "leaves out the messages on /leads" in lines[-1]
+    assert "messages on /leads" not in str(risks(replays, NAME, routes=("/leads",)))
+    assert risks(replays, NAME, since="2100-01-01T00:00:00Z")[1] == []
 
 
 def test_messages_from_before_the_consumer_existed_are_counted_as_new(replays, cluster):

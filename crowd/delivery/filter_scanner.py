@@ -13,6 +13,7 @@ acceptance exclude it. If only the current one does, or a filter cannot be evalu
 passes the message, and `raise_if_blocked` turns it into a dead letter when it is due.
 Until then it stays pending, so correcting a filter in time leaves the backlog as it was.
 During a rollout, a replaced filter may have to exclude it too (`crowd.ledger.filter_rollouts`).
+A message whose sender only that filter excludes becomes a dead letter as well.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from crowd.delivery.message_reader import (
 from crowd.delivery.progress_reporter import SETTLE_AT, SETTLE_EVERY_S, SETTLE_PROPOSED_MAX
 from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
 from crowd.model.command import MarkMessagesFilteredOut
+from crowd.model.message_filter import MessageFilter
 from crowd.model.message_view import MessageView
 from crowd.model.selector import UnreadableBodyError
 
@@ -41,13 +43,17 @@ if TYPE_CHECKING:
     from crowd.ledger.filter_history import FilterText
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.message import ConsumerId, Message, Position
-    from crowd.model.message_filter import MessageFilter
 
 SCAN_MESSAGES_MAX: Final = 128
 """Messages examined per poll: one or two milliseconds, while other work waits."""
 
 SETTLED_RANGES_MAX: Final = 500_000
 """Gaps in a backlog (8 MB per checkpoint) at which the filter stops scanning ahead of delivery."""
+
+_EXCLUDED_SENDER: Final = (
+    "the filter's previous `exclude` matches its sender, whose name may have changed in the same edit; "
+    "replay it only if the consumer may receive it"
+)
 
 
 class UndeliverableByFilterError(Exception):
@@ -168,17 +174,30 @@ class FilterScanner:
             view = MessageView.from_message(message)
             try:
                 if self._filter.excluding_conditions(view) is None:
-                    return None
-                if self._was_excluded_at_acceptance(position, view):
-                    name = self._ledger.consumers[self._consumer].settings.name
-                    rollouts = self._ledger.revisions.rollouts
-                    old_filters = rollouts.old_filters(name, position, message.received_us)
-                    if all(self._is_excluded_by(each, view) for each in old_filters):
-                        return message
+                    if not self._has_excluded_sender(position, message, view):
+                        return None
+                elif self._was_excluded_at_acceptance(position, view) and all(
+                    self._is_excluded_by(each, view)
+                    for each in self._old_filters(position, message)
+                ):
+                    return message
             finally:
                 self._scan_bytes += view.cache.work_max // WORK_PER_READ_BYTE
         self._recheck_through = position
         return None
+
+    def _old_filters(self, position: Position, message: Message) -> list[FilterText]:
+        name = self._ledger.consumers[self._consumer].settings.name
+        return self._ledger.revisions.rollouts.old_filters(name, position, message.received_us)
+
+    def _has_excluded_sender(self, position: Position, message: Message, view: MessageView) -> bool:
+        """Return whether a rollout's old ``exclude`` names the sender, which the edit may rename."""
+        for each in self._old_filters(position, message) if self._filter.unless else ():
+            tables = self._parsed(each).unless
+            by_sender = tuple(t for t in tables if any(x.selector.reads_sender for x in t))
+            if MessageFilter(unless=by_sender).excluding_conditions(view) is not None:
+                return True
+        return False
 
     def _was_excluded_at_acceptance(self, position: Position, view: MessageView) -> bool:
         """Return whether a message that the current filter excludes was excluded from the start."""
@@ -187,10 +206,13 @@ class FilterScanner:
             return not self._is_written_for_another_route(position, view)
         return self._is_excluded_by(earlier, view)
 
-    def _is_excluded_by(self, earlier: FilterText, view: MessageView) -> bool:
+    def _parsed(self, earlier: FilterText) -> MessageFilter:
         if earlier not in self._earlier_filters:
             self._earlier_filters[earlier] = earlier.parse()
-        earlier_filter = self._earlier_filters[earlier]
+        return self._earlier_filters[earlier]
+
+    def _is_excluded_by(self, earlier: FilterText, view: MessageView) -> bool:
+        earlier_filter = self._parsed(earlier)
         # The history lacks the `default_charset` of that time, so the result must not depend on it.
         views = dict.fromkeys((view, view.with_default_charset(None)))
         return all(earlier_filter.excluding_conditions(each) is not None for each in views)
@@ -228,8 +250,13 @@ class FilterScanner:
         be the last copy, replayed to the wrong consumer. Other messages are checked only if `always`.
         """
         if always or is_dead_letter or position <= self._recheck_through:
+            view = MessageView.from_message(message)
             try:
-                reason = self._filter.describe_exclusion(MessageView.from_message(message))
+                reason = self._filter.describe_exclusion(view)
+                if not (reason or is_dead_letter) and self._has_excluded_sender(
+                    position, message, view
+                ):
+                    raise UndeliverableByFilterError(_EXCLUDED_SENDER)
             except UnreadableBodyError as error:
                 raise UndeliverableByFilterError(f"the filter {error}") from None
             if reason:

@@ -59,6 +59,11 @@ class MessageFieldSelector(msgspec.Struct, frozen=True):
         return self.reads_json or self.source == "form"
 
     @property
+    def reads_sender(self) -> bool:
+        """Whether a route's authentication supplies the value."""
+        return self.source == "producer" or str(self).startswith("header:crowd-")
+
+    @property
     def reads_json(self) -> bool:
         return self.source in JSON_SOURCES
 

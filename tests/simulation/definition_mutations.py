@@ -43,6 +43,11 @@ DEFINITIONS = (
         test=BYPASS_TESTS + "outdated_member_refuses_what_a_renamed_consumer_would_miss",
     ),
     Mutation(
+        "bypass: an excluded sender's old name passes", "renaming a producer exposes nothing",
+        "crowd/delivery/filter_scanner.py", "if self._filter.unless else ()", "if False else ()",
+        test="tests/unit/node/test_filter_rollouts.py::test_excluded_producer_is_not_delivered_under_its_old_name",
+    ),
+    Mutation(
         "revision: a new disk applies its file", "a member without a previous file only adds",
         REVISIONS, "(label not in withheld and edits.has(label) and edits.may_apply_table(label))",
         "not edits.has_baseline or edits.may_apply_table(label)", profile="files", seeds=60,
@@ -54,7 +59,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a new filter judges old files", "a renamed producer's messages are not dropped",
-        "crowd/delivery/filter_scanner.py", "for each in old_filters):", "for each in ()):",
+        "crowd/delivery/filter_scanner.py", "in self._old_filters(position, message)\n", "in ()\n",
         test="tests/unit/node/test_filter_rollouts.py::test_message_with_the_old_name_of_its_producer_becomes_a_dead_letter",
     ),
     Mutation(

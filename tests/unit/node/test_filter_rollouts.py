@@ -13,7 +13,7 @@ from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE
 from crowd.model.message import PRODUCER_HEADER
 from crowd.node.file_warnings import upgrade_notes
 from tests.unit.delivery.rig import stored
-from tests.unit.delivery.test_filters import Stage, crm
+from tests.unit.delivery.test_filters import Stage, consumer, crm
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_conflicts import NARROW, WIDE
 from tests.unit.node.test_kept_keys import check
@@ -197,3 +197,12 @@ def test_message_with_the_old_name_of_its_producer_becomes_a_dead_letter():
     names = (b"shop", b"store", b"other")
     stage.accept(*(stored(b"", headers=((PRODUCER_HEADER, name),)) for name in names))
     assert stage.outcomes() == ["dead", "delivered", "filtered"]
+
+
+def test_excluded_producer_is_not_delivered_under_its_old_name():
+    old, new = (each.replace("filter =", "exclude =") for each in (OLD, NEW))
+    stage = Stage(consumer("shop", options=(("unless", '{"producer": "store"}'),)))
+    stage.ledger.revisions.rollouts = roll_out(start(old), new, "a").ledger.revisions.rollouts
+    names = (b"shop", b"other")
+    stage.accept(*(stored(b"", headers=((PRODUCER_HEADER, name),)) for name in names))
+    assert stage.outcomes() == ["dead", "delivered"]

@@ -6,6 +6,7 @@ from functools import reduce
 from operator import attrgetter, or_
 from typing import TYPE_CHECKING, Final
 
+from crowd.ledger.consumers import ALL_ROUTES
 from crowd.model.message import Position
 
 if TYPE_CHECKING:
@@ -66,12 +67,23 @@ def kept_subscriptions(ledger: LedgerQueries) -> dict[str, list[str]]:
     return kept
 
 
+def unconsumed_routes(ledger: LedgerQueries) -> list[str]:
+    """Return the routes that a member may store, and that no consumer receives."""
+    mask = _stored_by_members(ledger) or ALL_ROUTES
+    mask &= ~reduce(or_, (each.route_mask for each in ledger.non_replay_consumers()), 0)
+    return [path for path, route in ledger.routes.items() if mask >> route.id & 1]
+
+
+def _stored_by_members(ledger: LedgerQueries) -> int:
+    return reduce(or_, (each.stored for each in ledger.promises.files.values()), 0)
+
+
 def former_routes(ledger: LedgerQueries, consumer: Consumer, first: int, last: int) -> list[str]:
     """Return the routes outside a consumer's definition that may have its messages in that range.
 
     Settled subscriptions are forgotten, so any route that no member stores may be an old name.
     """
-    stored = reduce(or_, (each.stored for each in ledger.promises.files.values()), 0)
+    stored = _stored_by_members(ledger)
     defined = ledger.route_bitmask_for_paths(consumer.definition.routes)
     kept, retired = consumer.route_mask & ~defined, ~(stored | defined)
     after, count = (

@@ -17,7 +17,7 @@ from twisted.logger import Logger
 from crowd.config import options
 from crowd.config.codec import decode_consumer
 from crowd.config.table_reader import format_url_redacted
-from crowd.ledger.route_coverage import routes_without_consumer
+from crowd.ledger.route_coverage import unconsumed_routes
 from crowd.model.command import NO_FILE_HASH, ApplyConfig
 from crowd.model.message import Position
 from crowd.model.units import format_count, format_utc_time
@@ -41,6 +41,8 @@ class _Definitions(NamedTuple):
     routes: dict[str, RouteDefinition]
     consumers: dict[str, ConsumerDefinition]
     limits: IdempotencyKeyLimits
+    unconsumed: list[str]
+    """The routes that a member stores, and that no consumer receives."""
 
 
 class DefinitionChangeLogger:
@@ -68,7 +70,9 @@ class DefinitionChangeLogger:
     def _read_definitions(self) -> _Definitions:
         ledger = self._ledger
         routes = {path: route.definition for path, route in ledger.routes.items()}
-        return _Definitions(routes, consumers_in_force(ledger), ledger.idempotency.limits)
+        return _Definitions(
+            routes, consumers_in_force(ledger), ledger.idempotency.limits, unconsumed_routes(ledger)
+        )
 
     def _log_changes(self, source: str) -> None:
         old, self._previous = self._previous, self._read_definitions()
@@ -87,7 +91,7 @@ class DefinitionChangeLogger:
     def _warn_of_earlier_messages(self, old: _Definitions) -> None:
         """Name the messages that a route's first consumer does not get, while they can be replayed."""
         ledger = self._ledger
-        for path in routes_without_consumer(old.routes.values(), old.consumers.values()):
+        for path in old.unconsumed:
             mask = ledger.route_bitmask_for_paths([path])
             if not ledger.accepted_on_route(path) or not (
                 subscribers := [x for x in ledger.non_replay_consumers() if x.route_mask & mask]

@@ -489,3 +489,13 @@ def test_repeated_edits_of_an_outdated_table_apply_once_they_revert_nothing():
 def test_ledger_alone_withholds_the_url_of_an_outdated_table():
     cluster = roll_out(start(BOTH), BOTH.replace("//shop", "//moved"), "a")
     assert roll_out(cluster, BOTH + "concurrency = 3\n", "c").in_force()["shop"] != 3
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+def test_rollback_of_a_rename_advises_no_replay(names):
+    cluster = start(BOTH.replace('//audit"', '//audit"\nroutes = ["/a"]'))
+    old = cluster.files["a"]
+    assert post(cluster, "a", "/b") is True
+    with capturedLogs() as logs:
+        roll_out(roll_out(cluster, old.replace("/b", "/c"), names), old, names)
+    assert not [each for each in logs if "had no consumer" in each["log_format"]]

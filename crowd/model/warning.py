@@ -14,6 +14,7 @@ class WarningKind(StrEnum):
     ROUTE_WITHOUT_CONSUMER = auto()
     UNCONSUMED_MESSAGES = auto()
     UNDEFINED_ROUTE = auto()
+    UNDEFINED_PRODUCER = auto()
     SQS_OVER_HTTP = auto()
     KEYS_COLLIDE = auto()
     DUPLICATE = auto()  # this and the next are label values of `crowd_consumer_misconfigured`

@@ -1,8 +1,9 @@
 """Decides what happens to a file whose routes bypass a consumer (`crowd.node.route_edits`). No I/O.
 
 If the file has the consumer's selection, it says what the consumer gets, so that is only a warning.
-Invariant: a selection that only a command made is never bypassed. Its file is *withheld*: a reload
-fails, and a node that started with it does not log it, and responds 503 on those routes.
+Invariant: any other selection is never bypassed. The file is *withheld*: a reload fails, and a node
+that started with it does not log it, and responds 503 on those routes. The exceptions are an edit
+that deletes a consumer's table with its route, and one that replaces the table with another.
 
 The remedy is to put the table in the files, whose promises then protect the rollout.
 """
@@ -11,26 +12,33 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from crowd.config.codec import decode_consumer
 from crowd.ledger.conflicts import undelivered_paths
 from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.revisions import consumer_label, route_label
 from crowd.model.warning import ConfigWarning, WarningKind
-from crowd.node.config_edits import digest_options
+from crowd.node.config_edits import consumers_in_force, digest_options
 from crowd.node.config_record import FileDigests, MessageShape, RouteShape
-from crowd.node.route_edits import RouteEdit, overlapping_routes, route_shapes
+from crowd.node.route_edits import (
+    Bypass,
+    RouteEdit,
+    overlapping_routes,
+    passes_no_producer,
+    route_shapes,
+)
 from crowd.node.route_warnings import abbreviate_names
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition
-    from crowd.node.route_edits import Bypass
 
 _REMEDY: Final = (
-    "copy the table from `crowd consumer show {name}` into the previous file, reload every member "
-    "with that, and then edit the table together with the routes"
+    "if this file is outdated, load the current one. Otherwise first give every member its previous "
+    "file with the table from `crowd consumer show {name}`, and then edit that table together with the "
+    "routes. If the consumer is obsolete, run `crowd consumer remove {name}` instead"
 )
 
 
@@ -50,20 +58,19 @@ def unconfirmed_bypasses(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> list[Bypass]:
     """Return the reasons to withhold a file. The ledger must have caught up with the cluster."""
-    previous = None if _is_accepted(config, ledger) else _previous_file(config, ledger, recorded)
-    if previous is None:
+    previous = _logged_file(config.node.name, ledger, recorded)
+    if previous is None or _is_accepted(config, ledger):
         return []
-    shapes, revisions = route_shapes(config), ledger.revisions
-    edit = RouteEdit(previous.routes or _estimated_shapes(previous, config, ledger), shapes)
-    tables = {each.name: each for each in config.consumers}
+    before = _shapes_of(previous, config, ledger)
+    edit, tables = RouteEdit(before, route_shapes(config)), {x.name: x for x in config.consumers}
+    added = [each for each in config.consumers if consumer_label(each.name) not in previous.tables]
 
     def is_confirmed(bypass: Bypass, current: ConsumerDefinition) -> bool:
-        table, was_listed = (
-            tables.get(current.name),
-            consumer_label(current.name) in previous.tables,
-        )
-        if table is None:
-            return was_listed  # the first step of removing a consumer
+        was_listed = consumer_label(current.name) in previous.tables
+        if (table := tables.get(current.name)) is None:
+            is_retired = bypass.path in before and not bypass.filtered_value
+            is_renamed = any(bypass.path in (each.routes or [bypass.path]) for each in added)
+            return was_listed and (is_retired or is_renamed)
         keeps_filter = was_listed and not _edits_filter(previous, table)
         if bypass.filtered_value and keeps_filter and changes_filter(current, table):
             return False  # the command's filter stays in force
@@ -72,20 +79,44 @@ def unconfirmed_bypasses(
             bypass, members, ledger, if_unknown=was_listed
         )
 
-    return [
+    own = [
         bypass
         for each in ledger.non_replay_consumers()
-        if consumer_label(each.definition.name) not in revisions.applied_labels
-        or revisions.is_from_command(each.definition)
+        if each.definition.name not in tables or _may_be_from_command(each.definition, ledger)
         for bypass in edit.bypasses(each.settings)
         if not is_confirmed(bypass, each.definition)
     ]
+    return [*_bypasses_on_members(config, ledger, recorded), *own]
 
 
-def describe_bypasses(bypasses: Iterable[Bypass]) -> Iterator[str]:
-    """Yield the cause and the remedy, once for each consumer."""
-    for name, each in {each.consumer: each for each in bypasses}.items():
-        yield f"{each}. Its definition is not in every member's file, so {_REMEDY.format(name=name)}"
+def _may_be_from_command(current: ConsumerDefinition, ledger: Ledger) -> bool:
+    is_from_file = consumer_label(current.name) in ledger.revisions.applied_labels
+    return not is_from_file or ledger.revisions.is_from_command(current)
+
+
+def _bypasses_on_members(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> Iterator[Bypass]:
+    """Yield what an edited table would lose on a member that has other routes, and no such table."""
+    in_force, revisions = consumers_in_force(ledger), ledger.revisions
+    own = revisions.files.get(config.node.name)
+    changed = [each for each in config.consumers if in_force.get(each.name, each) != each]
+    edited = [each for each in changed if own not in revisions.files_with(each)]
+    for member in sorted(revisions.files.keys() - {config.node.name}):
+        unknown = [x for x in edited if x.name not in ledger.promises.files[member].by_consumer]
+        if not unknown or (file := _logged_file(member, ledger, recorded)) is None:
+            continue
+        edit = RouteEdit(route_shapes(config), _shapes_of(file, config, ledger))
+        for table in unknown:
+            for each in edit.bypasses(decode_consumer(table)):
+                if undelivered_paths(in_force[table.name], table, {each.path}):
+                    yield Bypass(table.name, each.path, each.old_path, member=member)
+
+
+def describe_bypasses(bypasses: Sequence[Bypass]) -> Iterator[str]:
+    """Yield the first cause and the remedy for each consumer."""
+    for name, each in {each.consumer: each for each in reversed(bypasses)}.items():
+        yield f"{each}; {_REMEDY.format(name=name)}"
 
 
 def withheld_file_warning(node: str, bypasses: Sequence[Bypass]) -> ConfigWarning:
@@ -96,6 +127,21 @@ def withheld_file_warning(node: str, bypasses: Sequence[Bypass]) -> ConfigWarnin
         f"node {node} withholds its file, and responds 503 on {paths}: {bypasses[0]}",
         _REMEDY.format(name=bypasses[0].consumer),
     )
+
+
+def undefined_producer_warnings(
+    ledger: Ledger, routes: Mapping[str, RouteShape]
+) -> Iterator[ConfigWarning]:
+    """Warn of a filter whose producer is gone. No edit is refused for that: it may revoke a key."""
+    consumers = (each.settings for each in ledger.non_replay_consumers())
+    if names := [each.name for each in consumers if passes_no_producer(each, routes)]:
+        yield ConfigWarning(
+            WarningKind.UNDEFINED_PRODUCER,
+            "A filter selects only undefined producers",
+            f"the filter of {abbreviate_names(names)} matches no producer that this node's file has on its routes",
+            "if the file is outdated, load the current one; otherwise correct the filter, and run "
+            f"`crowd replay {names[0]} --filtered`",
+        )
 
 
 def _edits_filter(previous: FileDigests, table: ConsumerDefinition) -> bool:
@@ -121,11 +167,9 @@ def _is_accepted(config: Configuration, ledger: Ledger) -> bool:
     return config.file_hash in accepted or config.legacy_file_hash in accepted
 
 
-def _previous_file(
-    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
-) -> FileDigests | None:
-    """Return the file that this node last logged. A new member continues the newest one."""
-    node, revisions = config.node.name, ledger.revisions
+def _logged_file(node: str, ledger: Ledger, recorded: Sequence[FileDigests]) -> FileDigests | None:
+    """Return the file that a member last logged. A new member continues the newest one."""
+    revisions = ledger.revisions
     for each in recorded:
         if each.file_hash == ledger.config_hash_by_node.get(node):
             return each
@@ -136,10 +180,12 @@ def _previous_file(
     return FileDigests(file.file_hash, dict(file.tables), message_shape=file.message_shape)
 
 
-def _estimated_shapes(
+def _shapes_of(
     previous: FileDigests, config: Configuration, ledger: Ledger
 ) -> dict[str, RouteShape]:
-    """Return the routes of a file of which only digests are left, as on a new disk."""
+    """Return the routes of a file. Estimate them if only digests are left, as on a new disk."""
+    if previous.routes:
+        return previous.routes
     own, is_new_member = route_shapes(config), config.node.name not in ledger.config_hash_by_node
     shapes = {path: each for path, each in own.items() if not each.is_stored}
     for path, route in ledger.routes.items():

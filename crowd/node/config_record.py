@@ -29,7 +29,7 @@ FILE_NAME: Final = "config-record.json"
 
 FILES_MAX: Final = 8
 """Maximum files in the record. It needs the applied one, and those that are loaded until the next
-is applied, which is more than one only while the node has no quorum.
+is applied, which is more than one only while the node has no quorum, or withholds its file.
 """
 
 _READ_ERRORS: Final = (OSError, msgspec.MsgspecError, UnicodeDecodeError)
@@ -174,8 +174,11 @@ class ConfigRecord:
         hashes = [each.file_hash for each in self.files]
         return self.files[hashes.index(file_hash) :] if file_hash in hashes else self.files
 
-    def add_newest(self, file: FileDigests) -> None:
-        self._set_files([*(each for each in self.files if each.file_hash != file.file_hash), file])
+    def add_newest(self, file: FileDigests, applied_hash: bytes | None = None) -> None:
+        files = [each for each in self.files if each.file_hash != file.file_hash]
+        if len(files) == FILES_MAX and files[0].file_hash == applied_hash:
+            del files[1]
+        self._set_files([*files, file])
 
     def add_oldest(self, file: FileDigests) -> None:
         self._set_files([file, *self.files])

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition
-    from crowd.node.config_record import ConfigRecord, FileDigests
+    from crowd.node.config_record import ConfigRecord, FileDigests, RouteShape
     from crowd.node.route_edits import Bypass
     from crowd.replica.engine import RaftEngine
 
@@ -101,7 +101,7 @@ class ConfigFileProposer:
         else:
             self._may_be_upgrade = engine.journal.last_index > 1
         record.on_saved = self._propose_edits
-        record.add_newest(digest_tables(self.configuration, record.files))
+        self._record_file()
         changes = DefinitionChangeLogger(engine.ledger, record, engine.journal.last_index)
         engine.applier.define_hooks.append(changes.on_command_applied)
         engine.applier.remove_hooks.append(changes.on_command_applied)
@@ -157,10 +157,14 @@ class ConfigFileProposer:
         if configuration.file_hash != self.configuration.file_hash:
             self._is_rollback, self._bypasses = False, []
         self.configuration = configuration
-        self._record.add_newest(digest_tables(configuration, self._record.files))
+        self._record_file()
         self._forget_broken_promises()
         self._revisions.replace_configuration(configuration)
         self._propose_edits()
+
+    def _record_file(self) -> None:
+        own, hashes = self.configuration, self._engine.ledger.config_hash_by_node
+        self._record.add_newest(digest_tables(own, self._record.files), hashes.get(own.node.name))
 
     def is_file_applied(self) -> bool:
         return is_file_applied(self.configuration, self._engine.ledger)
@@ -168,6 +172,11 @@ class ConfigFileProposer:
     def route_paths_in_file(self) -> list[str]:
         """Return the paths of the routes in this node's configuration file."""
         return [route.path for route in self.configuration.routes]
+
+    @property
+    def route_shapes(self) -> Mapping[str, RouteShape]:
+        files = self._record.files
+        return files[-1].routes if files else {}
 
     @property
     def lost_variables(self) -> LostVariables:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from crowd.config.options import CONSUMER, IDEMPOTENCY_LIMITS
 from crowd.model.warning import ConfigWarning, WarningKind
-from crowd.node.bypassed_consumers import withheld_file_warning
+from crowd.node.bypassed_consumers import undefined_producer_warnings, withheld_file_warning
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.config_sync import is_file_applied
 from crowd.node.consumer_warnings import ConsumerWarningTracker
@@ -62,7 +62,8 @@ class ConfigMonitor:
         about_consumers = self._consumers.current_warnings(own)
         overridden = overridden_table_warnings(own, ledger, self._file.lost_variables)
         kept = kept_subscription_warnings(ledger)
-        about_routes = route_warnings(ledger, own.routes)
+        about_routes = list(route_warnings(ledger, own.routes))
+        about_routes += undefined_producer_warnings(ledger, self._file.route_shapes)
         keys = cluster_key_warnings(own, (x.settings for x in ledger.non_replay_consumers()))
         return [*refusals, *kept, *about_routes, *keys, *about_consumers, *overridden]
 

@@ -121,7 +121,7 @@ def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
     if old.kept_keys is not None and not after.covers(before):
         yield (
             "this file edits routes, so the node refuses it if they take messages from a consumer that "
-            "a command defined; to allow that, first add the consumer's table to every member's file. "
+            "is not in the file; to allow that, first add the consumer's table to every member's file. "
             "Reload every member before you remove a consumer, or an outdated one may respond 503"
         )
 

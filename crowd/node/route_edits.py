@@ -39,12 +39,17 @@ class Bypass(NamedTuple):
     path: str
     filtered_value: str = ""
     """The changed value that its filter reads; empty if it does not subscribe to `path`."""
+    member: str = ""
+    """The member that still has `old_path`, if the consumer would lose only its messages."""
 
     def __str__(self) -> str:
-        cause = f"route {self.path} takes them, and is not in its `routes`"
-        if self.filtered_value:
+        effect, cause = "miss", f"route {self.path} takes them, and is not in its `routes`"
+        if self.member:
+            cause = f"member {self.member} has other routes or producers, and no table for it"
+        elif self.filtered_value:
+            effect = "miss or gain"
             cause = f"route {self.path} changes {self.filtered_value}, which its filter reads"
-        return f"consumer {self.consumer} may miss requests of {self.old_path}, because {cause}"
+        return f"consumer {self.consumer} may {effect} requests of {self.old_path}, because {cause}"
 
 
 def route_shapes(config: Configuration) -> dict[str, RouteShape]:
@@ -163,10 +168,19 @@ def _changed_value(
     return ""
 
 
+def passes_no_producer(consumer: ConsumerSettings, routes: Mapping[str, RouteShape]) -> bool:
+    """Return whether the consumer has some of `routes`, but its filter rejects all their producers."""
+    if _for_producer(tables := consumer.filter or ((),), ""):
+        return False
+    messages = [routes[each].message for each in consumer.routes or routes if each in routes]
+    names = {x for each in messages if each for x in (each.producers or _ANONYMOUS).values()}
+    return bool(names) and not any(_for_producer(tables, each) for each in names)
+
+
 def _selects_alike(message_filter: MessageFilter, old: str, new: str) -> bool:
-    """Return whether a message that passes with the producer `old` also does with `new`."""
+    """Return whether the producer `new` passes wherever `old` does, and is excluded alike."""
     return _for_producer(message_filter.only, old) <= _for_producer(message_filter.only, new) and (
-        _for_producer(message_filter.unless, old) >= _for_producer(message_filter.unless, new)
+        _for_producer(message_filter.unless, old) == _for_producer(message_filter.unless, new)
     )
 
 

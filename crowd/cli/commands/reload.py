@@ -24,6 +24,7 @@ from crowd.node.reload_result import (
     NOT_COMMITTED,
     NOT_IN_FORCE,
     RAISING_FORMAT,
+    REFUSING_MESSAGES,
     RELOADED,
     REMOVING_AUTH,
     WITHOUT_CONSUMER,
@@ -142,6 +143,8 @@ def _print_warnings(result: bytes) -> None:
             "WARNING: a token, certificate or secret could not be loaded, so the previous one stays "
             "in use; the node's log names it"
         )
+    if REFUSING_MESSAGES in result:
+        print_error("WARNING: the node now responds 503 on some routes; `crowd status` names them")
     if NOT_IN_FORCE in result:
         print_error(
             "WARNING: the cluster keeps definitions that differ from the file; the node's log "

@@ -6,8 +6,9 @@ import pytest
 
 from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE
 from crowd.model.errors import ConfigurationError, RouteNotReplicatedError
-from crowd.node.bypassed_consumers import bypass_warnings
+from crowd.node.bypassed_consumers import bypass_warnings, undefined_producer_warnings
 from crowd.node.config_edits import digest_tables
+from crowd.node.config_record import FILES_MAX
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_revisions import RELOAD, RESTART, post, replace_disk, roll_out, start
 from tests.unit.node.test_route_edits import HOOKS, ONE, keys, route, table
@@ -64,6 +65,13 @@ def test_command_that_lists_both_producers_releases_the_file():
     assert post(cluster, "a", "/k") is True
 
 
+def test_many_withheld_files_do_not_displace_the_logged_one():
+    cluster = commanded(KEY_A, FROM_A)
+    for number in range(FILES_MAX + 1):
+        cluster.reload("a", KEY_B + route(f"/r{number}")).run(0.5)
+    assert not is_refused(cluster, BASE + keys(a=2))
+
+
 def test_previous_file_ends_the_refusal():
     cluster = commanded(KEY_A, FROM_A).restart("a", KEY_B).run(5)
     assert post(cluster.reload("a", KEY_A).sync(), "a", "/k") is True
@@ -100,6 +108,36 @@ def test_removed_route_cannot_return_under_another_name():
     cluster = roll_out(commanded(OLD, ON_OLD), BASE)
     assert is_refused(cluster, RENAMED)
     assert not is_refused(cluster, OLD)
+
+
+@pytest.mark.parametrize(
+    ("old", "before", "new", "path"),
+    [(OLD, ON_OLD, RENAMED + ON_RENAMED, "/h/<x>"), (KEY_A, FROM_A, KEY_B + FROM_B, "/k")],
+)
+def test_file_from_before_the_table_cannot_undo_a_rename(old, before, new, path):
+    cluster = roll_out(start(old + before), new)
+    assert is_refused(cluster, old)
+    assert not is_refused(cluster, old + before)
+    assert post(replace_disk(cluster, "c", old).run(5), "c", path) is RouteNotReplicatedError
+
+
+def test_revoking_the_only_selected_producer_applies_with_a_lasting_warning():
+    cluster = roll_out(commanded(BASE + keys(a=1, b=2), FROM_A), BASE + keys(b=2), "a")
+    shapes = (cluster.proposers[name].route_shapes for name in "ab")
+    assert [len([*undefined_producer_warnings(cluster.ledger, each)]) for each in shapes] == [1, 0]
+
+
+def test_table_may_be_deleted_with_its_route():
+    assert not is_refused(start(SPLIT + table('routes = ["/h/one"]')), OLD)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "narrow"), [(OLD, RENAMED, ON_RENAMED), (KEY_A, KEY_B, FROM_B)]
+)
+def test_narrower_table_waits_for_a_member_that_has_old_routes_and_no_table(old, new, narrow):
+    cluster = roll_out(start(old), new + table(), "ab")
+    assert is_refused(cluster, new + narrow)
+    assert not is_refused(roll_out(cluster, new + table(), "c"), new + narrow)
 
 
 def test_member_may_follow_the_revision_in_force():

@@ -27,6 +27,7 @@ def node(tmp_path):
     ("kind", "expected"),
     [
         (WarningKind.CONSUMER_OVERRIDDEN, "crowd consumer apply"),
+        (WarningKind.ROUTE_REFUSED, "responds 503"),
         (WarningKind.ROUTE_REFUSED, "crowd consumer apply"),
         (WarningKind.ROUTE_WITHOUT_CONSUMER, "no consumer"),
         (WarningKind.SUBSCRIPTION_KEPT, ""),  # a normal step of a rollout

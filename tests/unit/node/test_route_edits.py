@@ -72,6 +72,7 @@ def test_routes_that_take_requests(old, new, subscribed, expected):
         (keys(a=1), keys(b=2), 'filter."header:Crowd-Producer" = "a"', "the producer"),
         (keys(a=1, b=2), keys(a=2, b=1), 'filter.producer = "a"', "the producer"),
         (keys(a=1), keys(test=1), 'exclude.producer = "t*"', "the producer"),
+        (keys(a=1), keys(b=1), 'exclude.producer = "a"', "the producer"),
         (keys(a=1), route("/k"), 'filter.producer = "*"', "the producer"),
         (keys(a=1), keys(b=1), 'filter = [{ producer = "a" }, { producer = "b", "query:q" = 1 }]', "the producer"),
         (route("/k"), route("/k", "bulk = true"), 'filter."json:/0/type" = "a"', "the body"),

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from functools import cached_property, lru_cache
-from itertools import chain, takewhile, zip_longest
+from itertools import chain, zip_longest
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID
 
@@ -172,15 +172,6 @@ class RoutePattern:
         self.names = self.rules[0].names
         self.shape = PLACEHOLDER.sub(r"<\1(\2)>", text)
         self.specificity = tuple(each.rank for each in self.rules[0].segments)
-        fixed = takewhile(lambda each: not each.spans_slashes, self.rules[0].segments)
-        self._literals = [None if each.variables else each.shape.lower() for each in fixed]
-
-    def may_overlap(self, other: RoutePattern) -> bool:
-        """Return False if a literal segment shows that no path matches both patterns."""
-        for own, theirs in zip(self._literals, other._literals, strict=False):
-            if own != theirs and own is not None and theirs is not None:
-                return False
-        return True
 
     def variables(self, path: str) -> dict[str, str] | None:
         """Return the variables in a decoded `path`, or None if the router would never choose this.

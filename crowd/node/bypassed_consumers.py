@@ -16,16 +16,11 @@ from crowd.config.codec import decode_consumer
 from crowd.ledger.conflicts import undelivered_paths
 from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.revisions import consumer_label, route_label
+from crowd.model.route_overlap import OverlapIndex
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.config_edits import consumers_in_force, digest_options
 from crowd.node.config_record import FileDigests, MessageShape, RouteShape
-from crowd.node.route_edits import (
-    Bypass,
-    RouteEdit,
-    overlapping_routes,
-    passes_no_producer,
-    route_shapes,
-)
+from crowd.node.route_edits import Bypass, RouteEdit, passes_no_producer, route_shapes
 from crowd.node.route_warnings import abbreviate_names
 
 if TYPE_CHECKING:
@@ -188,10 +183,11 @@ def _shapes_of(
         return previous.routes
     own, is_new_member = route_shapes(config), config.node.name not in ledger.config_hash_by_node
     shapes = {path: each for path, each in own.items() if not each.is_stored}
+    index = OverlapIndex(own)
     for path, route in ledger.routes.items():
         if route_label(path) not in previous.tables:
             continue
-        if is_new_member and path not in own and not overlapping_routes(path, own):
+        if is_new_member and not index.overlapping(path):
             continue  # members may serve different routes
         message = None if previous.message_shape else MessageShape()
         if previous.message_shape == config.message_shape:

@@ -10,17 +10,18 @@ that it receives gets another route, or another value that its filter reads:
 from __future__ import annotations
 
 import hashlib
-from functools import cache
+from functools import cache, cached_property
 from itertools import product
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.policy import ANY_METHOD
+from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import most_specific_route, parse_route_pattern
 from crowd.node.config_record import MessageShape, RouteShape
 from crowd.producers.admission.jwt import PRODUCER_NAME
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Iterator, Mapping
+    from collections.abc import Iterator, Mapping
 
     from crowd.config.loader import Configuration
     from crowd.config.policy import AdmissionPolicy
@@ -29,6 +30,9 @@ if TYPE_CHECKING:
 
 _BODY: Final = "the body"
 _ANONYMOUS: Final = {"": ""}
+
+_POSSIBLE_NAMES_MAX: Final = 8
+"""Added routes that a removed one is compared with, once a consumer has been reported with all."""
 
 
 class Bypass(NamedTuple):
@@ -86,52 +90,57 @@ class RouteEdit:
 
     def __init__(self, old: Mapping[str, RouteShape], new: Mapping[str, RouteShape]) -> None:
         self._old, self._new = old, new
-        self._stored = [path for path, each in new.items() if each.is_stored]
-        self._added = [path for path in self._stored if path not in old]
-        self._rerouted = [
-            x for x in self._stored if x not in old or old[x].methods != new[x].methods
-        ]
+        self._old_index, self._new_index = OverlapIndex(old), OverlapIndex(new)
+        self._unmoved = {x for x in old.keys() & new.keys() if old[x].methods == new[x].methods}
+        self._added = [path for path, each in new.items() if each.is_stored and path not in old]
         self._added_by_shape = {parse_route_pattern(each).shape: each for each in self._added}
         self._successors = cache(self._find_successors)
 
     def bypasses(self, consumer: ConsumerSettings) -> Iterator[Bypass]:
         message_filter, subscribed = consumer.message_filter, {*(consumer.routes or self._new)}
-        for old_path in consumer.routes or (self._old if message_filter else ()):
-            old = self._old.get(old_path)
-            if old is None or not old.is_stored:
+
+        def bypass(old_path: str, path: str) -> Bypass | None:
+            if path not in subscribed:
+                return Bypass(consumer.name, old_path, path)
+            old, new = self._old[old_path].message, self._new[path].message
+            value = _changed_value(message_filter, old, new)
+            return Bypass(consumer.name, old_path, path, value) if value else None
+
+        possible_names = self._added
+        for old_path in consumer.routes or (self._affected if message_filter else ()):
+            if old_path not in self._old or not self._old[old_path].is_stored:
                 # An earlier edit removed the route, and this one may restore it under another name.
                 path = self._added_by_shape.get(parse_route_pattern(old_path).shape)
                 if path is not None and path not in subscribed:
                     yield Bypass(consumer.name, old_path, path)
                 continue
-            for path in self._successors(old_path) or self._possible_names(old_path, subscribed):
-                if path not in subscribed:
-                    yield Bypass(consumer.name, old_path, path)
-                elif value := _changed_value(message_filter, old.message, self._new[path].message):
-                    yield Bypass(consumer.name, old_path, path, value)
+            paths = self._successors(old_path)
+            is_removed = not paths and old_path not in self._new
+            if is_removed and all(bypass(old_path, each) for each in possible_names):
+                # Its producers may move to any new route.
+                paths, possible_names = possible_names, possible_names[:_POSSIBLE_NAMES_MAX]
+            yield from filter(None, (bypass(old_path, each) for each in paths))
 
-    def _possible_names(self, old_path: str, subscribed: Container[str]) -> list[str]:
-        """Return the routes to which the producers of a removed one may move."""
-        if old_path in self._new:
-            return []
-        return [each for each in self._added if each in subscribed] or self._added
+    @cached_property
+    def _affected(self) -> list[str]:
+        stored = {path: each for path, each in self._old.items() if each.is_stored}
+        return [x for x in stored if stored[x] != self._new.get(x) or self._successors(x) != [x]]
 
     def _find_successors(self, old_path: str) -> list[str]:
         """Return the stored routes that now get requests of `old_path`, which may be one of them."""
-        now = self._new.get(old_path)
-        is_unchanged = now is not None and now.methods == self._old[old_path].methods
-        candidates = overlapping_routes(old_path, self._rerouted if is_unchanged else self._stored)
-        others = [each for each in candidates if each != old_path and self._takes(each, old_path)]
-        return [old_path, *others] if now is not None and now.is_stored else others
+        stored = (x for x in self._new_index.overlapping(old_path) if self._new[x].is_stored)
+        return [each for each in stored if each == old_path or self._takes(each, old_path)]
 
     def _takes(self, path: str, old_path: str) -> bool:
+        if path in self._unmoved and old_path in self._unmoved:
+            return False
         old, new = parse_route_pattern(old_path), parse_route_pattern(path)
-        before = {each: self._old[each] for each in overlapping_routes(path, self._old)}
-        after = {each: self._new[each] for each in overlapping_routes(path, self._new)}
+        before = {each: self._old[each] for each in self._old_index.overlapping(path, old_path)}
+        after = {each: self._new[each] for each in self._new_index.overlapping(path, old_path)}
         # The shared example never has an empty <path:...>, which the other two cover.
-        examples = old.example_path(new), old.example_path(), new.example_path()
+        examples = {old.example_path(new), old.example_path(), new.example_path()}
         return any(
-            _route_of(before, *request) == old_path and _route_of(after, *request) == path
+            _route_of(after, *request) == path and _route_of(before, *request) == old_path
             for request in product(self._old[old_path].methods, examples)
         )
 
@@ -139,11 +148,6 @@ class RouteEdit:
 def _route_of(routes: Mapping[str, RouteShape], method: str, path: str) -> str:
     allowing = (x for x, each in routes.items() if {method, ANY_METHOD}.intersection(each.methods))
     return most_specific_route(allowing, path)
-
-
-def overlapping_routes(path: str, others: Iterable[str]) -> list[str]:
-    pattern = parse_route_pattern(path)
-    return [each for each in others if pattern.may_overlap(parse_route_pattern(each))]
 
 
 def _changed_value(

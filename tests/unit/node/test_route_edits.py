@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
+from crowd.model.route_pattern import RoutePattern
 from crowd.node.route_edits import RouteEdit, route_shapes
 from tests.unit.node.configured_cluster import parse
 
@@ -88,3 +91,14 @@ def test_routes_that_take_requests(old, new, subscribed, expected):
 )  # fmt: skip
 def test_values_that_a_filter_no_longer_finds(old, new, selection, expected):
     assert "".join(each.filtered_value for each in bypasses(old, new, selection)) == expected
+
+
+def test_work_grows_linearly_with_the_routes():
+    def matches(count):
+        old = "".join(route(f"/r{number}/<x>") for number in range(count))
+        real = RoutePattern.variables
+        with mock.patch.object(RoutePattern, "variables", autospec=True, side_effect=real) as spy:
+            assert bypasses(old, old + REST, 'filter.producer = "a"') == []
+        return spy.call_count
+
+    assert 0 < matches(40) <= 2 * matches(20)

@@ -104,6 +104,9 @@ class FilterRollouts:
         rollouts = self._by_consumer.get(consumer, ())
         return [FilterText(each.only, each.unless) for each in rollouts if each.members]
 
+    def awaits(self, consumer: str, member: str) -> bool:
+        return any(member in each.members for each in self._by_consumer.get(consumer, ()))
+
     def begin(self, replaced: ConsumerDefinition, members: Iterable[str]) -> None:
         rollouts = self._by_consumer.setdefault(replaced.name, [])
         rollouts.append(FilterRollout(*FilterText.of(replaced), tuple(sorted(members)), 0, 0))

@@ -54,7 +54,7 @@ def unconfirmed_bypasses(
 ) -> list[Bypass]:
     """Return the reasons to withhold a file. The ledger must have caught up with the cluster."""
     previous = _logged_file(config.node.name, ledger, recorded)
-    if previous is None or _is_accepted(config, ledger):
+    if previous is None or previous.file_hash in {config.file_hash, config.legacy_file_hash}:
         return []
     before = _shapes_of(previous, config, ledger)
     edit, tables = RouteEdit(before, route_shapes(config)), {x.name: x for x in config.consumers}
@@ -81,7 +81,24 @@ def unconfirmed_bypasses(
         for bypass in edit.bypasses(each.settings)
         if not is_confirmed(bypass, each.definition)
     ]
-    return [*_bypasses_on_members(config, ledger, recorded), *own]
+    if _is_accepted(config, ledger):
+        # The member that came first may have had another version of a table that this file deletes.
+        deleted = previous.tables.keys() - map(consumer_label, tables)
+        return [each for each in own if consumer_label(each.consumer) in deleted]
+    return [*_bypasses_on_members(config, ledger, recorded), *own, *_ended_rollouts(config, ledger)]
+
+
+def _ended_rollouts(config: Configuration, ledger: Ledger) -> Iterator[Bypass]:
+    """Yield what a consumer gets only because of an outdated table that this file deletes."""
+    node, stored = config.node.name, {each.path for each in config.routes}
+    file, in_force = ledger.promises.files.get(node), consumers_in_force(ledger)
+    promised = file.by_consumer if file else {}
+    for name in sorted(in_force.keys() & promised.keys() - {x.name for x in config.consumers}):
+        routes = {*in_force[name].routes}
+        paths = stored - routes if routes - stored else set()
+        for path in sorted(stored if ledger.revisions.rollouts.awaits(name, node) else paths):
+            if promised[name] & ledger.route_bitmask_for_paths([path]):
+                yield Bypass(name, path, path, member=node)
 
 
 def _may_be_from_command(current: ConsumerDefinition, ledger: Ledger) -> bool:
@@ -156,9 +173,9 @@ def _is_promised(
 
 
 def _is_accepted(config: Configuration, ledger: Ledger) -> bool:
-    """Return whether this node has logged the file, or only follows the member that did."""
+    """Return whether this node only follows a member that has put the file in force."""
     hashes, in_force = ledger.config_hash_by_node, ledger.revisions.in_force
-    accepted = {hashes.get(config.node.name), in_force.file_hash} if in_force else hashes.values()
+    accepted = {in_force.file_hash} if in_force else hashes.values()
     return config.file_hash in accepted or config.legacy_file_hash in accepted
 
 

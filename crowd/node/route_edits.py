@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.policy import ANY_METHOD
 from crowd.model.route_overlap import OverlapIndex
-from crowd.model.route_pattern import most_specific_route, parse_route_pattern
+from crowd.model.route_pattern import PLACEHOLDER, most_specific_route, parse_route_pattern
 from crowd.node.config_record import MessageShape, RouteShape
 from crowd.producers.admission.jwt import PRODUCER_NAME
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
     from crowd.config.policy import AdmissionPolicy
     from crowd.config.settings import ConsumerSettings
-    from crowd.model.message_filter import AnyOfConditionSets, MessageFilter
+    from crowd.model.message_filter import AnyOfConditionSets, FilterCondition, MessageFilter
 
 _BODY: Final = "the body"
 _ANONYMOUS: Final = {"": ""}
@@ -49,10 +49,10 @@ class Bypass(NamedTuple):
     def __str__(self) -> str:
         effect, cause = "miss", f"route {self.path} takes them, and is not in its `routes`"
         if self.member:
-            cause = f"member {self.member} has other routes or producers, and no table for it"
+            cause = f"member {self.member} has other routes or producers, and its file has no table for it"
         elif self.filtered_value:
             effect = "miss or gain"
-            cause = f"route {self.path} changes {self.filtered_value}, which its filter reads"
+            cause = f"route {self.path} may change {self.filtered_value} that its filter reads"
         return f"consumer {self.consumer} may {effect} requests of {self.old_path}, because {cause}"
 
 
@@ -98,12 +98,16 @@ class RouteEdit:
 
     def bypasses(self, consumer: ConsumerSettings) -> Iterator[Bypass]:
         message_filter, subscribed = consumer.message_filter, {*(consumer.routes or self._new)}
+        tables = *(consumer.filter or ()), *(consumer.exclude or ())
+        on_path = [each for table in tables for each in table if each.selector.source == "path"]
 
         def bypass(old_path: str, path: str) -> Bypass | None:
             if path not in subscribed:
                 return Bypass(consumer.name, old_path, path)
             old, new = self._old[old_path].message, self._new[path].message
-            value = _changed_value(message_filter, old, new)
+            value = _changed_value(message_filter, old, new) or next(
+                (str(x.selector) for x in on_path if self._changes_variable(x, old_path, path)), ""
+            )
             return Bypass(consumer.name, old_path, path, value) if value else None
 
         possible_names = self._added
@@ -120,6 +124,27 @@ class RouteEdit:
                 # Its producers may move to any new route.
                 paths, possible_names = possible_names, possible_names[:_POSSIBLE_NAMES_MAX]
             yield from filter(None, (bypass(old_path, each) for each in paths))
+
+    def _changes_variable(self, condition: FilterCondition, old_path: str, path: str) -> bool:
+        """Return whether a condition on a path variable may have another result on the new route."""
+        name = condition.selector.name
+        old, new = parse_route_pattern(old_path), parse_route_pattern(path)
+        if old.shape == new.shape:  # delivery finds a variable under its other name
+            before, after = ([x[3] for x in PLACEHOLDER.finditer(y)] for y in (old_path, path))
+            return name in old.names & new.names and before.index(name) != after.index(name)
+        if name not in self._old_variables:
+            return bool(old.names)  # an earlier edit may have renamed it
+        example = old.example_path(new)
+        had, has = old.variables(example), new.variables(example)
+        if had is None or has is None:
+            return (name in old.names) != (name in new.names)
+        if name not in has and had.get(name) in path.split("/"):  # the new route fixes its value
+            return condition.matches([had[name]])
+        return had.get(name) != has.get(name)
+
+    @cached_property
+    def _old_variables(self) -> set[str]:
+        return {name for each in self._old for name in parse_route_pattern(each).names}
 
     @cached_property
     def _affected(self) -> list[str]:
@@ -156,7 +181,7 @@ def _changed_value(
     if message_filter is None or old == new:
         return ""
     if old is None or new is None:
-        return "possibly a value"
+        return "a value"
     for table in (*message_filter.only, *message_filter.unless):
         for value in (_BODY if x.selector.reads_body else str(x.selector) for x in table):
             if old.values.get(value) != new.values.get(value):

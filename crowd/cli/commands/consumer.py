@@ -264,7 +264,10 @@ def _change_consumer_and_wait(
             return consumer is None or consumer["watermark"] >= response["through"]
         return consumer is None
 
-    poller.wait_until(endpoint, is_applied)
+    hint = "the cluster has a leader"
+    if action == "remove" and body is None:
+        hint += f", and that {name} gets no new messages, which cancel its removal"
+    poller.wait_until(endpoint, is_applied, hint)
     return response
 
 

@@ -127,6 +127,21 @@ def test_revoking_the_only_selected_producer_applies_with_a_lasting_warning():
     assert [len([*undefined_producer_warnings(cluster.ledger, each)]) for each in shapes] == [1, 0]
 
 
+@pytest.mark.parametrize(
+    ("old", "before", "new"), [(OLD, ON_OLD, RENAMED + ON_RENAMED), (KEY_A, FROM_A, KEY_B + FROM_B)]
+)
+def test_unfinished_rename_is_rolled_back_only_with_the_table(old, before, new):
+    cluster = roll_out(start(old + before), new, "c")
+    assert [is_refused(cluster, old, name) for name in "abc"] == [True] * 3
+    roll_out(roll_out(cluster, old + before), old)
+    assert cluster.ledger.consumers[2].definition == parse(old + before).consumers[1]
+
+
+def test_revision_in_force_does_not_excuse_a_deleted_table():
+    cluster = roll_out(roll_out(start(OLD), RENAMED + ON_RENAMED, "c"), SPLIT, "a")
+    assert is_refused(cluster, SPLIT, "c")
+
+
 def test_table_may_be_deleted_with_its_route():
     assert not is_refused(start(SPLIT + table('routes = ["/h/one"]')), OLD)
 

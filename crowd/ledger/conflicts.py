@@ -17,6 +17,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from crowd.config.codec import decode_consumer
+from crowd.config.selector_uses import consumer_selectors
 from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.revisions import consumer_label
 
@@ -53,6 +55,28 @@ class ConflictTable:
 
     def has(self, node: str, consumer: str) -> bool:
         return consumer in self._consumers_by_node.get(node, ())
+
+    def has_foreign_filter(
+        self, node: str, current: ConsumerDefinition, message_shape: bytes
+    ) -> bool:
+        """Return whether a filter that replaced the member's may not suit messages of that shape.
+
+        An edit ends every conflict, even if it is written for other producers. So a member checks
+        this too. It changes no state, and is not part of the log format.
+        """
+        revisions = self._revisions
+        if node not in revisions.files or not revisions.differing_tables(node, [current]):
+            return False
+        if dict(revisions.files[node].tables)[consumer_label(current.name)] in self._overridden:
+            return False
+        selectors = [
+            each
+            for key, each in consumer_selectors(decode_consumer(current))
+            if key in {"filter", "exclude"}
+        ]
+        if selectors and (files := revisions.files_with(current)):
+            return all(each.message_shape != message_shape for each in files)
+        return any(each.reads_sender for each in selectors)
 
     def tables_served_by_all(self, nodes: Iterable[str]) -> set[bytes]:
         """Return the digests that all `nodes` have, without a conflict or an overriding command."""

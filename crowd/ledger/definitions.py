@@ -77,7 +77,7 @@ class RoutesAndConsumers:
         self.file_hashes: dict[str, bytes] = {}
         self.revisions = RevisionTable(FilterRollouts(position_index))
         self.promises = PromiseTable()
-        self._conflicts = ConflictTable(self.revisions)
+        self.conflicts = ConflictTable(self.revisions)
         self._served_routes: dict[str, frozenset[RouteId]] = {}  # cache, by member
         self._last_route = 0  # highest route id assigned
         self._accepted_on_removed_routes = 0
@@ -124,10 +124,10 @@ class RoutesAndConsumers:
             consumer_id = self.consumer_ids.get(definition.name)
             old = None if consumer_id is None else self.consumers[consumer_id].definition
             if config.file_hash == NO_FILE_HASH:
-                self._conflicts.on_command(definition.name)
+                self.conflicts.on_command(definition.name)
                 self.revisions.record_command(old, definition)
             elif old is None or changes_filter(old, definition):
-                self._conflicts.on_filter_edited(definition.name)
+                self.conflicts.on_filter_edited(definition.name)
             if consumer_id is None:
                 self._add_consumer(definition, resolve_start)
             else:
@@ -154,14 +154,14 @@ class RoutesAndConsumers:
         for name in masks if previous is None else ():
             if consumer_label(name) not in file.overridden:
                 continue
-            self._conflicts.on_command(name, [file.node])
+            self.conflicts.on_command(name, [file.node])
             if name in self.consumer_ids:
                 consumer = self.consumers[self.consumer_ids[name]]
                 defined = self.route_bitmask_for_paths(consumer.definition.routes)
                 self.promises.end(name, masks[name] & ~consumer.route_mask & ~defined)
         in_force = {each.definition.name: each.definition for each in self.consumers.values()}
         served = file.overridden if had_file and previous is None else None
-        self._conflicts.on_file_loaded(file.node, file.consumers, previous, in_force, served)
+        self.conflicts.on_file_loaded(file.node, file.consumers, previous, in_force, served)
 
     def override_promises(
         self,
@@ -181,7 +181,7 @@ class RoutesAndConsumers:
             self.promises.on_defined_by_operator(each.name, old, current, new)
 
     def tables_served_by_all(self, nodes: Iterable[str]) -> set[bytes]:
-        return self._conflicts.tables_served_by_all(nodes)
+        return self.conflicts.tables_served_by_all(nodes)
 
     def served_routes(self, node: str) -> frozenset[RouteId] | None:
         """Return the routes on which a member may accept messages; None if it has no revision."""
@@ -194,7 +194,7 @@ class RoutesAndConsumers:
     def _broken_promises(self, node: str) -> int:
         broken = 0
         for name in self.promises.files[node].by_consumer:
-            if self._conflicts.has(node, name):
+            if self.conflicts.has(node, name):
                 kept = 0
             elif name in self.consumer_ids:
                 kept = self.consumers[self.consumer_ids[name]].route_mask
@@ -249,7 +249,7 @@ class RoutesAndConsumers:
                 updated = inherit_consumer_settings(consumer.definition, target.definition)
                 if updated != consumer.definition:
                     consumer.redefine(updated, log_format)
-        self._conflicts.forget_uncontradicted_commands()
+        self.conflicts.forget_uncontradicted_commands()
         if are_all_known:
             self.promises.forget_uncontradicted_commands()
 
@@ -295,7 +295,7 @@ class RoutesAndConsumers:
         self.file_hashes.pop(node, None)
         self._route_mask_by_node.pop(node, None)
         self.revisions.forget_member(node)
-        self._conflicts.forget_member(node)
+        self.conflicts.forget_member(node)
         self.promises.files.pop(node, None)
         self._served_routes.clear()
 
@@ -348,7 +348,7 @@ class RoutesAndConsumers:
         del self.consumers[consumer.id], self.consumer_ids[definition.name]
         self.promises.forget_consumer(definition.name)
         self.revisions.rollouts.forget_consumer(definition.name)
-        self._conflicts.on_command(definition.name)
+        self.conflicts.on_command(definition.name)
         self._served_routes.clear()
         keeps_count = consumer.replay_of is not None and log_format >= REPLAYED_FILTERED_SINCE
         self.removed[consumer.id] = RemovedConsumer(
@@ -370,7 +370,7 @@ class RoutesAndConsumers:
         ]
         removed = [self.last_consumer, tombstones]
         revisions = [*self.revisions.snapshot_state(), *self.promises.snapshot_state()]
-        revisions += self._conflicts.snapshot_state()
+        revisions += self.conflicts.snapshot_state()
         revisions += self.revisions.rollouts.snapshot_state()
         if self._route_mask_by_node or self._last_route != len(self.routes) or any(revisions):
             masks = [[node, f"{mask:x}"] for node, mask in sorted(self._route_mask_by_node.items())]
@@ -430,7 +430,7 @@ class RoutesAndConsumers:
             require_consistent_snapshot(header.format >= REVISIONS_SINCE, part="log format")
             self.revisions.restore(revisions, set(self.file_hashes))
             self.promises.restore(revisions)
-            self._conflicts.restore(revisions)
+            self.conflicts.restore(revisions)
 
     def _restore_removed_consumers(self, header: SnapshotHeader) -> None:
         before = Index(0)

@@ -38,6 +38,7 @@ from crowd.model.message import ConsumerId, MessageIdCodec, Position, RouteId
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
+    from crowd.ledger.conflicts import ConflictTable
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.snapshot_header import RemovedConsumer
     from crowd.model.command import ApplyConfig, StoreRetryStates
@@ -148,6 +149,10 @@ class LedgerQueries:
     def served_routes(self, node: str) -> frozenset[RouteId] | None:
         """Return the routes on which a member may accept messages; None if it has no revision."""
         return self._definitions.served_routes(node)
+
+    @property
+    def conflicts(self) -> ConflictTable:
+        return self._definitions.conflicts
 
     def retired_paths(self) -> set[str]:
         """Return the routes that no consumer receives, and that some member does not store."""

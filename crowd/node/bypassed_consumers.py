@@ -89,14 +89,17 @@ def unconfirmed_bypasses(
 
 
 def _ended_rollouts(config: Configuration, ledger: Ledger) -> Iterator[Bypass]:
-    """Yield what a consumer gets only because of an outdated table that this file deletes."""
+    """Yield what only an outdated table protects, if this file deletes that table."""
     node, stored = config.node.name, {each.path for each in config.routes}
     file, in_force = ledger.promises.files.get(node), consumers_in_force(ledger)
     promised = file.by_consumer if file else {}
     for name in sorted(in_force.keys() & promised.keys() - {x.name for x in config.consumers}):
         routes = {*in_force[name].routes}
         paths = stored - routes if routes - stored else set()
-        for path in sorted(stored if ledger.revisions.rollouts.awaits(name, node) else paths):
+        is_foreign = ledger.conflicts.has_foreign_filter(node, in_force[name], config.message_shape)
+        if is_foreign or ledger.revisions.rollouts.awaits(name, node):
+            paths = stored
+        for path in sorted(paths):
             if promised[name] & ledger.route_bitmask_for_paths([path]):
                 yield Bypass(name, path, path, member=node)
 

@@ -38,6 +38,7 @@ from crowd.node.route_gate import (
     FileRouteGate,
     retired_routes,
     routes_with_broken_promises,
+    routes_with_foreign_filters,
 )
 
 if TYPE_CHECKING:
@@ -86,6 +87,7 @@ class ConfigFileProposer:
         self._bypasses: list[Bypass] = []
         self._checked_members: set[str] | None = None  # None if `_bypasses` is outdated
         self._broken: BrokenPromises | None = None  # cache
+        self._foreign: BrokenPromises | None = None  # cache, for a file that is a revision
         self.route_gate = FileRouteGate(engine, self._revisions, self._own_broken_promises)
 
     def start(self) -> None:
@@ -275,20 +277,25 @@ class ConfigFileProposer:
         """Return this file's broken promises, unless it has none or the ledger records them."""
         own, ledger = self.configuration, self._engine.ledger
         is_revision = ledger.format >= REVISIONS_SINCE and not self._revisions.is_blocked
-        if is_revision or not self._is_caught_up:
+        if not self._is_caught_up:
             return None
+        if is_revision:
+            if self._foreign is None:
+                self._foreign = BrokenPromises(routes_with_foreign_filters(own, ledger), None)
+            return self._foreign if self._foreign.paths else None
         is_applied = self.is_file_applied()  # this member's removal changes it without a hook
         if self._broken is None or is_applied != (self._broken.command is None):
             paths, command = retired_routes(own, ledger), None
             if not is_applied:
                 paths |= self._broken_promises(own, consumers_in_force(ledger))
+                paths |= routes_with_foreign_filters(own, ledger)
                 paths |= {each.path for each in self.bypasses()}
                 command = self._next_command()
             self._broken = BrokenPromises(paths, command)
         return self._broken if self._broken.paths else None
 
     def _forget_broken_promises(self, *_: object) -> None:
-        self._broken = self._checked_members = None
+        self._broken = self._foreign = self._checked_members = None
 
     def _broken_promises(
         self, configuration: Configuration, definitions: Mapping[str, ConsumerDefinition]

@@ -48,6 +48,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_filter_rollouts.py::test_excluded_producer_is_not_delivered_under_its_old_name",
     ),
     Mutation(
+        "bypass: any filter edit ends a conflict", "a member refuses what a filter for other producers drops",
+        "crowd/node/route_gate.py", "paths |= stored.intersection(table.routes or stored)", "pass",
+        test=BYPASS_TESTS + "filter_for_other_producers_does_not_end_a_conflict",
+    ),
+    Mutation(
         "revision: a new disk applies its file", "a member without a previous file only adds",
         REVISIONS, "(label not in withheld and edits.has(label) and edits.may_apply_table(label))",
         "not edits.has_baseline or edits.may_apply_table(label)", profile="files", seeds=60,
@@ -218,7 +223,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: an override outlives its table", "a table that returns makes a new promise",
-        "crowd/ledger/definitions.py", "self._conflicts.forget_uncontradicted_commands()", "pass",
+        "crowd/ledger/definitions.py", "self.conflicts.forget_uncontradicted_commands()", "pass",
         test=CONFLICT_TESTS + "override_ends_with_the_last_member_that_has_the_table",
     ),
     Mutation(

@@ -142,6 +142,15 @@ def test_revision_in_force_does_not_excuse_a_deleted_table():
     assert is_refused(cluster, SPLIT, "c")
 
 
+def test_filter_for_other_producers_does_not_end_a_conflict():
+    cluster = replace_disk(start(KEY_A + FROM_A), "c", KEY_B + FROM_B).sync()
+    assert is_refused(cluster, KEY_B, "c")
+    newest = table('filter.producer = "c"')
+    roll_out(cluster, BASE + keys(c=1) + newest, "a")
+    assert [post(cluster, each, "/k") for each in "abc"] == [True, True, RouteNotReplicatedError]
+    assert post(cluster.apply(newest), "c", "/k") is True
+
+
 def test_table_may_be_deleted_with_its_route():
     assert not is_refused(start(SPLIT + table('routes = ["/h/one"]')), OLD)
 

@@ -290,6 +290,9 @@ class ConfigFileProposer:
                 paths |= self._broken_promises(own, consumers_in_force(ledger))
                 paths |= routes_with_foreign_filters(own, ledger)
                 paths |= {each.path for each in self.bypasses()}
+                if self._revisions.is_blocked or self.bypasses():
+                    # A queued message may be from an earlier file that was never logged.
+                    paths |= ledger.routes.keys() - self.route_paths_in_file()
                 command = self._next_command()
             self._broken = BrokenPromises(paths, command)
         return self._broken if self._broken.paths else None

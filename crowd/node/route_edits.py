@@ -92,7 +92,8 @@ class RouteEdit:
         self._old, self._new = old, new
         self._old_index, self._new_index = OverlapIndex(old), OverlapIndex(new)
         self._unmoved = {x for x in old.keys() & new.keys() if old[x].methods == new[x].methods}
-        self._added = [path for path, each in new.items() if each.is_stored and path not in old]
+        stored = {path for path, each in old.items() if each.is_stored}
+        self._added = [path for path, each in new.items() if each.is_stored and path not in stored]
         self._added_by_shape = {parse_route_pattern(each).shape: each for each in self._added}
         self._successors = cache(self._find_successors)
 

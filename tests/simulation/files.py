@@ -386,8 +386,8 @@ class Files:
                 self._machine(process.node).edition = last
                 self._reload(process.node)
         ledger = self._cluster.leader.engine.ledger
-        in_force = tuple(each.definition for each in ledger.non_replay_consumers())
-        if in_force != expected.consumers:
+        in_force = {each.definition for each in ledger.non_replay_consumers()}
+        if in_force != {*expected.consumers}:
             return "the last edition is not in force"
         hashes = {ledger.config_hash_by_node.get(name) for name in self._cluster.names}
         return "" if hashes == {expected.file_hash} else "a member lacks the last edition"

@@ -72,6 +72,11 @@ def test_many_withheld_files_do_not_displace_the_logged_one():
     assert not is_refused(cluster, BASE + keys(a=2))
 
 
+def test_withheld_file_accepts_no_queued_message_on_a_route_that_it_lacks():
+    cluster = commanded(OLD, ON_OLD).reload("a", RENAMED)
+    assert post(cluster, "a", "/h/<x>") is RouteNotReplicatedError
+
+
 def test_previous_file_ends_the_refusal():
     cluster = commanded(KEY_A, FROM_A).restart("a", KEY_B).run(5)
     assert post(cluster.reload("a", KEY_A).sync(), "a", "/k") is True

@@ -55,6 +55,7 @@ POST_HOOKS = route("/h/<x>", 'methods = ["POST"]')
         (HOOKS + ONE, HOOKS + PUT_ONE, ["/h/one"], ["/h/<x>"]),
         (HOOKS + PUT_ONE, HOOKS + ONE, ["/h/<x>"], ["/h/one"]),
         (ONE, route("/two"), ["/h/one"], ["/two"]),
+        (route("/two") + PROXIED, ONE, ["/two"], ["/h/one"]),
         (HOOKS, HOOKS + ONE, [], []),
         (HOOKS, HOOKS + route("/leads") + route("/h/one/more") + REST, ["/h/<x>"], []),
         (POST_HOOKS, POST_HOOKS + PUT_ONE, ["/h/<x>"], []),

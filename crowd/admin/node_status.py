@@ -117,6 +117,11 @@ class NodeStatusReporter:
             *self._check_split(),
             ReadinessCheck("session", has_session, "open" if has_session else _NO_SESSION),
             self._check_routes_committed(),
+            *(
+                ReadinessCheck("file", False, each.one_line_text)  # stops a rolling restart
+                for each in warnings
+                if each.kind is WarningKind.FILE_WITHHELD
+            ),
             ReadinessCheck("journal", is_writable, self._describe_journal()),
             ReadinessCheck("damage", True, self._describe_corruption()),
             ReadinessCheck(
@@ -162,15 +167,13 @@ class NodeStatusReporter:
         detail = f"{missing} of {len(paths)} not committed yet" if missing else "all committed"
         return ReadinessCheck("routes", not missing or missing < len(paths), detail)
 
-    def _check_accepting(self, warnings: list[ConfigWarning]) -> ReadinessCheck:
+    def _check_accepting(self, warnings: Iterable[ConfigWarning]) -> ReadinessCheck:
         """Report "yes" if this node accepts messages, or else why it rejects them with 503."""
-        for each in warnings:
-            if each.kind is WarningKind.FILE_WITHHELD:  # stops a rolling restart at this node
-                return ReadinessCheck("accepting", False, each.one_line_text)
         proposer = self.engine.proposer
         refusals = [proposer.refusal] if proposer.refusal is not None else []
         reasons = {each.reason for each in refusals or proposer.refusals.values()}
-        reasons.update(each.why for each in warnings if each.kind is WarningKind.ROUTE_REFUSED)
+        kinds = WarningKind.ROUTE_REFUSED, WarningKind.FILE_WITHHELD
+        reasons.update(each.why for each in warnings if each.kind in kinds)
         if not reasons:
             return ReadinessCheck("accepting", True, "yes")
         detail = "; ".join(sorted(reasons))

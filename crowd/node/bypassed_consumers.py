@@ -1,9 +1,10 @@
 """Decides what happens to a file whose routes bypass a consumer (`crowd.node.route_edits`). No I/O.
 
 If the file has the consumer's selection, it says what the consumer gets, so that is only a warning.
-Invariant: any other selection is never bypassed. The file is *withheld*: a reload fails, and a node
+If it bypasses any other selection, the file is *withheld*: a reload fails, and a node
 that started with it does not log it, and responds 503 on those routes. The exceptions are an edit
 that deletes a consumer's table with its route, and one that replaces the table with another.
+A restored or recovered cluster has no previous file to compare with, so it withholds nothing.
 
 The remedy is to put the table in the files, whose promises then protect the rollout.
 """

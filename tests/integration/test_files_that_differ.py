@@ -7,6 +7,7 @@ import os
 import signal
 import time
 from pathlib import Path
+from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import pytest
@@ -66,6 +67,33 @@ def shop(tmp_path):
     nodes.sink(port)
     yield nodes
     nodes.close()
+
+
+def test_node_that_starts_with_a_bypassing_file_is_not_ready(shop, tmp_path):
+    table = tmp_path / "audit.txt"
+    table.write_text(
+        '[[consumer]]\nname = "audit"\nurl = "http://127.0.0.1:9"\nroutes = ["/old"]\n'
+    )
+    assert (
+        main(["consumer", "apply", str(table), "--directory", str(shop.directory / "nodes")]) == 0
+    )
+    shop.term("c")
+    file = Path(shop.nodes["c"].config)
+    file.write_text(file.read_text().replace("/old", "/new"))
+    shop.start()
+
+    def checks():
+        try:
+            urlopen(f"{shop.nodes['c'].admin}/readyz", timeout=5).close()
+        except HTTPError as error:
+            with error:
+                return error.read().decode()
+        except OSError:  # the port is not open yet
+            pass
+        return ""
+
+    eventually("the file is withheld", lambda: "NOT file" in checks())
+    assert "ok  accepting" in checks()
 
 
 def test_messages_on_renamed_route_are_delivered_during_the_rollout(shop, capsys):

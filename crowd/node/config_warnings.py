@@ -57,11 +57,11 @@ class ConfigMonitor:
         is_settled = self._engine.proposer.has_open_session and gate.is_open
         served = gate.served_routes() if is_settled else None
         refusals = list(refusal_warnings(ledger, own.node.name, own.routes, served))
+        kept = kept_subscription_warnings(ledger)
         if not is_file_applied(own, ledger):
-            return refusals
+            return [*refusals, *kept]
         about_consumers = self._consumers.current_warnings(own)
         overridden = overridden_table_warnings(own, ledger, self._file.lost_variables)
-        kept = kept_subscription_warnings(ledger)
         about_routes = list(route_warnings(ledger, own.routes))
         about_routes += undefined_producer_warnings(ledger, self._file.route_shapes)
         keys = cluster_key_warnings(own, (x.settings for x in ledger.non_replay_consumers()))

@@ -123,8 +123,8 @@ def test_messages_on_renamed_route_are_delivered_during_the_rollout(shop, capsys
     eventually("both revisions and the kept route", lambda: status(*during))
     for name in older:
         change(shop, name, "/old", "/new")
+    eventually("every file is logged", lambda: status("files: a 2, b 2, c 2"))
     eventually("the warning clears", lambda: not status("/old"))
-    assert status(f"files: {', '.join(f'{name} 2' for name in sorted(shop.nodes))}")
 
 
 def test_consumer_of_unknown_route_is_accepted_with_warning(shop, capsys):

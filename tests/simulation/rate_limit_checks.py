@@ -105,6 +105,8 @@ class _History:
         self.retry_after_until_s = 0.0
         self.successes = None
         """Deliveries since the breaker closed, or None outside slow start."""
+        self.concurrency = 0
+        """The configured concurrency at the previous attempt."""
         self.pauses = 0
         """Number of pauses since the breaker opened."""
         self.paused_s = 0.0
@@ -147,6 +149,9 @@ class RateLimitsKept(Check):
         self._rate(history, request)
         if relays_responses(request):
             return
+        previous, history.concurrency = history.concurrency, definition.concurrency
+        if definition.concurrency > previous and (history.successes or 0) + 1 >= previous > 0:
+            history.successes = None  # slow start had reached the maximum, so a new one applies
         if history.successes is not None and len(history.in_flight) > history.successes + 1:
             self.fail(
                 f"{len(history.in_flight)} attempts at once at {name} after an outage and "

@@ -101,6 +101,7 @@ class ClusterOverview:
     connections: Callable[[], int]
     route_traffic: Callable[[], tuple[RouteTraffic, ...]] = tuple
     upstream_addresses: Callable[[], tuple[InstanceStatus, ...]] = tuple
+    route_refusals: Callable[[], list[ConfigWarning]] = list
 
     def __post_init__(self) -> None:
         self._peer_reports: dict[str, tuple[float, NodeStatusReport]] = {}  # with arrival times
@@ -221,7 +222,7 @@ class ClusterOverview:
             "accepted_per_s": accepted_per_s,
             "alerts": [
                 {**msgspec.to_builtins(each), "urgent": each.is_urgent}
-                for each in sort_by_severity(alerts)
+                for each in sort_by_severity(dict.fromkeys(alerts))  # a refusal has two sources
             ],
             "configuration": describe_revisions(ledger),
             "consumers": consumers,
@@ -318,12 +319,13 @@ class ClusterOverview:
     def local_node_report(self) -> NodeStatusReport:
         engine, space = self.engine, self.engine.backpressure.disk_space
         checks = self.readiness()
+        alerts = *local_node_alerts(engine, checks), *config_alerts(self.route_refusals())
         return NodeStatusReport(
             name=engine.member.node,
             version=__version__,
             role=engine.role,
             ready=all(each.is_ok for each in checks),
-            alerts=() if engine.raft.leader is None else tuple(local_node_alerts(engine, checks)),
+            alerts=() if engine.raft.leader is None else alerts,
             applied_index=engine.raft.applied_index,
             connections=self.connections(),
             disk_bytes=space.total_bytes,

@@ -11,6 +11,8 @@ have, so neither a command nor a rollout causes 503s:
     1. Member a reloads a narrower filter. It applies to b and c too, which keep serving.
     2. c gets that file. Later, it starts on a new disk with the wider filter, and responds 503.
     3. The conflict ends when c loads the current file, or a command or an edit decides the filter.
+
+If that decision still drops what c promises, c keeps refusing (`crowd.node.lasting_conflicts`).
 """
 
 from __future__ import annotations
@@ -61,8 +63,7 @@ class ConflictTable:
     ) -> bool:
         """Return whether a filter that replaced the member's may not suit messages of that shape.
 
-        An edit ends every conflict, even if it is written for other producers. So a member checks
-        this too. It changes no state, and is not part of the log format.
+        This changes no state, and is not part of the log format.
         """
         revisions = self._revisions
         if node not in revisions.files or not revisions.differing_tables(node, [current]):

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from contextlib import closing
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 from twisted.logger import Logger
@@ -33,6 +33,9 @@ is applied, which is more than one only while the node has no quorum, or withhol
 """
 
 _READ_ERRORS: Final = (OSError, msgspec.MsgspecError, UnicodeDecodeError)
+
+Conflicts: TypeAlias = dict[bytes, bool]
+"""By digest of a consumer's table: whether it is in conflict (`crowd.node.lasting_conflicts`)."""
 
 
 class KeyScope(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -95,6 +98,7 @@ class FileDigests(msgspec.Struct, frozen=True):
 class _Contents(msgspec.Struct, frozen=True):
     files: tuple[FileDigests, ...] = ()
     logged_index: int = 0
+    conflicts: Conflicts | None = None
 
 
 def _read(filesystem: FileSystem, directory: str) -> _Contents:
@@ -124,7 +128,7 @@ def read_recorded_files(filesystem: FileSystem, directory: str) -> tuple[FileDig
 
 def write_first_record(filesystem: FileSystem, directory: str, file: FileDigests) -> None:
     """Durably replace a stopped node's record with one that has only `file`."""
-    _write(filesystem, directory, _Contents((file,)))
+    _write(filesystem, directory, _Contents((file,), conflicts={}))
 
 
 class ConfigRecord:
@@ -135,7 +139,7 @@ class ConfigRecord:
     def __init__(self, filesystem: FileSystem, executor: IoExecutor, directory: str) -> None:
         self._filesystem, self._executor, self._directory = filesystem, executor, directory
         self._path = f"{directory}/{FILE_NAME}"
-        self._contents = self._submitted = _Contents()
+        self._contents = self._submitted = _Contents(conflicts={})
         self._is_closed = False
         self.is_saving = False
         self.on_saved: Callable[[], None] = lambda: None
@@ -165,6 +169,14 @@ class ConfigRecord:
     def logged_index(self) -> int:
         """Index of the last log entry whose changes `crowd.node.definition_log` has logged."""
         return self._contents.logged_index
+
+    @property
+    def conflicts(self) -> Conflicts | None:
+        """The conflicts of the last logged file; None if an older release wrote the record."""
+        return self._contents.conflicts
+
+    def set_conflicts(self, conflicts: Conflicts) -> None:
+        self._save(msgspec.structs.replace(self._contents, conflicts=conflicts))
 
     def has_file(self, file_hash: bytes | None) -> bool:
         return any(each.file_hash == file_hash for each in self.files)

@@ -32,13 +32,13 @@ from crowd.node.config_edits import (
 from crowd.node.config_outdated import abandoned_tables, outdated_tables, with_promised_routes
 from crowd.node.definition_log import DefinitionChangeLogger
 from crowd.node.file_warnings import warnings_since
+from crowd.node.lasting_conflicts import find_conflicts, routes_in_conflict
 from crowd.node.revision_proposer import RevisionProposer
 from crowd.node.route_gate import (
     BrokenPromises,
     FileRouteGate,
     retired_routes,
     routes_with_broken_promises,
-    routes_with_foreign_filters,
 )
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ class ConfigFileProposer:
         self._bypasses: list[Bypass] = []
         self._checked_members: set[str] | None = None  # None if `_bypasses` is outdated
         self._broken: BrokenPromises | None = None  # cache
-        self._foreign: BrokenPromises | None = None  # cache, for a file that is a revision
+        self._in_conflict: set[str] | None = None  # cache
         self.route_gate = FileRouteGate(engine, self._revisions, self._own_broken_promises)
 
     def start(self) -> None:
@@ -280,15 +280,14 @@ class ConfigFileProposer:
         if not self._is_caught_up:
             return None
         if is_revision:
-            if self._foreign is None:
-                self._foreign = BrokenPromises(routes_with_foreign_filters(own, ledger), None)
-            return self._foreign if self._foreign.paths else None
+            paths = self._track_conflicts()
+            return BrokenPromises(paths, None) if paths else None
         is_applied = self.is_file_applied()  # this member's removal changes it without a hook
         if self._broken is None or is_applied != (self._broken.command is None):
             paths, command = retired_routes(own, ledger), None
             if not is_applied:
                 paths |= self._broken_promises(own, consumers_in_force(ledger))
-                paths |= routes_with_foreign_filters(own, ledger)
+                paths |= self._track_conflicts()
                 paths |= {each.path for each in self.bypasses()}
                 if self._revisions.is_blocked or self.bypasses():
                     # A queued message may be from an earlier file that was never logged.
@@ -297,8 +296,19 @@ class ConfigFileProposer:
             self._broken = BrokenPromises(paths, command)
         return self._broken if self._broken.paths else None
 
+    def _track_conflicts(self) -> set[str]:
+        """Record this file's conflicts, and return their paths. The ledger must have caught up."""
+        if self._in_conflict is None:
+            own, record = self.configuration, self._record
+            if self.is_file_applied():
+                record.set_conflicts(find_conflicts(own, self._engine.ledger, record.conflicts))
+            self._in_conflict = routes_in_conflict(own, record.conflicts)
+        return self._in_conflict
+
     def _forget_broken_promises(self, *_: object) -> None:
-        self._broken = self._foreign = self._checked_members = None
+        self._broken = self._in_conflict = self._checked_members = None
+        if self._is_caught_up:
+            self._track_conflicts()  # the next entry may end a conflict in the ledger
 
     def _broken_promises(
         self, configuration: Configuration, definitions: Mapping[str, ConsumerDefinition]
@@ -364,6 +374,8 @@ class ConfigFileProposer:
         succession.
         """
         own = self.configuration
+        if self._in_conflict is None and self._is_caught_up:
+            self._track_conflicts()
         if self._engine.ledger.config_hash_by_node.get(own.node.name) == own.file_hash:
             if self._last_applied_hash != own.file_hash and self._is_caught_up:
                 self._last_applied_hash = own.file_hash

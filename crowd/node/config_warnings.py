@@ -53,11 +53,7 @@ class ConfigMonitor:
         own, ledger = self._file.configuration, self._engine.ledger
         if bypasses := self._file.bypasses():
             return [withheld_file_warning(own.node.name, bypasses)]
-        gate = self._file.route_gate
-        is_settled = self._engine.proposer.has_open_session and gate.is_open
-        served = gate.served_routes() if is_settled else None
-        refusals = list(refusal_warnings(ledger, own.node.name, own.routes, served))
-        kept = kept_subscription_warnings(ledger)
+        refusals, kept = self.refusals(), kept_subscription_warnings(ledger)
         if not is_file_applied(own, ledger):
             return [*refusals, *kept]
         about_consumers = self._consumers.current_warnings(own)
@@ -66,6 +62,13 @@ class ConfigMonitor:
         about_routes += undefined_producer_warnings(ledger, self._file.route_shapes)
         keys = cluster_key_warnings(own, (x.settings for x in ledger.non_replay_consumers()))
         return [*refusals, *kept, *about_routes, *keys, *about_consumers, *overridden]
+
+    def refusals(self) -> list[ConfigWarning]:
+        """Warn of this node's refused routes. Other members cannot find them all in the ledger."""
+        own, gate = self._file.configuration, self._file.route_gate
+        is_settled = self._engine.proposer.has_open_session and gate.is_open
+        served = gate.served_routes() if is_settled and not self._file.bypasses() else None
+        return list(refusal_warnings(self._engine.ledger, own.node.name, own.routes, served))
 
     def warnings_including_drift(self) -> list[ConfigWarning]:
         """Return the warnings of all members, and first one if their configurations differ."""

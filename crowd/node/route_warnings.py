@@ -63,7 +63,7 @@ def refusal_warnings(
     """Warn of the node's `routes` that are not among the `served` ones; None means all."""
     if served is None:
         return
-    if refused := [each.path for each in routes if ledger.route_id(each.path) not in served]:
+    if refused := sorted(each.path for each in routes if ledger.route_id(each.path) not in served):
         yield ConfigWarning(
             WarningKind.ROUTE_REFUSED,
             "A node rejects messages because its file is not in force",

@@ -48,9 +48,14 @@ DEFINITIONS = (
         test="tests/unit/node/test_filter_rollouts.py::test_excluded_producer_is_not_delivered_under_its_old_name",
     ),
     Mutation(
-        "bypass: any filter edit ends a conflict", "a member refuses what a filter for other producers drops",
-        "crowd/node/route_gate.py", "paths |= stored.intersection(table.routes or stored)", "pass",
-        test=BYPASS_TESTS + "filter_for_other_producers_does_not_end_a_conflict",
+        "conflict: any decision ends it", "a member refuses for as long as the filter drops what it promises",
+        "crowd/node/lasting_conflicts.py", "paths |= stored.intersection(table.routes or stored)", "pass",
+        profile="files", seeds=120,
+    ),
+    Mutation(
+        "conflict: a new disk forgets it", "a table that never applied stays in conflict",
+        "crowd/node/lasting_conflicts.py", "has_history and not revisions.was_in_force(table)", "False",
+        test="tests/unit/node/test_conflicts.py::test_conflict_lasts_until_the_filter_passes_what_the_table_promises",
     ),
     Mutation(
         "revision: a new disk applies its file", "a member without a previous file only adds",

@@ -8,8 +8,12 @@ from crowd.replica.revision_guard import alias_of
 from tests.simulation.files import COMMANDED_AGE_US
 
 
+def _has_filter(table):
+    return "only" in dict(table.options)
+
+
 def _receives_all(table):
-    return not table.routes and "only" not in dict(table.options)
+    return not table.routes and not _has_filter(table)
 
 
 class FilePromises:
@@ -31,11 +35,16 @@ class FilePromises:
         """By position and consumer name: the accepting node's table, unless it was overridden."""
         self._binding_tables = {}
         """By node and consumer name: a table that the last change of the filter did not override."""
+        self._refusing = {}
+        """By node and consumer name: an unfiltered table that a process loaded beside a filter.
+
+        No edit or command overrides it, until it has been in force. The value has that process.
+        """
         self._commands = {}
         """By consumer name: the log index of the command whose definition is in force."""
         self._unsubscribed = set()
         """The consumer names and paths of the promises that a command has ended."""
-        self._overridden, self._known_files = set(), set()
+        self._overridden, self._known_files, self._newly_loaded = set(), set(), set()
         self._in_force, self._edition_number, self._logged = {}, {}, {}
 
     def request_received(self, process, attempt):
@@ -54,6 +63,9 @@ class FilePromises:
         for (node, name), table in self._binding_tables.items():
             if node == attempt.process.name and name in self.recipients[position]:
                 self.tables[position, name] = table
+        for (_, name), (process, table) in self._refusing.items():
+            if process is attempt.process and name in self.recipients[position]:
+                self.tables[position, name] = table
 
     def _override(self, table, ledger):
         self._in_force[table.name], self._commands[table.name] = table, ledger.applied_index
@@ -65,7 +77,25 @@ class FilePromises:
             self._overridden |= {each for each in file.consumers if each.name == table.name}
 
     def command_applied(self, command, ledger):
-        if isinstance(command, ApplyConfig) and command.file_hash == NO_FILE_HASH:
+        if isinstance(command, ApplyConfig):
+            self._definitions_applied(command, ledger)
+            self._track_refusals()
+
+    def _track_refusals(self):
+        running = {each.name: each for each in self._cluster.processes()}
+        for (node, name), table in self._binding_tables.items():
+            is_new = (node, name) in self._newly_loaded and node in running
+            if is_new and not _has_filter(table):
+                self._refusing[node, name] = running[node], table
+        self._newly_loaded.clear()
+        self._refusing = {
+            (node, name): (process, table)
+            for (node, name), (process, table) in self._refusing.items()
+            if table in self._logged[node].consumers and _has_filter(self._in_force[name])
+        }
+
+    def _definitions_applied(self, command, ledger):
+        if command.file_hash == NO_FILE_HASH:
             for table in command.consumers if command.node in ledger.members else ():
                 self._override(table, ledger)
         if not isinstance(command, ProposeRevision):
@@ -80,6 +110,7 @@ class FilePromises:
                 self._binding_tables.pop((command.node, table.name), None)
                 if table not in self._overridden:
                     self._binding_tables[command.node, table.name] = table
+                    self._newly_loaded.add((command.node, table.name))
         disk = command.journal_id, alias_of(command.journal_id)
         is_same_disk = previous is not None and previous.journal_id in disk
         for consumer in ledger.non_replay_consumers():
@@ -129,8 +160,7 @@ class FilePromises:
         """A filter that is written for other routes or tables does not override a member's table."""
         in_force = {x.definition.name: x.definition for x in ledger.non_replay_consumers()}
         lacks_catch_all = any(
-            _receives_all(each) and "only" in dict(in_force[each.name].options)
-            for each in command.consumers
+            _receives_all(each) and _has_filter(in_force[each.name]) for each in command.consumers
         )
         paths = {each.path for each in command.routes}
         for node, file in self._logged.items():

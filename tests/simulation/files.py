@@ -323,6 +323,18 @@ class Files:
         self._set_filter(name, rng.choice(FILTERS[2:4]), self._cluster.present())
         self._cluster.world.after(0.3, self._replace_without_filter, fault, node, name)
 
+    def _edit_during_conflict(self, fault, node, rng):
+        """Remove a filter by replacing one machine. Then edit that filter elsewhere, or apply it."""
+        world, name = self._cluster.world, rng.choice(list(self.editions[-1].consumers))
+        self._set_filter(name, FILTERS[2], self._cluster.present())
+        edited = self.editions[-1].with_table(name, keys=FILTERS[3])
+        others = [each for each in self._cluster.present() if each is not node]
+        world.after(0.3, self._replace_without_filter, fault, node, name)
+        if rng.random() < 0.5:
+            world.after(1.5 + fault.for_s, self._load_on, others, edited)
+        else:
+            world.after(1.5 + fault.for_s, self._apply_table, edited, name)
+
     def _replace_without_filter(self, fault, node, name):
         if self._cluster.world.now < START_S + FAULTS_S and not node.is_gone:
             self._set_filter(name, None, ())
@@ -405,5 +417,6 @@ FAULTS = {
     "file-truncated": Files._truncate,
     "file-variable": Files._lose_variable,
     "file-new-image": Files._widen_on_new_disk,
+    "file-conflict": Files._edit_during_conflict,
     "file-old-image": Files._restore_old_image,
 }

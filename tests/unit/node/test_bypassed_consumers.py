@@ -153,7 +153,7 @@ def test_filter_for_other_producers_does_not_end_a_conflict():
     newest = table('filter.producer = "c"')
     roll_out(cluster, BASE + keys(c=1) + newest, "a")
     assert [post(cluster, each, "/k") for each in "abc"] == [True, True, RouteNotReplicatedError]
-    assert post(cluster.apply(newest), "c", "/k") is True
+    assert post(cluster.apply(table('filter.producer = ["b", "c"]')), "c", "/k") is True
 
 
 def test_table_may_be_deleted_with_its_route():

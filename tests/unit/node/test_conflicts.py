@@ -81,6 +81,41 @@ def test_new_disk_with_a_narrower_filter_serves(log_format):
     assert cluster.ledger.format == log_format
 
 
+LATER_DECISIONS = pytest.mark.parametrize(
+    "decide",
+    [lambda x: roll_out(x, keys(1, 3), "ab"), lambda x: x.apply(NARROW + "concurrency = 3\n")],
+    ids=["edit", "command"],
+)
+
+
+@LATER_DECISIONS
+@pytest.mark.parametrize("reopen", [RELOAD, RESTART, replace_disk])
+def test_conflict_lasts_until_the_filter_passes_what_the_table_promises(decide, reopen):
+    cluster = decide(replace_disk(start(NARROW), "c", WIDE).sync())
+    assert refused(cluster, "c") == ["/a"]
+    assert refused(reopen(cluster.run(15), "c", WIDE).sync(), "c") == ["/a"]
+    assert refused(cluster.apply(keys(1, 2, 3)), "c") == []
+
+
+@LATER_DECISIONS
+def test_conflict_of_a_rollback_outlasts_a_decision_while_the_member_is_down(decide):
+    cluster = roll_out(roll_out(start(WIDE), NARROW), WIDE, "c", RESTART).run(1)
+    cluster.crash("c")
+    assert refused(decide(cluster.sync()).start("c").sync(), "c") == ["/a"]
+    assert refused(roll_out(cluster, NARROW, "c"), "c") == []
+
+
+@LATER_DECISIONS
+def test_table_that_a_command_put_in_force_can_be_overridden(decide):
+    cluster = replace_disk(start(NARROW), "c", WIDE).sync().apply(WIDE)
+    assert refused(decide(cluster.apply(NARROW)).restart("c").sync(), "c") == []
+
+
+def test_removing_the_consumer_ends_its_conflicts():
+    cluster = replace_disk(start(NARROW), "c", WIDE).sync()
+    assert refused(cluster.remove("shop"), "c") == []
+
+
 def test_every_member_reports_the_refusals_of_another():
     cluster = start(NARROW)
     name, other = cluster.followers

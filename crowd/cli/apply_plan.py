@@ -54,6 +54,10 @@ def require_no_unintended_drop(
                 f"{effect}: most members have another table, so this file may be outdated",
                 "Give its node the current file, or reload the other nodes with this one",
             )
+        if messages and each.do_routes_differ:
+            raise _refusal(
+                f"{drop}: the members have different routes or producers", _FINISH_ROLLOUT
+            )
 
 
 def steps_without_gap(

@@ -35,9 +35,10 @@ from crowd.node.route_warnings import missing_route_warning
 
 if TYPE_CHECKING:
     import argparse
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Container, Mapping, Sequence
 
     from crowd.config.settings import ConsumerSettings
+    from crowd.model.definition import ConsumerDefinition
 
 
 def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
@@ -74,11 +75,22 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
             _report(poller, file, decode_consumer(definitions[name]), starts.get(name), response)
             if messages := describe_drop(effects[name]):
                 print_error(f"WARNING: consumer {name} now drops {messages}")
+            elif effects[name].do_routes_differ and _is_new_selection(definitions[name], starts):
+                print_error(
+                    f"WARNING: the members have different routes or producers, so {name} may miss "
+                    "requests that some of them accept. `crowd status` shows each member's revision"
+                )
             if keys := ", ".join(effects[name].unsafe_options):
                 poller.print_progress(f"the change of {keys} also applies to stored messages")
         if could_downgrade and not (could_downgrade := can_downgrade(endpoint)):
             print_error("WARNING: this change raised the log format, which rules out a downgrade")
     return 0
+
+
+def _is_new_selection(table: ConsumerDefinition, existing: Container[str]) -> bool:
+    return table.name not in existing and bool(
+        table.routes or decode_consumer(table).message_filter
+    )
 
 
 def _post_tables(endpoint: AdminEndpoint, tables: Sequence[JsonObject]) -> list[JsonObject]:

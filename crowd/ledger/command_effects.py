@@ -33,6 +33,11 @@ class CommandEffects(msgspec.Struct, frozen=True):
     routes_digests: dict[str, str] = {}
 
     @property
+    def do_routes_differ(self) -> bool:
+        """Whether members may store the same request in different ways."""
+        return len({*self.routes_digests.values()}) > 1
+
+    @property
     def drops_more(self) -> bool:
         return bool(self.lost_routes) or self.narrows_filter
 

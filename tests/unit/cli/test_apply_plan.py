@@ -87,6 +87,16 @@ def test_unreadable_routes_prevent_only_a_table_that_drops_more():
         plan(start(WIDE), NARROW, more_routes=route)
 
 
+def test_table_alone_drops_nothing_while_a_member_has_other_producers():
+    cluster = roll_out(
+        start(producers("store", "shop", key="shop")), producers("store", "shop"), "ab"
+    )
+    with pytest.raises(CrowdError, match="different routes or producers"):
+        plan(cluster, NEW, has_routes=False)
+    roll_out(cluster, producers("store", "shop"), "c")
+    assert plan(cluster, NEW, has_routes=False) == UNCHANGED_ORDER
+
+
 def divided(audit, routes):
     return shop(["/a", "/b"], routes).replace('//audit"\n', f'//audit"\nroutes = {audit}\n')
 

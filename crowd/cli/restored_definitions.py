@@ -14,6 +14,7 @@ from crowd.config.codec import decode_consumer
 from crowd.config.options import CONSUMER
 from crowd.model.command import REVISIONS_SINCE
 from crowd.model.units import format_count
+from crowd.node.bypassed_consumers import bypasses_after_restore
 from crowd.node.config_edits import (
     consumers_in_force,
     digest_tables,
@@ -21,8 +22,14 @@ from crowd.node.config_edits import (
     is_served_file,
     with_new_routes,
 )
-from crowd.node.config_record import read_recorded_files, write_first_record
+from crowd.node.config_record import (
+    read_predecessor,
+    read_recorded_files,
+    write_first_record,
+    write_predecessor,
+)
 from crowd.node.definition_diff import changed_options
+from crowd.node.previous_file import predecessor_of
 from crowd.node.route_gate import routes_with_broken_promises
 from crowd.storage.journal import DiskFileSystem
 
@@ -33,19 +40,44 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition
+    from crowd.node.config_record import FileDigests
 
 STARTUP_MARGIN_US: Final = 3_600_000_000
 """Dead letters that expire within this time count as expired: the node is not started at once."""
 
 
-def record_file_as_baseline(configuration: Configuration, directory: Path) -> None:
+def record_file_as_baseline(configuration: Configuration, ledger: Ledger, directory: Path) -> None:
     """Make the node apply the tables that are edited between now and its start.
 
     It does so before it delivers or purges anything. An existing record has the same effect.
+    Also record the old cluster's file, which the new cluster's ledger lacks.
     """
-    disk = DiskFileSystem()
+    disk, predecessor = DiskFileSystem(), _predecessor(configuration, ledger)
     if not read_recorded_files(disk, str(directory)):
         write_first_record(disk, str(directory), digest_tables(configuration))
+    write_predecessor(disk, str(directory), predecessor)
+
+
+def _predecessor(configuration: Configuration, ledger: Ledger) -> FileDigests | None:
+    disk, directory = DiskFileSystem(), configuration.node.directory
+    found = predecessor_of(configuration, ledger, read_recorded_files(disk, directory))
+    return found or read_predecessor(disk, directory)  # a recovery may follow a restore
+
+
+def _report_bypasses(
+    configuration: Configuration, ledger: Ledger, report: Callable[[str], None]
+) -> list[str]:
+    bypasses = bypasses_after_restore(configuration, ledger, _predecessor(configuration, ledger))
+    by_consumer = {each.consumer: each for each in bypasses}
+    for each in by_consumer.values():
+        report(f"WARNING: {each}.")
+    if by_consumer:
+        report(
+            "With this file, the nodes are not ready, and respond 503 on those routes. Use the old "
+            "cluster's file. Or start the node, copy each table from `crowd consumer show NAME` into "
+            "this file, adapt it to the routes, and reload."
+        )
+    return list(by_consumer)
 
 
 def required_log_format(configuration: Configuration, ledger: Ledger) -> int:
@@ -94,7 +126,11 @@ def report_definitions(
             f"WARNING: the node will purge {format_count(count, 'dead letter')} of {name} at startup "
             f"or within an hour, because of the maximum age. {remedy}."
         )
-    return {"differing_consumers": list(differences), "expired_letters": dict(expired)}
+    return {
+        "differing_consumers": list(differences),
+        "bypassed_consumers": _report_bypasses(configuration, ledger, report),
+        "expired_letters": dict(expired),
+    }
 
 
 def _definitions_at_startup(

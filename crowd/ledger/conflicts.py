@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from crowd.config.codec import decode_consumer
 from crowd.config.selector_uses import consumer_selectors
 from crowd.ledger.filter_history import may_exclude_more
-from crowd.ledger.revisions import consumer_label
+from crowd.ledger.revisions import consumer_label, digest_consumer
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Mapping
@@ -57,6 +57,10 @@ class ConflictTable:
 
     def has(self, node: str, consumer: str) -> bool:
         return consumer in self._consumers_by_node.get(node, ())
+
+    def is_overridden(self, table: ConsumerDefinition) -> bool:
+        """Return whether a command overrode this table, so that its filter promises nothing."""
+        return digest_consumer(table) in self._overridden
 
     def has_foreign_filter(
         self, node: str, current: ConsumerDefinition, message_shape: bytes

@@ -136,8 +136,7 @@ class RevisionTable:
         return [
             each.name
             for each in consumers
-            if digests.get(consumer_label(each.name))
-            not in {None, _digest(definition_as_cbor_values(each))}
+            if digests.get(consumer_label(each.name)) not in {None, digest_consumer(each)}
         ]
 
     def plan(
@@ -240,7 +239,7 @@ class RevisionTable:
         return behind if begins else []
 
     def files_with(self, consumer: ConsumerDefinition) -> list[MemberFile]:
-        table = consumer_label(consumer.name), _digest(definition_as_cbor_values(consumer))
+        table = consumer_label(consumer.name), digest_consumer(consumer)
         return [each for each in self.files.values() if table in each.tables]
 
     def routes_digests(self) -> dict[str, str]:
@@ -301,12 +300,10 @@ class RevisionTable:
         """Return whether a definition has no number, or a lower one than a member's table."""
         label = consumer_label(in_force.name)
         numbers = [self.version_number(dict(x.tables).get(label)) for x in self.files.values()]
-        return self.version_number(_digest(definition_as_cbor_values(in_force))) < max(
-            [1, *numbers]
-        )
+        return self.version_number(digest_consumer(in_force)) < max([1, *numbers])
 
     def was_in_force(self, table: ConsumerDefinition) -> bool:
-        return _digest(definition_as_cbor_values(table)) in self._versions
+        return digest_consumer(table) in self._versions
 
     def _number_version(self, digest: bytes, number: int) -> None:
         self._versions.pop(digest, None)
@@ -388,7 +385,7 @@ class _Edits:
 
     def previously_had(self, table: ConsumerDefinition) -> bool:
         """Return whether the member's previous file had this table, even on another disk."""
-        digest = _digest(definition_as_cbor_values(table))
+        digest = digest_consumer(table)
         return self._previous.get(consumer_label(table.name)) == digest
 
     def is_minority_edit_of_outdated_table(self, label: str) -> bool:
@@ -451,6 +448,10 @@ def _digest_tables(proposal: ProposeRevision) -> dict[str, bytes]:
     if proposal.keys is not None:
         values[LIMITS_LABEL] = msgspec.to_builtins(proposal.keys)
     return digest_routes(proposal.routes) | {x: _digest(value) for x, value in values.items()}
+
+
+def digest_consumer(table: ConsumerDefinition) -> bytes:
+    return _digest(definition_as_cbor_values(table))
 
 
 def digest_routes(routes: Iterable[RouteDefinition]) -> dict[str, bytes]:

@@ -4,7 +4,6 @@ If the file has the consumer's selection, it says what the consumer gets, so tha
 If it bypasses any other selection, the file is *withheld*: a reload fails, and a node
 that started with it does not log it, and responds 503 on those routes. The exceptions are an edit
 that deletes a consumer's table with its route, and one that replaces the table with another.
-A restored or recovered cluster has no previous file to compare with, so it withholds nothing.
 
 The remedy is to put the table in the files, whose promises then protect the rollout.
 """
@@ -13,23 +12,26 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from crowd.config.codec import decode_consumer
 from crowd.ledger.conflicts import undelivered_paths
 from crowd.ledger.filter_history import changes_filter
-from crowd.ledger.revisions import consumer_label, route_label
-from crowd.model.route_overlap import OverlapIndex
+from crowd.ledger.revisions import consumer_label
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.config_edits import consumers_in_force, digest_options
-from crowd.node.config_record import FileDigests, MessageShape, RouteShape
+from crowd.node.config_record import FileDigests, RouteShape
+from crowd.node.previous_file import logged_file, replaced_shapes, shapes_of
 from crowd.node.route_edits import Bypass, RouteEdit, passes_no_producer, route_shapes
 from crowd.node.route_warnings import abbreviate_names
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition
+    from crowd.node.config_record import ConfigRecord
 
 _REMEDY: Final = (
     "if this file is outdated, load the current one. Otherwise first give every member its previous "
@@ -51,42 +53,98 @@ def bypass_warnings(previous: FileDigests, config: Configuration) -> Iterator[st
 
 
 def unconfirmed_bypasses(
-    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+    config: Configuration, ledger: Ledger, record: ConfigRecord
 ) -> list[Bypass]:
     """Return the reasons to withhold a file. The ledger must have caught up with the cluster."""
-    previous = _logged_file(config.node.name, ledger, recorded)
+    hashes = ledger.config_hash_by_node
+    if ledger.ids.origins and config.node.name not in hashes and (record.predecessor or not hashes):
+        return bypasses_after_restore(config, ledger, record.predecessor)
+    previous = logged_file(config.node.name, ledger, record.files)
     if previous is None or previous.file_hash in {config.file_hash, config.legacy_file_hash}:
         return []
-    before = _shapes_of(previous, config, ledger)
-    edit, tables = RouteEdit(before, route_shapes(config)), {x.name: x for x in config.consumers}
+
+    def is_promised(bypass: Bypass, _: ConsumerDefinition) -> bool:
+        was_listed = consumer_label(bypass.consumer) in previous.tables
+        members = ledger.members.keys() - (set() if was_listed else {config.node.name})
+        return _is_promised(bypass, members, ledger, if_unknown=was_listed)
+
+    listed = {each.name for each in config.consumers}
+    consumers = [
+        each
+        for name, each in consumers_in_force(ledger).items()
+        if name not in listed or _may_be_from_command(each, ledger)
+    ]
+    replaced = replace(previous, routes=replaced_shapes(previous, config, ledger))
+    own = _unconfirmed(consumers, replaced, config, ledger, is_promised)
+    if _is_accepted(config, ledger):
+        # The member that came first may have had another version of a table that this file deletes.
+        deleted = previous.tables.keys() - map(consumer_label, listed)
+        return [each for each in own if consumer_label(each.consumer) in deleted]
+    on_members = _bypasses_on_members(config, ledger, record.files)
+    return [*on_members, *own, *_ended_rollouts(config, ledger)]
+
+
+def bypasses_after_restore(
+    config: Configuration, ledger: Ledger, predecessor: FileDigests | None
+) -> list[Bypass]:
+    """Return the reasons to withhold a new cluster's first file. `ledger` may be the old cluster's."""
+    if _is_accepted(config, ledger):
+        return []
+
+    def is_promised(bypass: Bypass, table: ConsumerDefinition) -> bool:
+        # No member has an earlier file. A table with a new route was written for this one.
+        is_adapted = predecessor is None and not ledger.routes.keys() >= {*table.routes}
+        return is_adapted or bypass.path in (table.routes or [bypass.path])
+
+    tables = {*config.consumers}
+    consumers = [each for each in consumers_in_force(ledger).values() if each not in tables]
+    if predecessor is not None:
+        previous = replace(predecessor, routes=shapes_of(predecessor, config, ledger))
+        return _unconfirmed(consumers, previous, config, ledger, is_promised)
+    # Only each consumer's own routes are known, so any other route may be new.
+    found = []
+    for each in consumers:
+        paths = (x for x in each.routes or ledger.routes if x in ledger.routes)
+        routes = {x: RouteShape(ledger.routes[x].definition.methods) for x in paths}
+        found += _unconfirmed(
+            [each], FileDigests(b"", {}, routes=routes), config, ledger, is_promised
+        )
+    return found
+
+
+def _unconfirmed(
+    consumers: Iterable[ConsumerDefinition],
+    previous: FileDigests,
+    config: Configuration,
+    ledger: Ledger,
+    is_promised: Callable[[Bypass, ConsumerDefinition], bool],
+) -> list[Bypass]:
+    """Return the bypasses of `consumers` that the tables of `config` do not account for."""
+    edit = RouteEdit(previous.routes, route_shapes(config))
+    tables = {each.name: each for each in config.consumers}
     added = [each for each in config.consumers if consumer_label(each.name) not in previous.tables]
 
     def is_confirmed(bypass: Bypass, current: ConsumerDefinition) -> bool:
-        was_listed = consumer_label(current.name) in previous.tables
+        label = consumer_label(current.name)
         if (table := tables.get(current.name)) is None:
-            is_retired = bypass.path in before and not bypass.filtered_value
+            is_retired = bypass.path in previous.routes and not bypass.filtered_value
             is_renamed = any(bypass.path in (each.routes or [bypass.path]) for each in added)
-            return was_listed and (is_retired or is_renamed)
-        keeps_filter = was_listed and not _edits_filter(previous, table)
+            return label in previous.tables and (is_retired or is_renamed)
+        keeps_filter = ledger.conflicts.is_overridden(table) or (
+            label in previous.tables and not _edits_filter(previous, table)
+        )
         if bypass.filtered_value and keeps_filter and changes_filter(current, table):
             return False  # the command's filter stays in force
-        members = ledger.members.keys() - (set() if was_listed else {config.node.name})
-        return not undelivered_paths(current, table, {bypass.old_path}) or _is_promised(
-            bypass, members, ledger, if_unknown=was_listed
+        return not undelivered_paths(current, table, {bypass.old_path}) or is_promised(
+            bypass, table
         )
 
-    own = [
+    return [
         bypass
-        for each in ledger.non_replay_consumers()
-        if each.definition.name not in tables or _may_be_from_command(each.definition, ledger)
-        for bypass in edit.bypasses(each.settings)
-        if not is_confirmed(bypass, each.definition)
+        for each in consumers
+        for bypass in edit.bypasses(decode_consumer(each))
+        if not is_confirmed(bypass, each)
     ]
-    if _is_accepted(config, ledger):
-        # The member that came first may have had another version of a table that this file deletes.
-        deleted = previous.tables.keys() - map(consumer_label, tables)
-        return [each for each in own if consumer_label(each.consumer) in deleted]
-    return [*_bypasses_on_members(config, ledger, recorded), *own, *_ended_rollouts(config, ledger)]
 
 
 def _ended_rollouts(config: Configuration, ledger: Ledger) -> Iterator[Bypass]:
@@ -120,9 +178,9 @@ def _bypasses_on_members(
     edited = [each for each in changed if own not in revisions.files_with(each)]
     for member in sorted(revisions.files.keys() - {config.node.name}):
         unknown = [x for x in edited if x.name not in ledger.promises.files[member].by_consumer]
-        if not unknown or (file := _logged_file(member, ledger, recorded)) is None:
+        if not unknown or (file := logged_file(member, ledger, recorded)) is None:
             continue
-        edit = RouteEdit(route_shapes(config), _shapes_of(file, config, ledger))
+        edit = RouteEdit(route_shapes(config), replaced_shapes(file, config, ledger))
         for table in unknown:
             for each in edit.bypasses(decode_consumer(table)):
                 if undelivered_paths(in_force[table.name], table, {each.path}):
@@ -181,37 +239,3 @@ def _is_accepted(config: Configuration, ledger: Ledger) -> bool:
     hashes, in_force = ledger.config_hash_by_node, ledger.revisions.in_force
     accepted = {in_force.file_hash} if in_force else hashes.values()
     return config.file_hash in accepted or config.legacy_file_hash in accepted
-
-
-def _logged_file(node: str, ledger: Ledger, recorded: Sequence[FileDigests]) -> FileDigests | None:
-    """Return the file that a member last logged. A new member continues the newest one."""
-    revisions = ledger.revisions
-    for each in recorded:
-        if each.file_hash == ledger.config_hash_by_node.get(node):
-            return each
-    files = sorted(revisions.files.values(), key=lambda x: revisions.history[x.file_hash].number)
-    if not files:
-        return None
-    file = revisions.files.get(node, files[-1])
-    return FileDigests(file.file_hash, dict(file.tables), message_shape=file.message_shape)
-
-
-def _shapes_of(
-    previous: FileDigests, config: Configuration, ledger: Ledger
-) -> dict[str, RouteShape]:
-    """Return the routes of a file. Estimate them if only digests are left, as on a new disk."""
-    if previous.routes:
-        return previous.routes
-    own, is_new_member = route_shapes(config), config.node.name not in ledger.config_hash_by_node
-    shapes = {path: each for path, each in own.items() if not each.is_stored}
-    index = OverlapIndex(own)
-    for path, route in ledger.routes.items():
-        if route_label(path) not in previous.tables:
-            continue
-        if is_new_member and not index.overlapping(path):
-            continue  # members may serve different routes
-        message = None if previous.message_shape else MessageShape()
-        if previous.message_shape == config.message_shape:
-            message = own[path].message if path in own else MessageShape()
-        shapes[path] = RouteShape(route.definition.methods, message)
-    return shapes

@@ -99,6 +99,7 @@ class _Contents(msgspec.Struct, frozen=True):
     files: tuple[FileDigests, ...] = ()
     logged_index: int = 0
     conflicts: Conflicts | None = None
+    predecessor: FileDigests | None = None
 
 
 def _read(filesystem: FileSystem, directory: str) -> _Contents:
@@ -129,6 +130,19 @@ def read_recorded_files(filesystem: FileSystem, directory: str) -> tuple[FileDig
 def write_first_record(filesystem: FileSystem, directory: str, file: FileDigests) -> None:
     """Durably replace a stopped node's record with one that has only `file`."""
     _write(filesystem, directory, _Contents((file,), conflicts={}))
+
+
+def read_predecessor(filesystem: FileSystem, directory: str) -> FileDigests | None:
+    try:
+        return _read(filesystem, directory).predecessor
+    except _READ_ERRORS:
+        return None
+
+
+def write_predecessor(filesystem: FileSystem, directory: str, file: FileDigests | None) -> None:
+    """Durably add `ConfigRecord.predecessor` to a stopped node's record, which must be readable."""
+    contents = msgspec.structs.replace(_read(filesystem, directory), predecessor=file)
+    _write(filesystem, directory, contents)
 
 
 class ConfigRecord:
@@ -175,8 +189,13 @@ class ConfigRecord:
         """The conflicts of the last logged file; None if an older release wrote the record."""
         return self._contents.conflicts
 
-    def set_conflicts(self, conflicts: Conflicts) -> None:
-        self._save(msgspec.structs.replace(self._contents, conflicts=conflicts))
+    @property
+    def predecessor(self) -> FileDigests | None:
+        """The old cluster's file, from a restore or recovery until this node has logged its own."""
+        return self._contents.predecessor
+
+    def on_file_logged(self, conflicts: Conflicts) -> None:
+        self._save(msgspec.structs.replace(self._contents, conflicts=conflicts, predecessor=None))
 
     def has_file(self, file_hash: bytes | None) -> bool:
         return any(each.file_hash == file_hash for each in self.files)

@@ -119,7 +119,7 @@ class ConfigFileProposer:
     def require_no_bypass(self, configuration: Configuration) -> None:
         """Raise ConfigurationError if an edited `configuration` would be withheld."""
         if configuration.file_hash != self.configuration.file_hash and self._is_caught_up:
-            found = unconfirmed_bypasses(configuration, self._engine.ledger, self._record.files)
+            found = unconfirmed_bypasses(configuration, self._engine.ledger, self._record)
             if found:
                 raise ConfigurationError(tuple(describe_bypasses(found)))
 
@@ -129,7 +129,7 @@ class ConfigFileProposer:
             return []
         ledger = self._engine.ledger
         if self._checked_members != set(ledger.members):
-            found = unconfirmed_bypasses(self.configuration, ledger, self._record.files)
+            found = unconfirmed_bypasses(self.configuration, ledger, self._record)
             for reason in describe_bypasses(found if found != self._bypasses else ()):
                 self._log.error("this node withholds its file: {reason}", reason=reason)
             self._bypasses, self._checked_members, self._broken = found, set(ledger.members), None
@@ -301,7 +301,7 @@ class ConfigFileProposer:
         if self._in_conflict is None:
             own, record = self.configuration, self._record
             if self.is_file_applied():
-                record.set_conflicts(find_conflicts(own, self._engine.ledger, record.conflicts))
+                record.on_file_logged(find_conflicts(own, self._engine.ledger, record.conflicts))
             self._in_conflict = routes_in_conflict(own, record.conflicts)
         return self._in_conflict
 

@@ -48,6 +48,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_filter_rollouts.py::test_excluded_producer_is_not_delivered_under_its_old_name",
     ),
     Mutation(
+        "bypass: a restore is not checked", "a new cluster's first file bypasses no consumer",
+        "crowd/node/bypassed_consumers.py", "if ledger.ids.origins and", "if False and",
+        test="tests/unit/node/test_restored_routes.py::test_no_member_serves_a_bypassing_file",
+    ),
+    Mutation(
         "conflict: any decision ends it", "a member refuses for as long as the filter drops what it promises",
         "crowd/node/lasting_conflicts.py", "paths |= stored.intersection(table.routes or stored)", "pass",
         profile="files", seeds=120,

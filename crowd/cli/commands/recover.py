@@ -161,7 +161,7 @@ def recover_cluster_from_surviving_node(
         if not confirm():
             return summary
         tag = bootstrap_cluster_with_new_id(node, state, members, audit, configuration)
-        record_file_as_baseline(configuration, directory)
+        record_file_as_baseline(configuration, state.ledger, directory)
     print_startup_instructions(configuration, members, tag, report)
     return summary | {"tag": tag}
 

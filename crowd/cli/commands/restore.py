@@ -147,7 +147,7 @@ def restore_from_backup(
                 configuration, state, members_from_config=members_from_config
             )
             new_tag = bootstrap_cluster_with_new_id(node, state, members, audit, configuration)
-            record_file_as_baseline(configuration, part)
+            record_file_as_baseline(configuration, state.ledger, part)
     report(f"Restored cluster {header.tag} as of {format_time(header.recovery_point_us)}.")
     summary = summarize_restored_state(state, audit)
     report_undelivered_counts(summary, report)

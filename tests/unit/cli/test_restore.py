@@ -17,6 +17,7 @@ from crowd.cli.commands import restore
 from crowd.cli.offline import select_member_addresses
 from crowd.config.loader import from_text, load_file
 from crowd.model.command import (
+    NO_FILE_HASH,
     AcceptMessages,
     ApplyConfig,
     BootstrapCluster,
@@ -271,6 +272,17 @@ def test_file_that_promises_more_raises_the_format(tmp_path, capsys, text, comma
     restore_shop(tmp_path, capsys, text, *commands)
     with OfflineNode(str(tmp_path / "a"), cluster="crowd", node="crowd") as node:
         assert (node.replay_log().ledger.format == 5) == is_raised
+
+
+@pytest.mark.parametrize(("path", "names"), [("/old", []), ("/new", ["audit"])])
+def test_bypassed_consumer_is_reported(tmp_path, capsys, path, names):
+    tables = from_text(shop('routes = ["/old"]').replace('"shop"', '"audit"'), "t.toml").consumers
+    command = ApplyConfig("a", NO_FILE_HASH, (), tables)
+    summary, restored = restore_shop(tmp_path, capsys, shop().replace("/old", path), command)
+    assert summary["bypassed_consumers"] == names
+    assert main(["recover", "--yes", str(tmp_path / "a.toml")]) == 0
+    for output in (restored, capsys.readouterr().out):
+        assert ("audit may miss requests of /old" in output) == bool(names)
 
 
 def test_removed_consumer_is_reported_with_its_expired_dead_letters(tmp_path, capsys):

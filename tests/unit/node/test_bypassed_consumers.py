@@ -6,7 +6,11 @@ import pytest
 
 from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE
 from crowd.model.errors import ConfigurationError, RouteNotReplicatedError
-from crowd.node.bypassed_consumers import bypass_warnings, undefined_producer_warnings
+from crowd.node.bypassed_consumers import (
+    bypass_warnings,
+    unconfirmed_bypasses,
+    undefined_producer_warnings,
+)
 from crowd.node.config_edits import digest_tables
 from crowd.node.config_record import FILES_MAX
 from tests.unit.node.configured_cluster import parse
@@ -102,6 +106,22 @@ def test_outdated_table_does_not_confirm_for_a_command():
     cluster = start(OLD + outdated).apply(OLD + table('routes = ["/other", "/h/<x>"]'))
     assert is_refused(cluster, RENAMED + outdated)
     assert is_refused(start(KEY_A + table()).apply(FROM_A), KEY_B + table())
+
+
+def test_outdated_table_does_not_confirm_on_a_new_disk():
+    outdated = table('filter.producer = ["a", "b"]')
+    cluster = replace_disk(start(KEY_A + outdated).apply(FROM_A), "c", KEY_B + outdated)
+    assert post(cluster.run(5), "c", "/k") is RouteNotReplicatedError
+
+
+def test_new_member_cannot_rename_a_commands_route():
+    cluster = commanded(OLD, ON_OLD)
+    name = cluster.followers[0]
+    cluster.crash(name)
+    cluster.remove_member(name, cluster.leader).run(3)
+    record = cluster.proposers[name]._record
+    for text, count in ((BASE + route("/new"), 1), (OLD + route("/new"), 0), (BASE, 0)):
+        assert len(unconfirmed_bypasses(parse(text, name), cluster.ledger, record)) == count
 
 
 def test_command_that_only_set_the_pace_blocks_no_rename():

@@ -1,0 +1,96 @@
+"""Finds the file with which a member's new file is compared, and its routes. No I/O.
+
+A node's record has the routes of its own files. For any other file, the ledger has only digests.
+A restore or recovery deletes even those, so the command keeps a *predecessor* in the node's record.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from crowd.ledger.revisions import consumer_label, route_label
+from crowd.model.route_overlap import OverlapIndex
+from crowd.node.config_edits import consumers_in_force
+from crowd.node.config_record import FileDigests, MessageShape, RouteShape
+from crowd.node.route_edits import route_shapes
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from crowd.config.loader import Configuration
+    from crowd.ledger import Ledger
+
+
+def logged_file(node: str, ledger: Ledger, recorded: Sequence[FileDigests]) -> FileDigests | None:
+    """Return the file that a member last logged. A new member continues the current one."""
+    if node not in ledger.config_hash_by_node:
+        node = _current_member(ledger)
+    for each in recorded:
+        if each.file_hash == ledger.config_hash_by_node.get(node):
+            return each
+    files = ledger.revisions.files
+    if (file := files.get(node) or files.get(_current_member(ledger))) is None:
+        return None
+    return FileDigests(file.file_hash, dict(file.tables), message_shape=file.message_shape)
+
+
+def _current_member(ledger: Ledger) -> str:
+    """Return a member with the revision in force, or else the newest one; "" if none has any."""
+    revisions = ledger.revisions
+
+    def rank(node: str) -> tuple[bool, int]:
+        revision = revisions.history[revisions.files[node].file_hash]
+        return revision == revisions.in_force, revision.number
+
+    return max(revisions.files, key=rank, default="")
+
+
+def predecessor_of(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> FileDigests | None:
+    """Return the file of an old cluster that `config` replaces, unless nothing is known of it."""
+    file = logged_file(_current_member(ledger) or config.node.name, ledger, recorded)
+    if not {config.file_hash, config.legacy_file_hash} & {*ledger.config_hash_by_node.values()}:
+        return file
+    if file is None:
+        return FileDigests(config.file_hash, {}, routes=route_shapes(config))
+    # A member served this file beside the other one, so its separate routes are not new names.
+    shapes = shapes_of(file, config, ledger)
+    index = OverlapIndex(shapes)
+    separate = {x: each for x, each in route_shapes(config).items() if not index.overlapping(x)}
+    return replace(file, routes=shapes | separate)
+
+
+def shapes_of(file: FileDigests, config: Configuration, ledger: Ledger) -> dict[str, RouteShape]:
+    """Return the routes of a file. Estimate them from `config` if only digests are left."""
+    if file.routes:
+        return file.routes
+    own = route_shapes(config)
+    shapes = {path: each for path, each in own.items() if not each.is_stored}
+    for path, route in ledger.routes.items():
+        if route_label(path) not in file.tables:
+            continue
+        message = None if file.message_shape else MessageShape()
+        if file.message_shape == config.message_shape:
+            message = own[path].message if path in own else MessageShape()
+        shapes[path] = RouteShape(route.definition.methods, message)
+    return shapes
+
+
+def replaced_shapes(
+    file: FileDigests, config: Configuration, ledger: Ledger
+) -> dict[str, RouteShape]:
+    """Return the routes of `file` that `config` replaces. A new member may serve different ones."""
+    shapes, revisions = shapes_of(file, config, ledger), ledger.revisions
+    if config.node.name in ledger.config_hash_by_node:
+        return shapes
+    expected = set[str]()
+    is_uniform = len({*revisions.routes_digests().values()}) == 1
+    if is_uniform and config.file_hash not in revisions.history:
+        # It may rename a route that all members serve, and whose consumer no file shows.
+        for name, each in consumers_in_force(ledger).items():
+            expected.update(() if consumer_label(name) in file.tables else each.routes)
+    index = OverlapIndex(route_shapes(config))
+    return {x: each for x, each in shapes.items() if x in expected or index.overlapping(x)}

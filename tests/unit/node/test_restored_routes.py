@@ -1,0 +1,120 @@
+"""The first file of a restored or recovered cluster takes no messages from a consumer that it lacks."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE
+from crowd.model.errors import RouteNotReplicatedError
+from crowd.node.config_edits import digest_tables
+from crowd.node.config_record import read_recorded_files, write_first_record, write_predecessor
+from crowd.node.previous_file import predecessor_of
+from tests.unit.node.configured_cluster import parse
+from tests.unit.node.test_bypassed_consumers import (
+    BASE,
+    FROM_A,
+    FROM_B,
+    KEY_A,
+    KEY_B,
+    OLD,
+    ON_OLD,
+    ON_RENAMED,
+    RENAMED,
+    SPLIT,
+    commanded,
+)
+from tests.unit.node.test_revisions import post, roll_out, start
+from tests.unit.node.test_route_edits import route, table
+from tests.unit.replica.test_split_guard import recover, start_empty
+
+MOVED, ON_MOVED = BASE + route("/new"), table('routes = ["/new"]')
+SOURCES = pytest.mark.parametrize("has_record", [False, True], ids=["restore", "recover"])
+FORMATS = pytest.mark.parametrize("log_format", [PREVIOUS_FORMAT, REVISIONS_SINCE])
+
+
+def rebuild(cluster, text, has_record, others=None):
+    """Make member a the founder of a new cluster. A backup has no record of the files."""
+    ledger, disk = cluster.run(1).ledger, cluster.disks["a"]
+    cluster.crash(*cluster.names)
+    recover(cluster, "a")
+    recorded = read_recorded_files(disk, "/a") if has_record else ()
+    if not has_record:
+        write_first_record(disk, "/a", digest_tables(parse(text)))
+    write_predecessor(disk, "/a", predecessor_of(parse(text), ledger, recorded))
+    cluster.files = {"a": text, **dict.fromkeys("bc", others or text)}
+    start_empty(cluster.start("a"), "b", "c")
+    return cluster.run(5)
+
+
+def serves(cluster, name, path):
+    is_known = cluster.ledger.route_id(path) is not None
+    return is_known and post(cluster, name, path) is not RouteNotReplicatedError
+
+
+@SOURCES
+@FORMATS
+@pytest.mark.parametrize(
+    ("old", "definition", "new", "adapted", "path"),
+    [
+        (OLD, ON_OLD, RENAMED, ON_RENAMED, "/h/<y>"),
+        (OLD, ON_OLD, MOVED, ON_MOVED, "/new"),
+        (OLD, ON_OLD, SPLIT, table(), "/h/one"),
+        (KEY_A, FROM_A, KEY_B, FROM_B, "/k"),
+    ],
+    ids=["variable", "path", "specific route", "producer"],
+)
+def test_no_member_serves_a_bypassing_file(
+    old, definition, new, adapted, path, log_format, has_record
+):
+    cluster = rebuild(commanded(old, definition, first_format=log_format), new, has_record)
+    assert not any(serves(cluster, each, path) for each in "abc")
+    if has_record:  # otherwise it may be unknown which route changed
+        assert serves(cluster, "a", "/other")
+    for name in "abc":
+        cluster.reload(name, new + adapted).run(3)
+    assert [post(cluster.sync(), each, path) for each in "abc"] == [True] * 3
+    assert cluster.ledger.consumers[2].definition == parse(new + adapted).consumers[1]
+
+
+@SOURCES
+@FORMATS
+def test_old_clusters_file_is_served(log_format, has_record):
+    cluster = rebuild(commanded(KEY_A, FROM_A, first_format=log_format), KEY_A, has_record)
+    assert [post(cluster.sync(), each, "/k") for each in "abc"] == [True] * 3
+
+
+@SOURCES
+def test_unrelated_edit_is_served(has_record):
+    cluster = rebuild(commanded(KEY_A, FROM_A), KEY_A + route("/more"), has_record)
+    assert [post(cluster.sync(), each, "/k") for each in "abc"] == [True] * 3
+
+
+@SOURCES
+def test_file_from_before_a_commands_route_is_withheld(has_record):
+    cluster = roll_out(start(OLD), MOVED).apply(route("/new") + ON_MOVED)
+    rebuild(cluster, OLD, has_record)
+    assert not any(serves(cluster, each, "/h/<x>") for each in "abc")
+
+
+@SOURCES
+@pytest.mark.parametrize(("first", "others", "wrong"), [(MOVED, OLD, "a"), (OLD, MOVED, "b")])
+def test_correct_file_on_one_member_does_not_excuse_another(first, others, wrong, has_record):
+    cluster = rebuild(commanded(OLD, ON_OLD), first, has_record, others)
+    assert not serves(cluster, wrong, "/new")
+    assert post(cluster, "b" if wrong == "a" else "a", "/h/<x>") is True
+
+
+@SOURCES
+def test_members_keep_their_different_routes(has_record):
+    cluster = roll_out(start(OLD), MOVED, "bc").apply(route("/new") + ON_MOVED)
+    rebuild(cluster, OLD, has_record, MOVED).sync()
+    assert serves(cluster, "a", "/h/<x>")
+    assert post(cluster, "b", "/new") is True
+
+
+@SOURCES
+def test_outdated_table_does_not_confirm_for_a_command(has_record):
+    outdated = table('routes = ["/other"]')
+    cluster = start(OLD + outdated).apply(OLD + table('routes = ["/other", "/h/<x>"]'))
+    rebuild(cluster, MOVED + outdated, has_record)
+    assert not any(serves(cluster, each, "/new") for each in "abc")

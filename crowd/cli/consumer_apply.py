@@ -35,10 +35,9 @@ from crowd.node.route_warnings import missing_route_warning
 
 if TYPE_CHECKING:
     import argparse
-    from collections.abc import Container, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
     from crowd.config.settings import ConsumerSettings
-    from crowd.model.definition import ConsumerDefinition
 
 
 def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
@@ -72,10 +71,12 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
                 print_error(f"{file} is partly applied: the command stopped at {', '.join(names)}")
             raise
         for name, response in zip(names, responses, strict=True):
-            _report(poller, file, decode_consumer(definitions[name]), starts.get(name), response)
+            settings = decode_consumer(definitions[name])
+            is_selective = settings.routes or settings.message_filter
+            _report(poller, file, settings, starts.get(name), response)
             if messages := describe_drop(effects[name]):
                 print_error(f"WARNING: consumer {name} now drops {messages}")
-            elif effects[name].do_routes_differ and _is_new_selection(definitions[name], starts):
+            elif effects[name].do_routes_differ and is_selective and name not in starts:
                 print_error(
                     f"WARNING: the members have different routes or producers, so {name} may miss "
                     "requests that some of them accept. `crowd status` shows each member's revision"
@@ -85,12 +86,6 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
         if could_downgrade and not (could_downgrade := can_downgrade(endpoint)):
             print_error("WARNING: this change raised the log format, which rules out a downgrade")
     return 0
-
-
-def _is_new_selection(table: ConsumerDefinition, existing: Container[str]) -> bool:
-    return table.name not in existing and bool(
-        table.routes or decode_consumer(table).message_filter
-    )
 
 
 def _post_tables(endpoint: AdminEndpoint, tables: Sequence[JsonObject]) -> list[JsonObject]:

@@ -96,6 +96,39 @@ def test_node_that_starts_with_a_bypassing_file_is_not_ready(shop, tmp_path):
     assert "ok  accepting" in checks()
 
 
+def test_member_keeps_refusing_after_a_filter_edit_and_its_peers_say_so(shop, capsys):
+    def status():
+        capsys.readouterr()
+        main(["status", "--admin", shop.nodes["a"].admin])
+        return capsys.readouterr().out
+
+    file = Path(shop.nodes["c"].config)
+    unfiltered = file.read_text()
+    eventually("the first files", lambda: "files: a 1, b 1, c 1" in status())
+    for name in shop.nodes:
+        change(shop, name, 'name = "crm"', 'name = "crm"\nfilter."header:X" = ["one"]')
+    eventually("the filter", lambda: "files: a 2, b 2, c 2" in status())
+    shop.term("c")
+    file.write_text(unfiltered)
+    shop.start()
+    eventually("the conflict", lambda: "node c responds 503" in status())
+    change(shop, "a", '["one"]', '["one", "two"]')
+    eventually("the edit", lambda: "revision 3 in force" in status())
+    eventually("the member's report", lambda: status().count("node c responds 503") == 1)
+    assert shop.post("c", path="/old")[0] == 503
+
+
+def test_new_consumer_gets_a_warning_while_routes_differ(shop, tmp_path, capsys):
+    for name in shop.nodes:
+        eventually("the first file", lambda name=name: shop.post(name, path="/old")[0] == 200)
+    change(shop, "a", "/old", "/new")
+    eventually("the new route", lambda: shop.post("a", path="/new")[0] == 200)
+    file = tmp_path / "late.txt"
+    file.write_text('[[consumer]]\nname = "late"\nurl = "http://127.0.0.1:9"\nroutes = ["/new"]\n')
+    assert main(["consumer", "apply", str(file), "--directory", str(shop.directory / "nodes")]) == 0
+    assert "late may miss requests" in capsys.readouterr().err
+
+
 def test_messages_on_renamed_route_are_delivered_during_the_rollout(shop, capsys):
     """One node loads the new file while the others keep serving the old path for a while."""
     newer, *older = sorted(shop.nodes)

@@ -11,6 +11,7 @@ from crowd.model.definition import CONSUMERS_MAX
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.model.warning import WarningKind
 from crowd.node.config_warnings import other_member_warnings
+from crowd.node.lasting_conflicts import find_conflicts
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_revisions import (
     BOTH,
@@ -109,6 +110,12 @@ def test_conflict_of_a_rollback_outlasts_a_decision_while_the_member_is_down(dec
 def test_table_that_a_command_put_in_force_can_be_overridden(decide):
     cluster = replace_disk(start(NARROW), "c", WIDE).sync().apply(WIDE)
     assert refused(decide(cluster.apply(NARROW)).restart("c").sync(), "c") == []
+
+
+def test_upgrade_does_not_renew_a_conflict_that_the_older_release_ended():
+    ledger = replace_disk(start(NARROW), "c", WIDE).sync().apply(NARROW).ledger
+    results = [any(find_conflicts(parse(WIDE, "c"), ledger, each).values()) for each in (None, {})]
+    assert results == [False, True]
 
 
 def test_removing_the_consumer_ends_its_conflicts():

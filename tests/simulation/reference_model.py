@@ -201,7 +201,8 @@ class ReferenceModel:
         self._define_consumers(changed, ledger, now_s)
         for each in ledger.non_replay_consumers():
             routes = [path for path, number in self._paths.items() if each.route_mask >> number & 1]
-            self.consumers[each.id].epochs.append((self.last_position, routes))
+            # An empty list would mean all routes.
+            self.consumers[each.id].epochs.append((self.last_position, routes or [None]))
 
     def _define_consumers(self, definitions, ledger, now_s):
         for definition in definitions:

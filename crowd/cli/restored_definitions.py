@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from crowd.config.codec import decode_consumer
 from crowd.config.options import CONSUMER
+from crowd.ledger.table_changes import diverts_or_deletes_messages
 from crowd.model.command import REVISIONS_SINCE
 from crowd.model.units import format_count
 from crowd.node.bypassed_consumers import bypasses_after_restore
@@ -29,7 +30,7 @@ from crowd.node.config_record import (
     write_predecessor,
 )
 from crowd.node.definition_diff import changed_options
-from crowd.node.previous_file import predecessor_of
+from crowd.node.previous_file import keeps_message_shape, predecessor_of
 from crowd.node.route_gate import routes_with_broken_promises
 from crowd.storage.journal import DiskFileSystem
 
@@ -73,11 +74,27 @@ def _report_bypasses(
         report(f"WARNING: {each}.")
     if by_consumer:
         report(
-            "With this file, the nodes are not ready, and respond 503 on those routes. Use the old "
+            "With this file, the nodes are not ready, and respond 503 on those and on new routes. Use the old "
             "cluster's file. Or start the node, copy each table from `crowd consumer show NAME` into "
             "this file, adapt it to the routes, and reload."
         )
     return list(by_consumer)
+
+
+def _undone_restrictions(configuration: Configuration, ledger: Ledger) -> Iterator[str]:
+    """Warn of who may get access again: a consumer that was removed, or a producer."""
+    listed = {each.name for each in configuration.consumers}
+    for name in sorted(consumers_in_force(ledger).keys() - listed):
+        yield (
+            f"consumer {name} is not in the file, but the new cluster delivers to it. If it was "
+            f"removed since, run `crowd consumer remove {name}` BEFORE traffic returns"
+        )
+    file = _predecessor(configuration, ledger)
+    if file and file.message_shape and not keeps_message_shape(file, configuration):
+        yield (
+            "the file's keys, authentication or `bulk` differ from the old cluster's. If it is "
+            "outdated, its node accepts revoked keys, or requests without any; use the current file"
+        )
 
 
 def required_log_format(configuration: Configuration, ledger: Ledger) -> int:
@@ -89,7 +106,10 @@ def _has_broken_promises(configuration: Configuration, ledger: Ledger) -> bool:
     if is_served_file(configuration, ledger):
         return False  # the old cluster had overridden it
     at_startup = _definitions_at_startup(configuration, ledger)
-    return bool(routes_with_broken_promises(configuration, at_startup))
+    return bool(routes_with_broken_promises(configuration, at_startup)) or any(
+        diverts_or_deletes_messages(each, at_startup.get(each.name, each))
+        for each in configuration.consumers
+    )
 
 
 def report_definitions(
@@ -107,7 +127,8 @@ def report_definitions(
         report(
             "The new cluster does not use these tables. If they are current, start the nodes and run "
             "`crowd consumer apply FILE` BEFORE traffic returns. Until then, a node may respond 503 "
-            "on the routes of a consumer that was removed, or whose table has a wider filter. "
+            "on the routes of a consumer that was removed, or whose table has a wider filter, another "
+            "destination or a longer retention. "
             "To apply a table before the first delivery, edit it before you start the node."
         )
     if (log_format := required_log_format(configuration, ledger)) > ledger.format:
@@ -115,6 +136,8 @@ def report_definitions(
             f"WARNING: because the file promises more, the new cluster has log format {log_format}, which "
             "rules out a downgrade. To keep the format, use a file with the data's consumers."
         )
+    for warning in _undone_restrictions(configuration, ledger):
+        report(f"WARNING: {warning}.")
     expired = _count_expired_dead_letters(ledger, at_startup)
     for name, count in expired.items():
         remedy = (

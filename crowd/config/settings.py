@@ -239,6 +239,12 @@ class ConsumerSettings(ServiceSettings, frozen=True, kw_only=True):
     unsupported: tuple[UnsupportedOption, ...] = ()
 
     @property
+    def delivery_target(self) -> tuple[frozenset[str], object]:
+        """Where messages go: the URLs, and the path, queue, topic or table there."""
+        names = self.path, self.amqp, self.kafka.topic, self.postgresql.table, self.sqs.endpoint
+        return frozenset(self.urls), names
+
+    @property
     def message_filter(self) -> MessageFilter | None:
         """``filter`` and ``exclude`` together, or None if the consumer receives every message."""
         if not (self.filter or self.exclude):

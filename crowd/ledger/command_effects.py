@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from crowd.ledger.filter_history import FilterText, may_exclude_more
+from crowd.ledger.filter_history import NO_FILTER, FilterText, may_exclude_more
 from crowd.ledger.table_changes import unsafe_options
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ def effects_of_command(state: RoutesAndConsumers, new: ConsumerDefinition) -> Co
     revisions, defined = state.revisions, state.route_bitmask_for_paths(new.routes)
     digests = revisions.routes_digests()
     if new.name not in state.consumer_ids:
-        return CommandEffects(routes_digests=digests)
+        return _effects_of_creation(state, new)
     consumer = state.consumers[state.consumer_ids[new.name]]
     old, current = consumer.definition, consumer.route_mask
     before = state.route_bitmask_for_paths(old.routes)
@@ -56,10 +56,26 @@ def effects_of_command(state: RoutesAndConsumers, new: ConsumerDefinition) -> Co
     others = [node for node in digests if revisions.differing_tables(node, [new])]
     has_majority = 2 * len(others) > len(digests)
     return CommandEffects(
-        lost_routes=tuple(path for path, route in state.routes.items() if lost >> route.id & 1),
+        lost_routes=_paths(state, lost),
         narrows_filter=narrows or not all(map(FilterText.of(new).passes_all_of, earlier)),
         unsafe_options=tuple(unsafe_options(old, new)),
         in_rollout=bool(earlier),
         is_outvoted=old != new and has_majority and bool(revisions.files_with(new)),
         routes_digests=digests,
     )
+
+
+def _effects_of_creation(state: RoutesAndConsumers, new: ConsumerDefinition) -> CommandEffects:
+    """Return what a new consumer takes from the members' tables for a removed one of that name."""
+    revisions = state.revisions
+    lost = state.promises.promised(new.name) & ~state.route_bitmask_for_paths(new.routes)
+    has_other_table = any(revisions.differing_tables(node, [new]) for node in revisions.files)
+    return CommandEffects(
+        lost_routes=_paths(state, lost),
+        narrows_filter=has_other_table and FilterText.of(new) != NO_FILTER,
+        routes_digests=revisions.routes_digests(),
+    )
+
+
+def _paths(state: RoutesAndConsumers, route_mask: int) -> tuple[str, ...]:
+    return tuple(path for path, route in state.routes.items() if route_mask >> route.id & 1)

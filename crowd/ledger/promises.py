@@ -54,7 +54,7 @@ class PromiseTable:
         for file in self.files.values():
             if consumer in file.by_consumer:
                 unsubscribed |= file.stored & ~file.by_consumer[consumer]
-        kept = self._promised(consumer) & (current | ~unsubscribed)
+        kept = self.promised(consumer) & (current | ~unsubscribed)
         if self.files and not are_all_known:
             kept |= current
         return defined | kept & ~self._ended.get(consumer, 0)
@@ -88,7 +88,7 @@ class PromiseTable:
         A later file that subscribes the consumer then makes a new promise, also from a new disk.
         """
         for consumer, ended in list(self._ended.items()) if self.files else ():
-            self._set_ended(consumer, ended & self._promised(consumer))
+            self._set_ended(consumer, ended & self.promised(consumer))
 
     def end(self, consumer: str, route_mask: int) -> None:
         self._set_ended(consumer, self._ended.get(consumer, 0) | route_mask)
@@ -102,7 +102,7 @@ class PromiseTable:
         else:
             self._ended.pop(consumer, None)
 
-    def _promised(self, consumer: str) -> int:
+    def promised(self, consumer: str) -> int:
         return reduce(or_, (each.by_consumer.get(consumer, 0) for each in self.files.values()), 0)
 
     def snapshot_state(self) -> SnapshotFields:

@@ -24,7 +24,7 @@ from crowd.model.url_scheme import scheme_of
 from crowd.node.auth_warnings import lost_auth_warnings, shared_credential_warnings
 from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import digest_tables, edited_tables
-from crowd.node.config_record import read_recorded_files
+from crowd.node.config_record import read_predecessor, read_recorded_files
 from crowd.node.guard_notes import guard_notes
 from crowd.node.key_scope_warnings import first_claims_warnings, scope_change_warnings
 from crowd.node.key_warnings import key_change_warnings, shared_key_warnings, unreplaced_keys
@@ -95,6 +95,11 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
             "this file edits a consumer, so reload it on every node; if this one missed an edit or a "
             "command, the table may be withheld. `crowd consumer apply --force` applies it, but can "
             "drop messages that a reload would keep"
+        )
+    if read_predecessor(DiskFileSystem(), configuration.node.directory):
+        yield (
+            "the data is restored, so the node responds 503 while a consumer has another destination "
+            "or a shorter retention than its table; `crowd consumer apply` with either one ends that"
         )
     if files:
         yield from _route_edit_notes(files[-1], configuration)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from crowd.config.file_hash import digest_message_shape
 from crowd.ledger.revisions import consumer_label, route_label
 from crowd.model.route_overlap import OverlapIndex
 from crowd.node.config_edits import consumers_in_force
@@ -63,17 +64,24 @@ def predecessor_of(
     return replace(file, routes=shapes | separate)
 
 
+def keeps_message_shape(file: FileDigests, config: Configuration) -> bool:
+    """Return whether the routes of `file` have the same authentication and ``bulk`` in `config`."""
+    shared = tuple(each for each in config.policies if route_label(each.path) in file.tables)
+    return file.message_shape == digest_message_shape(shared)
+
+
 def shapes_of(file: FileDigests, config: Configuration, ledger: Ledger) -> dict[str, RouteShape]:
     """Return the routes of a file. Estimate them from `config` if only digests are left."""
     if file.routes:
         return file.routes
     own = route_shapes(config)
     shapes = {path: each for path, each in own.items() if not each.is_stored}
+    is_unchanged = keeps_message_shape(file, config)
     for path, route in ledger.routes.items():
         if route_label(path) not in file.tables:
             continue
         message = None if file.message_shape else MessageShape()
-        if file.message_shape == config.message_shape:
+        if is_unchanged:
             message = own[path].message if path in own else MessageShape()
         shapes[path] = RouteShape(route.definition.methods, message)
     return shapes

@@ -53,13 +53,23 @@ DEFINITIONS = (
         test="tests/unit/node/test_restored_routes.py::test_no_member_serves_a_bypassing_file",
     ),
     Mutation(
+        "conflict: a recreated consumer is the same", "an edit overrides only a table of that very consumer",
+        "crowd/node/lasting_conflicts.py", "judged_for != consumer", "judged_for is None",
+        test="tests/unit/node/test_conflicts.py::test_recreated_consumer_does_not_override_an_outdated_table",
+    ),
+    Mutation(
+        "conflict: a backup's destination is served", "a restored definition diverts no promised message",
+        "crowd/node/lasting_conflicts.py", "return is_restored and", "return False and",
+        test="tests/unit/node/test_restored_routes.py::test_newer_table_is_refused_if_the_backups_would_lose_messages",
+    ),
+    Mutation(
         "conflict: any decision ends it", "a member refuses for as long as the filter drops what it promises",
         "crowd/node/lasting_conflicts.py", "paths |= stored.intersection(table.routes or stored)", "pass",
         profile="files", seeds=120,
     ),
     Mutation(
         "conflict: a new disk forgets it", "a table that never applied stays in conflict",
-        "crowd/node/lasting_conflicts.py", "has_history and not revisions.was_in_force(table)", "False",
+        "crowd/node/lasting_conflicts.py", " and revisions.was_in_force(table)", "",
         test="tests/unit/node/test_conflicts.py::test_conflict_lasts_until_the_filter_passes_what_the_table_promises",
     ),
     Mutation(
@@ -103,7 +113,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: apply overlooks a lost route", "a file's consumers drop nothing on the members' routes",
-        "crowd/ledger/command_effects.py", "if lost >> route.id & 1", "if False",
+        "crowd/ledger/command_effects.py", "if route_mask >> route.id & 1", "if False",
         test="tests/unit/cli/test_apply_plan.py::test_table_for_routes_that_no_member_has_is_refused",
     ),
     Mutation(
@@ -171,7 +181,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a command overrides later files", "a command overrides only earlier promises",
-        PROMISES, "self._set_ended(consumer, ended & self._promised(consumer))", "pass",
+        PROMISES, "self._set_ended(consumer, ended & self.promised(consumer))", "pass",
         test=REVISION_TESTS + "operators_command_does_not_override_a_later_promise",
     ),
     Mutation(

@@ -287,7 +287,7 @@ DELIVERY = (
     ),
     Mutation(
         "new url inherits the delays", "a new destination is tried at once",
-        "crowd/delivery/pipeline.py", "if _destination(settings) != _destination(self.settings):", "if False:",
+        "crowd/delivery/pipeline.py", "if settings.delivery_target != self.settings.delivery_target:", "if False:",
         test="tests/unit/delivery/test_consumer_senders.py::test_corrected_url_is_tried_at_once",
     ),
     Mutation(

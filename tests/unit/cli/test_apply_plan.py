@@ -97,6 +97,13 @@ def test_table_alone_drops_nothing_while_a_member_has_other_producers():
     assert plan(cluster, NEW, has_routes=False) == UNCHANGED_ORDER
 
 
+@pytest.mark.parametrize(("old", "new"), [(OLD, NEW), (BOTH, RENAMED)])
+def test_removed_consumer_is_not_recreated_against_an_outdated_member(old, new):
+    cluster = roll_out(start(old), new, "ab").remove("shop")
+    with pytest.raises(CrowdError, match="shop would drop"):
+        plan(cluster, new, has_routes=False)
+
+
 def divided(audit, routes):
     return shop(["/a", "/b"], routes).replace('//audit"\n', f'//audit"\nroutes = {audit}\n')
 

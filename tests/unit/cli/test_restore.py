@@ -264,6 +264,7 @@ def test_only_a_conflicting_filter_raises_the_format(tmp_path, capsys, kind, log
     [
         (shop('routes = ["/orders", "/old"]'), (), True),
         (shop(""), (), True),
+        (shop().replace("//shop", "//moved"), (), True),
         (shop('routes = ["/orders"]\nconcurrency = 3'), (RemoveConsumer(1, "drop"),), True),
         (shop(), (RemoveConsumer(1, "drop"),), False),  # the command overrode this very file
     ],

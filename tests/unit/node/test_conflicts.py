@@ -11,7 +11,7 @@ from crowd.model.definition import CONSUMERS_MAX
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.model.warning import WarningKind
 from crowd.node.config_warnings import other_member_warnings
-from crowd.node.lasting_conflicts import find_conflicts
+from crowd.node.lasting_conflicts import find_conflicts, routes_in_conflict
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_revisions import (
     BOTH,
@@ -114,8 +114,25 @@ def test_table_that_a_command_put_in_force_can_be_overridden(decide):
 
 def test_upgrade_does_not_renew_a_conflict_that_the_older_release_ended():
     ledger = replace_disk(start(NARROW), "c", WIDE).sync().apply(NARROW).ledger
-    results = [any(find_conflicts(parse(WIDE, "c"), ledger, each).values()) for each in (None, {})]
-    assert results == [False, True]
+    file = parse(WIDE, "c")
+    results = [routes_in_conflict(file, find_conflicts(file, ledger, each)) for each in (None, {})]
+    assert results == [set(), {"/a"}]
+
+
+@pytest.mark.parametrize("reopen", [RELOAD, RESTART, replace_disk])
+def test_recreated_consumer_does_not_override_an_outdated_table(reopen):
+    cluster = roll_out(start(WIDE), WITHOUT_SHOP, "ab").remove("shop")
+    roll_out(cluster, NARROW, "ab")
+    assert refused(reopen(cluster, "c", WIDE).sync(), "c") == ["/a"]
+
+
+def test_command_that_recreates_a_consumer_overrides_the_files():
+    assert refused(start(WIDE).remove("shop").apply(NARROW), "c") == []
+
+
+def test_new_disk_does_not_inherit_an_edits_override():
+    cluster = roll_out(start(WIDE), NARROW, "ab")
+    assert refused(replace_disk(cluster, "c", WIDE).sync(), "c") == ["/a"]
 
 
 def test_removing_the_consumer_ends_its_conflicts():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from crowd.cli.restored_definitions import report_definitions
 from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.node.config_edits import digest_tables
@@ -24,7 +25,7 @@ from tests.unit.node.test_bypassed_consumers import (
     commanded,
 )
 from tests.unit.node.test_revisions import post, roll_out, start
-from tests.unit.node.test_route_edits import route, table
+from tests.unit.node.test_route_edits import keys, route, table
 from tests.unit.replica.test_split_guard import recover, start_empty
 
 MOVED, ON_MOVED = BASE + route("/new"), table('routes = ["/new"]')
@@ -118,3 +119,42 @@ def test_outdated_table_does_not_confirm_for_a_command(has_record):
     cluster = start(OLD + outdated).apply(OLD + table('routes = ["/other", "/h/<x>"]'))
     rebuild(cluster, MOVED + outdated, has_record)
     assert not any(serves(cluster, each, "/new") for each in "abc")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_served"),
+    [
+        ('when_full = "skip"', "", False),
+        ('dead_letter.max_age = "1 h"', "", False),
+        ('path = "/v1"', 'path = "/v2"', False),
+        ("", 'dead_letter.max_age = "1 h"', True),
+        ("", 'headers.X-Team = "sales"', True),
+    ],
+)
+@pytest.mark.parametrize("keeps_backup", [False, True])
+def test_newer_table_is_refused_if_the_backups_would_lose_messages(
+    old, new, is_served, keeps_backup
+):
+    old, new = OLD + table(old), OLD + table(new)
+    cluster = rebuild(start(old), new, has_record=False).restart("a").sync()
+    assert [serves(cluster, each, "/other") for each in "abc"] == [is_served] * 3
+    cluster.apply(old if keeps_backup else new)
+    assert all(serves(cluster, each, "/other") for each in "abc")
+
+
+def test_destination_of_a_command_is_served_after_a_restore():
+    cluster = start(OLD + table()).apply(table('path = "/v2"'))
+    assert serves(rebuild(cluster, OLD + table(), has_record=False), "a", "/other")
+
+
+def test_new_route_with_a_key_is_served():
+    text = KEY_A + keys(b=2).replace('"/k"', '"/more"')
+    assert serves(rebuild(commanded(KEY_A, FROM_A), text, has_record=False), "a", "/k")
+
+
+def test_report_names_unlisted_consumers_and_changed_keys():
+    ledger = commanded(KEY_A, table()).ledger
+    for text, expected in ((KEY_A + table(), 0), (KEY_A, 1), (BASE + route("/k"), 2)):
+        lines = []
+        report_definitions(parse(text), ledger, lines.append)
+        assert sum("remove shop" in x or "revoked keys" in x for x in lines) == expected

@@ -106,7 +106,14 @@ class DeadLettersReplicated(Check):
             if letter.index > base:
                 continue
             # Corruption of a node's letters is a tolerated fault, so that node still counts.
-            holders = [n.name for n in voters if n.has_corrupt_letters or has(n, letter)]
+            # So is the loss of a disk, which may follow the leader's count of the copies.
+            holders = [
+                n.name
+                for n in voters
+                if n.has_corrupt_letters
+                or has(n, letter)
+                or letter.number in n.lost_letters.get(members[n.name].journal_id, ())
+            ]
             if len(holders) * 2 <= len(voters):
                 self.fail(
                     f"entries up to {base} are released, but letter {letter.number} is only on "

@@ -60,6 +60,8 @@ class Node:
         """The unrepaired bit flip, as (path, offset, original byte)."""
         self.spoiled = None
         """The unreadable block, until repaired, as (path, offset, original bytes)."""
+        self.lost_letters = {}
+        """By journal ID: the numbers of the letters that a replaced disk had stored."""
         self.has_corrupt_letters = False
         self.has_lost_tail = False
         """Whether the last batch is corrupt, which recovery cannot tell from a torn write."""
@@ -177,6 +179,7 @@ class Node:
         """Replace the data directory with an empty one. The process must be down."""
         assert self.process is None
         self.retired.append((self.journal_id, self.durable))
+        self.lost_letters[self.journal_id] = set(self.system.letters)
         self.system, self.durable = SimulatedFileSystem(), DurableLog()
         self.journal_id = None
         self.refusal = None

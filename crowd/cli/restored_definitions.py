@@ -59,10 +59,12 @@ def record_file_as_baseline(configuration: Configuration, ledger: Ledger, direct
     write_predecessor(disk, str(directory), predecessor)
 
 
-def _predecessor(configuration: Configuration, ledger: Ledger) -> FileDigests | None:
+def _predecessor(configuration: Configuration, ledger: Ledger) -> FileDigests:
     disk, directory = DiskFileSystem(), configuration.node.directory
     found = predecessor_of(configuration, ledger, read_recorded_files(disk, directory))
-    return found or read_predecessor(disk, directory)  # a recovery may follow a restore
+    if ledger.config_hash_by_node:
+        return found
+    return read_predecessor(disk, directory) or found  # this recovery follows a restore
 
 
 def _report_bypasses(
@@ -90,7 +92,7 @@ def _undone_restrictions(configuration: Configuration, ledger: Ledger) -> Iterat
             f"removed since, run `crowd consumer remove {name}` BEFORE traffic returns"
         )
     file = _predecessor(configuration, ledger)
-    if file and file.message_shape and not keeps_message_shape(file, configuration):
+    if file.message_shape and not keeps_message_shape(file, configuration):
         yield (
             "the file's keys, authentication or `bulk` differ from the old cluster's. If it is "
             "outdated, its node accepts revoked keys, or requests without any; use the current file"

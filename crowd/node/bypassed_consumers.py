@@ -21,7 +21,7 @@ from crowd.ledger.revisions import consumer_label
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.config_edits import consumers_in_force, digest_options
 from crowd.node.config_record import FileDigests, RouteShape
-from crowd.node.previous_file import logged_file, replaced_shapes, shapes_of
+from crowd.node.previous_file import UNKNOWN_FILE, logged_file, replaced_shapes, shapes_of
 from crowd.node.route_edits import Bypass, RouteEdit, passes_no_producer, route_shapes
 from crowd.node.route_warnings import abbreviate_names
 
@@ -57,8 +57,13 @@ def unconfirmed_bypasses(
 ) -> list[Bypass]:
     """Return the reasons to withhold a file. The ledger must have caught up with the cluster."""
     hashes = ledger.config_hash_by_node
-    if ledger.ids.origins and config.node.name not in hashes and (record.predecessor or not hashes):
-        return bypasses_after_restore(config, ledger, record.predecessor)
+    if ledger.ids.origins and config.node.name not in hashes:
+        # A founder without a predecessor was restored by an older release, which checked nothing.
+        is_founder = [x for x, each in ledger.members.items() if each.is_voter] == [
+            config.node.name
+        ]
+        if record.predecessor or not (hashes or is_founder):
+            return bypasses_after_restore(config, ledger, record.predecessor or UNKNOWN_FILE)
     previous = logged_file(config.node.name, ledger, record.files)
     if previous is None or previous.file_hash in {config.file_hash, config.legacy_file_hash}:
         return []
@@ -85,7 +90,7 @@ def unconfirmed_bypasses(
 
 
 def bypasses_after_restore(
-    config: Configuration, ledger: Ledger, predecessor: FileDigests | None
+    config: Configuration, ledger: Ledger, predecessor: FileDigests
 ) -> list[Bypass]:
     """Return the reasons to withhold a new cluster's first file. `ledger` may be the old cluster's."""
     if _is_accepted(config, ledger):
@@ -93,12 +98,12 @@ def bypasses_after_restore(
 
     def is_promised(bypass: Bypass, table: ConsumerDefinition) -> bool:
         # No member has an earlier file. A table with a new route was written for this one.
-        is_adapted = predecessor is None and not ledger.routes.keys() >= {*table.routes}
+        is_adapted = predecessor == UNKNOWN_FILE and not ledger.routes.keys() >= {*table.routes}
         return is_adapted or bypass.path in (table.routes or [bypass.path])
 
     tables = {*config.consumers}
     consumers = [each for each in consumers_in_force(ledger).values() if each not in tables]
-    if predecessor is not None:
+    if predecessor != UNKNOWN_FILE:
         previous = replace(predecessor, routes=shapes_of(predecessor, config, ledger))
         return _unconfirmed(consumers, previous, config, ledger, is_promised)
     # Only each consumer's own routes are known, so any other route may be new.
@@ -107,7 +112,7 @@ def bypasses_after_restore(
         paths = (x for x in each.routes or ledger.routes if x in ledger.routes)
         routes = {x: RouteShape(ledger.routes[x].definition.methods) for x in paths}
         found += _unconfirmed(
-            [each], FileDigests(b"", {}, routes=routes), config, ledger, is_promised
+            [each], replace(predecessor, routes=routes), config, ledger, is_promised
         )
     return found
 

@@ -139,7 +139,7 @@ def read_predecessor(filesystem: FileSystem, directory: str) -> FileDigests | No
         return None
 
 
-def write_predecessor(filesystem: FileSystem, directory: str, file: FileDigests | None) -> None:
+def write_predecessor(filesystem: FileSystem, directory: str, file: FileDigests) -> None:
     """Durably add `ConfigRecord.predecessor` to a stopped node's record, which must be readable."""
     contents = msgspec.structs.replace(_read(filesystem, directory), predecessor=file)
     _write(filesystem, directory, contents)

@@ -6,7 +6,7 @@ A restore or recovery deletes even those, so the command keeps a *predecessor* i
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
+
+UNKNOWN_FILE: Final = FileDigests(b"", {})
 
 
 def logged_file(node: str, ledger: Ledger, recorded: Sequence[FileDigests]) -> FileDigests | None:
@@ -50,11 +52,11 @@ def _current_member(ledger: Ledger) -> str:
 
 def predecessor_of(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
-) -> FileDigests | None:
-    """Return the file of an old cluster that `config` replaces, unless nothing is known of it."""
+) -> FileDigests:
+    """Return the file of an old cluster that `config` replaces, or `UNKNOWN_FILE`."""
     file = logged_file(_current_member(ledger) or config.node.name, ledger, recorded)
     if not {config.file_hash, config.legacy_file_hash} & {*ledger.config_hash_by_node.values()}:
-        return file
+        return file or UNKNOWN_FILE
     if file is None:
         return FileDigests(config.file_hash, {}, routes=route_shapes(config))
     # A member served this file beside the other one, so its separate routes are not new names.

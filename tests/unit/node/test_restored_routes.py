@@ -158,3 +158,11 @@ def test_report_names_unlisted_consumers_and_changed_keys():
         lines = []
         report_definitions(parse(text), ledger, lines.append)
         assert sum("remove shop" in x or "revoked keys" in x for x in lines) == expected
+
+
+def test_data_that_an_older_release_restored_is_served():
+    cluster = commanded(SPLIT, ON_OLD, first_format=PREVIOUS_FORMAT).run(1)
+    cluster.crash(*cluster.names)
+    recover(cluster, "a")
+    start_empty(cluster.start("a"), "b", "c")
+    assert all(serves(cluster.sync(), each, "/h/one") for each in "abc")

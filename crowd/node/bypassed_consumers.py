@@ -63,7 +63,7 @@ def unconfirmed_bypasses(
             config.node.name
         ]
         if record.predecessor or not (hashes or is_founder):
-            return bypasses_after_restore(config, ledger, record.predecessor or UNKNOWN_FILE)
+            return bypasses_after_restore(config, ledger, record.predecessor)
     previous = logged_file(config.node.name, ledger, record.files)
     if previous is None or previous.file_hash in {config.file_hash, config.legacy_file_hash}:
         return []
@@ -90,29 +90,40 @@ def unconfirmed_bypasses(
 
 
 def bypasses_after_restore(
-    config: Configuration, ledger: Ledger, predecessor: FileDigests
+    config: Configuration, ledger: Ledger, predecessor: FileDigests | None
 ) -> list[Bypass]:
-    """Return the reasons to withhold a new cluster's first file. `ledger` may be the old cluster's."""
+    """Return the reasons to withhold a new cluster's first file. `ledger` may be the old cluster's.
+
+    Only the founder has a `predecessor`. Until it has logged its file, the others assume the worst.
+    """
     if _is_accepted(config, ledger):
         return []
 
     def is_promised(bypass: Bypass, table: ConsumerDefinition) -> bool:
         # No member has an earlier file. A table with a new route was written for this one.
-        is_adapted = predecessor == UNKNOWN_FILE and not ledger.routes.keys() >= {*table.routes}
+        is_adapted = predecessor in (None, UNKNOWN_FILE) and not ledger.routes.keys() >= {
+            *table.routes
+        }
         return is_adapted or bypass.path in (table.routes or [bypass.path])
 
     tables = {*config.consumers}
     consumers = [each for each in consumers_in_force(ledger).values() if each not in tables]
-    if predecessor != UNKNOWN_FILE:
+    if predecessor and predecessor != UNKNOWN_FILE:
         previous = replace(predecessor, routes=shapes_of(predecessor, config, ledger))
         return _unconfirmed(consumers, previous, config, ledger, is_promised)
     # Only each consumer's own routes are known, so any other route may be new.
-    found = []
+    found, own = [], route_shapes(config)
     for each in consumers:
         paths = (x for x in each.routes or ledger.routes if x in ledger.routes)
         routes = {x: RouteShape(ledger.routes[x].definition.methods) for x in paths}
+        is_served = own.keys() >= {*each.routes} and not passes_no_producer(
+            decode_consumer(each), own
+        )
+        if predecessor and is_served:
+            # An older format has no digests, and nothing shows that an existing route changed.
+            routes = {x: shape for x, shape in own.items() if x in ledger.routes}
         found += _unconfirmed(
-            [each], replace(predecessor, routes=routes), config, ledger, is_promised
+            [each], replace(UNKNOWN_FILE, routes=routes), config, ledger, is_promised
         )
     return found
 

@@ -39,6 +39,7 @@ from crowd.node.route_gate import (
     FileRouteGate,
     retired_routes,
     routes_with_broken_promises,
+    routes_with_foreign_filters,
 )
 
 if TYPE_CHECKING:
@@ -303,6 +304,7 @@ class ConfigFileProposer:
             if self.is_file_applied():
                 record.on_file_logged(find_conflicts(own, self._engine.ledger, record.conflicts))
             self._in_conflict = routes_in_conflict(own, record.conflicts)
+            self._in_conflict |= routes_with_foreign_filters(own, self._engine.ledger)
         return self._in_conflict
 
     def _forget_broken_promises(self, *_: object) -> None:

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from twisted.logger import Logger
 
 from crowd.config.placeholders import is_placeholder
+from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.table_changes import changed_delivery_options, may_lose_messages
 from crowd.model.command import REVISIONS_SINCE, ProposeRevision, SessionId
 from crowd.model.units import format_utc_time
@@ -125,8 +126,11 @@ class RevisionProposer:
         tables = {each.name: each for each in command.consumers}
         for current in self._engine.ledger.plan_revision(command).outdated:
             table = tables[current.name]
-            edited = changed_delivery_options(self._unedited.get(table.name, table), table)
+            unedited = self._unedited.get(table.name, table)
+            edited = changed_delivery_options(unedited, table)
             reverted = changed_delivery_options(current, table) - edited
+            if changes_filter(current, table) and not changes_filter(unedited, table):
+                return True  # even a wider filter would undo the edit, and may expose messages
             if reverted or may_lose_messages(current, table):
                 return True
         return False

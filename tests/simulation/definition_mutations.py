@@ -63,6 +63,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_restored_routes.py::test_newer_table_is_refused_if_the_backups_would_lose_messages",
     ),
     Mutation(
+        "conflict: a filter suits any producers", "a member refuses what a filter for other producers drops",
+        "crowd/node/route_gate.py", "paths |= stored.intersection(table.routes or stored)", "pass",
+        test=BYPASS_TESTS + "member_refuses_once_its_producers_differ_from_those_of_the_filter",
+    ),
+    Mutation(
         "conflict: any decision ends it", "a member refuses for as long as the filter drops what it promises",
         "crowd/node/lasting_conflicts.py", "paths |= stored.intersection(table.routes or stored)", "pass",
         profile="files", seeds=120,

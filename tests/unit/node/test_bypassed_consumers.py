@@ -176,6 +176,17 @@ def test_filter_for_other_producers_does_not_end_a_conflict():
     assert post(cluster.apply(table('filter.producer = ["b", "c"]')), "c", "/k") is True
 
 
+@pytest.mark.parametrize(
+    ("first", "narrow", "name", "last"),
+    [(table(), FROM_A, "c", table()), (FROM_A, FROM_B, "a", FROM_B)],
+)
+def test_member_refuses_once_its_producers_differ_from_those_of_the_filter(
+    first, narrow, name, last
+):
+    cluster = roll_out(start(KEY_A + first), KEY_A + narrow, "a")
+    assert post(roll_out(cluster, KEY_B + last, name), "c", "/k") is RouteNotReplicatedError
+
+
 def test_table_may_be_deleted_with_its_route():
     assert not is_refused(start(SPLIT + table('routes = ["/h/one"]')), OLD)
 

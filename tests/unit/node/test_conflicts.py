@@ -126,6 +126,12 @@ def test_recreated_consumer_does_not_override_an_outdated_table(reopen):
     assert refused(reopen(cluster, "c", WIDE).sync(), "c") == ["/a"]
 
 
+def test_outdated_member_does_not_undo_a_filter_by_editing_another_option():
+    cluster = roll_out(roll_out(start(WIDE), NARROW, "ab"), WIDE + "concurrency = 3\n", "c")
+    assert cluster.ledger.consumers[2].definition == parse(NARROW).consumers[1]
+    assert refused(cluster, "c") == ["/a"]
+
+
 def test_command_that_recreates_a_consumer_overrides_the_files():
     assert refused(start(WIDE).remove("shop").apply(NARROW), "c") == []
 

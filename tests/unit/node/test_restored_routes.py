@@ -166,3 +166,9 @@ def test_data_that_an_older_release_restored_is_served():
     recover(cluster, "a")
     start_empty(cluster.start("a"), "b", "c")
     assert all(serves(cluster.sync(), each, "/h/one") for each in "abc")
+
+
+def test_backup_of_an_older_format_is_served_with_an_edited_file():
+    cluster = commanded(SPLIT, ON_OLD, first_format=PREVIOUS_FORMAT)
+    rebuild(cluster, SPLIT + route("/more"), has_record=False)
+    assert all(serves(cluster.sync(), each, "/h/one") for each in "abc")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
 PATHS = ("/orders", "/leads", "/hooks", "/events", "/carts")
 CONSUMERS = ("crm", "audit", "billing", "mailer")
@@ -89,6 +89,18 @@ def random_edit(rng: random.Random, history: Sequence[Deployment]) -> tuple[str,
         edited = EDITS[name](rng, history)
         if edited and edited.stored and edited.consumers and edited != history[-1]:
             return name, edited
+
+
+def with_bypassed_consumers(
+    file: Deployment, history: Sequence[Deployment], loaded: Iterable[Deployment]
+) -> Deployment:
+    """Add a table for each deleted consumer whose route `file` may rename, as the manual requires."""
+    renamed = {x for old in loaded if file.stored - old.stored for x in old.stored - file.stored}
+    latest = {name: each for old in history for name, each in old.consumers.items()}
+    for name, each in latest.items():
+        if name not in file.consumers and each.routes & renamed:
+            file = file.with_consumer(name, replace(each, routes=frozenset()))
+    return file
 
 
 def _subset(rng: random.Random, values: Sequence[str]) -> frozenset[str]:

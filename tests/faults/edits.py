@@ -23,7 +23,14 @@ from typing import TYPE_CHECKING, Any
 from crowd.cli.toml_text import format_toml
 from tests import released
 from tests.checker import lines, longest_pause_s
-from tests.faults.deployments import FIRST, TYPES, Deployment, Subscription, random_edit
+from tests.faults.deployments import (
+    FIRST,
+    TYPES,
+    Deployment,
+    Subscription,
+    random_edit,
+    with_bypassed_consumers,
+)
 from tests.faults.edit_traffic import Producers, Recipients
 from tests.faults.nodes import READY_WITHIN_S, Ground
 from tests.faults.promises import UPSTREAM, Promises
@@ -253,7 +260,7 @@ def edit_rounds(stage: Stage, rounds: int) -> None:
         edit, file = random_edit(rng, stage.history)
         stage.note(edit)
         stage.log_step(edit)
-        stage.roll_out(file)
+        stage.roll_out(with_bypassed_consumers(file, stage.history, stage.files.values()))
         if absent is None and rng.random() < ACCIDENT_SHARE:
             accident, name = rng.choice(list(ACCIDENTS)), rng.choice(stage.names)
             stage.note(accident)

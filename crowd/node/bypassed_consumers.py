@@ -59,9 +59,8 @@ def unconfirmed_bypasses(
     hashes = ledger.config_hash_by_node
     if ledger.ids.origins and config.node.name not in hashes:
         # A founder without a predecessor was restored by an older release, which checked nothing.
-        is_founder = [x for x, each in ledger.members.items() if each.is_voter] == [
-            config.node.name
-        ]
+        voters = [name for name, each in ledger.members.items() if each.is_voter]
+        is_founder = voters == [config.node.name]
         if record.predecessor or not (hashes or is_founder):
             return bypasses_after_restore(config, ledger, record.predecessor)
     previous = logged_file(config.node.name, ledger, record.files)
@@ -101,9 +100,8 @@ def bypasses_after_restore(
 
     def is_promised(bypass: Bypass, table: ConsumerDefinition) -> bool:
         # No member has an earlier file. A table with a new route was written for this one.
-        is_adapted = predecessor in (None, UNKNOWN_FILE) and not ledger.routes.keys() >= {
-            *table.routes
-        }
+        has_new_route = any(path not in ledger.routes for path in table.routes)
+        is_adapted = has_new_route and predecessor in (None, UNKNOWN_FILE)
         return is_adapted or bypass.path in (table.routes or [bypass.path])
 
     tables = {*config.consumers}
@@ -116,10 +114,8 @@ def bypasses_after_restore(
     for each in consumers:
         paths = (x for x in each.routes or ledger.routes if x in ledger.routes)
         routes = {x: RouteShape(ledger.routes[x].definition.methods) for x in paths}
-        is_served = own.keys() >= {*each.routes} and not passes_no_producer(
-            decode_consumer(each), own
-        )
-        if predecessor and is_served:
+        has_all_routes = all(path in own for path in each.routes)
+        if predecessor and has_all_routes and not passes_no_producer(decode_consumer(each), own):
             # An older format has no digests, and nothing shows that an existing route changed.
             routes = {x: shape for x, shape in own.items() if x in ledger.routes}
         found += _unconfirmed(
@@ -151,9 +147,8 @@ def _unconfirmed(
         )
         if bypass.filtered_value and keeps_filter and changes_filter(current, table):
             return False  # the command's filter stays in force
-        return not undelivered_paths(current, table, {bypass.old_path}) or is_promised(
-            bypass, table
-        )
+        keeps_old_route = not undelivered_paths(current, table, {bypass.old_path})
+        return keeps_old_route or is_promised(bypass, table)
 
     return [
         bypass

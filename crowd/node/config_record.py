@@ -5,7 +5,8 @@ a digest of each table, which shows which tables of a later file were edited. A 
 before it is proposed, like a write-ahead log, so a crash at any point leaves the two consistent.
 
 From log format 5 on, the ledger has those digests itself (`crowd.ledger.revisions`). The record then
-serves a node's first revision, and the checks of a file before it is proposed.
+serves a node's first revision, and the checks of a file before it is proposed. It also has the
+conflicts that the ledger forgets, and after a restore the old cluster's file.
 
 The record is local, holds no secrets, and may be lost: `crowd.node.config_edits` then
 keeps the cluster's definitions. Releases before 0.4.0 ignore it.

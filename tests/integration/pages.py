@@ -16,6 +16,8 @@ FOUND_WITHIN_S = 60.0
 
 def flags(directory):
     """Return the Chromium flags for a headless run without background network traffic."""
+    # Chromium aborts its requests, even on loopback, when another test adds a network interface.
+    assert "PYTEST_XDIST_WORKER" not in os.environ, "a test with a browser must run `alone`"
     common = [
         "--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-dev-shm-usage",
         "--disable-background-networking", "--disable-component-update", "--disable-sync",

@@ -32,7 +32,7 @@ LOAD_S = 300.0
 DISK_MIB = 768
 """Large enough to trigger neither the disk-full nor the disk-low alert."""
 
-pytestmark = pytest.mark.skipif(LACK is not None, reason=str(LACK))
+pytestmark = [pytest.mark.alone, pytest.mark.skipif(LACK is not None, reason=str(LACK))]
 
 
 @cache

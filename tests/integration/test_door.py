@@ -271,6 +271,7 @@ async function found() {
 """
 
 
+@pytest.mark.alone
 @needs_browser
 def test_cors_allows_only_configured_origin_in_browser(open_node, pages):
     """A page on an allowed origin can post and read responses and errors; other origins cannot."""
@@ -296,6 +297,7 @@ def test_cors_allows_only_configured_origin_in_browser(open_node, pages):
     eventually("delivery from the route without CORS", lambda: len(sent(nodes)) == 6)
 
 
+@pytest.mark.alone
 @pytest.mark.skipif(LACK is not None, reason=str(LACK))
 def test_html_form_post_redirects_to_thanks_page(open_node, tmp_path):
     """A real browser submits the form in docs/receive/browsers.md from another host."""

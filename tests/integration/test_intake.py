@@ -63,6 +63,7 @@ def start(tmp_path):
         nodes.close()
 
 
+@pytest.mark.alone
 @pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
 def test_browser_loads_a_transparent_pixel_each_time_and_sends_a_beacon(start, tmp_path):
     route = {"path": "/track", "methods": ["GET", "POST"], "cors": {"origins": ["*"]}}

@@ -122,6 +122,7 @@ def take_screenshots(browser, name):
         assert browser.run("return document.documentElement.scrollWidth") <= width
 
 
+@pytest.mark.alone
 @pytest.mark.skipif(LACK is not None, reason=str(LACK))
 def test_dashboard_shows_the_cause_follows_links_and_retries(nodes):
     follower = nodes.nodes["a" if nodes.leader() == "b" else "b"]

@@ -24,6 +24,7 @@ from tests.integration.cluster import Nodes, eventually, free_ports
 START_OVER = "/start-over?next=/shop"
 
 pytestmark = [
+    pytest.mark.alone,
     pytest.mark.skipif(LACK is not None, reason=str(LACK)),
     pytest.mark.skipif(not importlib.util.find_spec("django"), reason="Django is not installed"),
 ]

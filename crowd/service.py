@@ -399,7 +399,7 @@ class Node(Service):
         """
         await self._run_in_thread(_validate_route_secrets, configuration, self._reactor.seconds)
         activate = await self._run_in_thread(self.ingress.prepare_reload, configuration)
-        self._config.require_no_bypass(configuration)
+        self._config.require_no_objection(configuration)
         self._config.require_log_format_supports_config(configuration)
         activate()
         self._traffic.configure(configuration)

@@ -118,9 +118,9 @@ class NodeStatusReporter:
             ReadinessCheck("session", has_session, "open" if has_session else _NO_SESSION),
             self._check_routes_committed(),
             *(
-                ReadinessCheck("file", False, each.one_line_text)  # stops a rolling restart
+                ReadinessCheck("file", False, each.one_line_text)
                 for each in warnings
-                if each.kind is WarningKind.FILE_WITHHELD
+                if each.kind.fails_readiness
             ),
             ReadinessCheck("journal", is_writable, self._describe_journal()),
             ReadinessCheck("damage", True, self._describe_corruption()),
@@ -172,8 +172,7 @@ class NodeStatusReporter:
         proposer = self.engine.proposer
         refusals = [proposer.refusal] if proposer.refusal is not None else []
         reasons = {each.reason for each in refusals or proposer.refusals.values()}
-        kinds = WarningKind.ROUTE_REFUSED, WarningKind.FILE_WITHHELD
-        reasons.update(each.why for each in warnings if each.kind in kinds)
+        reasons.update(each.why for each in warnings if each.kind is WarningKind.ROUTE_REFUSED)
         if not reasons:
             return ReadinessCheck("accepting", True, "yes")
         detail = "; ".join(sorted(reasons))

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from crowd.config.codec import decode_consumer
 from crowd.config.options import CONSUMER
-from crowd.ledger.table_changes import diverts_or_deletes_messages
 from crowd.model.command import REVISIONS_SINCE
 from crowd.model.units import format_count
 from crowd.node.bypassed_consumers import bypasses_after_restore
@@ -32,6 +31,7 @@ from crowd.node.config_record import (
 from crowd.node.definition_diff import changed_options
 from crowd.node.previous_file import keeps_message_shape, predecessor_of
 from crowd.node.route_gate import routes_with_broken_promises
+from crowd.node.table_terms import paths_by_broken_term
 from crowd.storage.journal import DiskFileSystem
 
 if TYPE_CHECKING:
@@ -108,8 +108,9 @@ def _has_broken_promises(configuration: Configuration, ledger: Ledger) -> bool:
     if is_served_file(configuration, ledger):
         return False  # the old cluster had overridden it
     at_startup = _definitions_at_startup(configuration, ledger)
+    stored = {each.path for each in configuration.routes}
     return bool(routes_with_broken_promises(configuration, at_startup)) or any(
-        diverts_or_deletes_messages(each, at_startup.get(each.name, each))
+        any(paths_by_broken_term(each, at_startup.get(each.name, each), stored).values())
         for each in configuration.consumers
     )
 
@@ -129,8 +130,8 @@ def report_definitions(
         report(
             "The new cluster does not use these tables. If they are current, start the nodes and run "
             "`crowd consumer apply FILE` BEFORE traffic returns. Until then, a node may respond 503 "
-            "on the routes of a consumer that was removed, or whose table has a wider filter, another "
-            "destination or a longer retention. "
+            "on the routes of a consumer that was removed, or whose table has other routes, another "
+            "filter or destination, or a longer retention. "
             "To apply a table before the first delivery, edit it before you start the node."
         )
     if (log_format := required_log_format(configuration, ledger)) > ledger.format:

@@ -59,18 +59,6 @@ def may_lose_messages(current: ConsumerDefinition, table: ConsumerDefinition) ->
     return bool(unsafe_options(current, table)) or may_exclude_more(current, table)
 
 
-def diverts_or_deletes_messages(table: ConsumerDefinition, current: ConsumerDefinition) -> bool:
-    """Return whether `current` may send a message elsewhere than `table`, or keep it for less time."""
-    wanted, actual = decode_consumer(table), decode_consumer(current)
-    (wanted_urls, wanted_names), (urls, names) = wanted.delivery_target, actual.delivery_target
-    limits = _changed_options(current, table) & {"when_full", "backlog", "backlog_messages"}
-    return (
-        not (urls <= wanted_urls and names == wanted_names)
-        or (actual.when_full == "skip" and bool(limits))
-        or actual.dead_letter.max_age_us < wanted.dead_letter.max_age_us
-    )
-
-
 def with_longer_retention(
     table: ConsumerDefinition, current: ConsumerDefinition
 ) -> ConsumerDefinition:

@@ -284,7 +284,6 @@ class ProposeRevision(ApplyConfig, frozen=True, tag=28):
       ledger lacks its previous file: after the format was raised, or after a restore.
     - ``overridden``: those of the tables that it served before the format was raised. Only an
       operator's command, which the ledger did not record then, can explain a difference from them.
-      In later revisions, only the leader reads it: the tables that would undo a command.
     - ``message_shape``: see `crowd.config.file_hash.digest_message_shape`, and
       `crowd.replica.revision_guard`.
     """

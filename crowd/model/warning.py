@@ -29,6 +29,7 @@ class WarningKind(StrEnum):
     SUBSCRIPTION_KEPT = auto()
     ROUTE_REFUSED = auto()
     FILE_WITHHELD = auto()
+    EDIT_ON_NEW_DISK = auto()
 
     # Readiness checks.
     REJECTING_MESSAGES = auto()
@@ -38,6 +39,11 @@ class WarningKind(StrEnum):
     RELOAD_FAILED = auto()
     RELOAD_NEEDS_UPGRADE = auto()
     RESTART_NEEDED = auto()
+
+    @property
+    def fails_readiness(self) -> bool:
+        """Whether a rollout must stop at this node, because every other one would fail too."""
+        return self in {WarningKind.FILE_WITHHELD, WarningKind.EDIT_ON_NEW_DISK}
 
 
 class ConfigWarning(NamedTuple):

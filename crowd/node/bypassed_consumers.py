@@ -1,16 +1,15 @@
 """Decides what happens to a file whose routes bypass a consumer (`crowd.node.route_edits`). No I/O.
 
 If the file has the consumer's selection, it says what the consumer gets, so that is only a warning.
-If it bypasses any other selection, the file is *withheld*: a reload fails, and a node
-that started with it does not log it, and responds 503 on those routes. The exceptions are an edit
-that deletes a consumer's table with its route, and one that replaces the table with another.
+If it bypasses any other selection, the file is withheld (`crowd.node.withheld_file`). The exceptions are
+an edit that deletes a consumer's table with its route, and one that replaces the table with another.
 
 The remedy is to put the table in the files, whose promises then protect the rollout.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -32,12 +31,6 @@ if TYPE_CHECKING:
     from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import ConfigRecord
-
-_REMEDY: Final = (
-    "if this file is outdated, load the current one. Otherwise first give every member its previous "
-    "file with the table from `crowd consumer show {name}`, and then edit that table together with the "
-    "routes. If the consumer is obsolete, run `crowd consumer remove {name}` instead"
-)
 
 
 def bypass_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
@@ -73,10 +66,11 @@ def unconfirmed_bypasses(
         return _is_promised(bypass, members, ledger, if_unknown=was_listed)
 
     listed = {each.name for each in config.consumers}
+    current = listed - _unedited_outdated_tables(config, ledger)
     consumers = [
         each
         for name, each in consumers_in_force(ledger).items()
-        if name not in listed or _may_be_from_command(each, ledger)
+        if name not in current or _may_be_from_command(each, ledger)
     ]
     replaced = replace(previous, routes=replaced_shapes(previous, config, ledger))
     own = _unconfirmed(consumers, replaced, config, ledger, is_promised)
@@ -174,6 +168,15 @@ def _ended_rollouts(config: Configuration, ledger: Ledger) -> Iterator[Bypass]:
                 yield Bypass(name, path, path, member=node)
 
 
+def _unedited_outdated_tables(config: Configuration, ledger: Ledger) -> set[str]:
+    """Return the consumers of which the author of a new file has seen only an outdated table."""
+    node, revisions = config.node.name, ledger.revisions
+    if node not in revisions.files or config.file_hash in revisions.history:
+        return set()
+    outdated = revisions.differing_tables(node, consumers_in_force(ledger).values())
+    return {*outdated} - {*revisions.differing_tables(node, config.consumers)}
+
+
 def _may_be_from_command(current: ConsumerDefinition, ledger: Ledger) -> bool:
     is_from_file = consumer_label(current.name) in ledger.revisions.applied_labels
     return not is_from_file or ledger.revisions.is_from_command(current)
@@ -196,22 +199,6 @@ def _bypasses_on_members(
             for each in edit.bypasses(decode_consumer(table)):
                 if undelivered_paths(in_force[table.name], table, {each.path}):
                     yield Bypass(table.name, each.path, each.old_path, member=member)
-
-
-def describe_bypasses(bypasses: Sequence[Bypass]) -> Iterator[str]:
-    """Yield the first cause and the remedy for each consumer."""
-    for name, each in {each.consumer: each for each in reversed(bypasses)}.items():
-        yield f"{each}; {_REMEDY.format(name=name)}"
-
-
-def withheld_file_warning(node: str, bypasses: Sequence[Bypass]) -> ConfigWarning:
-    paths = abbreviate_names(sorted({each.path for each in bypasses}))
-    return ConfigWarning(
-        WarningKind.FILE_WITHHELD,
-        "A node's file would take messages from a consumer",
-        f"node {node} withholds its file, and responds 503 on {paths}: {bypasses[0]}",
-        _REMEDY.format(name=bypasses[0].consumer),
-    )
 
 
 def undefined_producer_warnings(

@@ -20,7 +20,6 @@ from crowd.ledger.revisions import consumer_label
 from crowd.ledger.table_changes import may_lose_messages
 from crowd.model.definition import LIST_ITEMS_MAX
 from crowd.node.config_edits import consumers_in_force, digest_table, reconstruct_baseline
-from crowd.node.undone_commands import tables_that_undo
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator, Sequence
@@ -44,9 +43,7 @@ def outdated_tables(
     in_force = {
         x: each for x, each in consumers_in_force(ledger).items() if not is_placeholder(each)
     }
-    has_missed_file = bool({*others} - {each.file_hash for each in since_baseline})
-    if not has_missed_file:  # so every difference comes from a command
-        yield from tables_that_undo(in_force, config.consumers, since_baseline)
+    has_missed_file = has_missed_a_file(config.node.name, ledger, since_baseline)
     if 2 * (1 + others.count(config.file_hash)) > len(ledger.members):
         return  # a majority has this file
     is_minority_rollback = is_rollback and since_baseline[0].file_hash in others
@@ -59,6 +56,12 @@ def outdated_tables(
         has_missed_edit = has_missed_file and digest_table(current) not in own_versions
         if has_missed_edit or is_minority_rollback:
             yield label
+
+
+def has_missed_a_file(node: str, ledger: Ledger, since_baseline: Sequence[FileDigests]) -> bool:
+    """Return whether another member has a file that `node` has not had since its last applied one."""
+    others = {each for name, each in ledger.config_hash_by_node.items() if name != node}
+    return bool(others - {each.file_hash for each in since_baseline})
 
 
 def abandoned_tables(config: Configuration, ledger: Ledger) -> set[str]:

@@ -36,7 +36,7 @@ is applied, which is more than one only while the node has no quorum, or withhol
 _READ_ERRORS: Final = (OSError, msgspec.MsgspecError, UnicodeDecodeError)
 
 Conflicts: TypeAlias = dict[bytes, tuple[bool, int]]
-"""By table digest: whether it is in conflict, and its consumer's ID (`crowd.node.lasting_conflicts`)."""
+"""By digest of a table or term: whether it is in conflict, and its consumer's ID (`crowd.node.lasting_conflicts`)."""
 
 
 class KeyScope(msgspec.Struct, frozen=True, omit_defaults=True):

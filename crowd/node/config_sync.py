@@ -17,8 +17,8 @@ from crowd.ledger.conflicts import drops_promised_messages
 from crowd.ledger.revisions import consumer_label
 from crowd.ledger.table_changes import with_longer_retention
 from crowd.model.command import NO_FILE_HASH, REVISIONS_SINCE, ApplyConfig, UpgradeLogFormat
-from crowd.model.errors import ConfigurationError, UpgradeRequiredError
-from crowd.node.bypassed_consumers import bypass_warnings, describe_bypasses, unconfirmed_bypasses
+from crowd.model.errors import ConfigurationError, UpgradeRequiredError, WithheldFileError
+from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import (
     build_command,
     consumers_in_force,
@@ -30,9 +30,10 @@ from crowd.node.config_edits import (
     reconstruct_baseline,
 )
 from crowd.node.config_outdated import abandoned_tables, outdated_tables, with_promised_routes
+from crowd.node.config_record import FileDigests
 from crowd.node.definition_log import DefinitionChangeLogger
 from crowd.node.file_warnings import warnings_since
-from crowd.node.lasting_conflicts import find_conflicts, routes_in_conflict
+from crowd.node.lasting_conflicts import find_conflicts
 from crowd.node.revision_proposer import RevisionProposer
 from crowd.node.route_gate import (
     BrokenPromises,
@@ -41,6 +42,7 @@ from crowd.node.route_gate import (
     routes_with_broken_promises,
     routes_with_foreign_filters,
 )
+from crowd.node.withheld_file import Objection, find_objections
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -48,8 +50,7 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition
-    from crowd.node.config_record import ConfigRecord, FileDigests, RouteShape
-    from crowd.node.route_edits import Bypass
+    from crowd.node.config_record import ConfigRecord, RouteShape
     from crowd.replica.engine import RaftEngine
 
     LostVariables = Mapping[str, tuple[str, ...]]
@@ -82,11 +83,11 @@ class ConfigFileProposer:
         self._may_be_upgrade = False  # the data directory had a log, but no record
         self._is_rollback = False  # the node started with a file that it had loaded before
         self._revisions = RevisionProposer(
-            engine, configuration, self._labels_of_first_revision, self._files_since_applied,
-            lambda: bool(self.bypasses()),
+            engine, configuration, self._labels_of_first_revision,
+            lambda: bool(self.objections()),
         )  # fmt: skip
-        self._bypasses: list[Bypass] = []
-        self._checked_members: set[str] | None = None  # None if `_bypasses` is outdated
+        self._objections: list[Objection] = []
+        self._checked_members: set[str] | None = None  # None if `_objections` is outdated
         self._broken: BrokenPromises | None = None  # cache
         self._in_conflict: set[str] | None = None  # cache
         self.route_gate = FileRouteGate(engine, self._revisions, self._own_broken_promises)
@@ -117,24 +118,31 @@ class ConfigFileProposer:
         engine.proposer.route_gate = self.route_gate
         self._revisions.start()
 
-    def require_no_bypass(self, configuration: Configuration) -> None:
-        """Raise ConfigurationError if an edited `configuration` would be withheld."""
+    def require_no_objection(self, configuration: Configuration) -> None:
+        """Raise WithheldFileError if an edited `configuration` would be withheld."""
         if configuration.file_hash != self.configuration.file_hash and self._is_caught_up:
-            found = unconfirmed_bypasses(configuration, self._engine.ledger, self._record)
+            found = self._find_objections(configuration)
             if found:
-                raise ConfigurationError(tuple(describe_bypasses(found)))
+                raise WithheldFileError(tuple(map(str, found)))
 
-    def bypasses(self) -> list[Bypass]:
+    def objections(self) -> list[Objection]:
         """Return the reasons why this node withholds its file, and log them when they change."""
         if self.is_file_applied() or not self._is_caught_up:
             return []
-        ledger = self._engine.ledger
-        if self._checked_members != set(ledger.members):
-            found = unconfirmed_bypasses(self.configuration, ledger, self._record)
-            for reason in describe_bypasses(found if found != self._bypasses else ()):
-                self._log.error("this node withholds its file: {reason}", reason=reason)
-            self._bypasses, self._checked_members, self._broken = found, set(ledger.members), None
-        return self._bypasses
+        members = set(self._engine.ledger.members)
+        if self._checked_members != members:
+            found = self._find_objections(self.configuration)
+            for each in found if found != self._objections else ():
+                self._log.error("this node withholds its file: {reason}", reason=str(each))
+            self._objections, self._checked_members, self._broken = found, members, None
+        return self._objections
+
+    def _find_objections(self, configuration: Configuration) -> list[Objection]:
+        files, logged = self._files_since_applied(configuration), self._revisions.logged_file
+        if logged and files[0].file_hash != logged.file_hash:
+            # The record lost that file, so any option may be left over.
+            files = FileDigests(logged.file_hash, {x: b"" for x, _ in logged.tables}), *files
+        return list(find_objections(configuration, self._engine.ledger, self._record, files))
 
     def require_log_format_supports_config(self, configuration: Configuration) -> None:
         """Raise ConfigurationError if `configuration` needs a newer Raft log format than the cluster's.
@@ -158,7 +166,7 @@ class ConfigFileProposer:
 
     def replace_configuration(self, configuration: Configuration) -> None:
         if configuration.file_hash != self.configuration.file_hash:
-            self._is_rollback, self._bypasses = False, []
+            self._is_rollback, self._objections = False, []
         self.configuration = configuration
         self._record_file()
         self._forget_broken_promises()
@@ -171,6 +179,16 @@ class ConfigFileProposer:
 
     def is_file_applied(self) -> bool:
         return is_file_applied(self.configuration, self._engine.ledger)
+
+    def is_edit_on_new_disk(self) -> bool:
+        """Return whether this disk's only file is newer than the one in force, which a member has."""
+        revisions = self._engine.ledger.revisions
+        own, in_force = revisions.of_member(self.configuration.node.name), revisions.in_force
+        if own is None or in_force is None or len(self._record.files) > 1:
+            return False
+        return own.number > in_force.number and in_force in map(
+            revisions.of_member, revisions.files
+        )
 
     def route_paths_in_file(self) -> list[str]:
         """Return the paths of the routes in this node's configuration file."""
@@ -195,7 +213,7 @@ class ConfigFileProposer:
         return self._engine.proposer.has_open_session
 
     def _should_propose(self, ledger: Ledger) -> bool:
-        if ledger.format >= REVISIONS_SINCE or self.bypasses():
+        if ledger.format >= REVISIONS_SINCE or self.objections():
             return False
         is_ready = self._is_caught_up and not self._record.is_saving
         return is_ready and not is_file_applied(self.configuration, ledger)
@@ -289,8 +307,8 @@ class ConfigFileProposer:
             if not is_applied:
                 paths |= self._broken_promises(own, consumers_in_force(ledger))
                 paths |= self._track_conflicts()
-                paths |= {each.path for each in self.bypasses()}
-                if self._revisions.is_blocked or self.bypasses():
+                paths |= {path for each in self.objections() for path in each.paths}
+                if self._revisions.is_blocked or self.objections():
                     # A queued message may be from an earlier file that was never logged.
                     paths |= ledger.routes.keys() - self.route_paths_in_file()
                 command = self._next_command()
@@ -300,11 +318,12 @@ class ConfigFileProposer:
     def _track_conflicts(self) -> set[str]:
         """Record this file's conflicts, and return their paths. The ledger must have caught up."""
         if self._in_conflict is None:
-            own, record = self.configuration, self._record
-            if self.is_file_applied():
-                record.on_file_logged(find_conflicts(own, self._engine.ledger, record.conflicts))
-            self._in_conflict = routes_in_conflict(own, record.conflicts)
-            self._in_conflict |= routes_with_foreign_filters(own, self._engine.ledger)
+            own, record, ledger = self.configuration, self._record, self._engine.ledger
+            is_logged = self.is_file_applied()
+            conflicts, paths = find_conflicts(own, ledger, record.conflicts, is_logged=is_logged)
+            if is_logged:
+                record.on_file_logged(conflicts)
+            self._in_conflict = paths | routes_with_foreign_filters(own, ledger)
         return self._in_conflict
 
     def _forget_broken_promises(self, *_: object) -> None:

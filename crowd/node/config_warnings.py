@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from crowd.config.options import CONSUMER, IDEMPOTENCY_LIMITS
 from crowd.model.warning import ConfigWarning, WarningKind
-from crowd.node.bypassed_consumers import undefined_producer_warnings, withheld_file_warning
+from crowd.node.bypassed_consumers import undefined_producer_warnings
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.config_sync import is_file_applied
 from crowd.node.consumer_warnings import ConsumerWarningTracker
@@ -21,6 +21,7 @@ from crowd.node.route_warnings import (
     refusal_warnings,
     route_warnings,
 )
+from crowd.node.withheld_file import withheld_file_warning
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -51,9 +52,8 @@ class ConfigMonitor:
     def warnings(self) -> list[ConfigWarning]:
         """Return warnings about routes without consumers, leftover consumers and overridden tables."""
         own, ledger = self._file.configuration, self._engine.ledger
-        if bypasses := self._file.bypasses():
-            return [withheld_file_warning(own.node.name, bypasses)]
-        refusals, kept = self.refusals(), kept_subscription_warnings(ledger)
+        refusals = [*self.refusals(), *self.reasons_not_ready()]
+        kept = kept_subscription_warnings(ledger)
         if not is_file_applied(own, ledger):
             return [*refusals, *kept]
         about_consumers = self._consumers.current_warnings(own)
@@ -67,8 +67,17 @@ class ConfigMonitor:
         """Warn of this node's refused routes. Other members cannot find them all in the ledger."""
         own, gate = self._file.configuration, self._file.route_gate
         is_settled = self._engine.proposer.has_open_session and gate.is_open
-        served = gate.served_routes() if is_settled and not self._file.bypasses() else None
-        return list(refusal_warnings(self._engine.ledger, own.node.name, own.routes, served))
+        served = gate.served_routes() if is_settled else None
+        found = refusal_warnings(self._engine.ledger, own.node.name, own.routes, served)
+        objections = self._file.objections()
+        return [each._replace(do=objections[0].remedy) if objections else each for each in found]
+
+    def reasons_not_ready(self) -> list[ConfigWarning]:
+        node = self._file.configuration.node.name
+        if objections := self._file.objections():
+            return [withheld_file_warning(node, objections[0])]
+        is_refused = self._file.is_edit_on_new_disk() and self.refusals()
+        return [_new_disk_warning(node)] if is_refused else []
 
     def warnings_including_drift(self) -> list[ConfigWarning]:
         """Return the warnings of all members, and first one if their configurations differ."""
@@ -200,6 +209,15 @@ def overridden_table_warnings(
             "to keep that, copy it to the file and reload; to use the file's limits instead, "
             "copy it and reload, then undo that edit and reload again",
         )
+
+
+def _new_disk_warning(node: str) -> ConfigWarning:
+    return ConfigWarning(
+        WarningKind.EDIT_ON_NEW_DISK,
+        "A node started with an edited file on a new disk",
+        f"node {node} is not ready, because a file on a new disk changes no existing consumer",
+        "reload the same file on another member, or run `crowd consumer apply` with it",
+    )
 
 
 def _overridden_warning(descriptions: Sequence[str], first_name: str, node: str) -> ConfigWarning:

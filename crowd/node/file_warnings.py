@@ -92,14 +92,16 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     files = read_recorded_files(DiskFileSystem(), configuration.node.directory)
     if files and _edits_a_consumer(files[-1], configuration):
         yield (
-            "this file edits a consumer, so reload it on every node; if this one missed an edit or a "
-            "command, the table may be withheld. `crowd consumer apply --force` applies it, but can "
+            "this file edits a consumer, so reload it on every node; the node refuses it if it undoes "
+            "a command, and may respond 503 if it missed an edit. `crowd consumer apply --force` applies it, but can "
             "drop messages that a reload would keep"
         )
-    if read_predecessor(DiskFileSystem(), configuration.node.directory):
+    is_upgrade = bool(files and configuration.consumers and not files[-1].options)
+    if is_upgrade or read_predecessor(DiskFileSystem(), configuration.node.directory):
         yield (
-            "the data is restored, so the node responds 503 while a consumer has another destination "
-            "or a shorter retention than its table; `crowd consumer apply` with either one ends that"
+            "on a new disk or with restored data, a node responds 503 while a consumer has another "
+            "destination, other routes or filters, or a shorter retention than its table; "
+            "`crowd consumer apply` with either one ends that"
         )
     if files:
         yield from _route_edit_notes(files[-1], configuration)

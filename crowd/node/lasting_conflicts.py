@@ -10,8 +10,9 @@ the member's table. The member has the table, so it continues to respond 503:
 Invariant: an edit overrides only a table that this disk has served for the same consumer. One that
 is removed and created again is another consumer.
 
-After a restore, the definition itself may be outdated. So a table is then also in conflict if that
-definition would send its messages elsewhere, or delete them earlier.
+On a new disk, after a restore or on an outdated member, a table that does not apply may be newer than the
+definition. So each of its terms (`crowd.node.table_terms`) that this disk has not served before is in
+conflict too, until the definition keeps it or a command names the consumer.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ from typing import TYPE_CHECKING
 
 from crowd.ledger.conflicts import drops_promised_messages
 from crowd.ledger.revisions import consumer_label
-from crowd.ledger.table_changes import diverts_or_deletes_messages
 from crowd.node.config_edits import consumers_in_force, digest_table
+from crowd.node.table_terms import paths_by_broken_term
 
 if TYPE_CHECKING:
     from crowd.config.loader import Configuration
@@ -30,52 +31,54 @@ if TYPE_CHECKING:
     from crowd.node.config_record import Conflicts
 
 
-def find_conflicts(config: Configuration, ledger: Ledger, earlier: Conflicts | None) -> Conflicts:
-    """Judge each table of a logged file. `earlier` is None if an older release served it."""
-    in_force, node, found = consumers_in_force(ledger), config.node.name, {}
+def find_conflicts(
+    config: Configuration, ledger: Ledger, earlier: Conflicts | None, *, is_logged: bool = True
+) -> tuple[Conflicts, set[str]]:
+    """Judge a file's tables and terms; return the results, and the paths to refuse.
+
+    `earlier` are the last results for a logged file, or None if an older release served it.
+    """
+    in_force, stored = consumers_in_force(ledger), {each.path for each in config.routes}
+    found, refused = {}, set[str]()
     for table in config.consumers:
-        digest, consumer = digest_table(table), ledger.consumer_id(table.name) or 0
-        current, is_conflict = (
-            in_force.get(table.name, table),
-            ledger.conflicts.has(node, table.name),
-        )
-        if earlier is not None and current != table:
-            was_conflict, judged_for = earlier.get(digest, (False, None))
-            if was_conflict:
-                is_conflict |= _continues(table, current, ledger)
-            elif judged_for != consumer:
-                is_conflict |= _begins(table, current, ledger)
-        found[digest] = is_conflict, int(consumer)
-    return found
+        digest, consumer = digest_table(table), int(ledger.consumer_id(table.name) or 0)
+        current = in_force.get(table.name, table)
+        is_conflict, judged_for = (earlier or {}).get(digest, (False, None))
+        if is_logged:
+            is_new = earlier is not None and judged_for != consumer
+            is_binding = is_conflict or (is_new and _is_undecided(table, ledger))
+            is_conflict = ledger.conflicts.has(config.node.name, table.name) or (
+                is_binding and drops_promised_messages(table, current)
+            )
+        found[digest] = is_conflict, consumer
+        if is_conflict:
+            refused |= stored.intersection(table.routes or stored)
+        for term, paths in paths_by_broken_term(table, current, stored).items():
+            is_conflict = bool(paths) and _is_binding_term(term, table, current, ledger, earlier)
+            found[term] = is_conflict, consumer
+            refused.update(paths if is_conflict else ())
+    return found, refused
 
 
-def _continues(table: ConsumerDefinition, current: ConsumerDefinition, ledger: Ledger) -> bool:
-    return drops_promised_messages(table, current) or _is_diverted_by_restore(
-        table, current, ledger
-    )
-
-
-def _begins(table: ConsumerDefinition, current: ConsumerDefinition, ledger: Ledger) -> bool:
+def _is_undecided(table: ConsumerDefinition, ledger: Ledger) -> bool:
     revisions = ledger.revisions
-    if consumer_label(table.name) not in revisions.applied_labels:
-        return not revisions.files_with(current) and _is_diverted_by_restore(table, current, ledger)
     # A command decides nothing about a table that never applied.
     is_decided = ledger.conflicts.is_overridden(table) and revisions.was_in_force(table)
-    return drops_promised_messages(table, current) and not is_decided
+    return consumer_label(table.name) in revisions.applied_labels and not is_decided
 
 
-def _is_diverted_by_restore(
-    table: ConsumerDefinition, current: ConsumerDefinition, ledger: Ledger
+def _is_binding_term(
+    term: bytes,
+    table: ConsumerDefinition,
+    current: ConsumerDefinition,
+    ledger: Ledger,
+    earlier: Conflicts | None,
 ) -> bool:
-    is_restored = bool(ledger.ids.origins and ledger.revisions.files)
-    is_decided = ledger.conflicts.is_overridden(table)
-    return is_restored and not is_decided and diverts_or_deletes_messages(table, current)
-
-
-def routes_in_conflict(config: Configuration, conflicts: Conflicts | None) -> set[str]:
-    stored, paths = {each.path for each in config.routes}, set[str]()
-    refused = {digest for digest, (is_conflict, _) in (conflicts or {}).items() if is_conflict}
-    for table in config.consumers if refused else ():
-        if digest_table(table) in refused:
-            paths |= stored.intersection(table.routes or stored)
-    return paths
+    revisions = ledger.revisions
+    if earlier is None or not revisions.files or ledger.conflicts.is_overridden(table):
+        return False
+    if term in earlier:
+        was_conflict, _ = earlier[term]
+        return was_conflict
+    is_superseded = revisions.was_in_force(table) and revisions.files_with(current)
+    return not is_superseded

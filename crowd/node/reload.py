@@ -18,7 +18,7 @@ from twisted.logger import Logger
 from crowd.config.codec import decode_upstream
 from crowd.config.loader import CATCH_ALL_PATH, ROUTES_PART, load_with_defaults_and_warnings
 from crowd.credentials.files import credential_files
-from crowd.model.errors import ConfigurationError, UpgradeRequiredError
+from crowd.model.errors import ConfigurationError, UpgradeRequiredError, WithheldFileError
 from crowd.model.warning import WarningKind
 from crowd.node.auth_warnings import lost_auth_warnings, required_auth
 from crowd.node.bypassed_consumers import bypass_warnings
@@ -39,6 +39,7 @@ from crowd.node.reload_result import (
     REJECTED,
     RELOADED,
     REMOVING_AUTH,
+    WITHHELD,
     WITHOUT_CONSUMER,
     send_reload_result,
 )
@@ -173,6 +174,8 @@ class ConfigReloader:
                 self._log.error(
                     "a node reads its environment at startup; restart it to change that"
                 )
+            if isinstance(error, WithheldFileError):
+                return WITHHELD
             return NEEDS_EVERY_MEMBER if isinstance(error, UpgradeRequiredError) else REJECTED
         self._file = read
         self.loaded, self.failure = checked._replace(configuration=effective), None

@@ -16,19 +16,16 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 from twisted.logger import Logger
 
-from crowd.config.placeholders import is_placeholder
 from crowd.ledger.filter_history import changes_filter
+from crowd.ledger.filter_rollouts import takes_route
 from crowd.ledger.table_changes import changed_delivery_options, may_lose_messages
 from crowd.model.command import REVISIONS_SINCE, ProposeRevision, SessionId
 from crowd.model.units import format_utc_time
-from crowd.node.config_edits import consumers_in_force
-from crowd.node.config_record import FileDigests
 from crowd.node.startup_refusals import RefusedConfigurationError, refusals_from_ledger
-from crowd.node.undone_commands import tables_that_undo
-from crowd.replica.revision_guard import PARTIAL_SHAPE, alias_of
+from crowd.replica.revision_guard import PARTIAL_SHAPE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Sequence
+    from collections.abc import Callable, Container, Iterable
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
@@ -44,8 +41,7 @@ class RevisionProposer:
     """Proposes the node's file until the ledger has it.
 
     `first_labels` returns ``edited`` and ``overridden`` of the first `ProposeRevision` from a disk.
-    `files_since_applied` returns the recorded versions of a file, from the last logged one on.
-    `is_withheld` returns whether the file must not be logged (`crowd.node.bypassed_consumers`).
+    `is_withheld` returns whether the file must not be logged (`crowd.node.withheld_file`).
     """
 
     _log = Logger()
@@ -55,12 +51,10 @@ class RevisionProposer:
         engine: RaftEngine,
         configuration: Configuration,
         first_labels: Callable[[], tuple[Iterable[str], Iterable[str]]],
-        files_since_applied: Callable[[Configuration], Sequence[FileDigests]],
         is_withheld: Callable[[], bool],
     ) -> None:
         self.is_withheld = is_withheld
         self._engine, self._first_labels = engine, first_labels
-        self._files_since_applied = files_since_applied
         self._reloaded_after: int | None = None
         self._is_reported = False
         self._unedited = {each.name: each for each in configuration.consumers}
@@ -89,16 +83,12 @@ class RevisionProposer:
             self._engine.proposer.replace_session()
 
     def build_command(self, configuration: Configuration) -> ProposeRevision:
-        engine, logged = self._engine, self._logged_file
-        edited, overridden = (
-            ((), self._tables_that_undo_commands(configuration, logged))
-            if logged
-            else self._first_labels()
-        )
+        engine = self._engine
+        edited, overridden = ((), ()) if self.logged_file else self._first_labels()
         command = ProposeRevision(
             configuration.node.name, configuration.file_hash, configuration.routes,
             configuration.consumers, configuration.idempotency,
-            session=engine.proposer.session or SessionId(0), journal_id=(logged or engine.journal).journal_id,
+            session=engine.proposer.session or SessionId(0), journal_id=engine.journal.journal_id,
             reloaded_after=self._reloaded_after, has_routes=configuration.has_routes,
             variables=configuration.set_variables, message_shape=configuration.message_shape,
             edited=tuple(sorted(edited)), overridden=tuple(sorted(overridden)),
@@ -106,21 +96,6 @@ class RevisionProposer:
         if self._reloaded_after is not None and self._reverts_missed_edit(command):
             command = replace(command, reloaded_after=None)
         return command
-
-    def _tables_that_undo_commands(
-        self, configuration: Configuration, logged: MemberFile
-    ) -> set[str]:
-        revisions, in_force = self._engine.ledger.revisions, consumers_in_force(self._engine.ledger)
-        commanded = {
-            name: in_force[name]
-            for name in revisions.differing_tables(self._configuration.node.name, in_force.values())
-            if revisions.is_from_command(in_force[name]) and not is_placeholder(in_force[name])
-        }
-        files = self._files_since_applied(configuration)
-        if files[0].file_hash != logged.file_hash:
-            # The record lost that file, so any table may be edited, and any option left over.
-            files = FileDigests(logged.file_hash, {x: b"" for x, _ in logged.tables}), *files
-        return tables_that_undo(commanded, configuration.consumers, files)
 
     def _reverts_missed_edit(self, command: ProposeRevision) -> bool:
         tables = {each.name: each for each in command.consumers}
@@ -131,6 +106,8 @@ class RevisionProposer:
             reverted = changed_delivery_options(current, table) - edited
             if changes_filter(current, table) and not changes_filter(unedited, table):
                 return True  # even a wider filter would undo the edit, and may expose messages
+            if takes_route(table, current) and table.routes == unedited.routes:
+                return True
             if reverted or may_lose_messages(current, table):
                 return True
         return False
@@ -141,15 +118,14 @@ class RevisionProposer:
         self._exceeds_limits: bool | None = None  # None until it is known
 
     @property
-    def _logged_file(self) -> MemberFile | None:
+    def logged_file(self) -> MemberFile | None:
         """The ledger's record of this node's file, unless that is from another disk."""
         file = self._engine.ledger.revisions.files.get(self._configuration.node.name)
-        own = self._engine.journal.journal_id
-        return file if file and file.journal_id in {own, alias_of(own)} else None
+        return file if file and file.journal_id == self._engine.journal.journal_id else None
 
     @property
     def _is_logged(self) -> bool:
-        file, own = self._logged_file, self._configuration
+        file, own = self.logged_file, self._configuration
         return (
             file is not None
             and file.file_hash == own.file_hash

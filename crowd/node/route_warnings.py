@@ -67,8 +67,8 @@ def refusal_warnings(
         yield ConfigWarning(
             WarningKind.ROUTE_REFUSED,
             "A node rejects messages because its file is not in force",
-            f"node {node} responds 503 on {abbreviate_names(refused)}, because its file promises "
-            "messages to a consumer that would not get them",
+            f"node {node} responds 503 on {abbreviate_names(refused)}, because the cluster would "
+            "not deliver those messages as its file promises",
             "if the file is outdated, give the node the current one and reload; "
             "otherwise, run `crowd consumer apply` with it",
         )

@@ -1,44 +1,70 @@
 """Detects an edit of a table that would also undo an operator's command. No I/O.
 
-    1. `crowd consumer apply` raises ``dead_letter.max_age``. The files keep the lower value.
-    2. An operator edits ``timeout`` in the files. The whole table would delete dead letters.
+    1. `crowd consumer apply` raises ``dead_letter.max_age``, or adds an ``exclude``. No file has that.
+    2. An operator edits ``timeout`` in the files. The whole table would delete or expose messages.
 
-Invariant: only an edit of the same option replaces a command's value, if that is unsafe. An
-edit of a collection does not, because it may only add to the file's outdated items.
+Invariant: only an edit of the same option replaces a command's value, unless that only sets the pace.
+An edit of a collection does not take a command's item from it, because it may only add to the file's
+outdated items. `crowd.node.withheld_file` refuses such a file.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from crowd.ledger.revisions import consumer_label
+from crowd.config.placeholders import is_placeholder
+from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.ledger.table_changes import unsafe_options, unsafe_selections
-from crowd.node.config_edits import digest_options, digest_table, edited_tables
+from crowd.node.config_edits import consumers_in_force, digest_options, digest_table, edited_tables
+from crowd.node.config_outdated import has_missed_a_file
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterator, Sequence
 
+    from crowd.config.loader import Configuration
+    from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
 
 _COLLECTIONS: Final = {"routes", "filter", "exclude", "headers", "forward_headers"}
 
 
-def tables_that_undo(
-    commanded: Mapping[str, ConsumerDefinition],
-    tables: Iterable[ConsumerDefinition],
-    since_baseline: Sequence[FileDigests],
-) -> set[str]:
-    """Return the labels of the edited `tables` that kept an unsafe difference from `commanded`."""
-    baseline, edited, labels = since_baseline[0], edited_tables(since_baseline), set()
-    for table in tables:
+def undone_options(
+    config: Configuration, ledger: Ledger, since_logged: Sequence[FileDigests]
+) -> Iterator[tuple[str, list[str]]]:
+    """Yield each such table's name, and the options. `since_logged` are versions of `config`."""
+    baseline, edited = since_logged[0], edited_tables(since_logged)
+    commanded = _from_commands(config, ledger, since_logged)
+    for table in config.consumers:
         current, label = commanded.get(table.name, table), consumer_label(table.name)
         if label not in edited or baseline.tables.get(label) in {None, digest_table(current)}:
             continue
-        after = digest_options(table)
+        after, in_force = digest_options(table), digest_options(current)
         before = baseline.options.get(label, after)  # the record of an older release shows no edit
-        keys = *unsafe_options(current, table), *unsafe_selections(current, table)
-        missed = [key for key in keys if before.get(key) != digest_options(current).get(key)]
-        if any(key in _COLLECTIONS or before.get(key) == after.get(key) for key in missed):
-            labels.add(label)
-    return labels
+        losing = {*unsafe_options(current, table), *unsafe_selections(current, table)}
+        undone = [
+            key
+            for key in sorted(losing | unsafe_selections(table, current))
+            if before.get(key) != in_force.get(key)
+            and (key in losing & _COLLECTIONS or before.get(key) == after.get(key))
+        ]
+        if undone:
+            yield table.name, undone
+
+
+def _from_commands(
+    config: Configuration, ledger: Ledger, since_logged: Sequence[FileDigests]
+) -> dict[str, ConsumerDefinition]:
+    """Return the definitions of commands that an edited table of `config` would replace."""
+    node, revisions, hashes = config.node.name, ledger.revisions, ledger.config_hash_by_node
+    found = [each for each in consumers_in_force(ledger).values() if not is_placeholder(each)]
+    if node in revisions.files:
+        names = {*revisions.differing_tables(node, found)}
+        logged, number = dict(revisions.files[node].tables), revisions.version_number
+        for table in config.consumers:
+            old, new = logged.get(consumer_label(table.name)), digest_consumer(table)
+            if old == new or number(old) < number(new):
+                names.discard(table.name)  # the member only catches up, which changes nothing
+        return {x.name: x for x in found if x.name in names and revisions.is_from_command(x)}
+    has_missed_file = node not in hashes or has_missed_a_file(node, ledger, since_logged)
+    return {} if has_missed_file else {each.name: each for each in found}

@@ -1,14 +1,12 @@
 """What the leader logs for a member's file, where the rule of log format 5 falls short. No I/O.
 
 That rule (`crowd.ledger.revisions`) cannot change, because every release must apply the log alike.
-So the leader corrects four of its results, with entries that the format already has:
+So the leader corrects three of its results, with entries that the format already has:
 
 - **Half of a move.** The rule decides each table alone. If a file moves messages between two
   filters, and only the narrower one applies, neither consumer gets what other members accept.
   The leader logs such a file with `PARTIAL_SHAPE`. That begins a rollout, which keeps those messages
   as dead letters. The member then logs its file again, without any edit.
-- **An undone command.** The member lists such tables as ``overridden``. Only a file from another
-  disk can name its edits, so the leader logs it under the disk's `alias_of`, with the other edits.
 - **A repeated edit.** A command gives no version a number. After a rollback by a command, the edit
   therefore looks superseded forever. If a member goes from the definition in force to that edit, it
   has missed nothing, and the leader defines the consumer.
@@ -43,13 +41,7 @@ if TYPE_CHECKING:
 PARTIAL_SHAPE: Final = b"partial"
 """A ``message_shape`` that no file has."""
 
-_COMPLEMENT: Final = bytes(reversed(range(256)))
 _DecidesTables = ApplyConfig | RemoveConsumer | AddMember | RemoveMember
-
-
-def alias_of(journal_id: bytes) -> bytes:
-    """Return the other one of the two IDs under which a disk's files are logged."""
-    return journal_id.translate(_COMPLEMENT)
 
 
 def command_for_revision(
@@ -66,23 +58,11 @@ def command_for_revision(
         return proposal
     if pending:
         return None
-    proposal = _without_overridden_edits(proposal, ledger)
     plan = ledger.plan_revision(proposal)
     if defined := _safe_rollbacks(plan, in_force) or _repeated_edits(proposal, plan, ledger):
         return ApplyConfig(proposal.node, NO_FILE_HASH, (), defined)
     has_gap = _is_half_of_a_move(proposal, plan.changes.consumers, in_force)
     return replace(proposal, message_shape=PARTIAL_SHAPE) if has_gap else proposal
-
-
-def _without_overridden_edits(proposal: ProposeRevision, ledger: Ledger) -> ProposeRevision:
-    previous = ledger.revisions.files.get(proposal.node)
-    if not (proposal.overridden and previous and previous.journal_id == proposal.journal_id):
-        return proposal
-    applied = ledger.plan_revision(proposal).applied_labels
-    edited = tuple(label for label in applied if label not in proposal.overridden)
-    if len(edited) == len(applied):
-        return proposal
-    return replace(proposal, journal_id=alias_of(proposal.journal_id), edited=edited)
 
 
 def _is_half_of_a_move(proposal: ProposeRevision, applied: Tables, in_force: TablesByName) -> bool:

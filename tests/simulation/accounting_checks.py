@@ -116,6 +116,10 @@ class Accounting(Check):
                     self.fail(f"{position} was acknowledged on {path}, but {name} never gets it")
         for outdated in self._files.reverted:
             self.fail(f"an outdated or damaged file redefined {outdated.name}")
+        for name in self._files.shortened:
+            self.fail(
+                f"a new disk accepted a message that {name} keeps for less time than promised"
+            )
         for name in self._files.bypassed:
             self.fail(f"a file renamed a route that only a command gave to {name}")
         for name in self._files.reverted_options:

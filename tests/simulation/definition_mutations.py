@@ -30,11 +30,11 @@ DEFINITIONS = (
     ),
     Mutation(
         "bypass: the file is logged", "no edit of the routes bypasses a command's subscription",
-        SYNC, "lambda: bool(self.bypasses())", "lambda: False", profile="files", seeds=60,
+        SYNC, "lambda: bool(self.objections())", "lambda: False", profile="files", seeds=60,
     ),
     Mutation(
         "bypass: a withheld file is served", "a route that bypasses a consumer responds 503",
-        SYNC, "paths |= {each.path for each in self.bypasses()}", "pass",
+        SYNC, "paths |= {path for each in self.objections() for path in each.paths}", "pass",
         test=BYPASS_TESTS + "loaded_file_is_withheld_until_the_consumer_is_gone",
     ),
     Mutation(
@@ -59,7 +59,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "conflict: a backup's destination is served", "a restored definition diverts no promised message",
-        "crowd/node/lasting_conflicts.py", "return is_restored and", "return False and",
+        "crowd/node/lasting_conflicts.py", "return not is_superseded", "return False",
         test="tests/unit/node/test_restored_routes.py::test_newer_table_is_refused_if_the_backups_would_lose_messages",
     ),
     Mutation(
@@ -69,12 +69,12 @@ DEFINITIONS = (
     ),
     Mutation(
         "conflict: any decision ends it", "a member refuses for as long as the filter drops what it promises",
-        "crowd/node/lasting_conflicts.py", "paths |= stored.intersection(table.routes or stored)", "pass",
+        "crowd/node/lasting_conflicts.py", "refused |= stored.intersection(table.routes or stored)", "pass",
         profile="files", seeds=120,
     ),
     Mutation(
         "conflict: a new disk forgets it", "a table that never applied stays in conflict",
-        "crowd/node/lasting_conflicts.py", " and revisions.was_in_force(table)", "",
+        "crowd/node/lasting_conflicts.py", "is_overridden(table) and revisions.was_in_force(table)", "is_overridden(table)",
         test="tests/unit/node/test_conflicts.py::test_conflict_lasts_until_the_filter_passes_what_the_table_promises",
     ),
     Mutation(
@@ -146,7 +146,21 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: an edit undoes a command", "only an edit of the same option replaces its value",
-        "crowd/node/undone_commands.py", "labels.add(label)", "pass", profile="files", seeds=80,
+        "crowd/node/undone_commands.py", "if undone:", "if False:", profile="files", seeds=80,
+    ),
+    Mutation(
+        "revision: an edit ends a command's filter", "an edit of another option exposes nothing",
+        "crowd/node/undone_commands.py", " | unsafe_selections(table, current)", "", profile="files", seeds=80,
+    ),
+    Mutation(
+        "conflict: a broken term is served", "a new disk accepts nothing that expires before its file says",
+        "crowd/node/lasting_conflicts.py", "refused.update(paths if is_conflict else ())", "pass",
+        profile="files", seeds=80,
+    ),
+    Mutation(
+        "bypass: an outdated table confirms", "an outdated member renames no subscribed route",
+        "crowd/node/bypassed_consumers.py", " - _unedited_outdated_tables(config, ledger)", "",
+        test=BYPASS_TESTS + "outdated_member_does_not_rename_a_route_that_it_does_not_know_is_subscribed",
     ),
     Mutation(
         "revision: a command blocks a rollout", "an edit can be repeated after a rollback by command",

@@ -4,12 +4,20 @@ from __future__ import annotations
 
 from crowd.config.codec import decode_consumer
 from crowd.model.command import NO_FILE_HASH, ApplyConfig, ProposeRevision
-from crowd.replica.revision_guard import alias_of
-from tests.simulation.files import COMMANDED_AGE_US
+from tests.simulation.files import COMMANDED_AGE_US, COMMANDED_KEYS
 
 
 def _has_filter(table):
     return "only" in dict(table.options)
+
+
+def _has_commanded_filter(table):
+    text = dict(table.options).get("only", "")
+    return [int(each) for each in text if each.isdigit()] == COMMANDED_KEYS
+
+
+def _max_age_us(table):
+    return decode_consumer(table).dead_letter.max_age_us
 
 
 def _receives_all(table):
@@ -31,6 +39,11 @@ class FilePromises:
         """The consumers that lost an option's value through an edit of an outdated table."""
         self.bypassed = []
         """The consumers that a command subscribed to a route which a new file then renamed."""
+        self.shortened = []
+        """The consumers for which a new disk accepted a message that expires too early."""
+        self._retaining = {}
+        """By process and consumer name: a new disk's new table, which has a longer ``max_age``."""
+        self._known_tables = set()
         self.tables = {}
         """By position and consumer name: the accepting node's table, unless it was overridden."""
         self._binding_tables = {}
@@ -67,7 +80,16 @@ class FilePromises:
             if process is attempt.process and name in self.recipients[position]:
                 self.tables[position, name] = table
 
+        self.shortened += [
+            name
+            for name in self.recipients[position]
+            if (attempt.process, name) in self._retaining
+            and attempt.post.spec.path in (self._in_force[name].routes or [attempt.post.spec.path])
+        ]
+
     def _override(self, table, ledger):
+        self._known_tables.add(table)
+        self._retaining = {key: x for key, x in self._retaining.items() if x.name != table.name}
         self._in_force[table.name], self._commands[table.name] = table, ledger.applied_index
         self._edition_number.pop(table.name, None)
         lacking = ledger.routes.keys() - {*(table.routes or ledger.routes)}
@@ -88,6 +110,12 @@ class FilePromises:
             if is_new and not _has_filter(table):
                 self._refusing[node, name] = running[node], table
         self._newly_loaded.clear()
+        self._retaining = {
+            (process, name): table
+            for (process, name), table in self._retaining.items()
+            if table in self._logged[process.name].consumers
+            and _max_age_us(table) > _max_age_us(self._in_force[name])
+        }
         self._refusing = {
             (node, name): (process, table)
             for (node, name), (process, table) in self._refusing.items()
@@ -104,6 +132,9 @@ class FilePromises:
         if ledger.config_hash_by_node.get(command.node) == command.file_hash:
             if previous is not None and command.file_hash not in self._known_files:
                 self.bypassed += self._bypassed(previous, command)
+            if previous is not None and previous.journal_id != command.journal_id:
+                self._note_new_disk(command)
+            self._known_tables.update(command.consumers)
             self._known_files.add(command.file_hash)
             self._logged[command.node] = command
             for table in {*command.consumers} - {*(previous.consumers if previous else ())}:
@@ -111,8 +142,7 @@ class FilePromises:
                 if table not in self._overridden:
                     self._binding_tables[command.node, table.name] = table
                     self._newly_loaded.add((command.node, table.name))
-        disk = command.journal_id, alias_of(command.journal_id)
-        is_same_disk = previous is not None and previous.journal_id in disk
+        is_same_disk = previous is not None and previous.journal_id == command.journal_id
         for consumer in ledger.non_replay_consumers():
             new = consumer.definition
             old, self._in_force[new.name] = self._in_force.get(new.name), new
@@ -129,6 +159,12 @@ class FilePromises:
                 self.reverted_options.append(new.name)
             self._commands.pop(new.name, None)
 
+    def _note_new_disk(self, command):
+        for process in self._cluster.processes():
+            if process.engine.journal.journal_id == command.journal_id:
+                new = {*command.consumers} - self._known_tables
+                self._retaining |= {(process, each.name): each for each in new}
+
     def _bypassed(self, previous, command):
         before, after = ({route.path for route in each.routes} for each in (previous, command))
         added = after - before
@@ -143,16 +179,18 @@ class FilePromises:
         return {route.path for each in files for route in each.pass_through}
 
     def _reverts_missed_option(self, old, new, previous, command, ledger):
-        """Return whether a ``max_age`` that was not edited replaced a command's, or a missed one."""
+        """Return whether an unedited ``max_age`` or filter replaced a command's, or a missed one."""
         own = next((each for each in previous.consumers if each.name == new.name), None)
         if None in {old, own}:
             return False
         files = [each.consumers for name, each in self._logged.items() if name in ledger.members]
         is_minority = 2 * sum(new in each for each in files) <= len(ledger.members)
-        had, has, replaced = (decode_consumer(x).dead_letter.max_age_us for x in (own, new, old))
+        had, has, replaced = (_max_age_us(x) for x in (own, new, old))
         is_missed = is_minority and any(old in each for each in files)
         # A session's number is its log index. A later command is concurrent with the edit.
         follows_command = self._commands.get(new.name, command.session) < command.session
+        if follows_command and _has_commanded_filter(old) and not any(map(_has_filter, (own, new))):
+            return True
         is_commanded = follows_command and replaced == COMMANDED_AGE_US
         return had == has != replaced and (is_missed or is_commanded)
 

@@ -31,6 +31,7 @@ FILTERS = (None, None, [0, 1, 2], [1, 3, 4], [0, 1, 2, 3, 4, 5])
 ENVIRONMENT = {"STAGE": "production"}
 """Without the variable, the consumers' URLs are those of a test system."""
 COMMANDED_AGE_US = 300 * 86_400_000_000
+COMMANDED_KEYS = [0, 2, 4]
 MISSED = 0.15
 """Fraction of the machines that a rollout misses."""
 REPAIR_S = 0.5
@@ -293,6 +294,21 @@ class Files:
         node.world.after(0.3, self._edit_own_copy, node, new.name, rng.choice((2, 3)))
         return None
 
+    def _edit_after_commanded_filter(self, fault, node, rng):
+        """Add a filter by a command. Then change another option in one file."""
+        world, name = self._cluster.world, rng.choice(list(self.editions[-1].consumers))
+        self._set_filter(name, None, self._cluster.present())
+        filtered = self.editions[-1].with_table(name, keys=COMMANDED_KEYS)
+        world.after(0.2, self._apply_table, filtered, name)
+        world.after(0.5, self._edit_own_copy, node, name, rng.choice((2, 3)))
+
+    def _retain_longer_on_new_disk(self, fault, node, rng):
+        """Raise a consumer's retention by replacing one machine."""
+        name = rng.choice(list(self.editions[-1].consumers))
+        self._publish(self.editions[-1].with_table(name, max_age_days=30 + len(self.editions)))
+        self._machine(node).edition = self.editions[-1]
+        self._restart_or_replace(msgspec.structs.replace(fault, power=True), node)
+
     def _rename_commanded_route(self, fault, node, rng):
         """Subscribe a consumer to a second route by a command. Then rename that route in the files."""
         world, last = self._cluster.world, self.editions[-1]
@@ -397,7 +413,13 @@ class Files:
             if process.editions[-1] is not last and process.engine.proposer.has_open_session:
                 self._machine(process.node).edition = last
                 self._reload(process.node)
-        ledger = self._cluster.leader.engine.ledger
+        leader = self._cluster.leader
+        if any(x.editions[-1] is last and x.config.objections() for x in self._cluster.processes()):
+            # As the error says: discard the command that the file would undo.
+            command = ApplyConfig(leader.name, NO_FILE_HASH, (), expected.consumers)
+            world = self._cluster.world
+            world.at(world.now, leader.engine.try_propose, command, owner=leader)
+        ledger = leader.engine.ledger
         in_force = {each.definition for each in ledger.non_replay_consumers()}
         if in_force != {*expected.consumers}:
             return "the last edition is not in force"
@@ -414,6 +436,8 @@ FAULTS = {
     "file-outdated-rollback": Files._roll_back_outdated_copy,
     "file-command": Files._edit_after_command,
     "file-command-route": Files._rename_commanded_route,
+    "file-command-filter": Files._edit_after_commanded_filter,
+    "file-new-terms": Files._retain_longer_on_new_disk,
     "file-truncated": Files._truncate,
     "file-variable": Files._lose_variable,
     "file-new-image": Files._widen_on_new_disk,

@@ -127,7 +127,7 @@ ADDED_TO = frozenset(("single", "few", "mixed", "disk", "storm"))
 FILES = (
     "file-edit", "file-rollback", "file-missed", "file-truncated", "file-variable", "file-old-image",
     "file-new-image", "file-outdated-edit", "file-outdated-move", "file-outdated-rollback",
-    "file-command", "file-command-route", "file-conflict",
+    "file-command", "file-command-route", "file-conflict", "file-command-filter", "file-new-terms",
 )  # fmt: skip
 TARGETED_KINDS = (
     "split-change",

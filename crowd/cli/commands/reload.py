@@ -27,6 +27,7 @@ from crowd.node.reload_result import (
     REFUSING_MESSAGES,
     RELOADED,
     REMOVING_AUTH,
+    WITHHELD,
     WITHOUT_CONSUMER,
     result_address,
 )
@@ -128,6 +129,12 @@ def _reload(pid: int) -> None:
         raise CrowdError(
             "the node rejected the file, and keeps its previous configuration: the change needs a "
             "member that is unreachable or too old. The node's log names it"
+        )
+    if result == WITHHELD:
+        raise CrowdError(
+            "the node rejected the file, and keeps its previous configuration: the edit would bypass "
+            "or undo a definition that the file lacks. Copy that from `crowd consumer show NAME`; "
+            "the node's log names the consumer and the steps"
         )
     if not result.startswith(RELOADED):
         raise CrowdError(

@@ -30,7 +30,7 @@ def commanded(text, definition, **more):
 
 def is_refused(cluster, text, name="a"):
     try:
-        cluster.proposers[name].require_no_bypass(parse(text, name))
+        cluster.proposers[name].require_no_objection(parse(text, name))
     except ConfigurationError as error:
         return "crowd consumer show shop" in str(error)
     return False
@@ -60,7 +60,7 @@ def test_loaded_file_is_withheld_until_the_consumer_is_gone(load, log_format):
         if load is not replace_disk:  # which cannot know the route whose keys changed
             assert post(cluster, "a", "/other") is True
         assert post(cluster, "b", "/k") is True
-    assert not cluster.remove("shop").sync().proposers["a"].bypasses()
+    assert not cluster.remove("shop").sync().proposers["a"].objections()
 
 
 def test_command_that_lists_both_producers_releases_the_file():
@@ -184,7 +184,14 @@ def test_member_refuses_once_its_producers_differ_from_those_of_the_filter(
     first, narrow, name, last
 ):
     cluster = roll_out(start(KEY_A + first), KEY_A + narrow, "a")
-    assert post(roll_out(cluster, KEY_B + last, name), "c", "/k") is RouteNotReplicatedError
+    assert post(cluster.reload(name, KEY_B + last).run(3), "c", "/k") is RouteNotReplicatedError
+
+
+def test_outdated_member_does_not_rename_a_route_that_it_does_not_know_is_subscribed():
+    outdated, current = table('routes = ["/other"]'), table('routes = ["/other", "/h/<x>"]')
+    cluster = roll_out(start(OLD + outdated), OLD + current, "a")
+    assert is_refused(cluster, RENAMED + outdated, "c")
+    assert not is_refused(cluster, RENAMED + current.replace("<x>", "<y>"), "c")
 
 
 def test_table_may_be_deleted_with_its_route():

@@ -7,6 +7,7 @@ import pytest
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.config_record import FILES_MAX
 from tests.unit.cli.test_apply_plan import filtered
+from tests.unit.node.test_bypassed_consumers import is_refused
 from tests.unit.node.test_conflicts import NARROW, WIDE, refused
 from tests.unit.node.test_filter_rollouts import promised
 from tests.unit.node.test_outdated_tables import EDITS, SLOWER, each_format, is_in_force
@@ -20,9 +21,15 @@ from tests.unit.node.test_revisions import (
     shop,
     start,
 )
+from tests.unit.node.test_table_terms import is_ready
 
 each_load = pytest.mark.parametrize("load", [RELOAD, RESTART])
 COMMANDS = {**EDITS, "routes": (UNSUBSCRIBED, BOTH)}
+RESTRICTIONS = {
+    "filter": (WIDE, NARROW),
+    "exclude": (BOTH, BOTH + 'exclude."json:/a" = 1\n'),
+    "routes": (BOTH, UNSUBSCRIBED),
+}
 MOVED = EDITS["url"][1]
 LONGER = 'dead_letter.max_age = "90 d"\n'
 
@@ -34,8 +41,9 @@ LONGER = 'dead_letter.max_age = "90 d"\n'
 def test_edit_of_another_option_does_not_undo_a_command(old, new, size, log_format, load):
     cluster = start(old, size, first_format=log_format).apply(new)
     for edit in ("concurrency = 2\n", SLOWER):
-        assert is_in_force(roll_out(cluster, old + edit, cluster.names, load).run(2), new)
-    assert cluster.warnings("a")
+        assert is_refused(cluster, old + edit)
+        assert is_in_force(load(cluster, "a", old + edit).run(5), new)
+    assert not is_ready(cluster, "a")
     assert not refused(cluster, "a")
     merged = new + "concurrency = 4\n"
     assert is_in_force(roll_out(cluster, merged, cluster.names, load), merged)
@@ -49,7 +57,7 @@ def test_edit_of_another_option_does_not_undo_a_command(old, new, size, log_form
         pytest.param(MOVED, BOTH.replace("//shop", "//third"), id="the same option"),
         pytest.param(MOVED, MOVED + 'path = "/v2"\n', id="the command's value is copied"),
         pytest.param(BOTH + SLOWER, MOVED, id="the command set the pace"),
-        pytest.param(UNSUBSCRIBED, BOTH + SLOWER, id="the command took a route"),
+        pytest.param(UNSUBSCRIBED, shop(["/a", "/b"], []), id="the routes are widened"),
     ],
 )
 def test_other_edits_override_a_command(command, edit, log_format, load):
@@ -58,9 +66,22 @@ def test_other_edits_override_a_command(command, edit, log_format, load):
 
 
 @each_format
-def test_other_tables_apply_beside_one_that_would_undo_a_command(log_format):
+@pytest.mark.parametrize("is_discarded", [False, True])
+@pytest.mark.parametrize(("old", "new"), RESTRICTIONS.values(), ids=RESTRICTIONS)
+def test_edit_of_another_option_does_not_end_a_restriction(old, new, is_discarded, log_format):
+    cluster = start(old, first_format=log_format).apply(new)
+    assert is_refused(cluster, old + SLOWER)
+    assert is_in_force(cluster.restart("a", old + SLOWER).run(5), new)
+    assert not is_ready(cluster, "a")
+    last = (old if is_discarded else new) + SLOWER
+    assert is_in_force(roll_out(cluster.apply(last) if is_discarded else cluster, last), last)
+    assert not any(refused(cluster, name) for name in "abc")
+
+
+@each_format
+def test_edit_of_another_table_applies_beside_a_command(log_format):
     cluster = start(BOTH, first_format=log_format).apply(MOVED)
-    roll_out(cluster, BOTH.replace("//audit", "//books") + SLOWER, "a").run(2)
+    roll_out(cluster, BOTH.replace("//audit", "//books")).run(2)
     assert is_in_force(cluster, MOVED)
     assert "books" in consumers_in_force(cluster.ledger)["audit"].url
 
@@ -73,7 +94,7 @@ def test_other_tables_apply_beside_one_that_would_undo_a_command(log_format):
 )
 def test_added_item_does_not_replace_that_of_a_command(file, log_format):
     cluster = start(file(["/a"]), first_format=log_format).apply(file(["/a", "/b"]))
-    assert "/b" in str(consumers_in_force(roll_out(cluster, file(["/a", "/c"])).ledger)["shop"])
+    assert is_refused(cluster, file(["/a", "/c"]))
     assert is_in_force(roll_out(cluster, file(["/a", "/b", "/c"])), file(["/a", "/b", "/c"]))
 
 
@@ -82,7 +103,7 @@ def test_edit_does_not_undo_a_command_if_the_record_lacks_the_logged_file():
     cluster.reload("a", BOTH.replace("//shop", "//third"))
     for number in range(1, FILES_MAX):
         cluster.reload("a", f"{BOTH}concurrency = {number}")
-    assert is_in_force(cluster.sync(), MOVED)
+    assert is_in_force(cluster.run(5), MOVED)
 
 
 def rolled_back(old, new):
@@ -90,7 +111,7 @@ def rolled_back(old, new):
 
 
 def test_edit_on_the_first_node_does_not_undo_a_rollback_by_command():
-    assert is_in_force(roll_out(rolled_back(WIDE, NARROW), NARROW + SLOWER, "a").run(2), WIDE)
+    assert is_refused(rolled_back(WIDE, NARROW), NARROW + SLOWER)
 
 
 @pytest.mark.parametrize(("old", "new"), [(NARROW, WIDE), (UNSUBSCRIBED, BOTH), (BOTH, MOVED)])

@@ -11,7 +11,7 @@ from crowd.model.definition import CONSUMERS_MAX
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.model.warning import WarningKind
 from crowd.node.config_warnings import other_member_warnings
-from crowd.node.lasting_conflicts import find_conflicts, routes_in_conflict
+from crowd.node.lasting_conflicts import find_conflicts
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_revisions import (
     BOTH,
@@ -74,12 +74,11 @@ def test_replacing_every_disk_does_not_end_the_conflict(log_format):
     assert [refused(cluster, name) for name in cluster.names] == [["/a"]] * 3
 
 
-@FORMATS
-def test_new_disk_with_a_narrower_filter_serves(log_format):
-    cluster = start(WIDE, first_format=log_format)
+def test_new_disk_with_a_narrower_filter_raises_no_format():
+    cluster = start(WIDE, first_format=PREVIOUS_FORMAT)
     name = cluster.followers[0]
     assert refused(replace_disk(cluster, name, NARROW).sync(), name) == []
-    assert cluster.ledger.format == log_format
+    assert cluster.ledger.format == PREVIOUS_FORMAT
 
 
 LATER_DECISIONS = pytest.mark.parametrize(
@@ -115,7 +114,7 @@ def test_table_that_a_command_put_in_force_can_be_overridden(decide):
 def test_upgrade_does_not_renew_a_conflict_that_the_older_release_ended():
     ledger = replace_disk(start(NARROW), "c", WIDE).sync().apply(NARROW).ledger
     file = parse(WIDE, "c")
-    results = [routes_in_conflict(file, find_conflicts(file, ledger, each)) for each in (None, {})]
+    results = [find_conflicts(file, ledger, each)[1] for each in (None, {})]
     assert results == [set(), {"/a"}]
 
 

@@ -9,7 +9,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from crowd.cli import main
-from crowd.model.errors import UpgradeRequiredError
+from crowd.model.errors import UpgradeRequiredError, WithheldFileError
 from crowd.model.warning import ConfigWarning, WarningKind
 from tests.unit.node.test_reload import FILE, MORE, Node
 
@@ -46,6 +46,13 @@ def test_reload_without_a_quorum_ends_with_a_warning(node, capsys):
     signal.signal(signal.SIGHUP, lambda *_: (node.reload.reload(), clock.pump([0.05] * 70)))
     assert main(["reload", str(os.getpid())]) == 0
     assert "not committed" in capsys.readouterr().err
+
+
+def test_withheld_file_is_reported(node, capsys):
+    node.reload.path.write_text(FILE + MORE)
+    node.refusal = WithheldFileError(("it undoes a command",))
+    assert main(["reload", str(os.getpid())]) == 1
+    assert "crowd consumer show" in capsys.readouterr().err
 
 
 def test_file_that_needs_an_absent_member_is_reported(node, capsys):

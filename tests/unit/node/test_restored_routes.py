@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.cli.restored_definitions import report_definitions
+from crowd.cli.restored_definitions import report_definitions, required_log_format
 from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.node.config_edits import digest_tables
@@ -37,7 +37,7 @@ def rebuild(cluster, text, has_record, others=None):
     """Make member a the founder of a new cluster. A backup has no record of the files."""
     ledger, disk = cluster.run(1).ledger, cluster.disks["a"]
     cluster.crash(*cluster.names)
-    recover(cluster, "a")
+    recover(cluster, "a", log_format=required_log_format(parse(text), ledger))
     recorded = read_recorded_files(disk, "/a") if has_record else ()
     if not has_record:
         write_first_record(disk, "/a", digest_tables(parse(text)))

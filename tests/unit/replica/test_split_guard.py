@@ -32,7 +32,7 @@ def stopped_cluster(size=3):
     return cluster
 
 
-def recover(cluster, *names):
+def recover(cluster, *names, log_format=1):
     for name in names:
         disk = cluster.disks[name]
 
@@ -44,7 +44,8 @@ def recover(cluster, *names):
 
         with OfflineNode(f"/{name}", cluster="leads", node=name, storage=storage) as node:
             state = node.replay_log()
-            node.force_new_cluster(state, state.members, cluster.rng.randbytes(4).hex(), 0)
+            tag = cluster.rng.randbytes(4).hex()
+            node.force_new_cluster(state, state.members, tag, 0, (), log_format)
 
 
 def start_empty(cluster, *names):

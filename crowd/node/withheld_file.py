@@ -1,0 +1,65 @@
+"""The reasons for which a node *withholds* its file from the log. No I/O.
+
+A reload of such a file fails. A node that started with it is not ready, which stops a rolling restart.
+It keeps running, because the remedies need its admin API, and serves what the cluster still delivers.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from crowd.model.warning import ConfigWarning, WarningKind
+from crowd.node.bypassed_consumers import unconfirmed_bypasses
+from crowd.node.undone_commands import undone_options
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from crowd.config.loader import Configuration
+    from crowd.ledger import Ledger
+    from crowd.node.config_record import ConfigRecord, FileDigests
+    from crowd.node.route_edits import Bypass
+
+
+class Objection(NamedTuple):
+    """One reason. The node responds 503 on `paths`, whatever the file's tables promise."""
+
+    cause: str
+    remedy: str
+    paths: frozenset[str] = frozenset()
+
+    def __str__(self) -> str:
+        return f"{self.cause}; {self.remedy}"
+
+
+def find_objections(
+    config: Configuration, ledger: Ledger, record: ConfigRecord, since_logged: Sequence[FileDigests]
+) -> Iterator[Objection]:
+    """Yield the reasons to withhold `config`. The ledger must have caught up with the cluster."""
+    by_consumer: dict[str, list[Bypass]] = {}
+    for each in unconfirmed_bypasses(config, ledger, record):
+        by_consumer.setdefault(each.consumer, []).append(each)
+    for name, bypasses in by_consumer.items():
+        yield Objection(
+            str(bypasses[0]),
+            "if this file is outdated, load the current one. Otherwise first give every member its "
+            f"previous file with the table from `crowd consumer show {name}`, and then edit that table "
+            f"together with the routes. If the consumer is obsolete, run `crowd consumer remove {name}` instead",
+            frozenset(each.path for each in bypasses),
+        )
+    for name, keys in undone_options(config, ledger, since_logged):
+        yield Objection(
+            f"the edited table of consumer {name} would also undo a change that was made outside "
+            f"this file: {', '.join(keys)}",
+            f"to keep that change, copy it from `crowd consumer show {name}` into the table, and "
+            "reload. To discard it, first run `crowd consumer apply --force` with the table",
+        )
+
+
+def withheld_file_warning(node: str, objection: Objection) -> ConfigWarning:
+    return ConfigWarning(
+        WarningKind.FILE_WITHHELD,
+        "A node's file would bypass a consumer, or undo a command",
+        f"node {node} withholds its file: {objection.cause}",
+        objection.remedy,
+    )

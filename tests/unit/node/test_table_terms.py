@@ -1,0 +1,97 @@
+"""A table that may be newer than the definition gets 503 where that definition breaks its terms."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.node.config_warnings import ConfigMonitor
+from tests.unit.node.test_conflicts import NARROW, WIDE, refused
+from tests.unit.node.test_outdated_tables import SLOWER
+from tests.unit.node.test_restored_routes import FORMATS, rebuild
+from tests.unit.node.test_revisions import (
+    BOTH,
+    RELOAD,
+    RESTART,
+    UNSUBSCRIBED,
+    replace_disk,
+    roll_out,
+    start,
+)
+
+MOVED = UNSUBSCRIBED.replace("//shop", "//store")
+EDITS = {
+    "url": (UNSUBSCRIBED, MOVED, "/a"),
+    "path": (UNSUBSCRIBED, UNSUBSCRIBED + 'path = "/v2"\n', "/a"),
+    "retention": (UNSUBSCRIBED, UNSUBSCRIBED + 'dead_letter.max_age = "90 d"\n', "/a"),
+    "skipping": (UNSUBSCRIBED + 'when_full = "skip"\n', UNSUBSCRIBED, "/a"),
+    "filter": (WIDE, NARROW, "/a"),
+    "exclude": (UNSUBSCRIBED, UNSUBSCRIBED + 'exclude."json:/a" = 1\n', "/a"),
+    "routes": (BOTH, UNSUBSCRIBED, "/b"),
+}
+each_edit = pytest.mark.parametrize(("old", "new", "path"), EDITS.values(), ids=EDITS)
+
+
+def is_ready(cluster, name):
+    reasons = ConfigMonitor(cluster.engines[name], cluster.proposers[name]).reasons_not_ready()
+    return not any(each.kind.fails_readiness for each in reasons)
+
+
+@each_edit
+@pytest.mark.parametrize("remedy", ["apply new", "apply old", "reload another", "load old"])
+def test_edit_on_a_new_disk_is_refused_and_stops_the_rollout(old, new, path, remedy):
+    cluster = replace_disk(start(old), "c", new).sync()
+    assert [refused(cluster, name) for name in "abc"] == [[], [], [path]]
+    assert refused(cluster.restart("c").sync(), "c") == [path]
+    assert [is_ready(cluster, name) for name in "abc"] == [True, True, False]
+    if remedy.startswith("apply"):
+        cluster.apply(new if remedy == "apply new" else old)
+    else:
+        roll_out(cluster, *((old, "c") if remedy == "load old" else (new, "a")))
+    assert refused(cluster, "c") == []
+    assert is_ready(cluster, "c")
+
+
+@each_edit
+@FORMATS
+def test_edit_after_the_backup_is_refused_until_it_is_applied(old, new, path, log_format):
+    cluster = rebuild(start(old, first_format=log_format), new, has_record=False).sync()
+    assert [refused(cluster, name) for name in "abc"] == [[path]] * 3
+    assert all(is_ready(cluster, name) for name in "abc")
+    assert refused(cluster.apply(new), "b") == []
+
+
+@each_edit
+@pytest.mark.parametrize("load", [RELOAD, RESTART])
+def test_ordinary_rollout_refuses_nothing(old, new, path, load):
+    cluster = start(old)
+    for name in "abc":
+        roll_out(cluster, new, name, load)
+        assert not any(refused(cluster, each) for each in "abc")
+
+
+@each_edit
+def test_outdated_members_edit_is_refused_until_it_applies(old, new, path):
+    cluster = roll_out(roll_out(start(old), old + SLOWER, "ab"), new, "c")
+    assert refused(cluster, "c") == [path]
+    assert is_ready(cluster, "c")
+    assert refused(roll_out(cluster, new, "b"), "c") == []
+
+
+@pytest.mark.parametrize(("old", "new"), [(UNSUBSCRIBED, MOVED), (NARROW, WIDE)])
+def test_terms_that_an_edit_or_a_command_superseded_are_served(old, new):
+    assert refused(roll_out(roll_out(start(old), new, "ab"), old + SLOWER, "c"), "c") == []
+    for supersede in (roll_out, lambda cluster, text: cluster.apply(text)):
+        cluster = supersede(start(old), new)
+        name = cluster.followers[0]
+        assert refused(replace_disk(cluster, name, old).sync(), name) == []
+
+
+def test_withheld_file_is_refused_where_its_own_edit_is_not_in_force():
+    cluster = start(WIDE).apply(WIDE + 'path = "/v2"\n').restart("c", NARROW).run(3)
+    assert not is_ready(cluster, "c")
+    assert refused(cluster, "c") == ["/a"]
+
+
+def test_outdated_member_does_not_renew_a_subscription_by_editing_another_option():
+    cluster = roll_out(roll_out(start(BOTH), UNSUBSCRIBED, "ab"), BOTH + SLOWER, "c")
+    assert cluster.ledger.consumers[2].definition.routes == ("/a",)

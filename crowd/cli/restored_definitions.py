@@ -76,7 +76,7 @@ def _report_bypasses(
         report(f"WARNING: {each}.")
     if by_consumer:
         report(
-            "With this file, the nodes are not ready, and respond 503 on those and on new routes. Use the old "
+            "With this file, the nodes are not ready, and may respond 503 on any route. Use the old "
             "cluster's file. Or start the node, copy each table from `crowd consumer show NAME` into "
             "this file, adapt it to the routes, and reload."
         )

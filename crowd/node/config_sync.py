@@ -41,6 +41,7 @@ from crowd.node.route_gate import (
     retired_routes,
     routes_with_broken_promises,
     routes_with_foreign_filters,
+    routes_with_unlogged_promises,
 )
 from crowd.node.withheld_file import Objection, find_objections
 
@@ -311,6 +312,7 @@ class ConfigFileProposer:
                 if self._revisions.is_blocked or self.objections():
                     # A queued message may be from an earlier file that was never logged.
                     paths |= ledger.routes.keys() - self.route_paths_in_file()
+                    paths |= routes_with_unlogged_promises(own, ledger)
                 command = self._next_command()
             self._broken = BrokenPromises(paths, command)
         return self._broken if self._broken.paths else None

@@ -45,6 +45,24 @@ def routes_with_broken_promises(
     return broken
 
 
+def routes_with_unlogged_promises(config: Configuration, ledger: Ledger) -> set[str]:
+    """Return the paths on which a file promises a subscription that the member's logged one lacks.
+
+    Another member's edit could end that while a batch is in flight.
+    """
+    node, stored = config.node.name, {each.path for each in config.routes}
+    logged = ledger.promises.files.get(node)
+    if logged is None and (ledger.format < REVISIONS_SINCE or node in ledger.config_hash_by_node):
+        return set()  # no file ends a subscription until this member has a revision
+    masks = logged.by_consumer if logged else {}
+    return {
+        path
+        for table in config.consumers
+        for path in stored.intersection(table.routes or stored)
+        if not masks.get(table.name, 0) & ledger.route_bitmask_for_paths([path])
+    }
+
+
 def retired_routes(config: Configuration, ledger: Ledger) -> set[str]:
     """Return the file's paths that were retired with a consumer that it still has."""
     existing = {consumer_label(each.definition.name) for each in ledger.non_replay_consumers()}

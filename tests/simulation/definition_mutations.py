@@ -158,6 +158,11 @@ DEFINITIONS = (
         profile="files", seeds=80,
     ),
     Mutation(
+        "revision: a withheld file makes new promises", "no other member's edit overtakes a promise",
+        SYNC, "paths |= routes_with_unlogged_promises(own, ledger)", "pass",
+        test="tests/unit/node/test_table_terms.py::test_withheld_file_is_refused_where_no_logged_promise_keeps_its_subscription",
+    ),
+    Mutation(
         "bypass: an outdated table confirms", "an outdated member renames no subscribed route",
         "crowd/node/bypassed_consumers.py", " - _unedited_outdated_tables(config, ledger)", "",
         test=BYPASS_TESTS + "outdated_member_does_not_rename_a_route_that_it_does_not_know_is_subscribed",

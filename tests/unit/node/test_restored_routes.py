@@ -70,7 +70,7 @@ def test_no_member_serves_a_bypassing_file(
     cluster = rebuild(commanded(old, definition, first_format=log_format), new, has_record)
     assert not any(serves(cluster, each, path) for each in "abc")
     if has_record:  # otherwise it may be unknown which route changed
-        assert serves(cluster, "a", "/other")
+        assert serves(cluster, "a", "/other") == (log_format < REVISIONS_SINCE)
     for name in "abc":
         cluster.reload(name, new + adapted).run(3)
     assert [post(cluster.sync(), each, path) for each in "abc"] == [True] * 3

@@ -92,6 +92,11 @@ def test_withheld_file_is_refused_where_its_own_edit_is_not_in_force():
     assert refused(cluster, "c") == ["/a"]
 
 
+def test_withheld_file_is_refused_where_no_logged_promise_keeps_its_subscription():
+    cluster = start(UNSUBSCRIBED).apply(BOTH + 'path = "/v2"\n').restart("c", BOTH).run(3)
+    assert refused(cluster, "c") == ["/b"]
+
+
 def test_outdated_member_does_not_renew_a_subscription_by_editing_another_option():
     cluster = roll_out(roll_out(start(BOTH), UNSUBSCRIBED, "ab"), BOTH + SLOWER, "c")
     assert cluster.ledger.consumers[2].definition.routes == ("/a",)

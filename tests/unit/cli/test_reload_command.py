@@ -11,7 +11,7 @@ import pytest
 from crowd.cli import main
 
 PROCESS = """
-import os, signal, sys
+import os, select, signal, sys
 from crowd.node.reload_result import RELOADED, send_reload_result
 
 lock = open(sys.argv[1], "w")
@@ -21,7 +21,9 @@ if sys.argv[2] == "unrelated":
 if sys.argv[2] != "repair":
     signal.signal(signal.SIGHUP, lambda *_: send_reload_result(RELOADED))
 print(flush=True)
-sys.stdin.read()
+# A signal that arrives just before a blocking call is handled only when that call returns.
+while not select.select([sys.stdin], [], [], 0.05)[0]:
+    pass
 """
 
 

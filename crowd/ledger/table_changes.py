@@ -18,7 +18,7 @@ from crowd.ledger.filter_rollouts import takes_route
 if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
 
-_SELECTION: Final = {"routes", "filter", "exclude"}
+SELECTION_KEYS: Final = {"routes", "filter", "exclude"}
 """These have their own rules, under which a wider selection need not wait."""
 
 _PACE: Final = {
@@ -36,7 +36,7 @@ def _changed_options(old: ConsumerDefinition, new: ConsumerDefinition) -> set[st
 
 def changed_delivery_options(old: ConsumerDefinition, new: ConsumerDefinition) -> set[str]:
     """Return the keys whose values differ, except for those that select messages."""
-    return _changed_options(old, new) - _SELECTION
+    return _changed_options(old, new) - SELECTION_KEYS
 
 
 def unsafe_selections(current: ConsumerDefinition, table: ConsumerDefinition) -> set[str]:
@@ -52,7 +52,11 @@ def unsafe_options(current: ConsumerDefinition, table: ConsumerDefinition) -> li
     keys = sorted(changed_delivery_options(current, table))
     if decode_consumer(table).when_full == "skip":
         return keys  # a slower consumer then skips more
-    return [key for key in keys if _PACE.isdisjoint({key, key.partition(".")[0]})]
+    return [key for key in keys if not sets_pace(key)]
+
+
+def sets_pace(key: str) -> bool:
+    return not _PACE.isdisjoint({key, key.partition(".")[0]})
 
 
 def may_lose_messages(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:

@@ -33,6 +33,7 @@ from crowd.node.config_outdated import abandoned_tables, outdated_tables, with_p
 from crowd.node.config_record import FileDigests
 from crowd.node.definition_log import DefinitionChangeLogger
 from crowd.node.file_warnings import warnings_since
+from crowd.node.foreign_selections import routes_with_foreign_selections
 from crowd.node.lasting_conflicts import find_conflicts
 from crowd.node.revision_proposer import RevisionProposer
 from crowd.node.route_gate import (
@@ -40,7 +41,6 @@ from crowd.node.route_gate import (
     FileRouteGate,
     retired_routes,
     routes_with_broken_promises,
-    routes_with_foreign_filters,
     routes_with_unlogged_promises,
 )
 from crowd.node.withheld_file import Objection, find_objections
@@ -88,7 +88,8 @@ class ConfigFileProposer:
             lambda: bool(self.objections()),
         )  # fmt: skip
         self._objections: list[Objection] = []
-        self._checked_members: set[str] | None = None  # None if `_objections` is outdated
+        self._are_objections_current = False
+        self._members: set[str] = set()
         self._broken: BrokenPromises | None = None  # cache
         self._in_conflict: set[str] | None = None  # cache
         self.route_gate = FileRouteGate(engine, self._revisions, self._own_broken_promises)
@@ -130,12 +131,11 @@ class ConfigFileProposer:
         """Return the reasons why this node withholds its file, and log them when they change."""
         if self.is_file_applied() or not self._is_caught_up:
             return []
-        members = set(self._engine.ledger.members)
-        if self._checked_members != members:
+        if not self._are_objections_current:
             found = self._find_objections(self.configuration)
             for each in found if found != self._objections else ():
                 self._log.error("this node withholds its file: {reason}", reason=str(each))
-            self._objections, self._checked_members, self._broken = found, members, None
+            self._objections, self._are_objections_current, self._broken = found, True, None
         return self._objections
 
     def _find_objections(self, configuration: Configuration) -> list[Objection]:
@@ -325,11 +325,14 @@ class ConfigFileProposer:
             conflicts, paths = find_conflicts(own, ledger, record.conflicts, is_logged=is_logged)
             if is_logged:
                 record.on_file_logged(conflicts)
-            self._in_conflict = paths | routes_with_foreign_filters(own, ledger)
+            self._in_conflict = paths | routes_with_foreign_selections(
+                own, self.route_shapes, ledger
+            )
         return self._in_conflict
 
     def _forget_broken_promises(self, *_: object) -> None:
-        self._broken = self._in_conflict = self._checked_members = None
+        self._broken = self._in_conflict = None
+        self._are_objections_current = False
         if self._is_caught_up:
             self._track_conflicts()  # the next entry may end a conflict in the ledger
 
@@ -397,6 +400,9 @@ class ConfigFileProposer:
         succession.
         """
         own = self.configuration
+        if self._engine.ledger.members.keys() != self._members:  # a removal takes a file with it
+            self._members = set(self._engine.ledger.members)
+            self._forget_broken_promises()
         if self._in_conflict is None and self._is_caught_up:
             self._track_conflicts()
         if self._engine.ledger.config_hash_by_node.get(own.node.name) == own.file_hash:

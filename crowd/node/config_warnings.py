@@ -216,7 +216,7 @@ def _new_disk_warning(node: str) -> ConfigWarning:
         WarningKind.EDIT_ON_NEW_DISK,
         "A node started with an edited file on a new disk",
         f"node {node} is not ready, because a file on a new disk changes no existing consumer",
-        "reload the same file on another member, or run `crowd consumer apply` with it",
+        "reload the same file on another member, or give this node the previous one",
     )
 
 

@@ -99,8 +99,8 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     is_upgrade = bool(files and configuration.consumers and not files[-1].options)
     if is_upgrade or read_predecessor(DiskFileSystem(), configuration.node.directory):
         yield (
-            "on a new disk or with restored data, a node responds 503 while a consumer has another "
-            "destination, other routes or filters, or a shorter retention than its table; "
+            "on a new disk or with restored data, a node responds 503 while a consumer's "
+            "definition differs from its table in more than the pace; "
             "`crowd consumer apply` with either one ends that"
         )
     if files:

@@ -207,6 +207,20 @@ def passes_no_producer(consumer: ConsumerSettings, routes: Mapping[str, RouteSha
     return bool(names) and not any(_for_producer(tables, each) for each in names)
 
 
+def admits_excluded_producer(
+    old: ConsumerSettings, new: ConsumerSettings, route: RouteShape
+) -> bool:
+    """Return whether `new` may pass a producer of the route that `old` excludes by its name."""
+
+    def is_excluded(consumer: ConsumerSettings, name: str) -> bool:
+        tables = consumer.exclude or ()
+        is_named = bool(_for_producer(tables, name) - _for_producer(tables, ""))
+        return is_named or not _for_producer(consumer.filter or ((),), name)
+
+    names = route.message.producers.values() if route.message else ()
+    return any(is_excluded(old, each) and not is_excluded(new, each) for each in names)
+
+
 def _selects_alike(message_filter: MessageFilter, old: str, new: str) -> bool:
     """Return whether the producer `new` passes wherever `old` does, and is excluded alike."""
     return _for_producer(message_filter.only, old) <= _for_producer(message_filter.only, new) and (

@@ -11,11 +11,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from crowd.ledger.conflicts import drops_promised_messages, undelivered_paths
-from crowd.ledger.filter_history import FilterText
+from crowd.ledger.conflicts import undelivered_paths
 from crowd.ledger.revisions import consumer_label
 from crowd.model.command import REVISIONS_SINCE
-from crowd.node.config_edits import consumers_in_force
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Mapping
@@ -67,21 +65,6 @@ def retired_routes(config: Configuration, ledger: Ledger) -> set[str]:
     """Return the file's paths that were retired with a consumer that it still has."""
     existing = {consumer_label(each.definition.name) for each in ledger.non_replay_consumers()}
     return routes_with_broken_promises(config, {}, existing) & ledger.retired_paths()
-
-
-def routes_with_foreign_filters(config: Configuration, ledger: Ledger) -> set[str]:
-    """Return the paths on which a filter for another file's messages drops what this one promises."""
-    stored, paths = {each.path for each in config.routes}, set[str]()
-    in_force, rollouts = consumers_in_force(ledger), ledger.revisions.rollouts
-    for table in config.consumers:
-        current, own = in_force.get(table.name, table), FilterText.of(table)
-        if (
-            drops_promised_messages(table, current)
-            and ledger.conflicts.has_foreign_filter(config.node.name, current, config.message_shape)
-            and not any(each.passes_all_of(own) for each in rollouts.open_filters(table.name))
-        ):
-            paths |= stored.intersection(table.routes or stored)
-    return paths
 
 
 class BrokenPromises(NamedTuple):

@@ -70,7 +70,7 @@ def refusal_warnings(
             f"node {node} responds 503 on {abbreviate_names(refused)}, because the cluster would "
             "not deliver those messages as its file promises",
             "if the file is outdated, give the node the current one and reload; "
-            "otherwise, run `crowd consumer apply` with it",
+            "otherwise, reload it on the other members, and if that is not enough, run `crowd consumer apply` with it",
         )
 
 

@@ -1,4 +1,4 @@
-"""The *terms* of a consumer's table: where messages go, how long they are kept, and which do not go.
+"""The *terms* of a consumer's table: its delivery options, and the routes and messages that it excludes.
 
 `crowd.ledger.conflicts` covers the messages that a table selects. These are its other promises, which
 another definition of the consumer can break without dropping anything at once. No I/O.
@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING
 
 from crowd.config.codec import decode_consumer
 from crowd.ledger.filter_history import FilterText, may_exclude_more
+from crowd.ledger.table_changes import SELECTION_KEYS, sets_pace, unsafe_options
 from crowd.model.definition import CONSUMERS_MAX
-from crowd.node.config_edits import digest_table
+from crowd.node.config_edits import digest_options, digest_table
 
 if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
@@ -33,17 +34,18 @@ def _judge_options(
     table: ConsumerDefinition, current: ConsumerDefinition
 ) -> tuple[tuple[bytes, bool], ...]:
     """Return the digest of each term that holds for all routes, and whether `current` breaks it."""
-    wanted, actual = decode_consumer(table), decode_consumer(current)
-    (wanted_urls, wanted_names), (urls, names) = wanted.delivery_target, actual.delivery_target
-    wanted_limits, limits = (
-        (each.when_full, each.backlog_bytes, each.backlog_messages) for each in (wanted, actual)
-    )
-    max_age_us = wanted.dead_letter.max_age_us
+    differing = {*unsafe_options(table, current)}
+    wanted_us, actual_us = (decode_consumer(x).dead_letter.max_age_us for x in (table, current))
+    if actual_us > wanted_us:  # applying the table later still deletes those letters
+        differing.discard("dead_letter.max_age")
+    digests = sorted(x for x in digest_options(table).items() if x[0] not in SELECTION_KEYS)
     terms = [
-        (("urls", sorted(wanted_urls)), not urls <= wanted_urls),
-        (("names", wanted_names), names != wanted_names),
-        (("limits", wanted_limits), actual.when_full == "skip" and limits != wanted_limits),
-        (("max_age", max_age_us), actual.dead_letter.max_age_us < max_age_us),
-        (("filter", FilterText.of(table)), may_exclude_more(current, table)),
+        (
+            "options",
+            [x for x in digests if not sets_pace(x[0])],
+            not all(map(sets_pace, differing)),
+        ),
+        ("pace", [x for x in digests if sets_pace(x[0])], any(map(sets_pace, differing))),
+        ("filter", FilterText.of(table), may_exclude_more(current, table)),
     ]
-    return tuple((digest_table((table.name, *term)), is_broken) for term, is_broken in terms)
+    return tuple((digest_table((table.name, x, value)), is_broken) for x, value, is_broken in terms)

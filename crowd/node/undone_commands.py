@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.placeholders import is_placeholder
-from crowd.ledger.revisions import consumer_label, digest_consumer
+from crowd.ledger.revisions import consumer_label, digest_consumer, route_label
 from crowd.ledger.table_changes import unsafe_options, unsafe_selections
 from crowd.node.config_edits import consumers_in_force, digest_options, digest_table, edited_tables
 from crowd.node.config_outdated import has_missed_a_file
@@ -50,6 +50,21 @@ def undone_options(
         ]
         if undone:
             yield table.name, undone
+
+
+def extended_subscriptions(config: Configuration, ledger: Ledger) -> Iterator[tuple[str, str]]:
+    """Yield each consumer and new route that a table would subscribe, although a command overrode it.
+
+    The ledger remembers a command's decision only for the routes that a member has.
+    """
+    known = {label for each in ledger.revisions.files.values() for label, _ in each.tables}
+    added = {each.path for each in config.routes if known and route_label(each.path) not in known}
+    in_force = consumers_in_force(ledger)
+    for table in config.consumers if added else ():
+        routes = in_force.get(table.name, table).routes
+        if routes and ledger.conflicts.is_overridden(table):
+            paths = added.intersection(table.routes or added).difference(routes)
+            yield from ((table.name, each) for each in sorted(paths))
 
 
 def _from_commands(

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
-from crowd.node.undone_commands import undone_options
+from crowd.node.undone_commands import extended_subscriptions, undone_options
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -53,6 +53,12 @@ def find_objections(
             f"this file: {', '.join(keys)}",
             f"to keep that change, copy it from `crowd consumer show {name}` into the table, and "
             "reload. To discard it, first run `crowd consumer apply --force` with the table",
+        )
+    for name, path in dict(extended_subscriptions(config, ledger)).items():
+        yield Objection(
+            f"consumer {name} would receive the new route {path}, although a command limited its routes",
+            f"copy `routes` from `crowd consumer show {name}` into the table, add any new route "
+            "that it should receive, and reload",
         )
 
 

@@ -1,7 +1,7 @@
 """What the leader logs for a member's file, where the rule of log format 5 falls short. No I/O.
 
 That rule (`crowd.ledger.revisions`) cannot change, because every release must apply the log alike.
-So the leader corrects three of its results, with entries that the format already has:
+So the leader corrects four of its results, with entries that the format already has:
 
 - **Half of a move.** The rule decides each table alone. If a file moves messages between two
   filters, and only the narrower one applies, neither consumer gets what other members accept.
@@ -10,6 +10,8 @@ So the leader corrects three of its results, with entries that the format alread
 - **A repeated edit.** A command gives no version a number. After a rollback by a command, the edit
   therefore looks superseded forever. If a member goes from the definition in force to that edit, it
   has missed nothing, and the leader defines the consumer.
+- **A table that returns.** It is ignored while any member, even an absent one, has a later version.
+  Once a majority has it in a new file, the leader defines the consumer, unless that can lose messages.
 - **A rollback that nobody requested.** Undoing a lost member's filter restores a whole table, which
   may delete dead letters. The leader defines that table with the longer retention instead.
 
@@ -24,7 +26,8 @@ from msgspec.structs import replace
 
 from crowd.ledger.conflicts import undelivered_paths
 from crowd.ledger.filter_history import may_exclude_more
-from crowd.ledger.table_changes import with_longer_retention
+from crowd.ledger.revisions import consumer_label
+from crowd.ledger.table_changes import unsafe_options, with_longer_retention
 from crowd.model.command import NO_FILE_HASH, AddMember, ApplyConfig, RemoveConsumer, RemoveMember
 
 if TYPE_CHECKING:
@@ -59,7 +62,8 @@ def command_for_revision(
     if pending:
         return None
     plan = ledger.plan_revision(proposal)
-    if defined := _safe_rollbacks(plan, in_force) or _repeated_edits(proposal, plan, ledger):
+    defined = _safe_rollbacks(plan, in_force) or _repeated_edits(proposal, plan, ledger)
+    if defined := defined or _returning_tables(proposal, plan, ledger, in_force):
         return ApplyConfig(proposal.node, NO_FILE_HASH, (), defined)
     has_gap = _is_half_of_a_move(proposal, plan.changes.consumers, in_force)
     return replace(proposal, message_shape=PARTIAL_SHAPE) if has_gap else proposal
@@ -84,6 +88,29 @@ def _repeated_edits(proposal: ProposeRevision, plan: RevisionPlan, ledger: Ledge
     if proposal.reloaded_after != revisions.last_number:
         return ()
     return tuple(x for x in plan.ignored_edits if not ledger.effects_of_command(x).drops_more)
+
+
+def _returning_tables(
+    proposal: ProposeRevision, plan: RevisionPlan, ledger: Ledger, in_force: TablesByName
+) -> Tables:
+    revisions = ledger.revisions
+    previous, known = revisions.files.get(proposal.node), revisions.history.get(proposal.file_hash)
+    if not (
+        previous and previous.journal_id == proposal.journal_id and known and revisions.in_force
+    ):
+        return ()
+    holders = 1 + sum(each.file_hash == known.file_hash for each in revisions.files.values())
+    if known.number <= revisions.in_force.number or 2 * holders <= len(ledger.members):
+        return ()
+    decided = {*dict(previous.tables), *plan.applied_labels, *plan.agreeing_labels}
+    returning = (x for x in proposal.consumers if consumer_label(x.name) not in decided)
+    return tuple(
+        each
+        for each in returning
+        if (current := in_force.get(each.name))
+        and not revisions.is_from_command(current)
+        and not (unsafe_options(current, each) or ledger.effects_of_command(each).drops_more)
+    )
 
 
 def _safe_rollbacks(plan: RevisionPlan, in_force: TablesByName) -> Tables:

@@ -16,6 +16,8 @@ REVISIONS = "crowd/ledger/revisions.py"
 GUARD = "crowd/replica/revision_guard.py"
 PROMISES = "crowd/ledger/promises.py"
 PROPOSER = "crowd/node/revision_proposer.py"
+FOREIGN = "crowd/node/foreign_selections.py"
+FOREIGN_TESTS = "tests/unit/node/test_foreign_selections.py::test_"
 REFUSALS = "crowd/node/startup_refusals.py"
 REVISION_TESTS = "tests/unit/node/test_revisions.py::test_"
 COMMAND_TESTS = "tests/unit/node/test_commands_and_files.py::test_"
@@ -64,7 +66,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "conflict: a filter suits any producers", "a member refuses what a filter for other producers drops",
-        "crowd/node/route_gate.py", "paths |= stored.intersection(table.routes or stored)", "pass",
+        FOREIGN, "        return promised\n", "        pass\n",
         test=BYPASS_TESTS + "member_refuses_once_its_producers_differ_from_those_of_the_filter",
     ),
     Mutation(
@@ -161,6 +163,21 @@ DEFINITIONS = (
         "revision: a withheld file makes new promises", "no other member's edit overtakes a promise",
         SYNC, "paths |= routes_with_unlogged_promises(own, ledger)", "pass",
         test="tests/unit/node/test_table_terms.py::test_withheld_file_is_refused_where_no_logged_promise_keeps_its_subscription",
+    ),
+    Mutation(
+        "conflict: a filter needs no file", "a filter that no member has drops nothing",
+        FOREIGN, "if _is_edit(table, current, ledger) else", "if False else",
+        test=FOREIGN_TESTS + "filter_that_no_file_has_drops_nothing_until_a_command",
+    ),
+    Mutation(
+        "conflict: two files' selections combine", "a member refuses what neither file delivers",
+        FOREIGN, "paths |= _exposing_routes(table, current, config, shapes, ledger)", "pass",
+        test=FOREIGN_TESTS + "rollout_refuses_only_what_neither_file_delivers",
+    ),
+    Mutation(
+        "revision: an absent member blocks a table", "a majority can restore a deleted table",
+        GUARD, " or _returning_tables(proposal, plan, ledger, in_force)", "",
+        test=FOREIGN_TESTS + "majority_restores_a_deleted_table_while_a_member_has_a_later_one",
     ),
     Mutation(
         "bypass: an outdated table confirms", "an outdated member renames no subscribed route",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from crowd.model.command import REVISIONS_SINCE
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.config_record import FILES_MAX
 from tests.unit.cli.test_apply_plan import filtered
@@ -44,7 +45,8 @@ def test_edit_of_another_option_does_not_undo_a_command(old, new, size, log_form
         assert is_refused(cluster, old + edit)
         assert is_in_force(load(cluster, "a", old + edit).run(5), new)
     assert not is_ready(cluster, "a")
-    assert not refused(cluster, "a")
+    # For a consumer that skips messages, the withheld pace is a promise too.
+    assert bool(refused(cluster, "a")) == ("skip" in new and log_format == REVISIONS_SINCE)
     merged = new + "concurrency = 4\n"
     assert is_in_force(roll_out(cluster, merged, cluster.names, load), merged)
 

@@ -128,7 +128,8 @@ def test_outdated_table_does_not_confirm_for_a_command(has_record):
         ('dead_letter.max_age = "1 h"', "", False),
         ('path = "/v1"', 'path = "/v2"', False),
         ("", 'dead_letter.max_age = "1 h"', True),
-        ("", 'headers.X-Team = "sales"', True),
+        ("", 'headers.X-Team = "sales"', False),
+        ("", "concurrency = 3", True),
     ],
 )
 @pytest.mark.parametrize("keeps_backup", [False, True])

@@ -24,6 +24,7 @@ EDITS = {
     "path": (UNSUBSCRIBED, UNSUBSCRIBED + 'path = "/v2"\n', "/a"),
     "retention": (UNSUBSCRIBED, UNSUBSCRIBED + 'dead_letter.max_age = "90 d"\n', "/a"),
     "skipping": (UNSUBSCRIBED + 'when_full = "skip"\n', UNSUBSCRIBED, "/a"),
+    "cookies": (UNSUBSCRIBED, UNSUBSCRIBED + "forward_headers = []\n", "/a"),
     "filter": (WIDE, NARROW, "/a"),
     "exclude": (UNSUBSCRIBED, UNSUBSCRIBED + 'exclude."json:/a" = 1\n', "/a"),
     "routes": (BOTH, UNSUBSCRIBED, "/b"),

@@ -1,0 +1,92 @@
+"""Limits how far another member's file overrides the selection in this member's table. No I/O.
+
+An edit applies on every member at once, but its author saw only the routes and producers of that file:
+
+    1. The filter of `crm` is narrowed on a and b.
+    2. c, which missed that, adds a route. No file says that the filter applies there.
+
+Invariant: such an edit drops or adds messages only on routes that a file with the edit stores. Elsewhere
+the member responds 503, unless the dropped messages become dead letters. That includes every route
+once no member has a narrower filter any more. A command that names the consumer decides for all routes.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from crowd.config.codec import decode_consumer
+from crowd.ledger.conflicts import drops_promised_messages
+from crowd.ledger.filter_history import FilterText, may_exclude_more
+from crowd.ledger.revisions import route_label
+from crowd.node.config_edits import consumers_in_force
+from crowd.node.route_edits import admits_excluded_producer
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from crowd.config.loader import Configuration
+    from crowd.ledger import Ledger
+    from crowd.model.definition import ConsumerDefinition
+    from crowd.node.config_record import RouteShape
+
+
+def routes_with_foreign_selections(
+    config: Configuration, shapes: Mapping[str, RouteShape], ledger: Ledger
+) -> set[str]:
+    """Return the paths on which a selection for another file's messages contradicts this file."""
+    in_force, paths = consumers_in_force(ledger), set[str]()
+    for table in config.consumers:
+        if (current := in_force.get(table.name, table)) != table:
+            paths |= _dropping_routes(table, current, config, ledger)
+            paths |= _exposing_routes(table, current, config, shapes, ledger)
+    return paths
+
+
+def _dropping_routes(
+    table: ConsumerDefinition, current: ConsumerDefinition, config: Configuration, ledger: Ledger
+) -> set[str]:
+    kept_filters = ledger.revisions.rollouts.open_filters(table.name)
+    is_kept = any(each.passes_all_of(FilterText.of(table)) for each in kept_filters)
+    if is_kept or not drops_promised_messages(table, current):
+        return set()
+    promised = _subscribed(table, config)
+    if ledger.conflicts.has_foreign_filter(config.node.name, current, config.message_shape):
+        return promised
+    return _unseen(promised, current, ledger) if _is_edit(table, current, ledger) else set()
+
+
+def _exposing_routes(
+    table: ConsumerDefinition,
+    current: ConsumerDefinition,
+    config: Configuration,
+    shapes: Mapping[str, RouteShape],
+    ledger: Ledger,
+) -> set[str]:
+    files = ledger.revisions.files_with(current)
+    if not (files and _is_edit(table, current, ledger)):
+        return set()
+    promised, defined = _subscribed(table, config), _subscribed(current, config)
+    paths = _unseen(defined - promised, current, ledger)
+    # A filter that is also narrower may only follow a rename, and its rollout handles that.
+    if may_exclude_more(current, table) and not drops_promised_messages(table, current):
+        paths |= _unseen(promised, current, ledger)
+        if all(each.message_shape != config.message_shape for each in files):
+            old, new = decode_consumer(table), decode_consumer(current)
+            paths |= {x for x in promised if admits_excluded_producer(old, new, shapes[x])}
+    return paths
+
+
+def _is_edit(table: ConsumerDefinition, current: ConsumerDefinition, ledger: Ledger) -> bool:
+    """Return whether a file replaced `table`, and no command confirmed that."""
+    return not (ledger.revisions.is_from_command(current) or ledger.conflicts.is_overridden(table))
+
+
+def _subscribed(table: ConsumerDefinition, config: Configuration) -> set[str]:
+    stored = {each.path for each in config.routes}
+    return stored.intersection(table.routes or stored)
+
+
+def _unseen(paths: set[str], current: ConsumerDefinition, ledger: Ledger) -> set[str]:
+    """Return those of `paths` that no member's file has together with the table `current`."""
+    labels = {label for each in ledger.revisions.files_with(current) for label, _ in each.tables}
+    return {path for path in paths if route_label(path) not in labels}

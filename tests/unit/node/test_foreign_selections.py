@@ -1,0 +1,71 @@
+"""Another member's edit drops or adds messages only where that member's file has their route."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.node.test_bypassed_consumers import BASE, is_refused
+from tests.unit.node.test_conflicts import NARROW, WIDE, WITHOUT_SHOP, refused
+from tests.unit.node.test_outdated_tables import SLOWER, is_in_force
+from tests.unit.node.test_revisions import BOTH, UNSUBSCRIBED, replace_disk, roll_out, shop, start
+from tests.unit.node.test_route_edits import keys, table
+
+FILTER = 'filter."json:/a" = 1\n'
+
+
+@pytest.mark.parametrize("decision", [WIDE, NARROW])
+@pytest.mark.parametrize(
+    "lose",
+    [lambda x: replace_disk(x, "c", WIDE + SLOWER), lambda x: x.reload("c", WITHOUT_SHOP)],
+    ids=["disk", "table"],
+)
+def test_filter_that_no_file_has_drops_nothing_until_a_command(lose, decision):
+    cluster = lose(roll_out(start(WIDE), NARROW, "c")).sync()
+    assert refused(cluster, "a") == ["/a"]
+    assert refused(cluster.apply(decision), "a") == []
+
+
+def test_filter_does_not_extend_to_an_outdated_members_new_route():
+    cluster = roll_out(start(shop(["/a"], [])), shop(["/a"], []) + FILTER, "ab")
+    assert refused(roll_out(cluster, shop(["/a", "/b"], []), "c"), "c") == ["/b"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "paths"),
+    [
+        pytest.param(UNSUBSCRIBED, shop(["/a"], []), ["/b"], id="private route"),
+        pytest.param(BOTH + FILTER, shop(["/a"], ["/a"]), ["/b"], id="removed route"),
+        pytest.param(
+            BASE + keys(a=1, b=2) + table('exclude.producer = "b"'),
+            BASE + keys(a=1) + table(),
+            ["/k"],
+            id="private producer",
+        ),
+        pytest.param(
+            BASE + keys(a=1) + table('filter.producer = "a"'),
+            BASE + keys(a=1, b=2) + table('filter.producer = ["a", "b"]'),
+            [],
+            id="new producer",
+        ),
+        pytest.param(UNSUBSCRIBED, shop(["/a", "/b"], []), [], id="subscription"),
+        pytest.param(NARROW, WIDE, [], id="wider filter"),
+    ],
+)
+def test_rollout_refuses_only_what_neither_file_delivers(old, new, paths):
+    cluster = roll_out(start(old), new, "a")
+    assert [refused(cluster, name) for name in "ab"] == [[], paths]
+    assert refused(roll_out(cluster, new, "b"), "b") == []
+
+
+def test_new_route_does_not_extend_a_commands_subscription():
+    cluster = start(shop(["/a"], [])).apply(shop(["/a"], ["/a"]))
+    assert is_refused(cluster, shop(["/a", "/b"], []))
+    assert not any(is_refused(cluster, each) for each in (UNSUBSCRIBED, BOTH))
+
+
+def test_majority_restores_a_deleted_table_while_a_member_has_a_later_one():
+    cluster = roll_out(roll_out(start(BOTH), UNSUBSCRIBED), WITHOUT_SHOP, "ab")
+    restored = '[[route]]\npath = "/c"\n' + BOTH
+    assert is_in_force(roll_out(cluster, restored, "a"), UNSUBSCRIBED)
+    assert is_in_force(roll_out(cluster, restored, "b"), restored)
+    assert not any(refused(cluster, name) for name in "abc")

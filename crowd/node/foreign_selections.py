@@ -5,9 +5,10 @@ An edit applies on every member at once, but its author saw only the routes and 
     1. The filter of `crm` is narrowed on a and b.
     2. c, which missed that, adds a route. No file says that the filter applies there.
 
-Invariant: such an edit drops or adds messages only on routes that a file with the edit stores. Elsewhere
-the member responds 503, unless the dropped messages become dead letters. That includes every route
-once no member has a narrower filter any more. A command that names the consumer decides for all routes.
+Invariant: such an edit drops messages only on routes that a file with the edit stores. Elsewhere the
+member responds 503, unless they become dead letters. That includes every route once no member has the
+filter any more. It also refuses a route or producer that the edit removes together with its exclusion.
+A command that names the consumer decides for all routes.
 """
 
 from __future__ import annotations
@@ -69,7 +70,10 @@ def _exposing_routes(
     paths = _unseen(defined - promised, current, ledger)
     # A filter that is also narrower may only follow a rename, and its rollout handles that.
     if may_exclude_more(current, table) and not drops_promised_messages(table, current):
-        paths |= _unseen(promised, current, ledger)
+        own = {route_label(path) for path in shapes}
+        routes = {x for each in files for x, _ in each.tables if x.startswith(route_label(""))}
+        if routes <= own:  # otherwise the wider filter is meant for a route that was renamed
+            paths |= _unseen(promised, current, ledger)
         if all(each.message_shape != config.message_shape for each in files):
             old, new = decode_consumer(table), decode_consumer(current)
             paths |= {x for x in promised if admits_excluded_producer(old, new, shapes[x])}

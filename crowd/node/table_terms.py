@@ -23,10 +23,11 @@ def paths_by_broken_term(
     table: ConsumerDefinition, current: ConsumerDefinition, stored: set[str]
 ) -> dict[bytes, set[str]]:
     """Return, by a digest of each term of `table`, the `stored` paths on which `current` breaks it."""
-    affected = set() if current == table else stored.intersection(current.routes or stored)
-    shared = affected.intersection(table.routes or affected)
-    paths = {x: shared if is_broken else set() for x, is_broken in _judge_options(table, current)}
-    return paths | {digest_table((table.name, "routes", table.routes)): affected - shared}
+    affected = set() if current == table else stored
+    # The ledger keeps the promised routes, even if `current` lacks them.
+    promised, defined = (affected.intersection(x.routes or affected) for x in (table, current))
+    paths = {x: promised if is_broken else set() for x, is_broken in _judge_options(table, current)}
+    return paths | {digest_table((table.name, "routes", table.routes)): defined - promised}
 
 
 @lru_cache(2 * CONSUMERS_MAX)

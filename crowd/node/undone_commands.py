@@ -6,6 +6,8 @@
 Invariant: only an edit of the same option replaces a command's value, unless that only sets the pace.
 An edit of a collection does not take a command's item from it, because it may only add to the file's
 outdated items. `crowd.node.withheld_file` refuses such a file.
+
+The same accident can undo another member's edit, once a majority has edited its outdated table.
 """
 
 from __future__ import annotations
@@ -35,8 +37,9 @@ def undone_options(
     """Yield each such table's name, and the options. `since_logged` are versions of `config`."""
     baseline, edited = since_logged[0], edited_tables(since_logged)
     commanded = _from_commands(config, ledger, since_logged)
+    replaced = _outvoted(config, ledger) | commanded
     for table in config.consumers:
-        current, label = commanded.get(table.name, table), consumer_label(table.name)
+        current, label = replaced.get(table.name, table), consumer_label(table.name)
         if label not in edited or baseline.tables.get(label) in {None, digest_table(current)}:
             continue
         after, in_force = digest_options(table), digest_options(current)
@@ -48,6 +51,8 @@ def undone_options(
             if before.get(key) != in_force.get(key)
             and (key in losing & _COLLECTIONS or before.get(key) == after.get(key))
         ]
+        if table.name not in commanded:  # that member's promises keep its routes
+            undone = [x for x in undone if x != "routes" and before.get(x) == after.get(x)]
         if undone:
             yield table.name, undone
 
@@ -65,6 +70,23 @@ def extended_subscriptions(config: Configuration, ledger: Ledger) -> Iterator[tu
         if routes and ledger.conflicts.is_overridden(table):
             paths = added.intersection(table.routes or added).difference(routes)
             yield from ((table.name, each) for each in sorted(paths))
+
+
+def _outvoted(config: Configuration, ledger: Ledger) -> dict[str, ConsumerDefinition]:
+    """Return the definitions against which a new table of `config` would complete a majority."""
+    revisions, in_force = ledger.revisions, consumers_in_force(ledger)
+    if config.node.name not in revisions.files:
+        return {}
+    edited = {*revisions.differing_tables(config.node.name, config.consumers)}
+    return {
+        table.name: current
+        for table in config.consumers
+        if table.name in edited
+        and (current := in_force.get(table.name))
+        and revisions.files_with(current)
+        and not revisions.was_in_force(table)
+        and 2 * (1 + len(revisions.files_with(table))) > len(ledger.members)
+    }
 
 
 def _from_commands(

@@ -180,6 +180,11 @@ DEFINITIONS = (
         test=FOREIGN_TESTS + "majority_restores_a_deleted_table_while_a_member_has_a_later_one",
     ),
     Mutation(
+        "revision: a majority undoes a missed edit", "only an edit of the same option replaces its value",
+        "crowd/node/undone_commands.py", "_outvoted(config, ledger) | commanded", "commanded",
+        test=FOREIGN_TESTS + "outdated_majority_does_not_undo_a_filter_by_editing_another_option",
+    ),
+    Mutation(
         "bypass: an outdated table confirms", "an outdated member renames no subscribed route",
         "crowd/node/bypassed_consumers.py", " - _unedited_outdated_tables(config, ledger)", "",
         test=BYPASS_TESTS + "outdated_member_does_not_rename_a_route_that_it_does_not_know_is_subscribed",

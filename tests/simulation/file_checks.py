@@ -83,8 +83,9 @@ class FilePromises:
         self.shortened += [
             name
             for name in self.recipients[position]
-            if (attempt.process, name) in self._retaining
-            and attempt.post.spec.path in (self._in_force[name].routes or [attempt.post.spec.path])
+            if (table := self._retaining.get((attempt.process, name)))
+            and table
+            in attempt.process.config.configuration.consumers  # a later file may be withheld
         ]
 
     def _override(self, table, ledger):

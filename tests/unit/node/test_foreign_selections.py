@@ -48,6 +48,7 @@ def test_filter_does_not_extend_to_an_outdated_members_new_route():
             id="new producer",
         ),
         pytest.param(UNSUBSCRIBED, shop(["/a", "/b"], []), [], id="subscription"),
+        pytest.param(UNSUBSCRIBED + FILTER, shop(["/c", "/b"], ["/c"]), [], id="renamed route"),
         pytest.param(NARROW, WIDE, [], id="wider filter"),
     ],
 )
@@ -61,6 +62,13 @@ def test_new_route_does_not_extend_a_commands_subscription():
     cluster = start(shop(["/a"], [])).apply(shop(["/a"], ["/a"]))
     assert is_refused(cluster, shop(["/a", "/b"], []))
     assert not any(is_refused(cluster, each) for each in (UNSUBSCRIBED, BOTH))
+
+
+@pytest.mark.parametrize(("old", "new"), [(NARROW, WIDE), (WIDE, NARROW)])
+def test_outdated_majority_does_not_undo_a_filter_by_editing_another_option(old, new):
+    cluster = roll_out(roll_out(start(old), new, "a"), old + SLOWER, "b")
+    assert is_refused(cluster, old + SLOWER, "c")
+    assert is_in_force(roll_out(cluster, old + SLOWER, "ac"), old + SLOWER)
 
 
 def test_majority_restores_a_deleted_table_while_a_member_has_a_later_one():

@@ -469,12 +469,12 @@ def test_new_member_without_a_consumers_variable_is_refused(monkeypatch):
         (BOTH, BOTH + "idempotent = false\n"),
     ],
 )
-@pytest.mark.parametrize("second_node", "ab")  # one that missed nothing, or a majority
-def test_edit_of_an_outdated_table_reverts_no_missed_edit(first, missed, second_node):
+def test_edit_of_an_outdated_table_reverts_no_missed_edit(first, missed):
     cluster, edited = roll_out(start(first), missed, "a"), first + "concurrency = 3\n"
     assert roll_out(cluster, edited, "c").in_force()["shop"] != 3
     assert cluster.warnings("c")
-    assert roll_out(cluster, edited, second_node).in_force()["shop"] == 3
+    assert cluster.reload("b", edited).run(3).in_force()["shop"] != 3
+    assert roll_out(cluster, edited, "a").in_force()["shop"] == 3
 
 
 def test_repeated_edits_of_an_outdated_table_apply_once_they_revert_nothing():

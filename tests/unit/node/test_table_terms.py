@@ -15,6 +15,7 @@ from tests.unit.node.test_revisions import (
     UNSUBSCRIBED,
     replace_disk,
     roll_out,
+    shop,
     start,
 )
 
@@ -85,6 +86,11 @@ def test_terms_that_an_edit_or_a_command_superseded_are_served(old, new):
         cluster = supersede(start(old), new)
         name = cluster.followers[0]
         assert refused(replace_disk(cluster, name, old).sync(), name) == []
+
+
+def test_terms_hold_on_a_route_that_only_the_new_file_subscribes():
+    edited = shop(["/a", "/b", "/c"], ["/a", "/c"]) + 'path = "/v2"\n'
+    assert refused(replace_disk(start(UNSUBSCRIBED), "c", edited).sync(), "c") == ["/a", "/c"]
 
 
 def test_withheld_file_is_refused_where_its_own_edit_is_not_in_force():

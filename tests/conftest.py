@@ -6,6 +6,8 @@ process that a test starts, sees the developer's AWS account or queries the EC2 
 
 import gc
 import os
+import shutil
+import tempfile
 from functools import cache
 
 import pytest
@@ -15,6 +17,7 @@ from hypothesis import HealthCheck, settings
 
 from crowd.node.gc_tuning import THRESHOLDS
 
+FREE_SPACE_MIN_GIB = 5
 NO_TIME_LIMITS = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
 
 settings.register_profile("same-cases", derandomize=True, **NO_TIME_LIMITS)
@@ -46,3 +49,14 @@ def pytest_collection():
         gc.freeze()
         gc.set_threshold(*THRESHOLDS)  # as in a node
         gc.enable()
+
+
+def pytest_terminal_summary(terminalreporter, exitstatus):
+    directory = tempfile.gettempdir()
+    free_gib = shutil.disk_usage(directory).free / 2**30
+    if exitstatus and free_gib < FREE_SPACE_MIN_GIB:
+        terminalreporter.write_line(
+            f"{directory} has only {free_gib:.1f} GiB free, and nodes reject messages on a disk "
+            "that is nearly full; free space or set TMPDIR, then run the tests again",
+            red=True,
+        )

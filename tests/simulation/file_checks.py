@@ -77,7 +77,9 @@ class FilePromises:
             if node == attempt.process.name and name in self.recipients[position]:
                 self.tables[position, name] = table
         for (_, name), (process, table) in self._refusing.items():
-            if process is attempt.process and name in self.recipients[position]:
+            is_promised = process is attempt.process and name in self.recipients[position]
+            # The process may serve a later file, which it withholds from the log.
+            if is_promised and not all(each.consumers[name].keys for each in editions):
                 self.tables[position, name] = table
 
         self.shortened += [

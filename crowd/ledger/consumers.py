@@ -14,13 +14,16 @@ is the position before the oldest pending message, like a committed offset. Inva
 
 from __future__ import annotations
 
+from functools import reduce
 from itertools import islice, pairwise
+from operator import or_
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
 from crowd.config.codec import decode_consumer
 from crowd.ledger.filter_history import FilterHistory, FilterText, changes_filter
+from crowd.ledger.former_filters import FormerFilters
 from crowd.ledger.ranges import RangeSet
 from crowd.ledger.snapshot_header import SnapshotFields, decode_ranges, require_consistent_snapshot
 from crowd.model.command import REPLAYED_FILTERED_SINCE
@@ -149,6 +152,7 @@ class Consumer:
         self._index = position_index
         self._set_definition(definition)
         self.filter_history = FilterHistory()
+        self.former_filters = FormerFilters()
         self.from_position = from_position
         self.watermark = from_position
         self.settled = RangeSet()
@@ -186,6 +190,10 @@ class Consumer:
             self.filter_history.add(replaced, self._index.last, self.watermark, log_format)
             self._filter_streak = None
         self._set_definition(definition)
+
+    def set_former_filter(self, route_mask: int, text: FilterText, log_format: int) -> None:
+        in_use = reduce(or_, (each.route_mask for each in self._subscriptions))
+        self.former_filters.assign(route_mask, text, in_use, log_format)
 
     def _set_definition(self, definition: ConsumerDefinition) -> None:
         self.definition = definition
@@ -515,11 +523,14 @@ class Consumer:
         return count, size
 
     def snapshot_state(self) -> SnapshotFields:
-        optional = self.filtered.snapshot_state()
-        if earlier_filters := self.filter_history.snapshot_state():
-            optional = [*(optional or [None]), earlier_filters]
-        if self.filtered.replayed:  # then some message was filtered, so `optional` is not empty
-            optional = [optional[0], earlier_filters, self.filtered.replayed.to_bytes()]
+        optional = [
+            *(self.filtered.snapshot_state() or [None]),
+            self.filter_history.snapshot_state(),
+            self.filtered.replayed.to_bytes(),
+            self.former_filters.snapshot_state(),
+        ]
+        while optional and not optional[-1]:
+            optional.pop()
         return [
             self.id,
             definition_as_cbor_values(self.definition),
@@ -549,6 +560,7 @@ class Consumer:
         if snapshot.filtered is not None:
             self.filtered.restore(*snapshot.filtered, last_position)
         self.filter_history.restore(snapshot.earlier_filters, last_position, header.format)
+        self.former_filters.restore(snapshot.former_filters, header.format)
         replayed = self.filtered.replayed = decode_ranges(snapshot.replayed, "replayed positions")
         require_consistent_snapshot(
             not replayed or (header.format >= REPLAYED_FILTERED_SINCE and self.filtered.count > 0),

@@ -18,7 +18,7 @@ from crowd.config.codec import decode_consumer
 from crowd.config.replays import inherit_consumer_settings
 from crowd.ledger.conflicts import ConflictTable
 from crowd.ledger.consumers import ALL_ROUTES, Consumer
-from crowd.ledger.filter_history import changes_filter
+from crowd.ledger.filter_history import NO_FILTER, FilterText, changes_filter
 from crowd.ledger.filter_rollouts import FilterRollouts
 from crowd.ledger.promises import FilePromises, PromiseTable
 from crowd.ledger.revisions import RevisionTable, consumer_label
@@ -131,8 +131,28 @@ class RoutesAndConsumers:
             if consumer_id is None:
                 self._add_consumer(definition, resolve_start)
             else:
-                self.consumers[consumer_id].redefine(definition, log_format)
+                self._redefine(self.consumers[consumer_id], definition, log_format)
         return True
+
+    def _redefine(self, consumer: Consumer, new: ConsumerDefinition, log_format: int) -> None:
+        old = consumer.definition
+        before, after = (self.route_bitmask_for_paths(each.routes) for each in (old, new))
+        consumer.set_former_filter(after, NO_FILTER, log_format)
+        consumer.set_former_filter(before & ~after, FilterText.of(old), log_format)
+        consumer.redefine(new, log_format)
+
+    def record_agreed_filters(self, file: ProposeRevision, log_format: int) -> None:
+        """Let a table decide the former filter of the routes that only members with that table store."""
+        files = self.promises.files
+        for table in (each for each in file.consumers if each.name in self.consumer_ids):
+            consumer = self.consumers[self.consumer_ids[table.name]]
+            routes = files[file.node].by_consumer[table.name]
+            routes &= ~self.route_bitmask_for_paths(consumer.definition.routes)
+            for node, other in files.items() if routes else ():
+                is_absent = table.name not in other.by_consumer
+                if is_absent or self.revisions.differing_tables(node, [table]):
+                    routes &= ~other.stored
+            consumer.set_former_filter(routes, FilterText.of(table), log_format)
 
     def record_promises(
         self,

@@ -86,6 +86,7 @@ _Id = Annotated[ConsumerId, _POSITIVE]
 _Target = Annotated[ConsumerId, _NON_NEGATIVE]
 # Hexadecimal bit mask of route ids 0 to ROUTE_IDS_MAX; "-1" means all routes.
 _Mask = Annotated[str, Meta(pattern="^(-1|[0-9a-f]+)$", max_length=ROUTE_IDS_MAX // 4 + 1)]
+_SignedMask = Annotated[str, Meta(pattern="^-?[0-9a-f]+$", max_length=ROUTE_IDS_MAX // 4 + 3)]
 
 
 def require_consistent_snapshot(*conditions: bool, part: str) -> None:
@@ -221,6 +222,7 @@ class ConsumerSnapshot(CborStruct, frozen=True):
     - ``filtered``: the state of `FilteredOutMessages`, null or absent while that is empty.
     - ``earlier_filters``: the state of `FilterHistory`, absent while that is empty (log format 4).
     - ``replayed``: filtered positions that a replay delivered, absent while empty (log format 4).
+    - ``former_filters``: the state of `FormerFilters`, absent while that is empty (log format 6).
     """
 
     id: _Id
@@ -239,6 +241,9 @@ class ConsumerSnapshot(CborStruct, frozen=True):
         tuple[tuple[Amount, str, str], ...], Meta(max_length=EARLIER_FILTERS_MAX)
     ] = ()
     replayed: bytes = b""
+    former_filters: Annotated[
+        tuple[tuple[_SignedMask, str, str], ...], Meta(max_length=EARLIER_FILTERS_MAX)
+    ] = ()
 
 
 class RemovedConsumer(CborStruct, frozen=True):
@@ -311,7 +316,6 @@ class FilterRollout(CborStruct, frozen=True):
 
 _Rollouts = Annotated[tuple[FilterRollout, ...], Meta(max_length=EARLIER_FILTERS_MAX)]
 # A negative mask has the bits of all future routes.
-_SignedMask = Annotated[str, Meta(pattern="^-?[0-9a-f]+$", max_length=ROUTE_IDS_MAX // 4 + 3)]
 _MaskByConsumer = Annotated[tuple[tuple[Name, _SignedMask], ...], Meta(max_length=CONSUMERS_MAX)]
 _ConsumerNames = Annotated[tuple[Name, ...], Meta(max_length=CONSUMERS_MAX)]
 

@@ -59,7 +59,7 @@ Term = NewType("Term", int)
 SessionId = NewType("SessionId", int)
 """A proposal session's id: the index of the entry that opened it."""
 
-FORMAT: Final = 5
+FORMAT: Final = 6
 """The newest version of the ledger's state and commands that this code supports.
 
 docs/internals/log-format.md lists what each version introduced, and when to raise this.
@@ -100,6 +100,9 @@ BULK_MESSAGES_MAX: Final = 65_535
 
 UNCONFIRMED_SINCE: Final = 5
 """The format from which a deleted unconfirmed message counts as delivered instead of purged."""
+
+FORMER_FILTERS_SINCE: Final = 6
+"""The format from which the ledger's state includes the filters of a consumer's former routes."""
 
 UNCONFIRMED_REASON: Final = "operator"
 """With 200 or a 3xx, the reason that marks an unconfirmed delivery (`crowd.ledger.dead_letters`).

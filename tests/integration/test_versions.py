@@ -27,14 +27,14 @@ from crowd import __version__
 from crowd.cli import main
 from crowd.config.codec import STORED_OPTIONS
 from crowd.config.placeholders import PLACEHOLDER_URL
-from crowd.model.command import FORMAT, PREVIOUS_FORMAT
+from crowd.model.command import FORMAT
 from tests.integration.applications import serving
 from tests.integration.cluster import Nodes, eventually, free_ports
 from tests.released import COMMITS, lack, read_text, unpack, use_old_names
 
 ROOT = Path(__file__).parents[2]
 NEW_OPTION = "work_limit"
-"""A consumer option that needs the newest log format."""
+"""A consumer option that needs the newest log format of any option."""
 CONSUMER = """
 [[consumer]]
 name = "{}"
@@ -52,15 +52,15 @@ def unpack_or_skip(directory, version):
     return directory / "released"
 
 
-def last_release_of_older_format():
-    """Return the previous release, or an earlier one if no log format was added since."""
+def last_release_below(log_format):
+    """Return the newest release that does not support `log_format`."""
     for version in COMMITS:
         if reason := lack(version):
             pytest.skip(reason)
         source = read_text("crowd/model/command.py", version)
-        if int(re.search(r"(?m)^FORMAT: Final = (\d+)", source)[1]) < FORMAT:
+        if int(re.search(r"(?m)^FORMAT: Final = (\d+)", source)[1]) < log_format:
             return version
-    raise AssertionError("every release supports the current log format")
+    raise AssertionError(f"every release supports log format {log_format}")
 
 
 class Producers:
@@ -198,8 +198,9 @@ def cluster(tmp_path):
 @pytest.mark.parametrize("version", [None, "0.1.0"], ids=["previous", "first"])
 def test_rolling_upgrade_is_reversible_until_new_option_is_used(cluster, version):
     """No request fails on a healthy node and nothing is lost. A new option prevents downgrade."""
-    released = unpack_or_skip(cluster.directory, version or last_release_of_older_format())
-    assert STORED_OPTIONS[NEW_OPTION].since_format == FORMAT
+    needed = STORED_OPTIONS[NEW_OPTION].since_format
+    assert needed == max(each.since_format for each in STORED_OPTIONS.values())
+    released = unpack_or_skip(cluster.directory, version or last_release_below(needed))
     new = [ROOT]
     cluster.recreate(a=released, b=released, c=released)
     producers = Producers(cluster)
@@ -260,8 +261,8 @@ def test_rolling_upgrade_is_reversible_until_new_option_is_used(cluster, version
     producers.leave("c")
     cluster.term("c")
     assert cluster.launch("c", released).wait(60) == 1, "the old version must not start"
-    reason = "this version knows 1-1" if version else f"the log requires format {FORMAT}"
-    assert reason in cluster.log("c")
+    reason = "this version knows 1-1" if version else f"the log requires format [{needed}-{FORMAT}]"
+    assert re.search(reason, cluster.log("c"))
     cluster.launch("c", *new)
     eventually("c is ready", lambda: cluster.ready("c"))
     producers.wait_for_progress()
@@ -276,12 +277,12 @@ def test_rolling_upgrade_is_reversible_until_new_option_is_used(cluster, version
 
 
 def test_new_cluster_starts_at_the_newest_format_of_its_first_members(tmp_path):
-    released = unpack_or_skip(tmp_path, last_release_of_older_format())
+    released = unpack_or_skip(tmp_path, last_release_below(FORMAT))
     with closing(Mixed(tmp_path, upstream="http://127.0.0.1:9")) as nodes:
         assert nodes.log_formats() == {FORMAT}
         assert "log format" not in nodes.crowd("a", "status")
         nodes.recreate(c=released)
-        assert nodes.log_formats() == {1 if nodes.leader() == "c" else PREVIOUS_FORMAT}
+        assert nodes.log_formats() == {FORMAT - 1}
         assert nodes.post("c")[0] == 200
         nodes.same_ledgers()
 

@@ -20,6 +20,7 @@ from tests.simulation import (
     dead_letter_checks,
     delivery_checks,
     erasure_checks,
+    exposure_checks,
     filter_checks,
     key_checks,
     log_checks,
@@ -54,6 +55,7 @@ CHECK_MODULES = (
     relocation_checks,
     filter_checks,
     accounting_checks,
+    exposure_checks,
 )
 CHECKS = tuple(
     value

@@ -21,6 +21,7 @@ FOREIGN_TESTS = "tests/unit/node/test_foreign_selections.py::test_"
 REFUSALS = "crowd/node/startup_refusals.py"
 REVISION_TESTS = "tests/unit/node/test_revisions.py::test_"
 COMMAND_TESTS = "tests/unit/node/test_commands_and_files.py::test_"
+FORMER_TESTS = "tests/unit/node/test_former_filters.py::test_"
 BYPASS_TESTS = "tests/unit/node/test_bypassed_consumers.py::test_"
 CONFLICT_TESTS = "tests/unit/node/test_conflicts.py::test_"
 
@@ -29,6 +30,20 @@ DEFINITIONS = (
         "revision: every edit applies", "an outdated file never changes the cluster",
         REVISIONS, "(label not in withheld and edits.has(label) and edits.may_apply_table(label))", "edits.has(label)",
         profile="files", seeds=40,
+    ),
+    Mutation(
+        "former: the filter is not applied", "a kept route gets no wider filter",
+        "crowd/delivery/former_routes.py", "if former == NO_FILTER or", "if True or", profile="files", seeds=100,
+    ),
+    Mutation(
+        "former: a checkpoint lacks the filter", "a restarted leader applies a kept route's filter",
+        "crowd/ledger/consumers.py", "self.former_filters.snapshot_state(),", "[],",
+        test=FORMER_TESTS + "kept_route_keeps_its_filter",
+    ),
+    Mutation(
+        "former: one member removes the filter", "an outdated file exposes no other member's messages",
+        "crowd/ledger/definitions.py", "routes &= ~other.stored", "pass",
+        test=FORMER_TESTS + "only_all_members_with_the_route_can_remove_its_filter",
     ),
     Mutation(
         "bypass: the file is logged", "no edit of the routes bypasses a command's subscription",

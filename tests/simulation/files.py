@@ -309,6 +309,14 @@ class Files:
         self._machine(node).edition = self.editions[-1]
         self._restart_or_replace(msgspec.structs.replace(fault, power=True), node)
 
+    def _take_route_and_filter(self, fault, node, rng):
+        """Roll out a filter. Then remove it on one machine, together with all routes but one."""
+        last = self.editions[-1]
+        name = rng.choice(list(last.consumers))
+        self._load_on(self._cluster.present(), last.with_table(name, routes=(), keys=[0]))
+        edited = last.with_table(name, routes=(rng.choice(last.stored),), keys=None)
+        self._cluster.world.after(0.3, self._load_on, [node], edited)
+
     def _rename_commanded_route(self, fault, node, rng):
         """Subscribe a consumer to a second route by a command. Then rename that route in the files."""
         world, last = self._cluster.world, self.editions[-1]
@@ -438,6 +446,7 @@ FAULTS = {
     "file-command-route": Files._rename_commanded_route,
     "file-command-filter": Files._edit_after_commanded_filter,
     "file-new-terms": Files._retain_longer_on_new_disk,
+    "file-kept-route": Files._take_route_and_filter,
     "file-truncated": Files._truncate,
     "file-variable": Files._lose_variable,
     "file-new-image": Files._widen_on_new_disk,

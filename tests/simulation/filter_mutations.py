@@ -69,7 +69,7 @@ FILTERS = (
     ),
     Mutation(
         "filter: a checkpoint forgets it", "filtered positions are part of a checkpoint",
-        "crowd/ledger/consumers.py", "optional = self.filtered.snapshot_state()", "optional = []",
+        "crowd/ledger/consumers.py", "self.filtered.snapshot_state()", "[]",
         test=OF_FILTERS + "test_filtered_positions_are_limited_and_survive_a_checkpoint",
     ),
     Mutation(
@@ -79,8 +79,7 @@ FILTERS = (
     ),
     Mutation(
         "filter: a checkpoint forgets earlier ones", "earlier filters are part of a checkpoint",
-        "crowd/ledger/consumers.py", "if earlier_filters := self.filter_history.snapshot_state():",
-        "if earlier_filters := []:",
+        "crowd/ledger/consumers.py", "self.filter_history.snapshot_state(),", "[],",
         test=OF_FILTERS + "test_only_the_filter_in_force_at_acceptance_drops_a_message",
     ),
     Mutation(

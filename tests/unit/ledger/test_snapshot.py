@@ -330,7 +330,7 @@ def test_inconsistent_keys_are_rejected_despite_valid_hashes(change):
 
 def test_newer_format_is_reported_before_further_parsing():
     ledger = scripted()
-    with pytest.raises(UnsupportedFormatError, match=r"format 6, but .* supports formats 1-5"):
+    with pytest.raises(UnsupportedFormatError, match=r"format 7, but .* supports formats 1-6"):
         ledger.restore([pack([FORMAT + 1, "another shape"]), b"whatever"])
     assert query_results(ledger) == STATE
 

@@ -409,4 +409,4 @@ def test_entry_without_a_valid_timestamp_is_rejected(payload):
 def test_commands_are_immutable():
     with pytest.raises(AttributeError):
         ACCEPT.number = 1
-    assert FORMAT == 5
+    assert FORMAT == 6

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.model.command import FORMAT, PREVIOUS_FORMAT
+from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE
 from crowd.node.config_edits import consumers_in_force
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_conflicts import WITHOUT_SHOP, refused
@@ -37,7 +37,7 @@ def test_deferred_consumer_inherits_the_backlog(log_format, more):
     assert cluster.ledger.format == log_format
     consumer = shop_in_force(cluster.start(absent).sync())
     assert (consumer.definition, consumer.backlog) == (parse(NEEDS_UPGRADE + more).consumers[-1], 1)
-    assert cluster.ledger.format == FORMAT
+    assert cluster.ledger.format == REVISIONS_SINCE
 
 
 def test_placeholder_has_the_filter_so_that_excluded_messages_are_not_kept():

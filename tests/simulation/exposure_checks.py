@@ -1,0 +1,50 @@
+"""The converse of `Accounting`: a consumer gets no message that the operator kept from it."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from crowd.model.command import FORMER_FILTERS_SINCE, ApplyConfig
+from crowd.model.message import decode_message
+from tests.simulation.check import Check
+from tests.simulation.filters import verdict
+
+
+class SelectedByOneTable(Check):
+    """A delivered message has the route and passes the filter of one and the same table.
+
+    That is the last definition with its route at its acceptance, or a table that was logged later.
+    """
+
+    def __init__(self, checks):
+        super().__init__(checks)
+        self._has_files = checks.cluster.plan.has_files
+        self._tables = defaultdict(list)
+        """By consumer name: the last position, a table, and whether it then came into force."""
+
+    def command_applied(self, command, ledger):
+        is_checked = self._has_files and ledger.format >= FORMER_FILTERS_SINCE
+        for table in command.consumers if is_checked and isinstance(command, ApplyConfig) else ():
+            consumer = ledger.consumers.get(ledger.consumer_id(table.name))
+            is_in_force = consumer is not None and consumer.definition == table
+            self._tables[table.name].append((ledger.last_position, table, is_in_force))
+
+    def responding(self, request, responses):
+        name, model = request.service.name, self.truth.model
+        for _, metadata in request.items if name in self._tables else ():
+            position = metadata.position
+            if metadata.replay:
+                continue  # an operator replayed it
+            path = model.messages[position - 1][0]
+            message = decode_message(self.truth.positions[position][1])
+            if self._is_excluded(name, position, path, message):
+                self.fail(f"{name} got {position}, which no table with {path} selects")
+
+    def _is_excluded(self, name, position, path, message):
+        for after, table, is_in_force in reversed(self._tables[name]):
+            if path in (table.routes or (path,)):
+                if verdict(table, message) != "excluded":
+                    return False
+                if is_in_force and after < position:
+                    return True
+        return False

@@ -1,0 +1,103 @@
+"""A route that an edit takes from a consumer keeps its filter for as long as it is delivered."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.ledger import Ledger
+from crowd.ledger.filter_history import NO_FILTER, FilterText
+from crowd.ledger.former_filters import FORGOTTEN, FormerFilters
+from crowd.ledger.snapshot_header import EARLIER_FILTERS_MAX
+from crowd.model.command import FORMAT, REVISIONS_SINCE, ReplayDeadLetters, UpgradeLogFormat
+from tests.unit.delivery.test_filters import CHARGE, INVOICE, SINGLE_AND_BATCH, Stage, crm
+from tests.unit.node.test_filter_rollouts import filter_of
+from tests.unit.node.test_revisions import (
+    BOTH,
+    RELOAD,
+    RESTART,
+    UNSUBSCRIBED,
+    replace_disk,
+    roll_out,
+    shop,
+    start,
+)
+
+PUBLIC = 'filter = { "query:kind" = "public" }\n'
+
+
+def restored(ledger):
+    copy = Ledger()
+    copy.restore(ledger.take_snapshot())
+    return copy
+
+
+def former(ledger, path="/b"):
+    consumer = ledger.consumers[ledger.consumer_id("shop")]
+    return consumer.former_filters.of_route(ledger.routes[path].id)
+
+
+@pytest.mark.parametrize("load", [RELOAD, RESTART])
+@pytest.mark.parametrize("old", [BOTH, shop(["/a", "/b"], [])], ids=["listed", "all routes"])
+@pytest.mark.parametrize("steps", [[], [UNSUBSCRIBED + PUBLIC]], ids=["one edit", "two edits"])
+def test_kept_route_keeps_its_filter(old, steps, load):
+    cluster = start(old + PUBLIC)
+    for text in (*steps, UNSUBSCRIBED):
+        roll_out(cluster, text, "ab", load)
+    assert former(restored(cluster.ledger)) == filter_of(old + PUBLIC)
+    assert former(cluster.ledger, "/a") == NO_FILTER
+    assert former(roll_out(cluster, BOTH, "a").ledger) == NO_FILTER
+
+
+def test_only_all_members_with_the_route_can_remove_its_filter():
+    cluster = roll_out(start(BOTH + PUBLIC), UNSUBSCRIBED, "ab")
+    replace_disk(cluster, "c", BOTH).run(5)
+    assert former(cluster.ledger) == filter_of(BOTH + PUBLIC)
+    roll_out(cluster, shop(["/a"], ["/a"]), "ab")
+    assert former(replace_disk(cluster, "c", BOTH).run(5).ledger) == NO_FILTER
+
+
+def test_format_5_keeps_the_filter_out_of_the_replicated_state():
+    cluster = roll_out(start(BOTH + PUBLIC, first_format=REVISIONS_SINCE), UNSUBSCRIBED, "a")
+    assert cluster.ledger.format == REVISIONS_SINCE
+    assert former(cluster.ledger) == filter_of(BOTH + PUBLIC)
+    assert former(restored(cluster.ledger)) == NO_FILTER
+
+
+@pytest.mark.parametrize(("in_use", "oldest"), [(-1, FORGOTTEN), (0, NO_FILTER)])
+def test_limit_never_opens_a_route_in_use(in_use, oldest):
+    filters = FormerFilters()
+    for route in range(1, 20):
+        filters.assign(1 << route, FilterText(str(route)), in_use, FORMAT)
+        assert len(filters.snapshot_state()) <= EARLIER_FILTERS_MAX
+    assert (filters.of_route(1), filters.of_route(19)) == (oldest, FilterText("19"))
+
+
+def backlog_on_former_route(*bodies, batch=None):
+    stage = Stage(crm(batch=batch))
+    stage.node.dispatcher.stop_delivering()
+    stage.cluster.append(UpgradeLogFormat(FORMAT))
+    stage.cluster.accept(*bodies)
+    stage.cluster.define(crm(None, batch=batch, routes=("/other",)))
+    return stage
+
+
+def deliver(stage):
+    stage.node = stage.lead()
+    stage.node.pass_s(5)
+    return stage.outcomes()
+
+
+@SINGLE_AND_BATCH
+def test_excluded_or_unreadable_message_waits_for_a_replay(batch):
+    stage = backlog_on_former_route(INVOICE, CHARGE, b"{", batch=batch)
+    assert deliver(stage) == ["delivered", "dead", "dead"]
+    assert stage.positions() == [1]
+    stage.cluster.append(ReplayDeadLetters(1, (1, 2)))
+    stage.node.pass_s(5)
+    assert sorted(stage.positions()) == [1, 2, 3]
+
+
+def test_forgotten_filter_passes_nothing():
+    stage = backlog_on_former_route(INVOICE)
+    stage.crm.set_former_filter(-1, FORGOTTEN, FORMAT)
+    assert deliver(stage) == ["dead"]

@@ -14,6 +14,7 @@ passes the message, and `raise_if_blocked` turns it into a dead letter when it i
 Until then it stays pending, so correcting a filter in time leaves the backlog as it was.
 During a rollout, a replaced filter may have to exclude it too (`crowd.ledger.filter_rollouts`).
 A message whose sender only that filter excludes becomes a dead letter as well.
+On a route that an edit took, the current filter includes its former one (`crowd.ledger.former_filters`).
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ from crowd.delivery.message_reader import (
 )
 from crowd.delivery.progress_reporter import SETTLE_AT, SETTLE_EVERY_S, SETTLE_PROPOSED_MAX
 from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
+from crowd.ledger.filter_history import NO_FILTER
+from crowd.ledger.former_filters import FORGOTTEN
 from crowd.model.command import MarkMessagesFilteredOut
 from crowd.model.message_filter import MessageFilter
 from crowd.model.message_view import MessageView
@@ -50,6 +53,11 @@ SCAN_MESSAGES_MAX: Final = 128
 SETTLED_RANGES_MAX: Final = 500_000
 """Gaps in a backlog (8 MB per checkpoint) at which the filter stops scanning ahead of delivery."""
 
+_FORMER_ROUTE: Final = (
+    "replay this only if the consumer may receive it: an edit took its route from the consumer, "
+    "and the last filter for that route"
+)
+
 _EXCLUDED_SENDER: Final = (
     "the filter's previous `exclude` matches its sender, whose name may have changed in the same edit; "
     "replay it only if the consumer may receive it"
@@ -62,12 +70,12 @@ class UndeliverableByFilterError(Exception):
 
 class FilterScanner:
     def __init__(
-        self, consumer: ConsumerId, message_filter: MessageFilter, ledger: LedgerQueries,
+        self, consumer: ConsumerId, message_filter: MessageFilter | None, ledger: LedgerQueries,
         leadership: RaftLeaderOperations, reader: MessageReader, waiting: PipelineWaits, start_s: float,
     ) -> None:  # fmt: skip
         self._consumer = consumer
-        self._filter = message_filter
-        selectors = {each.selector for table in message_filter.only for each in table}
+        self._filter = message_filter or MessageFilter()
+        selectors = {each.selector for table in self._filter.only for each in table}
         self._path_selectors = [each for each in selectors if each.source == "path"]
         self._ledger = ledger
         self._leadership = leadership
@@ -173,18 +181,34 @@ class FilterScanner:
             message = self._reader.decode(position, stored)
             view = MessageView.from_message(message)
             try:
-                if self._filter.excluding_conditions(view) is None:
+                passes = self._filter.excluding_conditions(view) is None
+                former = self._former_filter(position) if passes else None
+                if passes and not (former and self._parsed(former).excluding_conditions(view)):
                     if not self._has_excluded_sender(position, message, view):
                         return None
                 elif self._was_excluded_at_acceptance(position, view) and all(
                     self._is_excluded_by(each, view)
-                    for each in self._old_filters(position, message)
+                    for each in (former, *self._old_filters(position, message))
+                    if each is not None
                 ):
                     return message
             finally:
                 self._scan_bytes += view.cache.work_max // WORK_PER_READ_BYTE
         self._recheck_through = position
         return None
+
+    def _former_filter(self, position: Position) -> FilterText | None:
+        if not (filters := self._ledger.former_filters_of(self._consumer)):
+            return None
+        former = filters.of_route(self._ledger.log_span_containing(position).route)
+        return None if former == NO_FILTER else former
+
+    def _require_former_filter(self, position: Position, view: MessageView) -> None:
+        former = self._former_filter(position)
+        if former == FORGOTTEN:
+            raise UndeliverableByFilterError(f"{_FORMER_ROUTE} is no longer known")
+        if former and (reason := self._parsed(former).describe_exclusion(view)):
+            raise UndeliverableByFilterError(f"{_FORMER_ROUTE} excludes it: {reason}"[:1_000])
 
     def _old_filters(self, position: Position, message: Message) -> list[FilterText]:
         name = self._ledger.consumers[self._consumer].settings.name
@@ -253,10 +277,10 @@ class FilterScanner:
             view = MessageView.from_message(message)
             try:
                 reason = self._filter.describe_exclusion(view)
-                if not (reason or is_dead_letter) and self._has_excluded_sender(
-                    position, message, view
-                ):
-                    raise UndeliverableByFilterError(_EXCLUDED_SENDER)
+                if not (reason or is_dead_letter):
+                    self._require_former_filter(position, view)
+                    if self._has_excluded_sender(position, message, view):
+                        raise UndeliverableByFilterError(_EXCLUDED_SENDER)
             except UnreadableBodyError as error:
                 raise UndeliverableByFilterError(f"the filter {error}") from None
             if reason:

@@ -191,9 +191,9 @@ class Consumer:
             self._filter_streak = None
         self._set_definition(definition)
 
-    def set_former_filter(self, route_mask: int, text: FilterText, log_format: int) -> None:
+    def set_former_filter(self, route_mask: int, text: FilterText) -> None:
         in_use = reduce(or_, (each.route_mask for each in self._subscriptions))
-        self.former_filters.assign(route_mask, text, in_use, log_format)
+        self.former_filters.assign(route_mask, text, in_use)
 
     def _set_definition(self, definition: ConsumerDefinition) -> None:
         self.definition = definition

@@ -27,7 +27,13 @@ from crowd.ledger.snapshot_header import (
     SnapshotFields,
     require_consistent_snapshot,
 )
-from crowd.model.command import NO_FILE_HASH, REPLAYED_FILTERED_SINCE, REVISIONS_SINCE, Index
+from crowd.model.command import (
+    FORMER_FILTERS_SINCE,
+    NO_FILE_HASH,
+    REPLAYED_FILTERED_SINCE,
+    REVISIONS_SINCE,
+    Index,
+)
 from crowd.model.definition import (
     CONSUMERS_MAX,
     FORMAT_1_LIMITS,
@@ -135,24 +141,24 @@ class RoutesAndConsumers:
         return True
 
     def _redefine(self, consumer: Consumer, new: ConsumerDefinition, log_format: int) -> None:
-        old = consumer.definition
-        before, after = (self.route_bitmask_for_paths(each.routes) for each in (old, new))
-        consumer.set_former_filter(after, NO_FILTER, log_format)
-        consumer.set_former_filter(before & ~after, FilterText.of(old), log_format)
+        if log_format >= FORMER_FILTERS_SINCE:
+            old = consumer.definition
+            before, after = (self.route_bitmask_for_paths(each.routes) for each in (old, new))
+            consumer.set_former_filter(before & ~after, FilterText.of(old))
         consumer.redefine(new, log_format)
 
-    def record_agreed_filters(self, file: ProposeRevision, log_format: int) -> None:
-        """Let a table decide the former filter of the routes that only members with that table store."""
+    def record_agreed_filters(self, file: ProposeRevision) -> None:
+        """Let a table widen the former filter of the routes that only members with that table store."""
         files = self.promises.files
         for table in (each for each in file.consumers if each.name in self.consumer_ids):
             consumer = self.consumers[self.consumer_ids[table.name]]
             routes = files[file.node].by_consumer[table.name]
-            routes &= ~self.route_bitmask_for_paths(consumer.definition.routes)
+            routes &= consumer.former_filters.routes_within(FilterText.of(table))
             for node, other in files.items() if routes else ():
                 is_absent = table.name not in other.by_consumer
                 if is_absent or self.revisions.differing_tables(node, [table]):
                     routes &= ~other.stored
-            consumer.set_former_filter(routes, FilterText.of(table), log_format)
+            consumer.set_former_filter(routes, FilterText.of(table))
 
     def record_promises(
         self,
@@ -259,6 +265,7 @@ class RoutesAndConsumers:
         for consumer in self.consumers.values():
             if consumer.replay_of is None:
                 defined = self.route_bitmask_for_paths(consumer.definition.routes)
+                consumer.set_former_filter(defined, NO_FILTER)
                 route_mask = self.promises.route_mask(
                     consumer.definition.name, defined, consumer.route_mask & existing,
                     are_all_known=are_all_known,

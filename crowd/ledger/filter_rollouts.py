@@ -61,13 +61,14 @@ class StoredRoutes(NamedTuple):
         """Return whether a new route, or new methods, may give a request other path variables."""
         edited = [x for x, digest in self.digests.items() if other.digests.get(x) != digest]
         return len(edited) * len(other.digests) > _ROUTE_PAIRS_MAX or any(
-            x != old and (_may_include(old, x) or _may_include(x, old))
+            x != old and (may_include(old, x) or may_include(x, old))
             for x in edited
             for old in other.digests
         )
 
 
-def _may_include(label: str, other_label: str) -> bool:
+def may_include(label: str, other_label: str) -> bool:
+    """Return whether the first route may match requests of the second."""
     literal_start, variable, _ = label.partition("<")
     return bool(variable) and other_label.startswith(literal_start)
 

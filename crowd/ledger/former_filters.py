@@ -1,14 +1,12 @@
-"""The filters of the routes that one consumer still receives, although its definition lacks them.
+"""The filters of the routes that a consumer still receives, although its definition lacks them.
 
     1. `partner` receives /orders, and only the public messages of /leads.
     2. An edit takes /leads from it, and removes the filter.
     3. It keeps /leads until every member has the edit (`crowd.ledger.promises`).
 
-Invariant: such a route's *former filter* still applies, so step 3 sends no private lead. That is the
-filter of the last definition with the route, or of a table on which all members with the route agree.
-
-Changes are part of the replicated state from log format 6 on. Earlier ones are remembered only
-until the ledger is restored from a checkpoint, and never affect the replicated state.
+Invariant: from log format 6 on, such a route's *former filter* still applies, so step 3 sends no private
+lead. That is the filter of the last definition with the route, or a wider one on which all members with
+the route agree. A member whose table promises more responds 503 (`crowd.node.foreign_selections`).
 """
 
 from __future__ import annotations
@@ -25,49 +23,49 @@ if TYPE_CHECKING:
     from crowd.ledger.snapshot_header import SnapshotFields
     from crowd.model.message import RouteId
 
-    _RouteMasks = dict[FilterText, int]
-    """Disjoint masks, oldest first. A negative one includes all future routes."""
-
-FORGOTTEN: Final = FilterText("?", "?")
-"""Stands for the filters that exceeded the limit. Nothing is known to pass it."""
+FORGOTTEN: Final = FilterText("null", "null")
+"""Stands for the filters that exceeded the limit. It cannot be parsed, so it passes and drops nothing."""
 
 
 class FormerFilters:
+    """One consumer's filters, oldest first, with disjoint route masks."""
+
     def __init__(self) -> None:
-        self._known: _RouteMasks = {}
-        self._replicated: _RouteMasks = {}
+        self._masks: dict[FilterText, int] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._known)
+        return bool(self._masks)
 
     def of_route(self, route: RouteId) -> FilterText:
-        return next((text for text, mask in self._known.items() if mask >> route & 1), NO_FILTER)
+        return next((text for text, mask in self._masks.items() if mask >> route & 1), NO_FILTER)
 
-    def assign(self, routes: int, text: FilterText, in_use: int, log_format: int) -> None:
+    def routes_within(self, wider: FilterText) -> int:
+        """Return the routes whose former filter passes only messages that `wider` passes."""
+        return sum(mask for text, mask in self._masks.items() if wider.passes_all_of(text))
+
+    def routes_excluding(self, other: FilterText) -> int:
+        """Return the routes whose former filter may exclude a message that `other` passes."""
+        return sum(mask for text, mask in self._masks.items() if not text.passes_all_of(other))
+
+    def assign(self, routes: int, text: FilterText, in_use: int) -> None:
         """Set the former filter of `routes`. Only the routes `in_use` have pending or new messages."""
-        self._known = _assigned(self._known, routes, text, in_use)
-        if log_format >= FORMER_FILTERS_SINCE:
-            self._replicated = _assigned(self._replicated, routes, text, in_use)
+        masks = {each: mask & ~routes for each, mask in self._masks.items() if mask & ~routes}
+        if routes and text != NO_FILTER:
+            masks[text] = masks.pop(text, 0) | routes
+        if len(masks) > EARLIER_FILTERS_MAX:
+            masks = {each: mask for each, mask in masks.items() if mask & (in_use | routes)}
+        while len(masks) > EARLIER_FILTERS_MAX:
+            oldest = next(each for each in masks if each != FORGOTTEN)
+            masks[FORGOTTEN] = masks.get(FORGOTTEN, 0) | masks.pop(oldest)
+        self._masks = masks
 
     def snapshot_state(self) -> SnapshotFields:
-        return [[f"{mask:x}", *text] for text, mask in self._replicated.items()]
+        return [[f"{mask:x}", *text] for text, mask in self._masks.items()]
 
     def restore(self, state: Sequence[tuple[str, str, str]], log_format: int) -> None:
-        self._known = self._replicated = {FilterText(*x): int(mask, 16) for mask, *x in state}
+        self._masks = {FilterText(*texts): int(mask, 16) for mask, *texts in state}
         require_consistent_snapshot(
             not state or log_format >= FORMER_FILTERS_SINCE,
-            len(self._known) == len(state),
+            len(self._masks) == len(state),
             part="former filters",
         )
-
-
-def _assigned(old: _RouteMasks, routes: int, text: FilterText, in_use: int) -> _RouteMasks:
-    new = {each: mask & ~routes for each, mask in old.items() if mask & ~routes}
-    if routes and text != NO_FILTER:
-        new[text] = new.pop(text, 0) | routes
-    if len(new) > EARLIER_FILTERS_MAX:
-        new = {each: mask for each, mask in new.items() if mask & (in_use | routes)}
-    while len(new) > EARLIER_FILTERS_MAX:
-        oldest = next(each for each in new if each != FORGOTTEN)
-        new[FORGOTTEN] = new.get(FORGOTTEN, 0) | new.pop(oldest)
-    return new

@@ -254,7 +254,7 @@ class Ledger(LedgerQueries):
         self._definitions.record_promises(
             proposal, plan.changes.consumers, previous, had_file=had_file
         )
-        self._definitions.record_agreed_filters(proposal, self.format)
+        self._definitions.record_agreed_filters(proposal)
         return plan.changes
 
     def is_void_revision(self, proposal: ProposeRevision) -> bool:

@@ -7,8 +7,9 @@ An edit applies on every member at once, but its author saw only the routes and 
 
 Invariant: such an edit drops messages only on routes that a file with the edit stores. Elsewhere the
 member responds 503, unless they become dead letters. That includes every route once no member has the
-filter any more. It also refuses a route or producer that the edit removes together with its exclusion.
-A command that names the consumer decides for all routes.
+filter any more. It also refuses a route or producer that the edit removes or splits, if it also
+removes the exclusion.
+A command that names the consumer decides for all its routes.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from typing import TYPE_CHECKING
 from crowd.config.codec import decode_consumer
 from crowd.ledger.conflicts import drops_promised_messages
 from crowd.ledger.filter_history import FilterText, may_exclude_more
+from crowd.ledger.filter_rollouts import may_include
 from crowd.ledger.revisions import route_label
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.route_edits import admits_excluded_producer
@@ -39,6 +41,7 @@ def routes_with_foreign_selections(
     for table in config.consumers:
         if (current := in_force.get(table.name, table)) != table:
             paths |= _dropping_routes(table, current, config, ledger)
+            paths |= _routes_with_narrower_former_filter(table, current, config, ledger)
             paths |= _exposing_routes(table, current, config, shapes, ledger)
     return paths
 
@@ -46,14 +49,30 @@ def routes_with_foreign_selections(
 def _dropping_routes(
     table: ConsumerDefinition, current: ConsumerDefinition, config: Configuration, ledger: Ledger
 ) -> set[str]:
-    kept_filters = ledger.revisions.rollouts.open_filters(table.name)
-    is_kept = any(each.passes_all_of(FilterText.of(table)) for each in kept_filters)
-    if is_kept or not drops_promised_messages(table, current):
+    if _is_kept(table, ledger) or not drops_promised_messages(table, current):
         return set()
     promised = _subscribed(table, config)
     if ledger.conflicts.has_foreign_filter(config.node.name, current, config.message_shape):
         return promised
     return _unseen(promised, current, ledger) if _is_edit(table, current, ledger) else set()
+
+
+def _is_kept(table: ConsumerDefinition, ledger: Ledger) -> bool:
+    kept_filters = ledger.revisions.rollouts.open_filters(table.name)
+    return any(each.passes_all_of(FilterText.of(table)) for each in kept_filters)
+
+
+def _routes_with_narrower_former_filter(
+    table: ConsumerDefinition, current: ConsumerDefinition, config: Configuration, ledger: Ledger
+) -> set[str]:
+    consumer_id = ledger.consumer_id(table.name)
+    if consumer_id is None or _is_kept(table, ledger):
+        return set()
+    consumer = ledger.consumers[consumer_id]
+    mask = consumer.route_mask
+    for each in (table, current):
+        mask &= consumer.former_filters.routes_excluding(FilterText.of(each))
+    return {x for x in _subscribed(table, config) if ledger.route_bitmask_for_paths([x]) & mask}
 
 
 def _exposing_routes(
@@ -74,6 +93,12 @@ def _exposing_routes(
         routes = {x for each in files for x, _ in each.tables if x.startswith(route_label(""))}
         if routes <= own:  # otherwise the wider filter is meant for a route that was renamed
             paths |= _unseen(promised, current, ledger)
+        split_off = routes - own - set(map(route_label, current.routes)) if current.routes else ()
+        paths |= {
+            path
+            for path in promised & defined
+            if any(may_include(route_label(path), each) for each in split_off)
+        }
         if all(each.message_shape != config.message_shape for each in files):
             old, new = decode_consumer(table), decode_consumer(current)
             paths |= {x for x in promised if admits_excluded_producer(old, new, shapes[x])}

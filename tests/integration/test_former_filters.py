@@ -20,6 +20,7 @@ path = "/leads"
 [[consumer]]
 name = "partner"
 url = "{}"
+order = "all"
 """
 PUBLIC = 'filter = { "query:kind" = "public" }\n'
 ORDERS = 'routes = ["/orders"]\n'
@@ -39,11 +40,11 @@ def supported_formats(nodes):
 
 def test_partner_gets_no_private_lead_while_a_member_lacks_the_edit(tmp_path):
     released = unpack_or_skip(tmp_path, "0.5.0")
-    partner, received = Flask("partner"), set()
+    partner, received = Flask("partner"), []
 
     @partner.post("/<route>")
     def receive(route):
-        received.add((route, request.args["kind"]))
+        received.append((route, request.args["kind"]))
         return ""
 
     with (
@@ -68,7 +69,13 @@ def test_partner_gets_no_private_lead_while_a_member_lacks_the_edit(tmp_path):
             restart(nodes, name)
         for path in ("/leads?kind=private", "/leads?kind=public", "/orders?kind=private"):
             eventually("it is accepted", lambda path=path: nodes.post("c", path=path)[0] == 200)
-        eventually(
-            "a dead letter", lambda: nodes.status()["nodes"][0]["letters"] and len(received) > 1
-        )
-        assert received == {("leads", "public"), ("orders", "private")}
+        eventually("the order arrives", lambda: ("orders", "private") in received)
+        assert set(received) == {("leads", "public"), ("orders", "private")}
+
+        received.clear()
+        replay = ("replay", "partner", "--route", "/leads", "--yes")
+        nodes.crowd("a", *replay, "--since", "1h ago")
+        eventually("the replay arrives", lambda: ("leads", "public") in received)
+        assert ("leads", "private") not in received
+        nodes.crowd("a", *replay, "--filtered")
+        eventually("the private lead arrives", lambda: ("leads", "private") in received)

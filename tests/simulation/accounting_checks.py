@@ -9,6 +9,7 @@ from crowd.model.message import decode_message
 from tests.simulation.check import Check
 from tests.simulation.delivery_checks import is_success
 from tests.simulation.file_checks import FilePromises
+from tests.simulation.filter_checks import last_with_route
 from tests.simulation.filters import verdict
 
 
@@ -75,7 +76,8 @@ class Accounting(Check):
     def filtered(self, consumer, position):
         message = decode_message(self.truth.positions[position][1])
         definitions = self._definitions_that_may_filter(consumer, position)
-        if all(verdict(each, message) != "excluded" for each in definitions):
+        has_passed = all(verdict(each, message) != "excluded" for each in definitions)
+        if has_passed and not self._is_excluded_on_kept_route(consumer, position, message):
             self.fail(
                 f"{position} is filtered for {consumer.name}, but passed the filter at its acceptance"
             )
@@ -85,6 +87,14 @@ class Accounting(Check):
         promised = self._files and self._files.tables.get((position, consumer.name))
         if promised and verdict(promised, message) == "passes":
             self.fail(f"{position} is filtered for {consumer.name}, but passes its node's file")
+
+    def _is_excluded_on_kept_route(self, consumer, position, message):
+        """Return whether the route's last filter excludes it, and its node's file did not promise it."""
+        former = last_with_route(consumer, position, self.truth.model)
+        if self._files is None or all(verdict(each, message) != "excluded" for each in former):
+            return False
+        tables = self._files.served_tables(position, consumer.name)
+        return not tables or any(verdict(each, message) == "excluded" for each in tables)
 
     def _definitions_that_may_filter(self, consumer, position):
         """Return the definition at a message's acceptance, and the documented exceptions.

@@ -33,7 +33,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "former: the filter is not applied", "a kept route gets no wider filter",
-        "crowd/delivery/former_routes.py", "if former == NO_FILTER or", "if True or", profile="files", seeds=100,
+        "crowd/delivery/filter_scanner.py", "None if former == NO_FILTER else former", "None", profile="files", seeds=100,
     ),
     Mutation(
         "former: a checkpoint lacks the filter", "a restarted leader applies a kept route's filter",
@@ -44,6 +44,11 @@ DEFINITIONS = (
         "former: one member removes the filter", "an outdated file exposes no other member's messages",
         "crowd/ledger/definitions.py", "routes &= ~other.stored", "pass",
         test=FORMER_TESTS + "only_all_members_with_the_route_can_remove_its_filter",
+    ),
+    Mutation(
+        "former: a wider table is served", "a kept route's filter drops nothing that a member promises",
+        "crowd/node/foreign_selections.py", "mask = consumer.route_mask", "mask = 0",
+        test=FORMER_TESTS + "member_refuses_only_what_the_former_filter_would_drop_from_its_table",
     ),
     Mutation(
         "bypass: the file is logged", "no edit of the routes bypasses a command's subscription",
@@ -106,7 +111,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a new filter judges old files", "a renamed producer's messages are not dropped",
-        "crowd/delivery/filter_scanner.py", "in self._old_filters(position, message)\n", "in ()\n",
+        "crowd/delivery/filter_scanner.py", "*self._old_filters(position, message)", "",
         test="tests/unit/node/test_filter_rollouts.py::test_message_with_the_old_name_of_its_producer_becomes_a_dead_letter",
     ),
     Mutation(
@@ -273,7 +278,7 @@ DEFINITIONS = (
     Mutation(
         "revision: a file without routes starts", "a truncated file is refused",
         REFUSALS, "if had_routes and not configuration.has_routes:", "if False:",
-        profile="files", seeds=30,
+        profile="files", seeds=200,
     ),
     Mutation(
         "revision: a lost variable starts", "a variable that falls back to its default is refused",

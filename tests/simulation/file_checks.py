@@ -31,6 +31,8 @@ class FilePromises:
         self._cluster = cluster
         self._first_edition = {}
         """By attempt token: the index of the edition that its process had when it arrived."""
+        self._editions = {}
+        """By position: the editions under which the message may have been accepted."""
         self.recipients = {}
         """By position: the names of the consumers to which a 200 for that message is a promise."""
         self.reverted = {}
@@ -67,6 +69,7 @@ class FilePromises:
         """A request that overlaps a reload is accepted under any of the editions that store it."""
         attempt = self._cluster.producers.attempts[token.partition("/")[0]]
         editions = attempt.process.editions[self._first_edition[attempt.token] :]
+        self._editions[position] = editions
         subscribers = [each.subscribers(attempt.post.spec.path) for each in editions]
         storing = [each for each in subscribers if each is not None]
         self.recipients[position] = set.intersection(*storing) if storing else set()
@@ -89,6 +92,13 @@ class FilePromises:
             and table
             in attempt.process.config.configuration.consumers  # a later file may be withheld
         ]
+
+    def served_tables(self, position, name):
+        """Return the consumer's tables in those editions; none if they promise it nothing."""
+        files = self._cluster.files
+        editions = self._editions[position] if name in self.recipients[position] else ()
+        loaded = (files.configurations[files.editions.index(each)] for each in editions)
+        return [table for each in loaded for table in each.consumers if table.name == name]
 
     def _override(self, table, ledger):
         self._known_tables.add(table)

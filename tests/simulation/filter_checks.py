@@ -18,10 +18,19 @@ EXAMINED_WITHIN_S = 3.0
 """Longer than the delay of a replaced pipeline."""
 
 
+def last_with_route(consumer, position, model):
+    """Return the last definition with a message's route at its acceptance, as a list of at most one."""
+    path = model.messages[position - 1][0]
+    history = [*consumer.replaced, (position, consumer.definition)]
+    first = next(n for n, (through, _) in enumerate(history) if through >= position)
+    return [each for _, each in history[: first + 1] if path in (each.routes or (path,))][-1:]
+
+
 class FiltersAreExact(Check):
     """Only messages that pass the current filter are sent, and only excluded ones are filtered.
 
-    A message may be filtered by any definition that was in effect since it was accepted.
+    A message may be filtered by any definition that was in effect since it was accepted, or by the
+    last one before that with its route.
     """
 
     def __init__(self, checks):
@@ -38,6 +47,7 @@ class FiltersAreExact(Check):
         message = decode_message(self.truth.positions[position][1])
         candidates = [consumer.definition]
         candidates += [old for through, old in consumer.replaced if through >= position]
+        candidates += last_with_route(consumer, position, self.truth.model)
         if all(verdict(each, message) != "excluded" for each in candidates):
             self.fail(f"{position} is filtered for {consumer.name}, but no filter excluded it")
 

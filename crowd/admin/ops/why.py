@@ -427,6 +427,8 @@ def _explain_filtered_message(
         return WaitReason("settled", why, do) if condition else None
     if message is not None and not condition:
         why = f"an earlier filter of {name} excluded it; the filter has changed since"
+        if consumer.former_filters:
+            replay += ", with --route if an edit took its route from the consumer"
         return WaitReason("filtered", why, f"To deliver it, run {replay}")
     why = f"the filter of {name} excluded it" + (condition and f": {condition}")
     return WaitReason("filtered", why, do)

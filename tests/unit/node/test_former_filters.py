@@ -10,6 +10,7 @@ from crowd.ledger.former_filters import FORGOTTEN, FormerFilters
 from crowd.ledger.snapshot_header import EARLIER_FILTERS_MAX
 from crowd.model.command import FORMAT, REVISIONS_SINCE, ReplayDeadLetters, UpgradeLogFormat
 from tests.unit.delivery.test_filters import CHARGE, INVOICE, SINGLE_AND_BATCH, Stage, crm
+from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_filter_rollouts import filter_of
 from tests.unit.node.test_revisions import (
     BOTH,
@@ -22,6 +23,7 @@ from tests.unit.node.test_revisions import (
     start,
 )
 
+REST = "/<path:rest>"
 PUBLIC = 'filter = { "query:kind" = "public" }\n'
 
 
@@ -56,28 +58,40 @@ def test_only_all_members_with_the_route_can_remove_its_filter():
     assert former(replace_disk(cluster, "c", BOTH).run(5).ledger) == NO_FILTER
 
 
-def test_format_5_keeps_the_filter_out_of_the_replicated_state():
+def test_format_5_has_the_same_state_as_in_0_5_0():
     cluster = roll_out(start(BOTH + PUBLIC, first_format=REVISIONS_SINCE), UNSUBSCRIBED, "a")
     assert cluster.ledger.format == REVISIONS_SINCE
-    assert former(cluster.ledger) == filter_of(BOTH + PUBLIC)
-    assert former(restored(cluster.ledger)) == NO_FILTER
+    assert former(cluster.ledger) == NO_FILTER
+
+
+def test_member_refuses_only_what_the_former_filter_would_drop_from_its_table():
+    cluster = roll_out(start(BOTH + PUBLIC), UNSUBSCRIBED, "a")
+    assert not refused(cluster, "c")
+    replace_disk(cluster, "c", BOTH).run(5)
+    assert [list(refused(cluster, name)) for name in "abc"] == [[], [], ["/b"]]
+
+
+@pytest.mark.parametrize(("routes", "expected"), [([REST], "bc"), ([REST, "/b"], ""), ([], "")])
+def test_member_refuses_a_route_whose_excluded_part_is_split_off(routes, expected):
+    cluster = roll_out(start(shop([REST], [REST]) + PUBLIC), shop([REST, "/b"], routes), "a")
+    assert {name for name in "abc" if refused(cluster, name)} == set(expected)
 
 
 @pytest.mark.parametrize(("in_use", "oldest"), [(-1, FORGOTTEN), (0, NO_FILTER)])
 def test_limit_never_opens_a_route_in_use(in_use, oldest):
     filters = FormerFilters()
     for route in range(1, 20):
-        filters.assign(1 << route, FilterText(str(route)), in_use, FORMAT)
+        filters.assign(1 << route, FilterText(str(route)), in_use)
         assert len(filters.snapshot_state()) <= EARLIER_FILTERS_MAX
     assert (filters.of_route(1), filters.of_route(19)) == (oldest, FilterText("19"))
 
 
-def backlog_on_former_route(*bodies, batch=None):
-    stage = Stage(crm(batch=batch))
+def backlog_on_former_route(*bodies, **options):
+    stage = Stage(crm(**options))
     stage.node.dispatcher.stop_delivering()
     stage.cluster.append(UpgradeLogFormat(FORMAT))
     stage.cluster.accept(*bodies)
-    stage.cluster.define(crm(None, batch=batch, routes=("/other",)))
+    stage.cluster.define(crm(None, routes=("/other",), **options))
     return stage
 
 
@@ -88,16 +102,32 @@ def deliver(stage):
 
 
 @SINGLE_AND_BATCH
-def test_excluded_or_unreadable_message_waits_for_a_replay(batch):
+def test_excluded_message_is_filtered_and_an_unreadable_one_is_kept(batch):
     stage = backlog_on_former_route(INVOICE, CHARGE, b"{", batch=batch)
-    assert deliver(stage) == ["delivered", "dead", "dead"]
+    assert deliver(stage) == ["delivered", "filtered", "dead"]
     assert stage.positions() == [1]
-    stage.cluster.append(ReplayDeadLetters(1, (1, 2)))
+    stage.cluster.append(ReplayDeadLetters(1, (1,)))
     stage.node.pass_s(5)
-    assert sorted(stage.positions()) == [1, 2, 3]
+    assert sorted(stage.positions()) == [1, 3]
 
 
 def test_forgotten_filter_passes_nothing():
     stage = backlog_on_former_route(INVOICE)
-    stage.crm.set_former_filter(-1, FORGOTTEN, FORMAT)
+    stage.crm.set_former_filter(-1, FORGOTTEN)
+    assert deliver(stage) == ["dead"]
+    assert not FORGOTTEN.passes_all_of(NO_FILTER)
+
+
+def test_excluded_message_blocks_no_key():
+    stage = backlog_on_former_route(CHARGE, INVOICE, order="all", on_dead="hold")
+    assert deliver(stage) == ["filtered", "delivered"]
+
+
+def test_former_filter_drops_nothing_that_passed_at_its_acceptance():
+    stage = Stage(crm(None))
+    stage.node.dispatcher.stop_delivering()
+    stage.cluster.append(UpgradeLogFormat(FORMAT))
+    stage.cluster.accept(CHARGE)
+    stage.cluster.define(crm())
+    stage.cluster.define(crm(None, routes=("/other",)))
     assert deliver(stage) == ["dead"]

@@ -198,7 +198,7 @@ class FilterScanner:
         return None
 
     def _former_filter(self, position: Position) -> FilterText | None:
-        if not (filters := self._ledger.former_filters_of(self._consumer)):
+        if not (filters := self._ledger.consumers[self._consumer].former_filters):
             return None
         former = filters.of_route(self._ledger.log_span_containing(position).route)
         return None if former == NO_FILTER else former

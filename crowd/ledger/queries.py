@@ -40,7 +40,6 @@ if TYPE_CHECKING:
 
     from crowd.ledger.conflicts import ConflictTable
     from crowd.ledger.consumers import Consumer
-    from crowd.ledger.former_filters import FormerFilters
     from crowd.ledger.snapshot_header import RemovedConsumer
     from crowd.model.command import ApplyConfig, StoreRetryStates
     from crowd.model.definition import ConsumerDefinition
@@ -164,13 +163,6 @@ class LedgerQueries:
         """Return the number of messages ever accepted on a route; 0 if it does not exist."""
         route = self._definitions.routes.get(path)
         return 0 if route is None else self._definitions.accepted.get(route.id, 0)
-
-    def former_filters_of(self, consumer_id: ConsumerId) -> FormerFilters:
-        """Return those that apply: for a replay, its target's, unless it is of filtered messages."""
-        consumer = self.consumers[consumer_id]
-        if consumer.replay_of is not None and not consumer.settings.replay.filtered:
-            consumer = self.consumers[self.consumer_id(consumer.replay_of) or consumer_id]
-        return consumer.former_filters
 
     def route_path(self, route_id: RouteId) -> str | None:
         """Return the path of the route with this id, or None if the route has been removed."""

@@ -72,10 +72,6 @@ def test_partner_gets_no_private_lead_while_a_member_lacks_the_edit(tmp_path):
         eventually("the order arrives", lambda: ("orders", "private") in received)
         assert set(received) == {("leads", "public"), ("orders", "private")}
 
-        received.clear()
-        replay = ("replay", "partner", "--route", "/leads", "--yes")
-        nodes.crowd("a", *replay, "--since", "1h ago")
-        eventually("the replay arrives", lambda: ("leads", "public") in received)
-        assert ("leads", "private") not in received
-        nodes.crowd("a", *replay, "--filtered")
+        output = nodes.crowd("a", "replay", "partner", "--filtered", "--route", "/leads", "--yes")
+        assert "A replay ignores that filter" in output
         eventually("the private lead arrives", lambda: ("leads", "private") in received)

@@ -32,6 +32,8 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
     """Whether the time range starts before the oldest message that can be replayed."""
     has_filter: bool = False
     """Whether the consumer's configuration filters its messages."""
+    has_former_filter: bool = False
+    """Whether an edit took a selected route, whose filter may exclude more than the current one."""
     only_filtered: bool = False
     """Whether only the messages that the filter excluded are replayed."""
     forgotten: int = 0
@@ -61,6 +63,10 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
             found.append(
                 f"crowd cannot check {format_count(self.unchecked, 'message')} for resends by the provider. "
                 f"{consumer_name} may receive such an event more than once, with different message IDs."
+            )
+        if self.has_former_filter:
+            found.append(
+                f"{consumer_name} had another filter when it lost a selected route. A replay ignores that filter, and may send messages that it excluded."
             )
         if self.has_filter and self.only_filtered:
             found.append(

@@ -21,6 +21,7 @@ from crowd.config import options
 from crowd.config.codec import decode_consumer, encode_consumer
 from crowd.config.replays import build_replay_consumer
 from crowd.config.schema import TEXT_MAX
+from crowd.ledger.filter_history import FilterText
 from crowd.ledger.resends import find_resent
 from crowd.ledger.route_coverage import former_routes
 from crowd.model.command import (
@@ -330,6 +331,9 @@ class ReplayAdmin:
                 consumer, settings.routes, start, min(last, consumer.filtered.horizon)
             )
             resent, unchecked = self._count_resent_and_unchecked(settings)
+        with_former_filter = consumer.former_filters.routes_excluding(
+            FilterText.of(consumer.definition)
+        )
         risks = ReplaySideEffects(
             new=new,
             maybe_new=maybe_new,
@@ -339,6 +343,9 @@ class ReplayAdmin:
             is_truncated=self._is_too_old_to_replay(request.since),
             has_filter=settings.message_filter is not None,
             only_filtered=request.filtered,
+            has_former_filter=bool(
+                with_former_filter & ledger.route_bitmask_for_paths(settings.routes)
+            ),
             forgotten=forgotten,
             resent=resent,
             unchecked=unchecked,

@@ -28,6 +28,7 @@ class DeliveryLease:
             self._expires_s = replica.raft.last_quorum_contact_s() + DELIVERY_LEASE_S
         return (
             replica.is_leading
+            and not replica.is_transferring  # the successor may win before the next tick
             and now_s - replica.raft.leader_since_s >= NEW_LEADER_WAIT_S
             and now_s < self._expires_s
         )

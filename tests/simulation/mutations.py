@@ -270,6 +270,11 @@ MUTATIONS = (
         profile="paused", seeds=300,
     ),
     Mutation(
+        "lease outlasts a transfer", "a leader stops delivering before it asks another to lead",
+        "crowd/replica/delivery_lease.py", "and not replica.is_transferring", "",
+        test="tests/unit/replica/test_lease_transfer.py::test_lease_ends_when_the_transfer_starts",
+    ),
+    Mutation(
         "no wait for the previous lease",
         "a new leader waits until the previous leader's lease expires",
         "crowd/replica/delivery_lease.py",

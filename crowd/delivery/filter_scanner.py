@@ -14,7 +14,7 @@ passes the message, and `raise_if_blocked` turns it into a dead letter when it i
 Until then it stays pending, so correcting a filter in time leaves the backlog as it was.
 During a rollout, a replaced filter may have to exclude it too (`crowd.ledger.filter_rollouts`).
 A message whose sender only that filter excludes becomes a dead letter as well.
-On a route that an edit took, the current filter includes its former one (`crowd.ledger.former_filters`).
+On a route that an edit took, a message must also pass the former filter (`crowd.ledger.former_filters`).
 """
 
 from __future__ import annotations
@@ -201,6 +201,8 @@ class FilterScanner:
         if not (filters := self._ledger.consumers[self._consumer].former_filters):
             return None
         former = filters.of_route(self._ledger.log_span_containing(position).route)
+        if former != FORGOTTEN and self._parsed(former) == self._filter:
+            return None  # as after a plain rename: evaluate it only once
         return None if former == NO_FILTER else former
 
     def _require_former_filter(self, position: Position, view: MessageView) -> None:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from crowd.model.message import RouteId
 
 FORGOTTEN: Final = FilterText("null", "null")
-"""Stands for the filters that exceeded the limit. It cannot be parsed, so it passes and drops nothing."""
+"""Stands for the filters that exceeded the limit. It cannot be parsed, so messages become dead letters."""
 
 
 class FormerFilters:

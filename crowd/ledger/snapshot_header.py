@@ -86,6 +86,7 @@ _Id = Annotated[ConsumerId, _POSITIVE]
 _Target = Annotated[ConsumerId, _NON_NEGATIVE]
 # Hexadecimal bit mask of route ids 0 to ROUTE_IDS_MAX; "-1" means all routes.
 _Mask = Annotated[str, Meta(pattern="^(-1|[0-9a-f]+)$", max_length=ROUTE_IDS_MAX // 4 + 1)]
+# A negative mask has the bits of all future routes.
 _SignedMask = Annotated[str, Meta(pattern="^-?[0-9a-f]+$", max_length=ROUTE_IDS_MAX // 4 + 3)]
 
 
@@ -315,7 +316,6 @@ class FilterRollout(CborStruct, frozen=True):
 
 
 _Rollouts = Annotated[tuple[FilterRollout, ...], Meta(max_length=EARLIER_FILTERS_MAX)]
-# A negative mask has the bits of all future routes.
 _MaskByConsumer = Annotated[tuple[tuple[Name, _SignedMask], ...], Meta(max_length=CONSUMERS_MAX)]
 _ConsumerNames = Annotated[tuple[Name, ...], Meta(max_length=CONSUMERS_MAX)]
 

@@ -28,15 +28,19 @@ from crowd.delivery.message_reader import (
     READ_BYTES_MAX,
     REPAIR_WAIT_S,
     WORK_PER_READ_BYTE,
+    likely_route,
     work_s_of,
 )
 from crowd.delivery.progress_reporter import SETTLE_AT, SETTLE_EVERY_S, SETTLE_PROPOSED_MAX
+from crowd.delivery.scheduling.outcome import AttemptFailure, dead_letter_error_text
 from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
+from crowd.http.client.failure import FailureKind
 from crowd.ledger.filter_history import NO_FILTER
 from crowd.ledger.former_filters import FORGOTTEN
 from crowd.model.command import MarkMessagesFilteredOut
 from crowd.model.message_filter import MessageFilter
 from crowd.model.message_view import MessageView
+from crowd.model.request_path import decode_path
 from crowd.model.selector import UnreadableBodyError
 
 if TYPE_CHECKING:
@@ -56,6 +60,10 @@ SETTLED_RANGES_MAX: Final = 500_000
 _FORMER_ROUTE: Final = (
     "replay this only if the consumer may receive it: an edit took its route from the consumer, "
     "and the last filter for that route"
+)
+
+_FORMER_ROUTE_DETAIL: Final = dead_letter_error_text(
+    AttemptFailure(FailureKind.UNDELIVERABLE, _FORMER_ROUTE)
 )
 
 _EXCLUDED_SENDER: Final = (
@@ -182,7 +190,7 @@ class FilterScanner:
             view = MessageView.from_message(message)
             try:
                 passes = self._filter.excluding_conditions(view) is None
-                former = self._former_filter(position) if passes else None
+                former = self._former_filter(position, message, view) if passes else None
                 if passes and not (former and self._parsed(former).excluding_conditions(view)):
                     if not self._has_excluded_sender(position, message, view):
                         return None
@@ -197,19 +205,33 @@ class FilterScanner:
         self._recheck_through = position
         return None
 
-    def _former_filter(self, position: Position) -> FilterText | None:
+    def _former_filter(
+        self, position: Position, message: Message, view: MessageView
+    ) -> FilterText | None:
         if not (filters := self._ledger.consumers[self._consumer].former_filters):
             return None
-        former = filters.of_route(self._ledger.log_span_containing(position).route)
+        try:
+            former = filters.of_route(self._ledger.log_span_containing(position).route)
+        except LookupError:
+            route = self._ledger.route_id(
+                likely_route(self._ledger, message.method, decode_path(view.path))
+            )
+            former = FORGOTTEN if route is None else filters.of_route(route)
         if former != FORGOTTEN and self._parsed(former) == self._filter:
             return None  # as after a plain rename: evaluate it only once
         return None if former == NO_FILTER else former
 
-    def _require_former_filter(self, position: Position, view: MessageView) -> None:
-        former = self._former_filter(position)
+    def _require_former_filter(
+        self, position: Position, message: Message, view: MessageView
+    ) -> None:
+        former = self._former_filter(position, message, view)
         if former == FORGOTTEN:
             raise UndeliverableByFilterError(f"{_FORMER_ROUTE} is no longer known")
-        if former and (reason := self._parsed(former).describe_exclusion(view)):
+        try:
+            reason = former and self._parsed(former).describe_exclusion(view)
+        except UnreadableBodyError as error:
+            raise UndeliverableByFilterError(f"{_FORMER_ROUTE} {error}"[:1_000]) from None
+        if reason:
             raise UndeliverableByFilterError(f"{_FORMER_ROUTE} excludes it: {reason}"[:1_000])
 
     def _old_filters(self, position: Position, message: Message) -> list[FilterText]:
@@ -267,22 +289,33 @@ class FilterScanner:
         return []
 
     def raise_if_blocked(
-        self, position: Position, message: Message, *, is_dead_letter: bool, always: bool = False
+        self,
+        position: Position,
+        message: Message,
+        *,
+        letter_detail: str | None,
+        always: bool = False,
     ) -> None:
         """Raise UndeliverableByFilterError unless a message passes the consumer's filter.
 
         This catches what filtering the backlog lets through: unreadable bodies, messages that
         passed an earlier filter, and dead letters. An excluded dead letter is kept, because it may
         be the last copy, replayed to the wrong consumer. Other messages are checked only if `always`.
+
+        `letter_detail` is a dead letter's last error. If that names the former filter, the replay
+        overrides it, because no edit can change that filter.
         """
+        is_dead_letter = letter_detail is not None
         if always or is_dead_letter or position <= self._recheck_through:
             view = MessageView.from_message(message)
             try:
                 reason = self._filter.describe_exclusion(view)
-                if not (reason or is_dead_letter):
-                    self._require_former_filter(position, view)
-                    if self._has_excluded_sender(position, message, view):
-                        raise UndeliverableByFilterError(_EXCLUDED_SENDER)
+                if not (reason or (letter_detail or "").startswith(_FORMER_ROUTE_DETAIL)):
+                    self._require_former_filter(position, message, view)
+                if not (reason or is_dead_letter) and self._has_excluded_sender(
+                    position, message, view
+                ):
+                    raise UndeliverableByFilterError(_EXCLUDED_SENDER)
             except UnreadableBodyError as error:
                 raise UndeliverableByFilterError(f"the filter {error}") from None
             if reason:

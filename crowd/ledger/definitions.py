@@ -18,7 +18,7 @@ from crowd.config.codec import decode_consumer
 from crowd.config.replays import inherit_consumer_settings
 from crowd.ledger.conflicts import ConflictTable
 from crowd.ledger.consumers import ALL_ROUTES, Consumer
-from crowd.ledger.filter_history import NO_FILTER, FilterText, changes_filter
+from crowd.ledger.filter_history import NO_FILTER, FilterText, changes_filter, may_exclude_more
 from crowd.ledger.filter_rollouts import FilterRollouts
 from crowd.ledger.promises import FilePromises, PromiseTable
 from crowd.ledger.revisions import RevisionTable, consumer_label
@@ -137,15 +137,41 @@ class RoutesAndConsumers:
             if consumer_id is None:
                 self._add_consumer(definition, resolve_start)
             else:
-                self._redefine(self.consumers[consumer_id], definition, log_format)
+                self._redefine(self.consumers[consumer_id], definition, config, log_format)
         return True
 
-    def _redefine(self, consumer: Consumer, new: ConsumerDefinition, log_format: int) -> None:
-        if log_format >= FORMER_FILTERS_SINCE:
-            old = consumer.definition
+    def _redefine(
+        self, consumer: Consumer, new: ConsumerDefinition, source: ApplyConfig, log_format: int
+    ) -> None:
+        old = consumer.definition
+        if log_format >= FORMER_FILTERS_SINCE and (
+            old.routes != new.routes or changes_filter(old, new)
+        ):
             before, after = (self.route_bitmask_for_paths(each.routes) for each in (old, new))
-            consumer.set_former_filter(before & ~after, FilterText.of(old))
+            if not new.routes and source.file_hash != NO_FILE_HASH:
+                # Its author saw only the routes of that file.
+                after = sum({1 << self.routes[each.path].id for each in source.routes})
+                before &= self.promises.promised(new.name) if may_exclude_more(new, old) else 0
+            lost = before & ~after & ~consumer.former_filters.routes
+            consumer.set_former_filter(after, NO_FILTER)
+            consumer.set_former_filter(lost, FilterText.of(old))
         consumer.redefine(new, log_format)
+
+    def record_first_former_filters(self) -> None:
+        """Protect the routes that are already kept when the log format is raised."""
+        for each in self.consumers.values():
+            kept = each.route_mask & ~self.route_bitmask_for_paths(each.definition.routes)
+            each.set_former_filter(kept, FilterText.of(each.definition))
+
+    def _routes_of_current_filter(self, table: ConsumerDefinition) -> int:
+        """Return the routes that need no former filter, because `table` was written for them."""
+        if table.routes:
+            return self.route_bitmask_for_paths(table.routes)
+        mask, promised = 0, self.promises.promised(table.name)
+        for node, file in self.promises.files.items():
+            if not self.revisions.differing_tables(node, [table]):
+                mask |= file.by_consumer.get(table.name, file.stored & ~promised)
+        return mask
 
     def record_agreed_filters(self, file: ProposeRevision) -> None:
         """Let a table widen the former filter of the routes that only members with that table store."""
@@ -265,7 +291,9 @@ class RoutesAndConsumers:
         for consumer in self.consumers.values():
             if consumer.replay_of is None:
                 defined = self.route_bitmask_for_paths(consumer.definition.routes)
-                consumer.set_former_filter(defined, NO_FILTER)
+                if consumer.former_filters:
+                    current = self._routes_of_current_filter(consumer.definition)
+                    consumer.set_former_filter(current, NO_FILTER)
                 route_mask = self.promises.route_mask(
                     consumer.definition.name, defined, consumer.route_mask & existing,
                     are_all_known=are_all_known,

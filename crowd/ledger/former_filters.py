@@ -7,6 +7,7 @@
 Invariant: from log format 6 on, such a route's *former filter* still applies, so step 3 sends no private
 lead. That is the filter of the last definition with the route, or a wider one on which all members with
 the route agree. A member whose table promises more responds 503 (`crowd.node.foreign_selections`).
+A table without ``routes`` counts as having those of its file, and a command's as having all.
 """
 
 from __future__ import annotations
@@ -35,6 +36,10 @@ class FormerFilters:
 
     def __bool__(self) -> bool:
         return bool(self._masks)
+
+    @property
+    def routes(self) -> int:
+        return sum(self._masks.values())
 
     def of_route(self, route: RouteId) -> FilterText:
         return next((text for text, mask in self._masks.items() if mask >> route & 1), NO_FILTER)

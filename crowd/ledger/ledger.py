@@ -45,6 +45,7 @@ from crowd.model.codec import pack
 from crowd.model.command import (
     ERASE_SINCE,
     FORMAT,
+    FORMER_FILTERS_SINCE,
     NO_FILE_HASH,
     REPLAYED_FILTERED_SINCE,
     REVISIONS_SINCE,
@@ -186,8 +187,7 @@ class Ledger(LedgerQueries):
         elif isinstance(command, RelocateMessages):
             self._apply_relocation(command)
         elif isinstance(command, UpgradeLogFormat):
-            self.format = max(self.format, command.version)
-            self._enable_fair_key_eviction_by_format()
+            self._raise_format(command.version)
         elif isinstance(command, RemoveDeliveredDeadLetters | PurgeDeadLetters):
             self._delete_dead_letters(command)
         elif not isinstance(
@@ -412,6 +412,12 @@ class Ledger(LedgerQueries):
             self.ids = MessageIdCodec(command.tag)
             self._members.bootstrap(command.members, self.applied_index)
             self._enable_fair_key_eviction_by_format()
+
+    def _raise_format(self, version: int) -> None:
+        if self.format < FORMER_FILTERS_SINCE <= version:
+            self._definitions.record_first_former_filters()
+        self.format = max(self.format, version)
+        self._enable_fair_key_eviction_by_format()
 
     def _enable_fair_key_eviction_by_format(self) -> None:
         if self.format >= PRODUCER_TAGS_SINCE:

@@ -12,10 +12,13 @@ from msgspec.structs import replace
 
 from crowd.config.codec import decode_consumer, encode_consumer
 from crowd.config.consumer_table import toml_values
+from crowd.config.destinations import destination_of
+from crowd.config.selector_uses import consumer_selectors
 from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.filter_rollouts import takes_route
 
 if TYPE_CHECKING:
+    from crowd.config.settings import ConsumerSettings
     from crowd.model.definition import ConsumerDefinition
 
 SELECTION_KEYS: Final = {"routes", "filter", "exclude"}
@@ -61,6 +64,33 @@ def sets_pace(key: str) -> bool:
 
 def may_lose_messages(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
     return bool(unsafe_options(current, table)) or may_exclude_more(current, table)
+
+
+def adds_destination(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
+    (old_urls, old_names), (urls, names) = (
+        decode_consumer(x).delivery_target for x in (current, table)
+    )
+    return not urls <= old_urls or names != old_names
+
+
+def revealing_options(current: ConsumerDefinition, table: ConsumerDefinition) -> list[str]:
+    """Return the options by which `table` may send a part of a request that `current` withholds."""
+    old, new = (_limited_parts(decode_consumer(each)) for each in (current, table))
+    return [key for key in old if key not in new or not new[key] <= old[key]]
+
+
+def _limited_parts(consumer: ConsumerSettings) -> dict[str, set[str]]:
+    """Return the values that are sent, by each option that withholds all others."""
+    parts = {}
+    if isinstance(consumer.transform, dict):
+        parts["transform"] = {
+            str(x) for key, x in consumer_selectors(consumer) if key.startswith("transform")
+        }
+    if consumer.forward_headers is not None or destination_of(consumer.url) is not None:
+        parts["forward_headers"] = {x.lower() for x in consumer.forward_headers or ()} - {
+            "content-type"
+        }
+    return parts
 
 
 def with_longer_retention(

@@ -403,6 +403,9 @@ class ConfigFileProposer:
         if self._engine.ledger.members.keys() != self._members:  # a removal takes a file with it
             self._members = set(self._engine.ledger.members)
             self._forget_broken_promises()
+        if any(each.may_have_ended(self._engine.ledger) for each in self._objections):
+            self._objections = []
+            self._forget_broken_promises()
         if self._in_conflict is None and self._is_caught_up:
             self._track_conflicts()
         if self._engine.ledger.config_hash_by_node.get(own.node.name) == own.file_hash:

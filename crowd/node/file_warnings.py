@@ -95,7 +95,8 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
             "this file edits a consumer, so reload it on every node; the node refuses it if it undoes "
             "a command, and may respond 503 if it missed an edit. `crowd consumer apply --force` applies it, but can "
             "drop messages that a reload would keep. A route that the edit takes from the consumer keeps its "
-            "old filter; `crowd replay --filtered --route` delivers what only the new one passes"
+            "old filter; `crowd replay --filtered --route` delivers what only the new one passes. "
+            "To send that route's last messages elsewhere, or reveal more of them, make that edit first"
         )
     is_upgrade = bool(files and configuration.consumers and not files[-1].options)
     if is_upgrade or read_predecessor(DiskFileSystem(), configuration.node.directory):

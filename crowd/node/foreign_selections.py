@@ -8,7 +8,7 @@ An edit applies on every member at once, but its author saw only the routes and 
 Invariant: such an edit drops messages only on routes that a file with the edit stores. Elsewhere the
 member responds 503, unless they become dead letters. That includes every route once no member has the
 filter any more. It also refuses a route or producer that the edit removes or splits, if it also
-removes the exclusion.
+removes the exclusion, and no former filter keeps that.
 A command that names the consumer decides for all its routes.
 """
 
@@ -41,8 +41,9 @@ def routes_with_foreign_selections(
     for table in config.consumers:
         if (current := in_force.get(table.name, table)) != table:
             paths |= _dropping_routes(table, current, config, ledger)
-            paths |= _routes_with_narrower_former_filter(table, current, config, ledger)
             paths |= _exposing_routes(table, current, config, shapes, ledger)
+        # This also concerns the table in force, while its file is withheld.
+        paths |= _routes_with_narrower_former_filter(table, current, config, ledger)
     return paths
 
 
@@ -72,7 +73,19 @@ def _routes_with_narrower_former_filter(
     mask = consumer.route_mask
     for each in (table, current):
         mask &= consumer.former_filters.routes_excluding(FilterText.of(each))
-    return {x for x in _subscribed(table, config) if ledger.route_bitmask_for_paths([x]) & mask}
+    return _within(_subscribed(table, config), mask, ledger)
+
+
+def _within(paths: set[str], route_mask: int, ledger: Ledger) -> set[str]:
+    return {x for x in paths if route_mask and ledger.route_bitmask_for_paths([x]) & route_mask}
+
+
+def _unprotected(paths: set[str], table: ConsumerDefinition, ledger: Ledger) -> set[str]:
+    """Return those of `paths` on which no former filter excludes all that `table` does."""
+    consumer_id = ledger.consumer_id(table.name)
+    assert consumer_id is not None
+    mask = ledger.consumers[consumer_id].former_filters.routes_within(FilterText.of(table))
+    return paths - _within(paths, mask, ledger)
 
 
 def _exposing_routes(
@@ -89,6 +102,7 @@ def _exposing_routes(
     paths = _unseen(defined - promised, current, ledger)
     # A filter that is also narrower may only follow a rename, and its rollout handles that.
     if may_exclude_more(current, table) and not drops_promised_messages(table, current):
+        promised = _unprotected(promised, table, ledger)
         own = {route_label(path) for path in shapes}
         routes = {x for each in files for x, _ in each.tables if x.startswith(route_label(""))}
         if routes <= own:  # otherwise the wider filter is meant for a route that was renamed

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
+from crowd.node.exposed_routes import Exposure, find_exposures
+from crowd.node.route_warnings import abbreviate_names
 from crowd.node.undone_commands import extended_subscriptions, undone_options
 
 if TYPE_CHECKING:
@@ -27,6 +29,15 @@ class Objection(NamedTuple):
     cause: str
     remedy: str
     paths: frozenset[str] = frozenset()
+    awaited: tuple[str, int] | None = None
+    """A consumer, and the position at which its deliveries may end the objection."""
+
+    def may_have_ended(self, ledger: Ledger) -> bool:
+        if self.awaited is None:
+            return False
+        name, position = self.awaited
+        consumer = ledger.consumer_id(name)
+        return consumer is None or ledger.delivery_watermark(consumer) >= position
 
     def __str__(self) -> str:
         return f"{self.cause}; {self.remedy}"
@@ -60,12 +71,27 @@ def find_objections(
             f"copy `routes` from `crowd consumer show {name}` into the table, add any new route "
             "that it should receive, and reload",
         )
+    yield from map(_exposure_objection, find_exposures(config, ledger, record.files, since_logged))
+
+
+def _exposure_objection(exposure: Exposure) -> Objection:
+    name, through = exposure.consumer, exposure.pending_through
+    reason = "they are in its backlog" if through else "another member's file still subscribes it"
+    return Objection(
+        f"consumer {name} still gets messages of {abbreviate_names(exposure.paths)}, because {reason}, "
+        f"and this file could expose them by changing {exposure.change}",
+        "first give every member a file that only takes the route, and wait until those messages are "
+        "delivered. If the change may apply to them, make it first, in a file that keeps the route, or "
+        f"with `crowd consumer apply` and the table from `crowd consumer show {name}`",
+        frozenset(exposure.paths),
+        (name, through) if through else None,
+    )
 
 
 def withheld_file_warning(node: str, objection: Objection) -> ConfigWarning:
     return ConfigWarning(
         WarningKind.FILE_WITHHELD,
-        "A node's file would bypass a consumer, or undo a command",
+        "A node's file would bypass a consumer, undo a command or expose a route",
         f"node {node} withholds its file: {objection.cause}",
         objection.remedy,
     )

@@ -55,16 +55,15 @@ def test_partner_gets_no_private_lead_while_a_member_lacks_the_edit(tmp_path):
             config = Path(node.config)
             config.write_text(config.read_text("utf-8") + TABLES.format(address) + PUBLIC)
         nodes.recreate(c=released)
-        restart(nodes, "a", PUBLIC, ORDERS)
+        restart(nodes, "a", PUBLIC, ORDERS + PUBLIC)
         nodes.same_ledgers()
         assert nodes.log_formats() == {REVISIONS_SINCE}
 
-        restart(nodes, "a", ORDERS, PUBLIC)
         restart(nodes, "c")
         eventually("all members are connected", lambda: supported_formats(nodes) == {FORMAT})
         nodes.crowd("a", "format", "raise", "--yes")
         eventually("the format is raised", lambda: nodes.log_formats() == {FORMAT})
-        restart(nodes, "a", PUBLIC, ORDERS + "concurrency = 3\n")
+        restart(nodes, "a", PUBLIC)
         for name in "bca":
             restart(nodes, name)
         for path in ("/leads?kind=private", "/leads?kind=public", "/orders?kind=private"):

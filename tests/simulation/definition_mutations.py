@@ -36,6 +36,26 @@ DEFINITIONS = (
         "crowd/delivery/filter_scanner.py", "None if former == NO_FILTER else former", "None", profile="files", seeds=100,
     ),
     Mutation(
+        "former: a table without routes has all", "a wider filter applies only to its file's routes",
+        "crowd/ledger/definitions.py", "if not new.routes and source.file_hash != NO_FILE_HASH:", "if False:",
+        profile="files", seeds=100,
+    ),
+    Mutation(
+        "former: a raise records nothing", "a route that was taken in format 5 keeps its filter",
+        "crowd/ledger/ledger.py", "self._definitions.record_first_former_filters()", "pass",
+        test=FORMER_TESTS + "raising_the_format_protects_a_route_that_is_already_kept",
+    ),
+    Mutation(
+        "former: every dead letter passes", "a replay overrides only a filter that the error names",
+        "crowd/delivery/filter_scanner.py", '(letter_detail or "").startswith(_FORMER_ROUTE_DETAIL)', "is_dead_letter",
+        test=FORMER_TESTS + "dead_letter_passes_the_former_filter_only_after_its_error_has_named_it",
+    ),
+    Mutation(
+        "former: the backlog may move", "a taken route's pending messages get no new destination",
+        "crowd/node/exposed_routes.py", "if last[x] or x in kept", "if x in kept",
+        test="tests/unit/node/test_exposed_routes.py::test_file_applies_by_itself_once_the_backlog_is_settled",
+    ),
+    Mutation(
         "former: a checkpoint lacks the filter", "a restarted leader applies a kept route's filter",
         "crowd/ledger/consumers.py", "self.former_filters.snapshot_state(),", "[],",
         test=FORMER_TESTS + "kept_route_keeps_its_filter",

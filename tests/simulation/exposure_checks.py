@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
+from crowd.ledger.revisions import route_label
 from crowd.model.command import FORMER_FILTERS_SINCE, ApplyConfig
 from crowd.model.message import decode_message
 from tests.simulation.check import Check
@@ -14,20 +15,25 @@ class SelectedByOneTable(Check):
     """A delivered message has the route and passes the filter of one and the same table.
 
     That is the last definition with its route at its acceptance, or a table that was logged later.
+    A table without routes has those of the members' files that have it, and any that no member promises.
     """
 
     def __init__(self, checks):
         super().__init__(checks)
         self._has_files = checks.cluster.plan.has_files
         self._tables = defaultdict(list)
-        """By consumer name: the last position, a table, and whether it then came into force."""
+        """By consumer name: the last position, a table, whether it came into force, and the routes that it lacks."""
 
     def command_applied(self, command, ledger):
         is_checked = self._has_files and ledger.format >= FORMER_FILTERS_SINCE
         for table in command.consumers if is_checked and isinstance(command, ApplyConfig) else ():
             consumer = ledger.consumers.get(ledger.consumer_id(table.name))
             is_in_force = consumer is not None and consumer.definition == table
-            self._tables[table.name].append((ledger.last_position, table, is_in_force))
+            promised = ledger.promises.promised(table.name) if command.routes else 0
+            foreign = {x for x, route in ledger.routes.items() if promised >> route.id & 1}
+            labels = {x for each in ledger.revisions.files_with(table) for x, _ in each.tables}
+            foreign = {x for x in foreign if route_label(x) not in labels}
+            self._tables[table.name].append((ledger.last_position, table, is_in_force, foreign))
 
     def responding(self, request, responses):
         name, model = request.service.name, self.truth.model
@@ -41,8 +47,8 @@ class SelectedByOneTable(Check):
                 self.fail(f"{name} got {position}, which no table with {path} selects")
 
     def _is_excluded(self, name, position, path, message):
-        for after, table, is_in_force in reversed(self._tables[name]):
-            if path in (table.routes or (path,)):
+        for after, table, is_in_force, foreign in reversed(self._tables[name]):
+            if path in (table.routes or {path} - foreign):
                 if verdict(table, message) != "excluded":
                     return False
                 if is_in_force and after < position:

@@ -317,6 +317,16 @@ class Files:
         edited = last.with_table(name, routes=(rng.choice(last.stored),), keys=None)
         self._cluster.world.after(0.3, self._load_on, [node], edited)
 
+    def _rename_route_and_widen(self, fault, node, rng):
+        """Roll out a filter on all routes. Then remove it on one machine, and rename a route there."""
+        last = self.editions[-1]
+        name, (kept, old, new) = rng.choice(list(last.consumers)), rng.sample(self._paths, 3)
+        tables = {x: msgspec.structs.replace(t, routes=()) for x, t in last.consumers.items()}
+        before = Edition((kept, old), (), tables).with_table(name, keys=[0])
+        self._load_on(self._cluster.present(), before)
+        edited = before.without_route(old, new).with_table(name, keys=None)
+        self._cluster.world.after(0.3, self._load_on, [node], edited)
+
     def _rename_commanded_route(self, fault, node, rng):
         """Subscribe a consumer to a second route by a command. Then rename that route in the files."""
         world, last = self._cluster.world, self.editions[-1]
@@ -447,6 +457,7 @@ FAULTS = {
     "file-command-filter": Files._edit_after_commanded_filter,
     "file-new-terms": Files._retain_longer_on_new_disk,
     "file-kept-route": Files._take_route_and_filter,
+    "file-renamed-route": Files._rename_route_and_widen,
     "file-truncated": Files._truncate,
     "file-variable": Files._lose_variable,
     "file-new-image": Files._widen_on_new_disk,

@@ -19,11 +19,22 @@ EXAMINED_WITHIN_S = 3.0
 
 
 def last_with_route(consumer, position, model):
-    """Return the last definition with a message's route at its acceptance, as a list of at most one."""
+    """Return the last definition with a message's route at its acceptance, after those that may count too.
+
+    A table without routes surely counts only if it changed the selection, and its file had the route.
+    """
     path = model.messages[position - 1][0]
     history = [*consumer.replaced, (position, consumer.definition)]
     first = next(n for n, (through, _) in enumerate(history) if through >= position)
-    return [each for _, each in history[: first + 1] if path in (each.routes or (path,))][-1:]
+    found = []
+    for number in range(first, -1, -1):
+        each, before = history[number][1], history[number - 1][1]
+        if path in (each.routes or (path,)):
+            found.append(each)
+            is_new = before.routes or FilterText.of(before) != FilterText.of(each)
+            if each.routes or (is_new and path in consumer.file_paths.get(number, (path,))):
+                break
+    return found
 
 
 class FiltersAreExact(Check):

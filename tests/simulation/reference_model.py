@@ -71,6 +71,8 @@ class ConsumerModel:
         self.defined = [(since_s, definition)]
         self.replaced = []
         """Earlier definitions, each with the last position that was accepted while it applied."""
+        self.file_paths = {}
+        """By a definition's number in `replaced`, the routes of the file that put it in force."""
         self.filtered = 0
         self.after = after
         """The consumer receives only positions after this one."""
@@ -199,6 +201,9 @@ class ReferenceModel:
             x.definition for x in ledger.non_replay_consumers() if x.definition not in in_force
         ]
         self._define_consumers(changed, ledger, now_s)
+        for each in changed if isinstance(value, ProposeRevision) else ():
+            consumer = self.consumers[self.names[each.name]]
+            consumer.file_paths[len(consumer.replaced)] = [x.path for x in value.routes]
         for each in ledger.non_replay_consumers():
             routes = [path for path, number in self._paths.items() if each.route_mask >> number & 1]
             # An empty list would mean all routes.

@@ -34,7 +34,7 @@ def test_filter_does_not_extend_to_an_outdated_members_new_route():
     ("old", "new", "paths"),
     [
         pytest.param(UNSUBSCRIBED, shop(["/a"], []), ["/b"], id="private route"),
-        pytest.param(BOTH + FILTER, shop(["/a"], ["/a"]), ["/b"], id="removed route"),
+        pytest.param(BOTH + FILTER, shop(["/a"], ["/a"]), [], id="removed route"),
         pytest.param(
             BASE + keys(a=1, b=2) + table('exclude.producer = "b"'),
             BASE + keys(a=1) + table(),

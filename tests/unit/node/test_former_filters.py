@@ -59,8 +59,11 @@ def test_only_all_members_with_the_route_can_remove_its_filter():
 
 
 def test_format_5_has_the_same_state_as_in_0_5_0():
-    cluster = roll_out(start(BOTH + PUBLIC, first_format=REVISIONS_SINCE), UNSUBSCRIBED, "a")
+    cluster = roll_out(
+        start(BOTH + PUBLIC, first_format=REVISIONS_SINCE), shop(["/a"], ["/a"]), "a"
+    )
     assert cluster.ledger.format == REVISIONS_SINCE
+    assert refused(cluster, "b") == ["/b"]
     assert former(cluster.ledger) == NO_FILTER
 
 
@@ -131,3 +134,69 @@ def test_former_filter_drops_nothing_that_passed_at_its_acceptance():
     stage.cluster.define(crm())
     stage.cluster.define(crm(None, routes=("/other",)))
     assert deliver(stage) == ["dead"]
+
+
+def test_dead_letter_passes_the_former_filter_only_after_its_error_has_named_it():
+    stage = Stage(crm())
+    stage.cluster.append(UpgradeLogFormat(FORMAT))
+    stage.cluster.accept(b"{")
+    stage.node.pass_s(5)
+    stage.cluster.define(crm(None, routes=("/other",)))
+    for number, received in ((1, []), (2, [1])):
+        stage.node.pass_s(5)
+        stage.cluster.append(ReplayDeadLetters(1, (number,)))
+        stage.node.pass_s(5)
+        assert stage.positions() == received
+
+
+def test_raising_the_format_protects_a_route_that_is_already_kept():
+    cluster = start(BOTH + PUBLIC, first_format=REVISIONS_SINCE)
+    roll_out(cluster, UNSUBSCRIBED + PUBLIC, "a")
+    assert cluster.engines[cluster.leader].try_propose(UpgradeLogFormat(FORMAT))
+    assert former(roll_out(cluster.run(1), UNSUBSCRIBED, "a").ledger) == filter_of(BOTH + PUBLIC)
+
+
+# --- Tables without `routes` ---
+
+ALL_OLD, ALL_NEW = shop(["/a", "/b"], []), shop(["/a", "/c"], [])
+WIDER = 'filter = { "query:kind" = ["public", "other"] }\n'
+
+
+@pytest.mark.parametrize("old", [BOTH, ALL_OLD], ids=["listed", "all routes"])
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [ALL_NEW],
+        [ALL_NEW + PUBLIC, ALL_NEW],
+        [ALL_NEW + WIDER, ALL_NEW],
+        [ALL_NEW + WIDER, shop(["/a", "/c"], ["/c"])],
+        [shop(["/a", "/c"], ["/c"]), ALL_NEW],
+        [shop(["/a"], [])],
+    ],
+    ids=["one edit", "two edits", "widened twice", "then listed", "then omitted", "removed"],
+)
+def test_wider_filter_applies_only_to_the_routes_of_its_file(old, steps):
+    cluster = start(old + PUBLIC)
+    for text in steps:
+        roll_out(cluster, text, "a")
+    assert former(restored(cluster.ledger)) == filter_of(old + PUBLIC)
+    assert not refused(cluster, "b")
+
+
+@pytest.mark.parametrize(
+    "confirm",
+    [
+        lambda cluster: roll_out(cluster, ALL_OLD + WIDER, "b"),
+        lambda cluster: cluster.apply(ALL_OLD),
+        lambda cluster: roll_out(cluster, ALL_OLD.rpartition("[[consumer]]")[0], "bc"),
+    ],
+    ids=["the table", "a command", "no table"],
+)
+def test_members_with_different_routes_get_the_wider_filter(confirm):
+    cluster = roll_out(start(ALL_OLD + PUBLIC), ALL_NEW + WIDER, "a")
+    assert former(confirm(cluster).ledger) == NO_FILTER
+
+
+def test_command_that_sets_the_pace_keeps_the_former_filter():
+    cluster = roll_out(start(ALL_OLD + PUBLIC), ALL_NEW, "a").apply(ALL_NEW + "concurrency = 2\n")
+    assert former(cluster.ledger) == filter_of(BOTH + PUBLIC)

@@ -1,0 +1,151 @@
+"""Detects an edit that would expose a route which the file has taken from a consumer. No I/O.
+
+    1. `crm` receives /staff, with a ``transform`` that omits salaries.
+    2. An edit takes /staff from it, and removes the ``transform``.
+    3. The route's pending messages, and those that other members promise, would be sent in full.
+
+Invariant: until the consumer has the last of those messages, no file reveals more of them, or gives them
+a new destination. `crowd.node.withheld_file` refuses it. A route that may be renamed is still the consumer's.
+"""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
+
+from crowd.config.placeholders import is_placeholder
+from crowd.ledger.filter_history import FilterText, may_exclude_more
+from crowd.ledger.former_filters import FORGOTTEN
+from crowd.ledger.revisions import consumer_label, digest_consumer
+from crowd.ledger.table_changes import adds_destination, revealing_options
+from crowd.model.command import FORMER_FILTERS_SINCE
+from crowd.node.config_edits import digest_table, edited_tables
+from crowd.node.route_edits import RouteEdit
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from crowd.config.loader import Configuration
+    from crowd.ledger import Ledger
+    from crowd.ledger.consumers import Consumer
+    from crowd.model.definition import ConsumerDefinition
+    from crowd.node.config_record import FileDigests
+
+
+class Exposure(NamedTuple):
+    consumer: str
+    paths: list[str]
+    change: str
+    pending_through: int = 0
+    """The position of the last message, if only the backlog still has the routes."""
+
+
+def find_exposures(
+    config: Configuration,
+    ledger: Ledger,
+    recorded: Sequence[FileDigests],
+    since_logged: Sequence[FileDigests],
+) -> Iterator[Exposure]:
+    """Yield what `config` would expose. It is the last of `since_logged`, and follows `recorded`."""
+    node, stored = config.node.name, {each.path for each in config.routes}
+    edited, earlier = (
+        edited_tables(since_logged),
+        [x for x in recorded if x not in since_logged[1:]],
+    )
+    removed = _removed_paths([*earlier, since_logged[-1]])
+    route_edit = RouteEdit(since_logged[0].routes, since_logged[-1].routes)
+    for table in config.consumers:
+        if (consumer_id := ledger.consumer_id(table.name)) is None:
+            continue
+        consumer = ledger.consumers[consumer_id]
+        taken = sorted((stored | removed).difference(table.routes or stored))
+        promised = _promised_by_others(consumer, node, ledger, recorded)
+        kept = [x for x in taken if ledger.route_bitmask_for_paths([x]) & promised]
+        shared = [x for x in kept if x in stored]
+        yield from _evaded_exclusions(consumer, shared, route_edit, ledger)
+        if consumer_label(table.name) not in edited or _changes_nothing(
+            table, consumer, node, ledger
+        ):
+            continue
+        is_wider = may_exclude_more(table, consumer.definition)
+        if shared and is_wider and ledger.format < FORMER_FILTERS_SINCE:
+            yield Exposure(table.name, shared, "its filter (`crowd format raise` makes that safe)")
+        if changes := _exposing_changes(consumer.definition, table, ledger, earlier):
+            yield from _undelivered(consumer, taken, kept, " and ".join(changes), ledger)
+
+
+def _removed_paths(files: Sequence[FileDigests]) -> set[str]:
+    """Return the routes that an edit stopped storing without adding one, which rules out a rename."""
+    stored = ({path for path, each in file.routes.items() if each.is_stored} for file in files)
+    removed = set[str]()
+    for old, new in pairwise(stored):
+        removed = (removed | old if new <= old else removed) - new
+    return removed
+
+
+def _promised_by_others(
+    consumer: Consumer, node: str, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> int:
+    mask, hashes = 0, ledger.config_hash_by_node
+    for other in hashes.keys() - {node}:
+        if file := ledger.promises.files.get(other):
+            mask |= file.by_consumer.get(consumer.definition.name, 0)
+        else:  # without a revision, an unknown file may have any route
+            same = (each.routes for each in recorded if each.file_hash == hashes[other])
+            mask |= ledger.route_bitmask_for_paths(
+                [x for each in same for x in each if each[x].is_stored]
+            )
+    return mask & consumer.route_mask
+
+
+def _changes_nothing(
+    table: ConsumerDefinition, consumer: Consumer, node: str, ledger: Ledger
+) -> bool:
+    """Return whether `table` is in force, is superseded, or only replaces its placeholder."""
+    if table == consumer.definition or is_placeholder(consumer.definition):
+        return True
+    file, number = ledger.revisions.files.get(node), ledger.revisions.version_number
+    previous = dict(file.tables).get(consumer_label(table.name)) if file else None
+    return 0 < number(previous) < number(digest_consumer(table))
+
+
+def _exposing_changes(
+    current: ConsumerDefinition,
+    table: ConsumerDefinition,
+    ledger: Ledger,
+    earlier: Sequence[FileDigests],
+) -> list[str]:
+    changes = [f"its `{key}`" for key in revealing_options(current, table)]
+    # A rollback must be able to undo a wrong URL, to which nothing can be delivered.
+    is_rollback = ledger.revisions.was_in_force(table) or (
+        not ledger.revisions.files
+        and any(digest_table(table) in x.tables.values() for x in earlier)
+    )
+    if adds_destination(current, table) and not is_rollback:
+        changes.append("its destination")
+    return changes
+
+
+def _undelivered(
+    consumer: Consumer, taken: list[str], kept: list[str], change: str, ledger: Ledger
+) -> Iterator[Exposure]:
+    last = {x: consumer.end_of_backlog_on(ledger.route_bitmask_for_paths([x])) for x in taken}
+    if paths := [x for x in taken if last[x] or x in kept]:
+        yield Exposure(consumer.definition.name, paths, change, 0 if kept else max(last.values()))
+
+
+def _evaded_exclusions(
+    consumer: Consumer, paths: Sequence[str], route_edit: RouteEdit, ledger: Ledger
+) -> Iterator[Exposure]:
+    """Yield the `paths` on which this node would store another value than their ``exclude`` names."""
+    for path in paths:
+        former = consumer.former_filters.of_route(ledger.routes[path].id)
+        filters = sorted({former, FilterText.of(consumer.definition)} - {FORGOTTEN})
+        exclude = tuple(table for each in filters for table in each.parse().unless)
+        settings = replace(consumer.settings, routes=(path,), filter=None, exclude=exclude)
+        for each in route_edit.bypasses(settings):
+            if each.filtered_value:
+                change = f"{each.filtered_value} that its `exclude` reads there"
+                yield Exposure(settings.name, [path], change)

@@ -1,0 +1,107 @@
+"""A file is withheld if it changes the delivery of a route that it is still taking from a consumer."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.model.command import (
+    PREVIOUS_FORMAT,
+    REVISIONS_SINCE,
+    MarkMessagesFilteredOut,
+)
+from crowd.model.errors import RouteNotReplicatedError, WithheldFileError
+from tests.unit.node.configured_cluster import parse
+from tests.unit.node.test_bypassed_consumers import KEY_A, KEY_B, table
+from tests.unit.node.test_former_filters import PUBLIC
+from tests.unit.node.test_revisions import (
+    BOTH,
+    RENAMED,
+    UNSTORED,
+    UNSUBSCRIBED,
+    post,
+    roll_out,
+    shop,
+    start,
+)
+
+ID = 'transform = { id = "json:/id" }\n'
+SALARY = 'transform = { id = "json:/id", salary = "json:/salary" }\n'
+TYPE = 'forward_headers = ["Content-Type"]\n'
+COOKIE = 'forward_headers = ["content-type", "Cookie"]\n'
+REVEALING = [(ID, ""), (ID, SALARY), (ID, 'transform = "json"\n'), (TYPE, ""), (TYPE, COOKIE)]
+
+
+def moved(text):
+    return text.replace('url = "http://shop"', 'url = "http://vendor"')
+
+
+def objection(cluster, text, name="a"):
+    try:
+        cluster.proposers[name].require_no_objection(parse(text, name))
+    except WithheldFileError as error:
+        return str(error)
+    return ""
+
+
+@pytest.mark.parametrize(
+    "new", [UNSUBSCRIBED, UNSTORED, shop(["/a"], [])], ids=["taken", "unstored", "removed"]
+)
+@pytest.mark.parametrize("log_format", [PREVIOUS_FORMAT, REVISIONS_SINCE])
+def test_destination_changes_only_after_the_last_member_has_given_up_the_route(new, log_format):
+    cluster = start(BOTH, first_format=log_format)
+    for name in "abc":
+        assert "/b" in objection(cluster, moved(new))
+        roll_out(cluster, new, name)
+    assert not objection(cluster, moved(new))
+
+
+@pytest.mark.parametrize(("hiding", "revealing"), REVEALING)
+def test_only_an_edit_that_reveals_more_is_refused(hiding, revealing):
+    assert hiding.split()[0] in objection(start(BOTH + hiding), UNSUBSCRIBED + revealing)
+    assert not objection(start(BOTH + revealing), UNSUBSCRIBED + hiding)
+
+
+def test_renamed_route_moves_with_its_consumer():
+    cluster = start(BOTH)
+    assert not objection(cluster, moved(RENAMED))
+    assert not objection(roll_out(cluster, RENAMED, "a"), moved(RENAMED))
+
+
+def test_rollback_restores_a_destination_but_reveals_no_field():
+    assert not objection(roll_out(start(UNSUBSCRIBED), moved(BOTH)), UNSUBSCRIBED)
+    assert "transform" in objection(roll_out(start(UNSUBSCRIBED), BOTH + ID), UNSUBSCRIBED)
+
+
+def test_member_that_catches_up_is_not_refused():
+    cluster = roll_out(roll_out(start(BOTH), UNSUBSCRIBED, "a"), BOTH + ID, "a")
+    assert not objection(cluster, UNSUBSCRIBED, "b")
+
+
+def test_command_confirms_the_change():
+    cluster = start(BOTH).apply(moved(BOTH))
+    assert not objection(cluster, moved(UNSUBSCRIBED))
+
+
+def test_file_applies_by_itself_once_the_backlog_is_settled():
+    cluster = start(BOTH, 1)
+    assert post(cluster, "a", "/b") is True
+    cluster.restart("a", moved(UNSUBSCRIBED)).run(5)
+    assert not cluster.is_applied("a")
+    assert post(cluster, "a", "/b") is RouteNotReplicatedError
+    settled = MarkMessagesFilteredOut(cluster.ledger.consumer_id("shop"), ((1, 1),))
+    assert cluster.engines["a"].try_propose(settled)
+    assert post(cluster.sync(), "a", "/b") is False
+
+
+def test_wider_filter_is_refused_only_while_the_ledger_cannot_keep_the_old_one():
+    cluster = start(BOTH + PUBLIC, first_format=REVISIONS_SINCE)
+    assert "crowd format raise" in objection(cluster, UNSUBSCRIBED)
+    assert not objection(start(BOTH + PUBLIC), UNSUBSCRIBED)
+
+
+def test_excluded_producer_is_renamed_only_after_the_last_member_has_given_up_the_route():
+    cluster, taken = start(KEY_A + table('exclude.producer = "a"')), table('routes = ["/other"]')
+    for name in "abc":
+        assert "the producer" in objection(cluster, KEY_B + taken)
+        roll_out(cluster, KEY_A + taken, name)
+    assert not objection(cluster, KEY_B + taken)

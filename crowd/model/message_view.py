@@ -329,9 +329,13 @@ class MessageView:
                 return value
         return b""
 
+    def route_for_variable(self, name: str) -> str:
+        """Return the pattern by which ``path:NAME`` is read, or "" if none is known."""
+        route = self.route
+        return route if isinstance(route, str) else route(decode_path(self.path), name)
+
     def _path_variable(self, name: str) -> str | None:
-        path = decode_path(self.path)
-        route = self.route if isinstance(self.route, str) else self.route(path, name)
+        path, route = decode_path(self.path), self.route_for_variable(name)
         variables = parse_route_pattern(route).variables(path) if route else None
         if variables is None:
             raise UnreadableBodyError("no route is known that matches the message's path")

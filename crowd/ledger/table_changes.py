@@ -67,10 +67,14 @@ def may_lose_messages(current: ConsumerDefinition, table: ConsumerDefinition) ->
 
 
 def adds_destination(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
-    (old_urls, old_names), (urls, names) = (
-        decode_consumer(x).delivery_target for x in (current, table)
+    """Return whether messages may reach someone else. A header or login can select a tenant."""
+    old, new = decode_consumer(current), decode_consumer(table)
+    (old_urls, old_names), (urls, names) = old.delivery_target, new.delivery_target
+    return not urls <= old_urls or (names, new.headers, new.auth) != (
+        old_names,
+        old.headers,
+        old.auth,
     )
-    return not urls <= old_urls or names != old_names
 
 
 def revealing_options(current: ConsumerDefinition, table: ConsumerDefinition) -> list[str]:

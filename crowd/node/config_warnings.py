@@ -85,7 +85,8 @@ class ConfigMonitor:
         down = [name for name in sorted(membership.followers) if not membership.is_connected(name)]
         drift = config_mismatch_warnings(self._file.configuration, self._engine.ledger, down)
         others = other_member_warnings(self._engine.ledger, self._file.configuration)
-        return [*drift, *self.warnings(), *others]
+        # The others may withhold the same file, so the ledger cannot show whether theirs differ.
+        return [*(() if self._file.objections() else drift), *self.warnings(), *others]
 
     def describe_drift(self) -> str:
         file, ledger = self._file, self._engine.ledger

@@ -15,14 +15,21 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
+from crowd.config.codec import decode_consumer
 from crowd.config.placeholders import is_placeholder
 from crowd.ledger.filter_history import FilterText, may_exclude_more
 from crowd.ledger.former_filters import FORGOTTEN
 from crowd.ledger.revisions import consumer_label, digest_consumer
-from crowd.ledger.table_changes import adds_destination, revealing_options
+from crowd.ledger.table_changes import (
+    SELECTION_KEYS,
+    adds_destination,
+    revealing_options,
+    sets_pace,
+)
 from crowd.model.command import FORMER_FILTERS_SINCE
-from crowd.node.config_edits import digest_table, edited_tables
-from crowd.node.route_edits import RouteEdit
+from crowd.node.config_edits import digest_table, digest_tables, edited_tables
+from crowd.node.previous_file import logged_file, shapes_of
+from crowd.node.route_edits import RouteEdit, route_shapes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -54,13 +61,13 @@ def find_exposures(
         edited_tables(since_logged),
         [x for x in recorded if x not in since_logged[1:]],
     )
-    removed = _removed_paths([*earlier, since_logged[-1]])
+    history = [_stored_paths(each) for each in (*earlier, since_logged[-1])]
     route_edit = RouteEdit(since_logged[0].routes, since_logged[-1].routes)
     for table in config.consumers:
         if (consumer_id := ledger.consumer_id(table.name)) is None:
             continue
         consumer = ledger.consumers[consumer_id]
-        taken = sorted((stored | removed).difference(table.routes or stored))
+        taken = sorted(_taken_paths(table, history))
         promised = _promised_by_others(consumer, node, ledger, recorded)
         kept = [x for x in taken if ledger.route_bitmask_for_paths([x]) & promised]
         shared = [x for x in kept if x in stored]
@@ -73,16 +80,61 @@ def find_exposures(
         if shared and is_wider and ledger.format < FORMER_FILTERS_SINCE:
             yield Exposure(table.name, shared, "its filter (`crowd format raise` makes that safe)")
         if changes := _exposing_changes(consumer.definition, table, ledger, earlier):
+            taken += _split_paths(table, route_edit)
+            kept += _split_on_members(table, config, ledger, recorded)
             yield from _undelivered(consumer, taken, kept, " and ".join(changes), ledger)
 
 
-def _removed_paths(files: Sequence[FileDigests]) -> set[str]:
-    """Return the routes that an edit stopped storing without adding one, which rules out a rename."""
-    stored = ({path for path, each in file.routes.items() if each.is_stored} for file in files)
-    removed = set[str]()
-    for old, new in pairwise(stored):
-        removed = (removed | old if new <= old else removed) - new
-    return removed
+def exposure_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
+    """Name the edits that the node may refuse, as far as digests show that without the cluster."""
+    own = digest_tables(config)
+    history, route_edit = (
+        list(map(_stored_paths, (previous, own))),
+        RouteEdit(previous.routes, own.routes),
+    )
+    for table in config.consumers:
+        after = own.options[consumer_label(table.name)]
+        before = previous.options.get(consumer_label(table.name), after)
+        changed = {key for key in before | after if before.get(key) != after.get(key)}
+        keys = sorted(key for key in changed - SELECTION_KEYS if not sets_pace(key))
+        taken = _taken_paths(table, history) if "routes" in changed or not table.routes else ()
+        if keys and (taken or _split_paths(table, route_edit)):
+            yield (
+                f"this file may take a route from consumer {table.name}, and changes its {', '.join(keys)}. "
+                "If that could expose the route's last messages, a reload fails, and a restarted node "
+                "responds 503. Take the route in an earlier edit, or in a later one if they may get the change"
+            )
+
+
+def _stored_paths(file: FileDigests) -> set[str]:
+    return {path for path, each in file.routes.items() if each.is_stored}
+
+
+def _taken_paths(table: ConsumerDefinition, history: Sequence[set[str]]) -> set[str]:
+    """Return the routes that `table` leaves out, and the removed ones of which it has no new name."""
+    unsubscribed, removed = history[-1].difference(table.routes or history[-1]), set[str]()
+    for old, new in pairwise(history):
+        removed = (removed | old if new - old <= unsubscribed else removed) - new
+    return unsubscribed | removed
+
+
+def _split_paths(table: ConsumerDefinition, edit: RouteEdit) -> set[str]:
+    """Return the table's routes that lose requests to one which it lacks."""
+    bypasses = edit.bypasses(decode_consumer(table))
+    return {each.old_path for each in bypasses if not each.filtered_value}
+
+
+def _split_on_members(
+    table: ConsumerDefinition,
+    config: Configuration,
+    ledger: Ledger,
+    recorded: Sequence[FileDigests],
+) -> Iterator[str]:
+    """Yield the table's routes on which other members store requests that `config` keeps from it."""
+    for member in ledger.config_hash_by_node.keys() - {config.node.name}:
+        if file := logged_file(member, ledger, recorded):
+            edit = RouteEdit(shapes_of(file, config, ledger), route_shapes(config))
+            yield from _split_paths(table, edit)
 
 
 def _promised_by_others(
@@ -132,7 +184,7 @@ def _undelivered(
     consumer: Consumer, taken: list[str], kept: list[str], change: str, ledger: Ledger
 ) -> Iterator[Exposure]:
     last = {x: consumer.end_of_backlog_on(ledger.route_bitmask_for_paths([x])) for x in taken}
-    if paths := [x for x in taken if last[x] or x in kept]:
+    if paths := sorted({*kept, *filter(last.get, taken)}):
         yield Exposure(consumer.definition.name, paths, change, 0 if kept else max(last.values()))
 
 

@@ -14,6 +14,7 @@ from crowd.config.codec import decode_upstream
 from crowd.config.destinations import error_text_if_library_missing, sqs_over_http_warning
 from crowd.config.options import DEFAULT_CONCURRENCY, KEEPALIVE, THANKS
 from crowd.credentials.secrets import load_secret_key
+from crowd.delivery.renamed_variables import renamed_variable_notes
 from crowd.delivery.scheduling.redirect import RedirectClassifier
 from crowd.ledger.filter_rollouts import StoredRoutes
 from crowd.ledger.revisions import consumer_label
@@ -25,6 +26,7 @@ from crowd.node.auth_warnings import lost_auth_warnings, shared_credential_warni
 from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import digest_tables, edited_tables
 from crowd.node.config_record import read_predecessor, read_recorded_files
+from crowd.node.exposed_routes import exposure_notes
 from crowd.node.guard_notes import guard_notes
 from crowd.node.key_scope_warnings import first_claims_warnings, scope_change_warnings
 from crowd.node.key_warnings import key_change_warnings, shared_key_warnings, unreplaced_keys
@@ -95,8 +97,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
             "this file edits a consumer, so reload it on every node; the node refuses it if it undoes "
             "a command, and may respond 503 if it missed an edit. `crowd consumer apply --force` applies it, but can "
             "drop messages that a reload would keep. A route that the edit takes from the consumer keeps its "
-            "old filter; `crowd replay --filtered --route` delivers what only the new one passes. "
-            "To send that route's last messages elsewhere, or reveal more of them, make that edit first"
+            "old filter; `crowd replay --filtered --route` delivers what only the new one passes"
         )
     is_upgrade = bool(files and configuration.consumers and not files[-1].options)
     if is_upgrade or read_predecessor(DiskFileSystem(), configuration.node.directory):
@@ -126,6 +127,8 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
 
 def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
     yield from bypass_warnings(old, new)
+    yield from exposure_notes(old, new)
+    yield from renamed_variable_notes(old.routes, new)
     before, after = (StoredRoutes.of(x.tables, x.message_shape) for x in (old, digest_tables(new)))
     if old.kept_keys is not None and not after.covers(before):
         yield (

@@ -76,12 +76,16 @@ def find_objections(
 
 def _exposure_objection(exposure: Exposure) -> Objection:
     name, through = exposure.consumer, exposure.pending_through
-    reason = "they are in its backlog" if through else "another member's file still subscribes it"
+    reason = (
+        "they are in its backlog"
+        if through
+        else "the last accepted file of another member subscribes it"
+    )
     return Objection(
         f"consumer {name} still gets messages of {abbreviate_names(exposure.paths)}, because {reason}, "
         f"and this file could expose them by changing {exposure.change}",
-        "first give every member a file that only takes the route, and wait until those messages are "
-        "delivered. If the change may apply to them, make it first, in a file that keeps the route, or "
+        "first give every member a file that only takes the route, wait until those messages are "
+        "delivered, and replay or purge their dead letters. If the change may apply to them, make it first, in a file that keeps the route, or "
         f"with `crowd consumer apply` and the table from `crowd consumer show {name}`",
         frozenset(exposure.paths),
         (name, through) if through else None,

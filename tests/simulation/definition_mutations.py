@@ -52,8 +52,13 @@ DEFINITIONS = (
     ),
     Mutation(
         "former: the backlog may move", "a taken route's pending messages get no new destination",
-        "crowd/node/exposed_routes.py", "if last[x] or x in kept", "if x in kept",
+        "crowd/node/exposed_routes.py", "*kept, *filter(last.get, taken)", "*kept",
         test="tests/unit/node/test_exposed_routes.py::test_file_applies_by_itself_once_the_backlog_is_settled",
+    ),
+    Mutation(
+        "former: a renamed variable is omitted", "no rename drops a field of a message",
+        "crowd/delivery/pipeline.py", "self._variables.require_in(message)", "pass",
+        test="tests/unit/delivery/test_renamed_variables.py::test_dead_letter_gets_its_value_by_the_remedy_in_its_error",
     ),
     Mutation(
         "former: a checkpoint lacks the filter", "a restarted leader applies a kept route's filter",

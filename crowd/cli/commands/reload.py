@@ -132,9 +132,9 @@ def _reload(pid: int) -> None:
         )
     if result == WITHHELD:
         raise CrowdError(
-            "the node rejected the file, and keeps its previous configuration: the edit would bypass "
-            "or undo a definition that the file lacks (copy that from `crowd consumer show NAME`), or expose "
-            "a route that a consumer is losing. The node's log names the consumer and the steps"
+            "the node rejected the file, and keeps its previous configuration: the edit would expose "
+            "a route that a consumer is losing, or else bypass or undo a definition that only "
+            "`crowd consumer show NAME` has. The node's log names the consumer and the steps"
         )
     if not result.startswith(RELOADED):
         raise CrowdError(

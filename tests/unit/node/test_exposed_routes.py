@@ -10,9 +10,11 @@ from crowd.model.command import (
     MarkMessagesFilteredOut,
 )
 from crowd.model.errors import RouteNotReplicatedError, WithheldFileError
+from crowd.node.config_edits import digest_tables
+from crowd.node.exposed_routes import exposure_notes
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_bypassed_consumers import KEY_A, KEY_B, table
-from tests.unit.node.test_former_filters import PUBLIC
+from tests.unit.node.test_former_filters import PUBLIC, REST
 from tests.unit.node.test_revisions import (
     BOTH,
     RENAMED,
@@ -105,3 +107,36 @@ def test_excluded_producer_is_renamed_only_after_the_last_member_has_given_up_th
         assert "the producer" in objection(cluster, KEY_B + taken)
         roll_out(cluster, KEY_A + taken, name)
     assert not objection(cluster, KEY_B + taken)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [(BOTH, shop(["/a", "/c"], ["/a"])), (shop([REST], [REST]), shop([REST, "/b"], [REST]))],
+    ids=["renamed for another consumer", "more specific"],
+)
+def test_new_route_that_the_consumer_lacks_takes_its_requests(old, new):
+    cluster = start(old)
+    for name in "abc":
+        assert "its destination" in objection(cluster, moved(new))
+        roll_out(cluster, new, name)
+    assert post(cluster, "a", parse(new).routes[0].path) is True
+    assert not objection(cluster, moved(new))
+
+
+def test_headers_can_select_another_tenant():
+    tenant = 'headers = {{ X-Tenant = "{}" }}\n'.format
+    assert "its destination" in objection(start(BOTH + tenant("a")), UNSUBSCRIBED + tenant("b"))
+
+
+@pytest.mark.parametrize(
+    ("new", "count"),
+    [
+        (moved(UNSUBSCRIBED), 1),
+        (moved(shop(["/a"], [])), 1),
+        (moved(BOTH), 0),
+        (moved(RENAMED), 0),
+        (UNSUBSCRIBED, 0),
+    ],
+)
+def test_check_names_the_edit_that_a_node_may_refuse(new, count):
+    assert len(list(exposure_notes(digest_tables(parse(BOTH)), parse(new)))) == count

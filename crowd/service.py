@@ -401,9 +401,9 @@ class Node(Service):
         activate = await self._run_in_thread(self.ingress.prepare_reload, configuration)
         self._config.require_no_objection(configuration)
         self._config.require_log_format_supports_config(configuration)
+        self._waits.configure(configuration)  # first, because workers get each route's API from it
         activate()
         self._traffic.configure(configuration)
-        self._waits.configure(configuration)
         self._config.replace_configuration(configuration)
 
     def _reload_files(self) -> bool:

@@ -141,18 +141,20 @@ class WaitingClientRegistry:
         self._drain_ends_s = math.inf
         self._marks = MarkReader(engine)
         self._changed_s = -math.inf
+        self._routes_by_consumer: dict[str, tuple[str, ...]] = {}  # in this node's file
         self._former_routes: set[str] = set()  # those that were among `upstream_routes`
         engine.proposer.may_miss_rejection = self._may_miss_rejection
         engine.peers.await_hooks.append(self._on_peer_message)
         engine.leader_hooks.append(self._on_leader_changed)
 
     def configure(self, configuration: Configuration) -> None:
-        before = self.preferred_consumers, self.upstream_routes
+        before = self.preferred_consumers, self.upstream_routes, self._routes_by_consumer
         self.preferred_consumers = [each.name for each in configuration.consumers]
+        self._routes_by_consumer = {each.name: each.routes for each in configuration.consumers}
         self.upstream_routes = {
             each.path for each in configuration.policies if each.answer == "upstream"
         }
-        if before != (self.preferred_consumers, self.upstream_routes):
+        if before != (self.preferred_consumers, self.upstream_routes, self._routes_by_consumer):
             self._changed_s = self._clock.seconds()
             self._former_routes = self._former_routes.union(before[1]) - self.upstream_routes
 
@@ -173,11 +175,22 @@ class WaitingClientRegistry:
         It is the first subscriber in the configuration file, or else the oldest subscriber.
         """
         ledger = self._engine.ledger
-        consumers = ledger.consumers
-        for consumer in (*map(ledger.consumer_id, self.preferred_consumers), *consumers):
+        consumers, first = ledger.consumers, None
+        for name in self.preferred_consumers:
+            consumer = ledger.consumer_id(name)
             if consumer is not None and consumers[consumer].route_mask >> route & 1:
-                return consumer
-        return None
+                if self._is_own_subscriber(name, consumer, route):
+                    return consumer
+                first = first or consumer
+        return first or next((x for x in consumers if consumers[x].route_mask >> route & 1), None)
+
+    def _is_own_subscriber(self, name: str, consumer: ConsumerId, route: RouteId) -> bool:
+        """Return whether this file or a command gives it the route, and not only another member's."""
+        ledger, listed = self._engine.ledger, self._routes_by_consumer.get(name)
+        if not listed or (path := ledger.route_path(route)) in listed:
+            return True
+        in_force = ledger.consumers[consumer].definition
+        return path in (in_force.routes or (path,)) and ledger.revisions.is_from_command(in_force)
 
     def wait_for_delivery_result(
         self, position: Position, consumer: ConsumerId, within_s: float, fingerprint: bytes = b""

@@ -85,7 +85,7 @@ def revealing_options(current: ConsumerDefinition, table: ConsumerDefinition) ->
 
 def _limited_parts(consumer: ConsumerSettings) -> dict[str, set[str]]:
     """Return the values that are sent, by each option that withholds all others."""
-    parts = {}
+    parts = {"batch": set[str]()} if consumer.batch else {}
     if isinstance(consumer.transform, dict):
         parts["transform"] = {
             str(x) for key, x in consumer_selectors(consumer) if key.startswith("transform")

@@ -249,3 +249,13 @@ def _parse_segments(text: str) -> list[PatternSegment]:
             token = _Variable(name, converter, _LENIENT_REGEXES.get(kind, converter.regex))
         segments[-1] = PatternSegment((*segments[-1].tokens, token))
     return segments
+
+
+def route_with_variable(path: str, variable: str, known: Iterable[str]) -> str:
+    """Return `path`, or the same route from before or after `variable` was renamed."""
+    own = parse_route_pattern(path)
+    for each in known if own.names and variable not in own.names else ():
+        other = parse_route_pattern(each)
+        if other.shape == own.shape and variable in other.names:
+            return each
+    return path

@@ -23,6 +23,7 @@ from crowd.node.config_record import FileDigests, RouteShape
 from crowd.node.previous_file import UNKNOWN_FILE, logged_file, replaced_shapes, shapes_of
 from crowd.node.route_edits import Bypass, RouteEdit, passes_no_producer, route_shapes
 from crowd.node.route_warnings import abbreviate_names
+from crowd.node.variable_edits import missing_variable_warnings
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -43,6 +44,7 @@ def bypass_warnings(previous: FileDigests, config: Configuration) -> Iterator[st
             if not (bypass.filtered_value and _edits_filter(previous, table)):
                 yield f"{bypass}; unless that is intended, edit its table too"
                 break
+    yield from missing_variable_warnings(previous, config)
 
 
 def unconfirmed_bypasses(

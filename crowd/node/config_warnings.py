@@ -90,6 +90,8 @@ class ConfigMonitor:
 
     def describe_drift(self) -> str:
         file, ledger = self._file, self._engine.ledger
+        if objections := file.objections():
+            return f"this node withholds its file: {objections[0]}"
         return describe_config_drift(file.configuration, ledger, file.lost_variables)
 
 

@@ -32,7 +32,7 @@ from crowd.node.previous_file import logged_file, shapes_of
 from crowd.node.route_edits import RouteEdit, route_shapes
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
@@ -45,8 +45,8 @@ class Exposure(NamedTuple):
     consumer: str
     paths: list[str]
     change: str
-    pending_through: int = 0
-    """The position of the last message, if only the backlog still has the routes."""
+    awaited: Mapping[str, int] = {}
+    """The `backlog_ends`, if only a backlog still has the routes."""
 
 
 def find_exposures(
@@ -68,11 +68,11 @@ def find_exposures(
             continue
         consumer = ledger.consumers[consumer_id]
         taken = sorted(_taken_paths(table, history))
-        promised = _promised_by_others(consumer, node, ledger, recorded)
+        promised = promised_by_others(consumer, node, ledger, recorded)
         kept = [x for x in taken if ledger.route_bitmask_for_paths([x]) & promised]
         shared = [x for x in kept if x in stored]
         yield from _evaded_exclusions(consumer, shared, route_edit, ledger)
-        if consumer_label(table.name) not in edited or _changes_nothing(
+        if consumer_label(table.name) not in edited or changes_nothing(
             table, consumer, node, ledger
         ):
             continue
@@ -137,7 +137,7 @@ def _split_on_members(
             yield from _split_paths(table, edit)
 
 
-def _promised_by_others(
+def promised_by_others(
     consumer: Consumer, node: str, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> int:
     mask, hashes = 0, ledger.config_hash_by_node
@@ -152,7 +152,7 @@ def _promised_by_others(
     return mask & consumer.route_mask
 
 
-def _changes_nothing(
+def changes_nothing(
     table: ConsumerDefinition, consumer: Consumer, node: str, ledger: Ledger
 ) -> bool:
     """Return whether `table` is in force, is superseded, or only replaces its placeholder."""
@@ -176,16 +176,25 @@ def _exposing_changes(
         and any(digest_table(table) in x.tables.values() for x in earlier)
     )
     if adds_destination(current, table) and not is_rollback:
-        changes.append("its destination")
+        changes.append("its destination or credentials")
     return changes
 
 
 def _undelivered(
     consumer: Consumer, taken: list[str], kept: list[str], change: str, ledger: Ledger
 ) -> Iterator[Exposure]:
-    last = {x: consumer.end_of_backlog_on(ledger.route_bitmask_for_paths([x])) for x in taken}
-    if paths := sorted({*kept, *filter(last.get, taken)}):
-        yield Exposure(consumer.definition.name, paths, change, 0 if kept else max(last.values()))
+    mask_of = ledger.route_bitmask_for_paths
+    pending = [x for x in taken if backlog_ends(consumer, mask_of([x]), ledger)]
+    if paths := sorted({*kept, *pending}):
+        awaited = {} if kept else backlog_ends(consumer, mask_of(pending), ledger)
+        yield Exposure(consumer.definition.name, paths, change, awaited)
+
+
+def backlog_ends(consumer: Consumer, route_mask: int, ledger: Ledger) -> dict[str, int]:
+    """Return, for the consumer and each of its replays, the last position on those routes, if any."""
+    replays = (x for x in ledger.consumers.values() if x.replay_of == consumer.definition.name)
+    ends = {x.definition.name: x.end_of_backlog_on(route_mask) for x in (consumer, *replays)}
+    return {name: end for name, end in ends.items() if end}
 
 
 def _evaded_exclusions(

@@ -13,9 +13,10 @@ from crowd.node.bypassed_consumers import unconfirmed_bypasses
 from crowd.node.exposed_routes import Exposure, find_exposures
 from crowd.node.route_warnings import abbreviate_names
 from crowd.node.undone_commands import extended_subscriptions, undone_options
+from crowd.node.variable_edits import MisreadRoute, find_misread_routes
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
@@ -29,15 +30,15 @@ class Objection(NamedTuple):
     cause: str
     remedy: str
     paths: frozenset[str] = frozenset()
-    awaited: tuple[str, int] | None = None
-    """A consumer, and the position at which its deliveries may end the objection."""
+    awaited: Mapping[str, int] = {}
+    """By consumer, the position at which its deliveries may end the objection."""
 
     def may_have_ended(self, ledger: Ledger) -> bool:
-        if self.awaited is None:
-            return False
-        name, position = self.awaited
-        consumer = ledger.consumer_id(name)
-        return consumer is None or ledger.delivery_watermark(consumer) >= position
+        return any(
+            (consumer := ledger.consumer_id(name)) is None
+            or ledger.delivery_watermark(consumer) >= position
+            for name, position in self.awaited.items()
+        )
 
     def __str__(self) -> str:
         return f"{self.cause}; {self.remedy}"
@@ -72,30 +73,42 @@ def find_objections(
             "that it should receive, and reload",
         )
     yield from map(_exposure_objection, find_exposures(config, ledger, record.files, since_logged))
+    misread = find_misread_routes(config, ledger, record.files, since_logged)
+    yield from map(_misreading_objection, misread)
 
 
 def _exposure_objection(exposure: Exposure) -> Objection:
-    name, through = exposure.consumer, exposure.pending_through
-    reason = (
-        "they are in its backlog"
-        if through
-        else "the last accepted file of another member subscribes it"
-    )
+    name, reason = exposure.consumer, "the last accepted file of another member subscribes it"
+    if exposure.awaited:
+        reason = f"they are in the backlog of {abbreviate_names(sorted(exposure.awaited))}"
     return Objection(
         f"consumer {name} still gets messages of {abbreviate_names(exposure.paths)}, because {reason}, "
         f"and this file could expose them by changing {exposure.change}",
-        "first give every member a file that only takes the route, wait until those messages are "
-        "delivered, and replay or purge their dead letters. If the change may apply to them, make it first, in a file that keeps the route, or "
-        f"with `crowd consumer apply` and the table from `crowd consumer show {name}`",
+        "if the change may apply to them, make it first on a node whose file has the route, or with "
+        f"`crowd consumer apply` and the table from `crowd consumer show {name}`. Otherwise give every member a "
+        "file that only takes the route, wait until those messages are delivered, and replay or purge "
+        "their dead letters",
         frozenset(exposure.paths),
-        (name, through) if through else None,
+        exposure.awaited,
+    )
+
+
+def _misreading_objection(route: MisreadRoute) -> Objection:
+    return Objection(
+        f"consumer {route.consumer} still gets messages of {route.path}, where its new `{route.option}` "
+        f"would read no value, or another one, for path:{route.variable}",
+        "keep the variable's name. Or keep that route in the file, and give the variable one new name "
+        "in all routes, which they have not used for another segment. If the change is intended, apply "
+        "the option first with `crowd consumer apply`",
+        frozenset({route.path}),
+        route.awaited,
     )
 
 
 def withheld_file_warning(node: str, objection: Objection) -> ConfigWarning:
     return ConfigWarning(
         WarningKind.FILE_WITHHELD,
-        "A node's file would bypass a consumer, undo a command or expose a route",
+        "A node's file would bypass a consumer, undo a command, or expose or misread a route",
         f"node {node} withholds its file: {objection.cause}",
         objection.remedy,
     )

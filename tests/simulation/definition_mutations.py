@@ -52,13 +52,23 @@ DEFINITIONS = (
     ),
     Mutation(
         "former: the backlog may move", "a taken route's pending messages get no new destination",
-        "crowd/node/exposed_routes.py", "*kept, *filter(last.get, taken)", "*kept",
+        "crowd/node/exposed_routes.py", "*kept, *pending", "*kept",
         test="tests/unit/node/test_exposed_routes.py::test_file_applies_by_itself_once_the_backlog_is_settled",
     ),
     Mutation(
         "former: a renamed variable is omitted", "no rename drops a field of a message",
         "crowd/delivery/pipeline.py", "self._variables.require_in(message)", "pass",
         test="tests/unit/delivery/test_renamed_variables.py::test_dead_letter_gets_its_value_by_the_remedy_in_its_error",
+    ),
+    Mutation(
+        "former: a variable may be misread", "no renamed selector drops an old route's messages",
+        "crowd/node/variable_edits.py", "is_safe = bool(now)", "is_safe = True",
+        test="tests/unit/node/test_variable_edits.py::test_route_for_old_clients_needs_the_new_variable",
+    ),
+    Mutation(
+        "former: any subscriber is the API", "a client gets the response of its node's API",
+        "crowd/waiting/registry.py", "if self._is_own_subscriber(name, consumer, route):", "if True:",
+        test="tests/unit/node/test_moved_api.py::test_each_node_waits_for_its_own_api",
     ),
     Mutation(
         "former: a checkpoint lacks the filter", "a restarted leader applies a kept route's filter",
@@ -282,7 +292,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a renamed variable is absent", "a route's variables can be renamed in one step",
-        "crowd/delivery/message_reader.py", "next(renamed, own)", "own",
+        "crowd/delivery/message_reader.py", "route_with_variable(own, variable, known)", "own",
         test="tests/unit/delivery/test_filters.py::test_renamed_path_variable_is_read_on_the_old_route_too",
     ),
     Mutation(

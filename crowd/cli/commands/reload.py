@@ -132,8 +132,8 @@ def _reload(pid: int) -> None:
         )
     if result == WITHHELD:
         raise CrowdError(
-            "the node rejected the file, and keeps its previous configuration: the edit would expose "
-            "a route that a consumer is losing, or else bypass or undo a definition that only "
+            "the node rejected the file, and keeps its previous configuration: the edit would expose or misread "
+            "a route that a consumer still gets, or else bypass or undo a definition that only "
             "`crowd consumer show NAME` has. The node's log names the consumer and the steps"
         )
     if not result.startswith(RELOADED):

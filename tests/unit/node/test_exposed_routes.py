@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
+from crowd.config.codec import encode_consumer
 from crowd.model.command import (
+    NO_FILE_HASH,
     PREVIOUS_FORMAT,
     REVISIONS_SINCE,
+    ApplyConfig,
     MarkMessagesFilteredOut,
 )
 from crowd.model.errors import RouteNotReplicatedError, WithheldFileError
@@ -30,7 +34,14 @@ ID = 'transform = { id = "json:/id" }\n'
 SALARY = 'transform = { id = "json:/id", salary = "json:/salary" }\n'
 TYPE = 'forward_headers = ["Content-Type"]\n'
 COOKIE = 'forward_headers = ["content-type", "Cookie"]\n'
-REVEALING = [(ID, ""), (ID, SALARY), (ID, 'transform = "json"\n'), (TYPE, ""), (TYPE, COOKIE)]
+REVEALING = [
+    (ID, ""),
+    (ID, SALARY),
+    (ID, 'transform = "json"\n'),
+    (TYPE, ""),
+    (TYPE, COOKIE),
+    ('batch = { format = "ndjson" }\n', ""),
+]
 
 
 def moved(text):
@@ -140,3 +151,21 @@ def test_headers_can_select_another_tenant():
 )
 def test_check_names_the_edit_that_a_node_may_refuse(new, count):
     assert len(list(exposure_notes(digest_tables(parse(BOTH)), parse(new)))) == count
+
+
+def test_running_replay_counts_as_backlog():
+    cluster = start(BOTH, 1)
+    assert post(cluster, "a", "/b") is True
+    shop_id = cluster.ledger.consumer_id("shop")
+    settings = cluster.ledger.consumers[shop_id].settings
+    replay = replace(
+        settings, name="again", from_="position:1", replay=replace(settings.replay, of="shop")
+    )
+    for command in (
+        MarkMessagesFilteredOut(shop_id, ((1, 1),)),
+        ApplyConfig("a", NO_FILE_HASH, (), (encode_consumer(replay),)),
+    ):
+        assert cluster.engines["a"].try_propose(command)
+        assert bool(objection(cluster.run(1), moved(UNSUBSCRIBED))) == isinstance(
+            command, ApplyConfig
+        )

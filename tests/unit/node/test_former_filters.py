@@ -9,7 +9,15 @@ from crowd.ledger.filter_history import NO_FILTER, FilterText
 from crowd.ledger.former_filters import FORGOTTEN, FormerFilters
 from crowd.ledger.snapshot_header import EARLIER_FILTERS_MAX
 from crowd.model.command import FORMAT, REVISIONS_SINCE, ReplayDeadLetters, UpgradeLogFormat
-from tests.unit.delivery.test_filters import CHARGE, INVOICE, SINGLE_AND_BATCH, Stage, crm
+from tests.unit.delivery.test_filters import (
+    CHARGE,
+    INVOICE,
+    SINGLE_AND_BATCH,
+    Stage,
+    add_route,
+    crm,
+    stored,
+)
 from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_filter_rollouts import filter_of
 from tests.unit.node.test_revisions import (
@@ -112,6 +120,16 @@ def test_excluded_message_is_filtered_and_an_unreadable_one_is_kept(batch):
     stage.cluster.append(ReplayDeadLetters(1, (1,)))
     stage.node.pass_s(5)
     assert sorted(stage.positions()) == [1, 3]
+
+
+def test_former_filter_reads_a_path_variable_although_the_table_has_no_selector():
+    stage = Stage(crm({"path:shop": "berlin"}))
+    stage.node.dispatcher.stop_delivering()
+    stage.cluster.append(UpgradeLogFormat(FORMAT))
+    messages = stored(b"", b"/s/berlin"), stored(b"", b"/s/paris")
+    stage.cluster.accept(*messages, route=add_route(stage, "/s/<shop>"))
+    stage.cluster.define(crm(None, routes=("/other",)))
+    assert deliver(stage) == ["delivered", "filtered"]
 
 
 def test_forgotten_filter_passes_nothing():

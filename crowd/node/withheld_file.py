@@ -98,8 +98,8 @@ def _misreading_objection(route: MisreadRoute) -> Objection:
         f"consumer {route.consumer} still gets messages of {route.path}, where its new `{route.option}` "
         f"would read no value, or another one, for path:{route.variable}",
         "keep the variable's name. Or keep that route in the file, and give the variable one new name "
-        "in all routes, which they have not used for another segment. If the change is intended, apply "
-        "the option first with `crowd consumer apply`",
+        "in all routes, which they have not used for another segment. If the change is intended, first add "
+        "any new route to the previous file and table, and then change the option with `crowd consumer apply`",
         frozenset({route.path}),
         route.awaited,
     )

@@ -175,20 +175,21 @@ class WaitingClientRegistry:
         It is the first subscriber in the configuration file, or else the oldest subscriber.
         """
         ledger = self._engine.ledger
-        consumers, first = ledger.consumers, None
-        for name in self.preferred_consumers:
-            consumer = ledger.consumer_id(name)
+        consumers = ledger.consumers
+        own = next((x for x in self.preferred_consumers if self._is_own_subscriber(x, route)), "")
+        # If that one lacks the route, the file's next subscriber need not be an API.
+        for consumer in (*map(ledger.consumer_id, (own, *self.preferred_consumers)), *consumers):
             if consumer is not None and consumers[consumer].route_mask >> route & 1:
-                if self._is_own_subscriber(name, consumer, route):
-                    return consumer
-                first = first or consumer
-        return first or next((x for x in consumers if consumers[x].route_mask >> route & 1), None)
+                return consumer
+        return None
 
-    def _is_own_subscriber(self, name: str, consumer: ConsumerId, route: RouteId) -> bool:
+    def _is_own_subscriber(self, name: str, route: RouteId) -> bool:
         """Return whether this file or a command gives it the route, and not only another member's."""
         ledger, listed = self._engine.ledger, self._routes_by_consumer.get(name)
         if not listed or (path := ledger.route_path(route)) in listed:
             return True
+        if (consumer := ledger.consumer_id(name)) is None:
+            return False
         in_force = ledger.consumers[consumer].definition
         return path in (in_force.routes or (path,)) and ledger.revisions.is_from_command(in_force)
 

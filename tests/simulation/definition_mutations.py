@@ -67,7 +67,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "former: any subscriber is the API", "a client gets the response of its node's API",
-        "crowd/waiting/registry.py", "if self._is_own_subscriber(name, consumer, route):", "if True:",
+        "crowd/waiting/registry.py", "if self._is_own_subscriber(x, route)", "if True",
         test="tests/unit/node/test_moved_api.py::test_each_node_waits_for_its_own_api",
     ),
     Mutation(

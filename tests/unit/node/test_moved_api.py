@@ -14,7 +14,7 @@ def file(*apis):
     for name in ("v1", "v2"):
         routes = ["/a", "/o"] if name in apis else ["/a"]
         text += f'[[consumer]]\nname = "{name}"\nurl = "http://{name}"\nroutes = {routes}\n'
-    return text
+    return text + '[[consumer]]\nname = "audit"\nurl = "http://audit"\n'
 
 
 def api(cluster, node):
@@ -35,3 +35,8 @@ def test_each_node_waits_for_its_own_api(old, new):
 @pytest.mark.parametrize("apis", [["v1"], ["v1", "v2"]])
 def test_command_overrides_the_files(apis):
     assert api(start(file("v2")).apply(file(*apis)), "a") == "v1"
+
+
+def test_audit_consumer_does_not_replace_an_api_that_lacks_the_route():
+    assert api(start(file("v1")).reload("a", file("v2")), "a") == "v1"
+    assert api(roll_out(start(file("v1")), file("v2"), "a").apply(file("v2")), "b") == "v2"

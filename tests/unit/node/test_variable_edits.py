@@ -59,3 +59,10 @@ def test_forgotten_selector_gets_one_warning(option):
     old, new = (parse(file(option, "shop", each, "/returns/<shop>")) for each in (OLD, NEW))
     assert sum(f"{NEW} lacks" in x for x in bypass_warnings(digest_tables(old), new)) == 1
     assert not list(bypass_warnings(digest_tables(new), new))
+
+
+@EACH_OPTION
+def test_command_makes_the_change_once_the_new_route_exists(option):
+    cluster = roll_out(start(file(option, "shop", OLD)), file(option, "shop", OLD, NEW))
+    cluster.apply(file(option, "store", OLD, NEW))
+    assert not objection(cluster, file(option, "store", NEW))

@@ -88,7 +88,7 @@ def _limited_parts(consumer: ConsumerSettings) -> dict[str, set[str]]:
     parts = {"batch": set[str]()} if consumer.batch else {}
     if isinstance(consumer.transform, dict):
         parts["transform"] = {
-            str(x) for key, x in consumer_selectors(consumer) if key.startswith("transform")
+            str(x) for key, x in consumer_selectors(consumer) if key == "transform"
         }
     if consumer.forward_headers is not None or destination_of(consumer.url) is not None:
         parts["forward_headers"] = {x.lower() for x in consumer.forward_headers or ()} - {

@@ -5,11 +5,13 @@
     3. The route's pending messages, and those that other members promise, would be sent in full.
 
 Invariant: until the consumer has the last of those messages, no file reveals more of them, or gives them
-a new destination. `crowd.node.withheld_file` refuses it. A route that may be renamed is still the consumer's.
+a new destination. `crowd.node.withheld_file` refuses it. The exceptions are a route that may be renamed,
+and the destination in a rollback.
 """
 
 from __future__ import annotations
 
+from functools import cache
 from itertools import pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -57,10 +59,9 @@ def find_exposures(
 ) -> Iterator[Exposure]:
     """Yield what `config` would expose. It is the last of `since_logged`, and follows `recorded`."""
     node, stored = config.node.name, {each.path for each in config.routes}
-    edited, earlier = (
-        edited_tables(since_logged),
-        [x for x in recorded if x not in since_logged[1:]],
-    )
+    edited, routes = edited_tables(since_logged), ledger.routes
+    earlier = [x for x in recorded if x not in since_logged[1:]]
+    from_members = cache(lambda: _edits_from_members(config, ledger, recorded))
     history = [_stored_paths(each) for each in (*earlier, since_logged[-1])]
     route_edit = RouteEdit(since_logged[0].routes, since_logged[-1].routes)
     for table in config.consumers:
@@ -69,7 +70,7 @@ def find_exposures(
         consumer = ledger.consumers[consumer_id]
         taken = sorted(_taken_paths(table, history))
         promised = promised_by_others(consumer, node, ledger, recorded)
-        kept = [x for x in taken if ledger.route_bitmask_for_paths([x]) & promised]
+        kept = [x for x in taken if x in routes and promised >> routes[x].id & 1]
         shared = [x for x in kept if x in stored]
         yield from _evaded_exclusions(consumer, shared, route_edit, ledger)
         if consumer_label(table.name) not in edited or changes_nothing(
@@ -81,7 +82,7 @@ def find_exposures(
             yield Exposure(table.name, shared, "its filter (`crowd format raise` makes that safe)")
         if changes := _exposing_changes(consumer.definition, table, ledger, earlier):
             taken += _split_paths(table, route_edit)
-            kept += _split_on_members(table, config, ledger, recorded)
+            kept += (path for each in from_members() for path in _split_paths(table, each))
             yield from _undelivered(consumer, taken, kept, " and ".join(changes), ledger)
 
 
@@ -124,17 +125,14 @@ def _split_paths(table: ConsumerDefinition, edit: RouteEdit) -> set[str]:
     return {each.old_path for each in bypasses if not each.filtered_value}
 
 
-def _split_on_members(
-    table: ConsumerDefinition,
-    config: Configuration,
-    ledger: Ledger,
-    recorded: Sequence[FileDigests],
-) -> Iterator[str]:
-    """Yield the table's routes on which other members store requests that `config` keeps from it."""
-    for member in ledger.config_hash_by_node.keys() - {config.node.name}:
-        if file := logged_file(member, ledger, recorded):
-            edit = RouteEdit(shapes_of(file, config, ledger), route_shapes(config))
-            yield from _split_paths(table, edit)
+def _edits_from_members(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> list[RouteEdit]:
+    """Return how the routes of `config` differ from those of each other member."""
+    others = ledger.config_hash_by_node.keys() - {config.node.name}
+    files, own = (logged_file(each, ledger, recorded) for each in others), route_shapes(config)
+    shapes = (shapes_of(each, config, ledger) for each in files if each)
+    return [RouteEdit(each, own) for each in shapes if each != own]
 
 
 def promised_by_others(
@@ -184,7 +182,8 @@ def _undelivered(
     consumer: Consumer, taken: list[str], kept: list[str], change: str, ledger: Ledger
 ) -> Iterator[Exposure]:
     mask_of = ledger.route_bitmask_for_paths
-    pending = [x for x in taken if backlog_ends(consumer, mask_of([x]), ledger)]
+    has_backlog = backlog_ends(consumer, mask_of(taken), ledger)
+    pending = [x for x in taken if has_backlog and backlog_ends(consumer, mask_of([x]), ledger)]
     if paths := sorted({*kept, *pending}):
         awaited = {} if kept else backlog_ends(consumer, mask_of(pending), ledger)
         yield Exposure(consumer.definition.name, paths, change, awaited)

@@ -175,18 +175,20 @@ class WaitingClientRegistry:
         It is the first subscriber in the configuration file, or else the oldest subscriber.
         """
         ledger = self._engine.ledger
-        consumers = ledger.consumers
-        own = next((x for x in self.preferred_consumers if self._is_own_subscriber(x, route)), "")
-        # If that one lacks the route, the file's next subscriber need not be an API.
-        for consumer in (*map(ledger.consumer_id, (own, *self.preferred_consumers)), *consumers):
-            if consumer is not None and consumers[consumer].route_mask >> route & 1:
-                return consumer
-        return None
+        receivers = [x for x, each in ledger.consumers.items() if each.route_mask >> route & 1]
+        if len(receivers) > 1:
+            path, names = ledger.route_path(route), self.preferred_consumers
+            own = next((x for x in names if self._is_own_subscriber(x, path)), "")
+            # If that one lacks the route, the file's next subscriber need not be an API.
+            for consumer in map(ledger.consumer_id, (own, *names)):
+                if consumer in receivers:
+                    return consumer
+        return next(iter(receivers), None)
 
-    def _is_own_subscriber(self, name: str, route: RouteId) -> bool:
+    def _is_own_subscriber(self, name: str, path: str | None) -> bool:
         """Return whether this file or a command gives it the route, and not only another member's."""
         ledger, listed = self._engine.ledger, self._routes_by_consumer.get(name)
-        if not listed or (path := ledger.route_path(route)) in listed:
+        if not listed or path in listed:
             return True
         if (consumer := ledger.consumer_id(name)) is None:
             return False

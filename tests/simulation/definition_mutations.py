@@ -53,7 +53,7 @@ DEFINITIONS = (
     Mutation(
         "former: the backlog may move", "a taken route's pending messages get no new destination",
         "crowd/node/exposed_routes.py", "*kept, *pending", "*kept",
-        test="tests/unit/node/test_exposed_routes.py::test_file_applies_by_itself_once_the_backlog_is_settled",
+        test="tests/unit/node/test_exposed_routes.py::test_file_applies_automatically_once_the_backlog_is_settled",
     ),
     Mutation(
         "former: a renamed variable is omitted", "no rename drops a field of a message",
@@ -67,7 +67,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "former: any subscriber is the API", "a client gets the response of its node's API",
-        "crowd/waiting/registry.py", "if self._is_own_subscriber(x, route)", "if True",
+        "crowd/waiting/registry.py", "if self._is_own_subscriber(x, path)", "if True",
         test="tests/unit/node/test_moved_api.py::test_each_node_waits_for_its_own_api",
     ),
     Mutation(

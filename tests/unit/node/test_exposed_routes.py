@@ -95,7 +95,7 @@ def test_command_confirms_the_change():
     assert not objection(cluster, moved(UNSUBSCRIBED))
 
 
-def test_file_applies_by_itself_once_the_backlog_is_settled():
+def test_file_applies_automatically_once_the_backlog_is_settled():
     cluster = start(BOTH, 1)
     assert post(cluster, "a", "/b") is True
     cluster.restart("a", moved(UNSUBSCRIBED)).run(5)

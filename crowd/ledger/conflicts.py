@@ -72,7 +72,7 @@ class ConflictTable:
         revisions = self._revisions
         if node not in revisions.files or not revisions.differing_tables(node, [current]):
             return False
-        if dict(revisions.files[node].tables)[consumer_label(current.name)] in self._overridden:
+        if revisions.digests_of(node)[consumer_label(current.name)] in self._overridden:
             return False
         selectors = [
             each
@@ -140,8 +140,8 @@ class ConflictTable:
     def _end_conflict(self, node: str, consumer: str) -> set[bytes]:
         """Return the digest of the member's table, if it has one."""
         self._consumers_by_node.get(node, set()).discard(consumer)
-        label = consumer_label(consumer)
-        return {digest for each, digest in self._revisions.files[node].tables if each == label}
+        digest = self._revisions.digests_of(node).get(consumer_label(consumer))
+        return set() if digest is None else {digest}
 
     def forget_member(self, node: str) -> None:
         self._consumers_by_node.pop(node, None)

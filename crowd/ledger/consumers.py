@@ -231,6 +231,14 @@ class Consumer:
         self._subscriptions.append(_RouteSubscription(after_position, route_mask))
 
     @property
+    def route_mask_with_backlog(self) -> int:
+        """The current routes, and the earlier ones on which messages may be pending."""
+        mask = 0
+        for each in self._subscriptions:
+            mask |= each.route_mask
+        return mask
+
+    @property
     def position_of_last_route_change(self) -> Position:
         """Last message position before the consumer's routes changed; 0 if they never did."""
         last = self._subscriptions[-1].after

@@ -72,6 +72,7 @@ class RoutesAndConsumers:
         self._index = position_index
         self.routes: dict[str, Route] = {}
         """Routes by path, in id order."""
+        self.paths: dict[RouteId, str] = {}
         self.accepted: dict[RouteId, int] = {}
         """Total messages accepted on each route."""
         self.consumers: dict[ConsumerId, Consumer] = {}
@@ -85,6 +86,7 @@ class RoutesAndConsumers:
         self.promises = PromiseTable()
         self.conflicts = ConflictTable(self.revisions)
         self._served_routes: dict[str, frozenset[RouteId]] = {}  # cache, by member
+        self.subscriptions_token = object()
         self._last_route = 0  # highest route id assigned
         self._accepted_on_removed_routes = 0
         # The routes in each member's configuration file. Not recorded in log format 1.
@@ -113,6 +115,7 @@ class RoutesAndConsumers:
             return False
         if routes < len(self._route_paths_including(config)):
             for path in self._unused_route_paths(config, compactable_position, member_names):
+                del self.paths[self.routes[path].id]
                 self._accepted_on_removed_routes += self.accepted.pop(self.routes.pop(path).id)
         for route in config.routes:
             known = self.routes.get(route.path)
@@ -120,6 +123,7 @@ class RoutesAndConsumers:
                 self._last_route += 1
             route_id = RouteId(self._last_route) if known is None else known.id
             self.routes[route.path] = Route(route_id, route)
+            self.paths[route_id] = route.path
             self.accepted.setdefault(route_id, 0)
         if config.file_hash != NO_FILE_HASH:
             self.file_hashes[config.node] = config.file_hash
@@ -243,6 +247,10 @@ class RoutesAndConsumers:
             self._served_routes[node] = frozenset(each for each in ids if mask >> each & 1)
         return self._served_routes.get(node)
 
+    def _invalidate_caches(self) -> None:
+        self._served_routes.clear()
+        self.subscriptions_token = object()
+
     def _broken_promises(self, node: str) -> int:
         broken = 0
         for name in self.promises.files[node].by_consumer:
@@ -285,7 +293,7 @@ class RoutesAndConsumers:
 
         Covers all consumers, because one node may define a route that another's consumer uses.
         """
-        self._served_routes.clear()
+        self._invalidate_caches()
         existing = (1 << self._last_route + 1) - 2
         are_all_known = self.file_hashes.keys() <= self.promises.files.keys()
         for consumer in self.consumers.values():
@@ -352,7 +360,7 @@ class RoutesAndConsumers:
         self.revisions.forget_member(node)
         self.conflicts.forget_member(node)
         self.promises.files.pop(node, None)
-        self._served_routes.clear()
+        self._invalidate_caches()
 
     def _add_consumer(
         self, definition: ConsumerDefinition, resolve_start: StartPositionResolver
@@ -404,7 +412,7 @@ class RoutesAndConsumers:
         self.promises.forget_consumer(definition.name)
         self.revisions.rollouts.forget_consumer(definition.name)
         self.conflicts.on_command(definition.name)
-        self._served_routes.clear()
+        self._invalidate_caches()
         keeps_count = consumer.replay_of is not None and log_format >= REPLAYED_FILTERED_SINCE
         self.removed[consumer.id] = RemovedConsumer(
             consumer.id, definition.name, index, log_time_us, consumer.backlog,
@@ -457,6 +465,7 @@ class RoutesAndConsumers:
         for route in header.routes:
             require_consistent_snapshot(last < route.id <= self._last_route, part="routes")
             self.routes[route.definition.path] = Route(route.id, route.definition)
+            self.paths[route.id] = route.definition.path
             self.accepted[route.id] = route.accepted
             last = route.id
         accepted = sum(self.accepted.values()) + self._accepted_on_removed_routes

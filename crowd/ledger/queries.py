@@ -166,7 +166,7 @@ class LedgerQueries:
 
     def route_path(self, route_id: RouteId) -> str | None:
         """Return the path of the route with this id, or None if the route has been removed."""
-        return next((path for path, route in self.routes.items() if route.id == route_id), None)
+        return self._definitions.paths.get(route_id)
 
     def consumer_id(self, name: str) -> ConsumerId | None:
         return self._definitions.consumer_ids.get(name)
@@ -221,6 +221,11 @@ class LedgerQueries:
         position = start.value - 1 if is_position else self.position_before_time(start.value)
         position = max(position, self.last_position_too_old_to_replay)
         return Position(min(position, self.last_position))
+
+    @property
+    def subscriptions_token(self) -> object:
+        """A cache key: a new object whenever a consumer's definition or a member's file changes."""
+        return self._definitions.subscriptions_token
 
     def route_bitmask_for_paths(self, paths: Sequence[str]) -> int:
         return self._definitions.route_bitmask_for_paths(paths)

@@ -118,6 +118,7 @@ class RevisionTable:
         self.in_force: Revision | None = None
         """The last revision whose edits were all applied."""
         self.files: dict[str, MemberFile] = {}
+        self._digests: dict[str, dict[str, bytes]] = {}  # the tables of `files`, for lookups
         self.applied_labels: set[str] = set()
         """The tables of the members' files that a revision has put in force."""
         self._versions: dict[bytes, int] = {}  # by table digest, oldest first
@@ -130,9 +131,13 @@ class RevisionTable:
         file = self.files.get(node)
         return None if file is None else self.history[file.file_hash]
 
+    def digests_of(self, node: str) -> Mapping[str, bytes]:
+        """Return the digests of a member's tables by label, in the file's order; none without a file."""
+        return self._digests.get(node, {})
+
     def differing_tables(self, node: str, consumers: Iterable[ConsumerDefinition]) -> list[str]:
         """Return the names of the `consumers` for which a member's file has another table."""
-        digests = dict(self.files[node].tables)
+        digests = self._digests[node]
         return [
             each.name
             for each in consumers
@@ -239,8 +244,8 @@ class RevisionTable:
         return behind if begins else []
 
     def files_with(self, consumer: ConsumerDefinition) -> list[MemberFile]:
-        table = consumer_label(consumer.name), digest_consumer(consumer)
-        return [each for each in self.files.values() if table in each.tables]
+        label, digest = consumer_label(consumer.name), digest_consumer(consumer)
+        return [x for node, x in self.files.items() if self._digests[node].get(label) == digest]
 
     def routes_digests(self) -> dict[str, str]:
         return {node: _stored_routes(self.files[node]).digest for node in sorted(self.files)}
@@ -268,6 +273,7 @@ class RevisionTable:
             proposal.file_hash, proposal.journal_id, proposal.variables, proposal.has_routes,
             tuple(plan.digests.items()), proposal.message_shape,
         )  # fmt: skip
+        self._digests[proposal.node] = dict(plan.digests)
         self.applied_labels.update(plan.applied_labels)
         self._forget_unused_labels()
         self._forget_oldest()
@@ -279,13 +285,14 @@ class RevisionTable:
         in_force = {x: plan.digests[x] for x in (*plan.applied_labels, *plan.agreeing_labels)}
 
         def has_no_other_table(node: str, consumer: str) -> bool:
-            label, file = consumer_label(consumer), self.files.get(node)
-            return file is not None and dict(file.tables).get(label) in {None, in_force.get(label)}
+            label, file = consumer_label(consumer), self._digests.get(node)
+            return file is not None and file.get(label) in {None, in_force.get(label)}
 
         self.rollouts.advance(has_no_other_table, log_time_us)
 
     def forget_member(self, node: str) -> None:
         self.files.pop(node, None)
+        self._digests.pop(node, None)
         self.rollouts.advance(lambda member, _: member == node)
         self._forget_unused_labels()
 
@@ -299,7 +306,7 @@ class RevisionTable:
     def is_from_command(self, in_force: ConsumerDefinition) -> bool:
         """Return whether a definition has no number, or a lower one than a member's table."""
         label = consumer_label(in_force.name)
-        numbers = [self.version_number(dict(x.tables).get(label)) for x in self.files.values()]
+        numbers = [self.version_number(x.get(label)) for x in self._digests.values()]
         return self.version_number(digest_consumer(in_force)) < max([1, *numbers])
 
     def was_in_force(self, table: ConsumerDefinition) -> bool:
@@ -329,6 +336,7 @@ class RevisionTable:
     def restore(self, snapshot: RevisionsSnapshot, member_names: set[str]) -> None:
         self.history = {each.file_hash: each for each in snapshot.history}
         self.in_force, self.files = snapshot.in_force, dict(snapshot.files)
+        self._digests = {node: dict(each.tables) for node, each in snapshot.files}
         self._versions = dict(snapshot.versions)
         self.applied_labels = set(snapshot.applied_labels)
         self.rollouts.restore(snapshot)

@@ -11,8 +11,9 @@ and the destination in a rollback.
 
 from __future__ import annotations
 
-from functools import cache
+from functools import cache, reduce
 from itertools import pairwise
+from operator import or_
 from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
@@ -29,12 +30,13 @@ from crowd.ledger.table_changes import (
     sets_pace,
 )
 from crowd.model.command import FORMER_FILTERS_SINCE
+from crowd.model.message import RouteId
 from crowd.node.config_edits import digest_table, digest_tables, edited_tables
 from crowd.node.previous_file import logged_file, shapes_of
 from crowd.node.route_edits import RouteEdit, route_shapes
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
@@ -62,15 +64,15 @@ def find_exposures(
     edited, routes = edited_tables(since_logged), ledger.routes
     earlier = [x for x in recorded if x not in since_logged[1:]]
     from_members = cache(lambda: _edits_from_members(config, ledger, recorded))
-    history = [_stored_paths(each) for each in (*earlier, since_logged[-1])]
+    history = _RouteHistory((*earlier, since_logged[-1]))
     route_edit = RouteEdit(since_logged[0].routes, since_logged[-1].routes)
     for table in config.consumers:
         if (consumer_id := ledger.consumer_id(table.name)) is None:
             continue
         consumer = ledger.consumers[consumer_id]
-        taken = sorted(_taken_paths(table, history))
         promised = promised_by_others(consumer, node, ledger, recorded)
-        kept = [x for x in taken if x in routes and promised >> routes[x].id & 1]
+        taken = history.taken_from(table, _received_paths(consumer, ledger))
+        kept = [x for x in taken if promised >> routes[x].id & 1]
         shared = [x for x in kept if x in stored]
         yield from _evaded_exclusions(consumer, shared, route_edit, ledger)
         if consumer_label(table.name) not in edited or changes_nothing(
@@ -89,16 +91,17 @@ def find_exposures(
 def exposure_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
     """Name the edits that the node may refuse, as far as digests show that without the cluster."""
     own = digest_tables(config)
-    history, route_edit = (
-        list(map(_stored_paths, (previous, own))),
-        RouteEdit(previous.routes, own.routes),
-    )
+    history, route_edit = _RouteHistory((previous, own)), RouteEdit(previous.routes, own.routes)
     for table in config.consumers:
         after = own.options[consumer_label(table.name)]
         before = previous.options.get(consumer_label(table.name), after)
         changed = {key for key in before | after if before.get(key) != after.get(key)}
         keys = sorted(key for key in changed - SELECTION_KEYS if not sets_pace(key))
-        taken = _taken_paths(table, history) if "routes" in changed or not table.routes else ()
+        taken = (
+            history.taken_from(table, previous.routes)
+            if "routes" in changed or not table.routes
+            else ()
+        )
         if keys and (taken or _split_paths(table, route_edit)):
             yield (
                 f"this file may take a route from consumer {table.name}, and changes its {', '.join(keys)}. "
@@ -107,16 +110,46 @@ def exposure_notes(previous: FileDigests, config: Configuration) -> Iterator[str
             )
 
 
-def _stored_paths(file: FileDigests) -> set[str]:
-    return {path for path, each in file.routes.items() if each.is_stored}
+class _RouteHistory:
+    """The stored routes of a node's files, oldest first."""
+
+    def __init__(self, files: Sequence[FileDigests]) -> None:
+        stored = [{path for path, each in x.routes.items() if each.is_stored} for x in files]
+        self._stored = stored[-1]
+        self._replacements: dict[str, set[str]] = {}
+        """By removed route, those that the same edit added."""
+        for old, new in pairwise(stored):
+            self._replacements |= dict.fromkeys(old - new, new - old)
+
+    def taken_from(self, table: ConsumerDefinition, paths: Iterable[str]) -> list[str]:
+        """Return the `paths` that `table` leaves out, or that are removed without a new name in it."""
+        listed = {*table.routes} or self._stored
+
+        def is_left_out(path: str) -> bool:
+            return path in self._stored and path not in listed
+
+        def is_removed(path: str) -> bool:
+            added = None if path in self._stored else self._replacements.get(path)
+            return added is not None and all(map(is_left_out, added))
+
+        return sorted(each for each in paths if is_left_out(each) or is_removed(each))
 
 
-def _taken_paths(table: ConsumerDefinition, history: Sequence[set[str]]) -> set[str]:
-    """Return the routes that `table` leaves out, and the removed ones of which it has no new name."""
-    unsubscribed, removed = history[-1].difference(table.routes or history[-1]), set[str]()
-    for old, new in pairwise(history):
-        removed = (removed | old if new - old <= unsubscribed else removed) - new
-    return unsubscribed | removed
+def _received_paths(consumer: Consumer, ledger: Ledger) -> Iterator[str]:
+    """Yield the routes of which the consumer or its replays may still get messages."""
+    mask = reduce(or_, (each.route_mask_with_backlog for each in _with_replays(consumer, ledger)))
+    if mask < 0:
+        yield from ledger.routes
+    while mask > 0:
+        route = RouteId(mask.bit_length() - 1)
+        mask ^= 1 << route
+        if path := ledger.route_path(route):
+            yield path
+
+
+def _with_replays(consumer: Consumer, ledger: Ledger) -> list[Consumer]:
+    name = consumer.definition.name
+    return [consumer, *(each for each in ledger.consumers.values() if each.replay_of == name)]
 
 
 def _split_paths(table: ConsumerDefinition, edit: RouteEdit) -> set[str]:
@@ -156,8 +189,8 @@ def changes_nothing(
     """Return whether `table` is in force, is superseded, or only replaces its placeholder."""
     if table == consumer.definition or is_placeholder(consumer.definition):
         return True
-    file, number = ledger.revisions.files.get(node), ledger.revisions.version_number
-    previous = dict(file.tables).get(consumer_label(table.name)) if file else None
+    number = ledger.revisions.version_number
+    previous = ledger.revisions.digests_of(node).get(consumer_label(table.name))
     return 0 < number(previous) < number(digest_consumer(table))
 
 
@@ -182,7 +215,7 @@ def _undelivered(
     consumer: Consumer, taken: list[str], kept: list[str], change: str, ledger: Ledger
 ) -> Iterator[Exposure]:
     mask_of = ledger.route_bitmask_for_paths
-    has_backlog = backlog_ends(consumer, mask_of(taken), ledger)
+    has_backlog = taken and backlog_ends(consumer, mask_of(taken), ledger)
     pending = [x for x in taken if has_backlog and backlog_ends(consumer, mask_of([x]), ledger)]
     if paths := sorted({*kept, *pending}):
         awaited = {} if kept else backlog_ends(consumer, mask_of(pending), ledger)
@@ -191,8 +224,9 @@ def _undelivered(
 
 def backlog_ends(consumer: Consumer, route_mask: int, ledger: Ledger) -> dict[str, int]:
     """Return, for the consumer and each of its replays, the last position on those routes, if any."""
-    replays = (x for x in ledger.consumers.values() if x.replay_of == consumer.definition.name)
-    ends = {x.definition.name: x.end_of_backlog_on(route_mask) for x in (consumer, *replays)}
+    ends = {
+        x.definition.name: x.end_of_backlog_on(route_mask) for x in _with_replays(consumer, ledger)
+    }
     return {name: end for name, end in ends.items() if end}
 
 

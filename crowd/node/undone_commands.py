@@ -40,7 +40,9 @@ def undone_options(
     replaced = _outvoted(config, ledger) | commanded
     for table in config.consumers:
         current, label = replaced.get(table.name, table), consumer_label(table.name)
-        if label not in edited or baseline.tables.get(label) in {None, digest_table(current)}:
+        if current == table or label not in edited:
+            continue
+        if baseline.tables.get(label) in {None, digest_table(current)}:
             continue
         after, in_force = digest_options(table), digest_options(current)
         before = baseline.options.get(label, after)  # the record of an older release shows no edit

@@ -47,16 +47,16 @@ def find_misread_routes(
 ) -> Iterator[MisreadRoute]:
     node, edited = config.node.name, edited_tables(since_logged)
     stored = [each.path for each in config.routes]
+    known = dict.fromkeys((*ledger.routes, *stored))
     for table, settings in zip(config.consumers, config.consumer_settings, strict=True):
         consumer_id = ledger.consumer_id(table.name)
         if consumer_id is None or consumer_label(table.name) not in edited:
             continue
         consumer, subscribed = ledger.consumers[consumer_id], table.routes or stored
-        if changes_nothing(table, consumer, node, ledger):
+        if not _variables_by_use(settings) or changes_nothing(table, consumer, node, ledger):
             continue
         live = promised_by_others(consumer, node, ledger, recorded)
         live |= consumer.route_mask & ledger.route_bitmask_for_paths(subscribed)
-        known = dict.fromkeys((*ledger.routes, *stored))
         for option, variable, path in _misreadings(consumer.settings, settings, subscribed, known):
             mask = ledger.route_bitmask_for_paths([path])
             awaited = {} if mask & live else backlog_ends(consumer, mask, ledger)

@@ -17,11 +17,13 @@ from crowd.node.definition_diff import changed_options
 from crowd.node.key_warnings import cluster_key_warnings
 from crowd.node.route_warnings import (
     abbreviate_names,
+    disputed_api_warnings,
     kept_subscription_warnings,
     refusal_warnings,
     route_warnings,
 )
 from crowd.node.withheld_file import withheld_file_warning
+from crowd.waiting.api_choice import disputed_paths
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -70,7 +72,10 @@ class ConfigMonitor:
         served = gate.served_routes() if is_settled else None
         found = refusal_warnings(self._engine.ledger, own.node.name, own.routes, served)
         objections = self._file.objections()
-        return [each._replace(do=objections[0].remedy) if objections else each for each in found]
+        if objections:
+            return [each._replace(do=objections[0].remedy) for each in found]
+        disputed = disputed_paths(own, self._engine.ledger) if self._file.is_file_applied() else []
+        return [*found, *disputed_api_warnings(own.node.name, disputed)]
 
     def reasons_not_ready(self) -> list[ConfigWarning]:
         node = self._file.configuration.node.name

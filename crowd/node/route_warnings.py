@@ -74,6 +74,17 @@ def refusal_warnings(
         )
 
 
+def disputed_api_warnings(node: str, paths: Sequence[str]) -> Iterator[ConfigWarning]:
+    if paths:
+        yield ConfigWarning(
+            WarningKind.ROUTE_REFUSED,
+            "A node rejects messages because its file is not in force",
+            f"node {node} responds 503 to waiting clients on {abbreviate_names(paths)}, because its "
+            "file's first consumer there no longer receives the route, and several may replace it",
+            "give the node a file that lists the current API first, and reload",
+        )
+
+
 def kept_subscription_warnings(ledger: LedgerQueries) -> Iterator[ConfigWarning]:
     if kept := kept_subscriptions(ledger):
         names = [f"{name} ({abbreviate_names(paths)})" for name, paths in kept.items()]

@@ -178,6 +178,8 @@ class Proposer:
         """Like `refusal`, but per route: for the routes of a consumer whose backlog is full."""
         self.route_gate: RouteGate | None = None
         self.may_miss_rejection: MissedRejectionCheck = lambda *_: False
+        self.wait_refusal: Callable[[RouteId, bytes], str] = lambda *_: ""
+        """Returns why a message's client would wait for the wrong consumer, if it would."""
         self.refused = 0
         """Number of requests rejected since startup."""
         self.acknowledged = LatencyHistogram()
@@ -491,7 +493,8 @@ class Proposer:
     ) -> None:
         """Make the oldest queued messages that fit in one log entry a proposal, ready to send.
 
-        Stale requests among them are refused instead, and so are those on routes not in `served`.
+        Stale requests among them are refused instead, and so are those with a `wait_refusal`, or on
+        routes not in `served`.
         """
         routes: list[RouteId] = []
         messages: list[bytes] = []
@@ -508,9 +511,11 @@ class Proposer:
             if is_full and messages:
                 break
             queue.popleft()
-            if served is not None and request.route not in served:
+            is_served = served is None or request.route in served
+            reason = self.wait_refusal(request.route, stored) if isinstance(stored, bytes) else ""
+            if reason or not is_served:
                 self._queued_bulk_bytes -= request.size_bytes if count else 0
-                refused.append((request, RouteNotReplicatedError(UNSERVED_DETAIL)))
+                refused.append((request, RouteNotReplicatedError(reason or UNSERVED_DETAIL)))
                 continue
             if not (key or count):  # a shortcut for the usual case
                 routes.append(request.route)

@@ -6,7 +6,7 @@ lost updates, and only the consumer knows whether it was applied. Its producer t
 implicitly, and never gets 200 before delivery.
 
 The producer receives either the consumer's response, or crowd's usual response with the status URL.
-Waiting never affects whether a message is accepted.
+Waiting affects whether a message is accepted only while its API changes (`crowd.waiting.api_choice`).
 """
 
 from __future__ import annotations

@@ -10,7 +10,13 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from crowd.model.errors import CorruptEntryError, MalformedMessageError
-from crowd.model.message import RESPONSE_MARK, ConsumerId, pack_headers, peek_headers_tail_and_time
+from crowd.model.message import (
+    RESPONSE_MARK,
+    WAIT_HEADER,
+    ConsumerId,
+    pack_headers,
+    peek_headers_tail_and_time,
+)
 
 if TYPE_CHECKING:
     from crowd.model.message import Position
@@ -26,13 +32,22 @@ _CACHED_ENTRIES_MAX: Final = 1_024
 
 def api_of(stored: bytes) -> ConsumerId | None:
     """Return the consumer whose HTTP response is relayed to this message's client, if any."""
-    if stored.find(_MARK, 0, _HEAD_BYTES_MAX) < 0:
-        return None  # nearly always, and without decoding
-    try:
-        marks, _ = peek_headers_tail_and_time(stored)
-    except MalformedMessageError:
-        return None
+    marks = _last_headers(stored) if stored.find(_MARK, 0, _HEAD_BYTES_MAX) >= 0 else ()
     return ConsumerId(int(marks[1][1])) if marks[:1] == (RESPONSE_MARK,) and marks[1:] else None
+
+
+def awaited_consumer(stored: bytes) -> ConsumerId | None:
+    """Return the consumer for which this message's client waits, on any kind of route."""
+    marks = _last_headers(stored) if stored.find(WAIT_HEADER, 0, _HEAD_BYTES_MAX) >= 0 else ()
+    return ConsumerId(int(marks[-1][1])) if marks and marks[-1][0] == WAIT_HEADER else None
+
+
+def _last_headers(stored: bytes) -> tuple[tuple[bytes, bytes], ...]:
+    """Decode a message. Callers search its bytes first, because most have no mark."""
+    try:
+        return peek_headers_tail_and_time(stored)[0]
+    except MalformedMessageError:
+        return ()
 
 
 class MarkReader:

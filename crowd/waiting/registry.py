@@ -35,6 +35,7 @@ from crowd.peers.wire import (
     ResponseBodyChunkAck,
     SubscribeToDelivery,
 )
+from crowd.waiting.api_choice import ApiChoice
 from crowd.waiting.duplicates import is_same_client
 from crowd.waiting.marks import MarkReader
 from crowd.waiting.results import (
@@ -54,7 +55,7 @@ from crowd.waiting.transfer import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
+    from collections.abc import Callable, Collection
 
     from crowd.config.loader import Configuration
     from crowd.model.clock import Clock, Timer
@@ -124,8 +125,7 @@ class WaitingClientRegistry:
     """Registry of this node's HTTP clients that wait for a consumer's response to their message."""
 
     def __init__(self, clock: Clock, engine: RaftEngine, waiters: WaiterTable) -> None:
-        self.preferred_consumers: Sequence[str] = ()
-        """The configuration file's consumer names, in order, to choose whose response is returned."""
+        self._apis = ApiChoice(engine.ledger)
         self.upstream_routes: Collection[str] = ()
         """Paths of the routes with ``response_from = "upstream"``, where a rejection drops the write."""
         self.counters = ResponseWaitCounters()
@@ -141,20 +141,19 @@ class WaitingClientRegistry:
         self._drain_ends_s = math.inf
         self._marks = MarkReader(engine)
         self._changed_s = -math.inf
-        self._routes_by_consumer: dict[str, tuple[str, ...]] = {}  # in this node's file
         self._former_routes: set[str] = set()  # those that were among `upstream_routes`
         engine.proposer.may_miss_rejection = self._may_miss_rejection
         engine.peers.await_hooks.append(self._on_peer_message)
         engine.leader_hooks.append(self._on_leader_changed)
 
     def configure(self, configuration: Configuration) -> None:
-        before = self.preferred_consumers, self.upstream_routes, self._routes_by_consumer
-        self.preferred_consumers = [each.name for each in configuration.consumers]
-        self._routes_by_consumer = {each.name: each.routes for each in configuration.consumers}
+        before = self._apis.subscriptions, self.upstream_routes
+        self._apis = ApiChoice(self._engine.ledger, configuration.consumers)
+        self._engine.proposer.wait_refusal = self._apis.refusal
         self.upstream_routes = {
             each.path for each in configuration.policies if each.answer == "upstream"
         }
-        if before != (self.preferred_consumers, self.upstream_routes, self._routes_by_consumer):
+        if before != (self._apis.subscriptions, self.upstream_routes):
             self._changed_s = self._clock.seconds()
             self._former_routes = self._former_routes.union(before[1]) - self.upstream_routes
 
@@ -170,30 +169,8 @@ class WaitingClientRegistry:
         )
 
     def consumer_to_wait_for(self, route: RouteId) -> ConsumerId | None:
-        """Return the consumer whose response goes back to the clients of `route`, or None.
-
-        It is the first subscriber in the configuration file, or else the oldest subscriber.
-        """
-        ledger = self._engine.ledger
-        receivers = [x for x, each in ledger.consumers.items() if each.route_mask >> route & 1]
-        if len(receivers) > 1:
-            path, names = ledger.route_path(route), self.preferred_consumers
-            own = next((x for x in names if self._is_own_subscriber(x, path)), "")
-            # If that one lacks the route, the file's next subscriber need not be an API.
-            for consumer in map(ledger.consumer_id, (own, *names)):
-                if consumer in receivers:
-                    return consumer
-        return next(iter(receivers), None)
-
-    def _is_own_subscriber(self, name: str, path: str | None) -> bool:
-        """Return whether this file or a command gives it the route, and not only another member's."""
-        ledger, listed = self._engine.ledger, self._routes_by_consumer.get(name)
-        if not listed or path in listed:
-            return True
-        if (consumer := ledger.consumer_id(name)) is None:
-            return False
-        in_force = ledger.consumers[consumer].definition
-        return path in (in_force.routes or (path,)) and ledger.revisions.is_from_command(in_force)
+        """Return the consumer whose response goes back to the clients of `route`, or None."""
+        return self._apis.of_route(route).consumer
 
     def wait_for_delivery_result(
         self, position: Position, consumer: ConsumerId, within_s: float, fingerprint: bytes = b""

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from crowd.model.errors import RouteNotReplicatedError
+from crowd.model.message import RESPONSE_MARK, encode_message_fields, make_waiting_client_header
+from crowd.node.config_warnings import ConfigMonitor
 from crowd.waiting.registry import WaitingClientRegistry
 from tests.unit.node.configured_cluster import parse
-from tests.unit.node.test_revisions import roll_out, start
+from tests.unit.node.test_revisions import roll_out, start, submit
 
 
 def file(*apis):
@@ -17,13 +20,27 @@ def file(*apis):
     return text + '[[consumer]]\nname = "audit"\nurl = "http://audit"\n'
 
 
-def api(cluster, node):
-    registry, ledger = (
-        WaitingClientRegistry(cluster.clock, cluster.engines[node], None),
-        cluster.ledger,
-    )
+def waits(cluster, node):
+    registry = WaitingClientRegistry(cluster.clock, cluster.engines[node], None)
     registry.configure(parse(cluster.files[node], node))
-    return ledger.consumers[registry.consumer_to_wait_for(ledger.route_id("/o"))].settings.name
+    return registry
+
+
+def api(cluster, node):
+    consumer = waits(cluster, node).consumer_to_wait_for(cluster.ledger.route_id("/o"))
+    return cluster.ledger.consumers[consumer].settings.name
+
+
+def write(cluster, node, marks=(RESPONSE_MARK,), meanwhile=lambda: None):
+    """Return the name of the consumer whose response the client gets, or the error's type."""
+    name, results = api(cluster, node), []
+    marks = *marks, make_waiting_client_header(cluster.ledger.consumer_id(name))
+    stored = encode_message_fields(b"POST", b"/o", marks, b"", 1, b"::1", b"http")
+    accepted = cluster.engines[node].proposer.accept_message(cluster.ledger.route_id("/o"), stored)
+    accepted.addCallbacks(lambda _: name, lambda failure: failure.type).addCallback(results.append)
+    meanwhile()
+    cluster.run_until(lambda: results)
+    return results[0]
 
 
 @pytest.mark.parametrize(("old", "new"), [("v1", "v2"), ("v2", "v1")])
@@ -40,3 +57,54 @@ def test_command_overrides_the_files(apis):
 def test_audit_consumer_does_not_replace_an_api_that_lacks_the_route():
     assert api(start(file("v1")).reload("a", file("v2")), "a") == "v1"
     assert api(roll_out(start(file("v1")), file("v2"), "a").apply(file("v2")), "b") == "v2"
+
+
+@pytest.mark.parametrize("marks", [(RESPONSE_MARK,), ()], ids=["upstream", "prefer"])
+def test_write_that_is_admitted_before_the_file_is_logged_is_refused(marks):
+    cluster = start(file("v1")).reload("a", file("v2"))
+    assert write(cluster, "a", marks) is RouteNotReplicatedError
+    assert cluster.ledger.last_position == 0
+    assert write(cluster, "a", marks) == "v2"
+
+
+@pytest.mark.parametrize(
+    ("new", "expected"), [(file("v2"), RouteNotReplicatedError), (file("v1", "v2"), "v1")]
+)
+def test_write_that_overlaps_the_last_reload_needs_the_same_api(new, expected):
+    cluster = roll_out(start(file("v1")), new, "ab")
+    assert write(cluster, "c", meanwhile=lambda: waits(cluster.reload("c", new), "c")) == expected
+
+
+def listing(*names):
+    tables = (f'[[consumer]]\nname = "{x}"\nurl = "http://{x}"\n' for x in names)
+    return '[[route]]\npath = "/o"\nresponse_from = "upstream"\n' + "".join(tables)
+
+
+def refusals(cluster, node):
+    return ConfigMonitor(cluster.engines[node], cluster.proposers[node]).refusals()
+
+
+@pytest.mark.parametrize("old", [("v1", "audit"), ("v1", "audit", "v2"), ("v1",)])
+def test_outdated_node_does_not_guess_the_successor_of_a_removed_api(old):
+    cluster = roll_out(start(listing(*old)), listing("v2", "audit"), "ab").remove("v1")
+    assert write(cluster, "c") is RouteNotReplicatedError
+    assert "503 to waiting clients on /o" in refusals(cluster, "c")[0].why
+    without_wait = submit(cluster, "c", "/o")
+    cluster.run(1)
+    assert without_wait == [1]
+    assert write(roll_out(cluster, listing("v2", "audit"), "c"), "c") == "v2"
+    assert not refusals(cluster, "c")
+
+
+def test_api_that_only_a_command_added_is_not_passed_over():
+    cluster = start(listing("v1", "audit")).apply(listing("v2")).remove("v1")
+    assert write(cluster, "a") is RouteNotReplicatedError
+
+
+def test_next_subscriber_takes_over_if_nothing_contradicts_that():
+    cluster = start(listing("v1", "v2", "audit"))
+    registry = waits(cluster, "a")
+    assert registry.consumer_to_wait_for(1) == cluster.ledger.consumer_id("v1")
+    cluster.remove("v1")
+    assert registry.consumer_to_wait_for(1) == cluster.ledger.consumer_id("v2")
+    assert write(cluster, "a") == "v2"

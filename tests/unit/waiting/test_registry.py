@@ -7,6 +7,7 @@ import random
 import msgspec
 import pytest
 
+from crowd.config.loader import from_text
 from crowd.model.command import (
     ApplyConfig,
     MarkMessagesDelivered,
@@ -294,7 +295,8 @@ def test_closing_ends_all_waits_and_rejects_new_ones(cluster):
 def test_responding_consumer_is_the_first_in_the_file_for_the_route(cluster):
     waits = cluster.waits["a"]
     assert waits.consumer_to_wait_for(1) == FIRST
-    waits.preferred_consumers = ["nobody", "rest-api"]
+    tables = (f'[[consumer]]\nname = "{x}"\nurl = "http://{x}"\n' for x in ("nobody", "rest-api"))
+    waits.configure(from_text("".join(tables), "node.toml"))
     assert waits.consumer_to_wait_for(1) == FIRST
 
 

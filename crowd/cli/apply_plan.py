@@ -51,7 +51,7 @@ def require_no_unintended_drop(
         if has_routes and each.is_outvoted and (messages or keys):
             effect = drop if messages else f"consumer {name} would change {keys}"
             raise _refusal(
-                f"{effect}: most members have another table, so this file may be outdated",
+                f"{effect}: most members have another table, so this file may be outdated, or not rolled out yet",
                 "Give its node the current file, or reload the other nodes with this one",
             )
         if messages and each.do_routes_differ:

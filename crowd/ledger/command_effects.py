@@ -60,7 +60,7 @@ def effects_of_command(state: RoutesAndConsumers, new: ConsumerDefinition) -> Co
         narrows_filter=narrows or not all(map(FilterText.of(new).passes_all_of, earlier)),
         unsafe_options=tuple(unsafe_options(old, new)),
         in_rollout=bool(earlier),
-        is_outvoted=old != new and has_majority and bool(revisions.files_with(new)),
+        is_outvoted=bool((old != new or lost) and has_majority and revisions.files_with(new)),
         routes_digests=digests,
     )
 

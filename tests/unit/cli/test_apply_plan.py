@@ -160,3 +160,10 @@ def test_check_mentions_force_for_an_edited_consumer(tmp_path, new, count):
     check(tmp_path, new, BOTH)
     notes = upgrade_notes(load_file(tmp_path / "node.toml"))
     assert sum("--force" in each for each in notes) == count
+
+
+def test_first_members_file_does_not_end_what_most_files_promise():
+    cluster = roll_out(start(BOTH), UNSUBSCRIBED, "a")
+    with pytest.raises(CrowdError, match="on /b: most members"):
+        plan(cluster, UNSUBSCRIBED)
+    assert plan(roll_out(cluster, UNSUBSCRIBED, "b"), UNSUBSCRIBED) == UNCHANGED_ORDER

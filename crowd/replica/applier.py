@@ -30,6 +30,7 @@ from crowd.model.errors import CorruptDataError, MalformedError, UnsupportedForm
 from crowd.model.histogram import LatencyHistogram
 from crowd.raft.interfaces import REGULAR
 from crowd.replica.hooks import call_hooks
+from crowd.replica.revision_guard import DecidesTables
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -61,6 +62,8 @@ class EntryApplier:
         """(encoding, command, time appended) of all such entries, which need no decoding."""
         self.commit_latency = LatencyHistogram()
         """Time from appending to applying, for the entries that this node appended as leader."""
+        self.last_definition_index = 0
+        """The last applied entry that may have changed the effect of a member's file."""
         self.define_hooks: list[Callable[[ApplyConfig], None]] = []
         """Called with each `ApplyConfig`, from a file or an operator, right after it is applied."""
         self.remove_hooks: list[Callable[[RemoveConsumer], None]] = []
@@ -129,6 +132,8 @@ class EntryApplier:
         """
         reconfiguration = self._replica.reconfiguration
         unwrapped = command.command if isinstance(command, IdempotentOperatorCommand) else command
+        if isinstance(unwrapped, DecidesTables):
+            self.last_definition_index = self._replica.ledger.applied_index
         if isinstance(unwrapped, ApplyConfig):
             call_hooks(self.define_hooks, unwrapped)
         elif isinstance(unwrapped, RemoveConsumer):

@@ -416,7 +416,8 @@ class RaftEngine(Service):
             return False
         proposal = ForwardedProposal(encoded_command)
         has_keys = isinstance(command, AcceptMessages) and command.keys
-        if has_keys and self.formats.peer_supports_format(leader, KEYED_PROPOSALS_SINCE):
+        needs_index = has_keys or isinstance(command, ProposeRevision)
+        if needs_index and self.formats.peer_supports_format(leader, KEYED_PROPOSALS_SINCE):
             proposal = ForwardedKeyedProposal(encoded_command, self.ledger.applied_index)
         return network.send(leader, proposal)
 
@@ -428,7 +429,9 @@ class RaftEngine(Service):
         `sender_index` is the last log entry that the follower knew when it sent the command.
         """
         if not self._may_hold_stale_attempt(command, sender_index):
-            self._append_command(command, encoded_command)
+            changed_index = max(self.applier.last_definition_index, self.installer.restored_index)
+            is_behind = sender_index < changed_index
+            self._append_command(command, encoded_command, is_sender_behind=is_behind)
         # Also if it was dropped: the follower resends it once it has applied the log up to here.
         self._last_forwarded[peer] = self.journal.last_index + self.raft.buffered_proposal_count
 
@@ -466,7 +469,9 @@ class RaftEngine(Service):
         for _, each, _ in self.applier.unapplied_commands:
             yield each.command if isinstance(each, IdempotentOperatorCommand) else each
 
-    def _append_command(self, command: Command, encoded_command: bytes) -> None:
+    def _append_command(
+        self, command: Command, encoded_command: bytes, *, is_sender_behind: bool = False
+    ) -> None:
         """Timestamp a command and pass it to Raft, unless it must be dropped. Leader only.
 
         A resent batch that is already appended is dropped. So is a command that the membership,
@@ -486,7 +491,9 @@ class RaftEngine(Service):
         elif isinstance(command, ProposeRevision):
             if not self.raft.is_caught_up_leader:
                 return  # it does not know the unapplied entries of earlier terms
-            guarded = command_for_revision(command, self.ledger, self._unapplied_commands())
+            guarded = command_for_revision(
+                command, self.ledger, self._unapplied_commands(), is_sender_behind=is_sender_behind
+            )
             if guarded is None:
                 return
             command, encoded_command = guarded, encode_command(guarded)

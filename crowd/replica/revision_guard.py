@@ -44,22 +44,30 @@ if TYPE_CHECKING:
 PARTIAL_SHAPE: Final = b"partial"
 """A ``message_shape`` that no file has."""
 
-_DecidesTables = ApplyConfig | RemoveConsumer | AddMember | RemoveMember
+DecidesTables = ApplyConfig | RemoveConsumer | AddMember | RemoveMember
 
 
 def command_for_revision(
-    proposal: ProposeRevision, ledger: Ledger, unapplied: Iterable[Command]
+    proposal: ProposeRevision,
+    ledger: Ledger,
+    unapplied: Iterable[Command],
+    *,
+    is_sender_behind: bool,
 ) -> ApplyConfig | None:
-    """Return what to log for `proposal`, or None while `unapplied` entries may change its effect."""
+    """Return what to log for `proposal`, or None while `unapplied` entries may change its effect.
+
+    `is_sender_behind` means that the member checked its file before it knew the last such entry. It
+    checks and proposes the file again once it does.
+    """
     if ledger.is_void_revision(proposal):
         return proposal
-    pending = [each for each in unapplied if isinstance(each, _DecidesTables)]
+    pending = [each for each in unapplied if isinstance(each, DecidesTables)]
     in_force = {each.definition.name: each.definition for each in ledger.non_replay_consumers()}
     tables = {each.name: each for each in proposal.consumers}
     possible = [x for each in pending if isinstance(each, ApplyConfig) for x in each.consumers]
     if all(tables.get(each.name, each) == each for each in (*in_force.values(), *possible)):
         return proposal
-    if pending:
+    if pending or is_sender_behind:
         return None
     plan = ledger.plan_revision(proposal)
     defined = _safe_rollbacks(plan, in_force) or _repeated_edits(proposal, plan, ledger)

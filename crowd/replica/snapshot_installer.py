@@ -29,6 +29,8 @@ class SnapshotInstaller:
         self.in_progress: Checkpoint | None = None
         """The snapshot that is restored, but whose log entry is not yet known to be durable."""
         self._installed_index = 0
+        self.restored_index = 0
+        """The ledger got the entries up to here from a checkpoint."""
         self.installed_hooks: list[Callable[[], None]] = []
         """Called when the leader's snapshot has replaced the ledger's state."""
 
@@ -52,6 +54,7 @@ class SnapshotInstaller:
         replica.log_clock.advance_to(ledger.log_time_us, replica.clock.seconds())
         replica.compaction.on_ledger_restored()
         replica.rejections.on_ledger_restored()
+        self.restored_index = checkpoint.index
         replica.letters.start_payload_consistency_check()
 
     def install(self, checkpoint: Checkpoint) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.model.command import REVISIONS_SINCE
+from crowd.model.command import REVISIONS_SINCE, ProposeRevision
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.config_record import FILES_MAX
 from tests.unit.cli.test_apply_plan import filtered
@@ -162,3 +162,38 @@ def test_rollback_by_a_removal_keeps_the_longer_retention():
 
 def test_rollback_by_a_reload_restores_the_retention():
     assert is_in_force(roll_out(roll_out(start(WIDE), NARROW + LONGER, "c"), WIDE, "c"), WIDE)
+
+
+def reload_with_delay(cluster, name, text, meanwhile):
+    """Reload a follower, whose first proposal reaches the leader only after `meanwhile`."""
+    leader, held = cluster.engines[cluster.leader], []
+    append = leader.append_forwarded_command
+
+    def hold(peer, command, *more):
+        if peer == name and isinstance(command, ProposeRevision):
+            held.append((peer, command, *more))
+        else:
+            append(peer, command, *more)
+
+    leader.append_forwarded_command = hold
+    cluster.reload(name, text).run_until(lambda: held)
+    meanwhile().run(1)
+    leader.append_forwarded_command = append
+    append(*held[0])
+    return cluster.run(3)
+
+
+def test_delayed_edit_does_not_undo_a_command_that_overtook_it():
+    cluster = start(BOTH)
+    name = cluster.followers[0]
+    reload_with_delay(cluster, name, BOTH + SLOWER, lambda: cluster.apply(BOTH + LONGER))
+    assert is_in_force(cluster, BOTH + LONGER)
+    assert not is_ready(cluster, name)
+
+
+def test_delayed_rollback_does_not_apply_after_losing_its_majority():
+    cluster, newest = start(BOTH), BOTH + SLOWER + LONGER
+    outdated, other = cluster.followers
+    roll_out(roll_out(cluster, BOTH + SLOWER, [cluster.leader, outdated]), newest, [cluster.leader])
+    reload_with_delay(cluster, outdated, BOTH, lambda: cluster.reload(other, newest))
+    assert is_in_force(cluster.sync(), newest)

@@ -106,6 +106,15 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
             "definition differs from its table in more than the pace; "
             "`crowd consumer apply` with either one ends that"
         )
+    if (
+        is_upgrade
+        and len(configuration.consumers) > 1
+        and any(x.wait_s for x in configuration.policies)
+    ):
+        yield (
+            "if a command takes a route from its first consumer, and several may replace that, waiting "
+            "clients get 503; to use the next consumer, as 0.5.0 did, list it first and reload"
+        )
     if files:
         yield from _route_edit_notes(files[-1], configuration)
     if not files or files[-1].kept_keys is not None:  # 0.4.0 did not write the record
@@ -134,6 +143,7 @@ def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
         yield (
             "this file edits routes, so the node refuses it if they take messages from a consumer that "
             "is not in the file; to allow that, first add the consumer's table to every member's file. "
+            "It also refuses to take a producer or path variable from a filter, unless you edit that filter too. "
             "Reload every member before you remove a consumer, or an outdated one may respond 503"
         )
 

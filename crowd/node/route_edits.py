@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from crowd.model.message_filter import AnyOfConditionSets, FilterCondition, MessageFilter
 
 _BODY: Final = "the body"
+_PRODUCER: Final = "the producer"
 _ANONYMOUS: Final = {"": ""}
 
 _POSSIBLE_NAMES_MAX: Final = 8
@@ -106,8 +107,9 @@ class RouteEdit:
             if path not in subscribed:
                 return Bypass(consumer.name, old_path, path)
             old, new = self._old[old_path].message, self._new[path].message
-            value = _changed_value(message_filter, old, new) or next(
-                (str(x.selector) for x in on_path if self._changes_variable(x, old_path, path)), ""
+            changed = (x for x in on_path if self._changes_variable(x, old_path, path))
+            value = next((str(x.selector) for x in changed), "") or _changed_value(
+                message_filter, old, new
             )
             return Bypass(consumer.name, old_path, path, value) if value else None
 
@@ -125,6 +127,17 @@ class RouteEdit:
                 # Its producers may move to any new route.
                 paths, possible_names = possible_names, possible_names[:_POSSIBLE_NAMES_MAX]
             yield from filter(None, (bypass(old_path, each) for each in paths))
+
+    def lost_names(self, consumer: ConsumerSettings) -> Iterator[Bypass]:
+        """Yield the bypasses that are due to a path variable, or to a producer that is gone."""
+        tables = *(consumer.filter or ()), *(consumer.exclude or ())
+        for each in self.bypasses(consumer):
+            if each.filtered_value == _PRODUCER:
+                gone = _producers(self._old[each.old_path]) - _producers(self._new[each.path])
+                if any(_for_producer(tables, x) != _for_producer(tables, "") for x in gone):
+                    yield each
+            elif each.filtered_value.startswith("path:"):
+                yield each
 
     def _changes_variable(self, condition: FilterCondition, old_path: str, path: str) -> bool:
         """Return whether a condition on a path variable may have another result on the new route."""
@@ -171,6 +184,10 @@ class RouteEdit:
         )
 
 
+def _producers(route: RouteShape) -> set[str]:
+    return {*route.message.producers.values()} if route.message else set()
+
+
 def _route_of(routes: Mapping[str, RouteShape], method: str, path: str) -> str:
     allowing = (x for x, each in routes.items() if {method, ANY_METHOD}.intersection(each.methods))
     return most_specific_route(allowing, path)
@@ -183,10 +200,6 @@ def _changed_value(
         return ""
     if old is None or new is None:
         return "a value"
-    for table in (*message_filter.only, *message_filter.unless):
-        for value in (_BODY if x.selector.reads_body else str(x.selector) for x in table):
-            if old.values.get(value) != new.values.get(value):
-                return value
     before, after = old.producers or _ANONYMOUS, new.producers or _ANONYMOUS
     remaining = {*after.values()}
     added = remaining.difference(before.values())
@@ -194,7 +207,11 @@ def _changed_value(
         # A name that goes with its credential was revoked, unless a new name may replace it.
         names = {after[credential]} if credential in after else ({name} & remaining or added)
         if names and not any(_selects_alike(message_filter, name, each) for each in names):
-            return "the producer"
+            return _PRODUCER
+    for table in (*message_filter.only, *message_filter.unless):
+        for value in (_BODY if x.selector.reads_body else str(x.selector) for x in table):
+            if old.values.get(value) != new.values.get(value):
+                return value
     return ""
 
 
@@ -217,8 +234,7 @@ def admits_excluded_producer(
         is_named = bool(_for_producer(tables, name) - _for_producer(tables, ""))
         return is_named or not _for_producer(consumer.filter or ((),), name)
 
-    names = route.message.producers.values() if route.message else ()
-    return any(is_excluded(old, each) and not is_excluded(new, each) for each in names)
+    return any(is_excluded(old, each) and not is_excluded(new, each) for each in _producers(route))
 
 
 def _selects_alike(message_filter: MessageFilter, old: str, new: str) -> bool:

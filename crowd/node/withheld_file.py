@@ -12,6 +12,7 @@ from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
 from crowd.node.exposed_routes import Exposure, find_exposures
 from crowd.node.route_warnings import abbreviate_names
+from crowd.node.stale_filters import find_stale_filters
 from crowd.node.undone_commands import extended_subscriptions, undone_options
 from crowd.node.variable_edits import MisreadRoute, find_misread_routes
 
@@ -75,6 +76,13 @@ def find_objections(
     yield from map(_exposure_objection, find_exposures(config, ledger, record.files, since_logged))
     misread = find_misread_routes(config, ledger, record.files, since_logged)
     yield from map(_misreading_objection, misread)
+    for key, bypasses in find_stale_filters(config, ledger, record.files):
+        yield Objection(
+            f"{bypasses[0]}, and its `{key}` is unchanged",
+            f"keep the name that it reads, adapt its `{key}` in the same edit, or leave the route out "
+            f"of its `routes`. If the result is intended, confirm it by adding an unused value to its `{key}`",
+            frozenset(each.path for each in bypasses),
+        )
 
 
 def _exposure_objection(exposure: Exposure) -> Objection:

@@ -1,0 +1,55 @@
+"""Detects an edit of the routes that removes a name which an unedited filter reads. No I/O.
+
+    1. `partner` receives /shops/<shop>, and excludes ``path:shop = "secret"``.
+    2. An edit adds /shops/secret, to limit its rate. That route has no such variable.
+
+A renamed variable or producer does the same: a ``filter`` would drop everything, and an ``exclude``
+nothing. `crowd.node.withheld_file` refuses the file. Editing that option too confirms the change.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from crowd.ledger.revisions import consumer_label
+from crowd.node.config_edits import consumers_in_force, digest_options
+from crowd.node.previous_file import logged_file, replaced_shapes
+from crowd.node.route_edits import Bypass, RouteEdit, route_shapes
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from crowd.config.loader import Configuration
+    from crowd.ledger import Ledger
+    from crowd.node.config_record import FileDigests
+
+
+def find_stale_filters(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> Iterator[tuple[str, list[Bypass]]]:
+    """Yield the key of each such option, and the requests for which its result may change."""
+    tables = zip(config.consumers, config.consumer_settings, strict=True)
+    filtered = [(table, settings) for table, settings in tables if settings.message_filter]
+    accepted = {*ledger.revisions.history, *ledger.config_hash_by_node.values()}
+    previous = logged_file(config.node.name, ledger, recorded)
+    if not (filtered and previous) or accepted & {config.file_hash, config.legacy_file_hash}:
+        return
+    edit = RouteEdit(replaced_shapes(previous, config, ledger), route_shapes(config))
+    in_force = consumers_in_force(ledger)
+    for table, settings in filtered:
+        if (current := in_force.get(table.name)) is None:
+            continue
+        # The previous file shows the edit, even if another member's file has already applied it.
+        before = previous.options.get(consumer_label(table.name)) or digest_options(current)
+        routes = (
+            tuple(sorted({*current.routes, *table.routes}))
+            if current.routes and table.routes
+            else ()
+        )
+        for key, other in (("filter", "exclude"), ("exclude", "filter")):
+            if key in before and before[key] == digest_options(table).get(key):
+                lost = edit.lost_names(replace(settings, routes=routes, **{other: None}))
+                if found := [each for each in lost if each.path in (table.routes or [each.path])]:
+                    yield key, found

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from crowd.model.command import FILTER_HISTORY_SINCE
-from crowd.model.message import decode_message
+from crowd.model.message import WAIT_HEADER, decode_message
 from tests.simulation.check import Check
 from tests.simulation.delivery_checks import is_success
 from tests.simulation.file_checks import FilePromises
@@ -91,9 +91,12 @@ class Accounting(Check):
     def _is_excluded_on_kept_route(self, consumer, position, message):
         """Return whether the route's last filter excludes it, and its node's file did not promise it."""
         former = last_with_route(consumer, position, self.truth.model)
-        if self._files is None or all(verdict(each, message) != "excluded" for each in former):
+        excluding = [each for each in former if verdict(each, message) == "excluded"]
+        if self._files is None or not excluding:
             return False
         tables = self._files.served_tables(position, consumer.name)
+        if any(self._files.is_overridden_by(table, x) for table in tables for x in excluding):
+            return True  # as it would be while the command's definition is still in force
         return not tables or any(verdict(each, message) == "excluded" for each in tables)
 
     def _definitions_that_may_filter(self, consumer, position):
@@ -124,6 +127,10 @@ class Accounting(Check):
             for name in sorted(self._files.recipients[position]):
                 if not model.consumers[model.names[name]].includes(position, path):
                     self.fail(f"{position} was acknowledged on {path}, but {name} never gets it")
+            headers = dict(decode_message(self.truth.positions[position][1]).headers)
+            api = model.consumers.get(int(headers.get(WAIT_HEADER, 0)))
+            if api and not self._files.may_be_api(position, path, api.name):
+                self.fail(f"the client of {position} waited for {api.name}, which is not its API")
         for outdated in self._files.reverted:
             self.fail(f"an outdated or damaged file redefined {outdated.name}")
         for name in self._files.shortened:

@@ -67,8 +67,27 @@ DEFINITIONS = (
     ),
     Mutation(
         "former: any subscriber is the API", "a client gets the response of its node's API",
-        "crowd/waiting/registry.py", "if self._is_own_subscriber(x, path)", "if True",
+        "crowd/waiting/api_choice.py", "if x in listed or self._is_commanded(receivers[x], path)", "if True",
         test="tests/unit/node/test_moved_api.py::test_each_node_waits_for_its_own_api",
+    ),
+    Mutation(
+        "overlap: a stale mark is proposed", "a client waits for the API of the file that accepts its write",
+        "crowd/replica/proposer.py", "if reason or not is_served:", "if not is_served:", profile="files", seeds=400,
+    ),
+    Mutation(
+        "overlap: the next consumer is the API", "no node guesses the successor of a removed API",
+        "crowd/waiting/api_choice.py", "bool(own and rivals - {successor})", "False",
+        test="tests/unit/node/test_moved_api.py::test_outdated_node_does_not_guess_the_successor_of_a_removed_api",
+    ),
+    Mutation(
+        "overlap: a delayed edit is logged", "a file was checked against every earlier command",
+        "crowd/replica/revision_guard.py", "if pending or is_sender_behind:", "if pending:",
+        test=COMMAND_TESTS + "delayed_edit_does_not_undo_a_command_that_overtook_it",
+    ),
+    Mutation(
+        "overlap: only commands overtake a file", "a file was checked against every earlier file",
+        "crowd/replica/applier.py", "if isinstance(unwrapped, DecidesTables):", "if type(unwrapped) is ApplyConfig:",
+        test=COMMAND_TESTS + "delayed_rollback_does_not_apply_after_losing_its_majority",
     ),
     Mutation(
         "former: a checkpoint lacks the filter", "a restarted leader applies a kept route's filter",
@@ -198,7 +217,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: half of an overtaken move applies", "the leader judges a move by a final ledger",
-        GUARD, "if pending:", "if False:",
+        GUARD, "if pending or is_sender_behind:", "if is_sender_behind:",
         test="tests/unit/node/test_partial_revisions.py::test_move_that_another_edit_overtakes_keeps_the_old_filter",
     ),
     Mutation(

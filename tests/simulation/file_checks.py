@@ -57,6 +57,8 @@ class FilePromises:
         """
         self._commands = {}
         """By consumer name: the log index of the command whose definition is in force."""
+        self._commanded = set()
+        """Every definition that a command has put in force."""
         self._unsubscribed = set()
         """The consumer names and paths of the promises that a command has ended."""
         self._overridden, self._known_files, self._newly_loaded = set(), set(), set()
@@ -100,8 +102,20 @@ class FilePromises:
         loaded = (files.configurations[files.editions.index(each)] for each in editions)
         return [table for each in loaded for table in each.consumers if table.name == name]
 
+    def is_overridden_by(self, table, definition):
+        return table in self._overridden and definition in self._commanded
+
+    def may_be_api(self, position, path, name):
+        """Return whether a consumer is first in one of those editions, or a command may decide that."""
+        subscribers = [(x, x.subscribers(path) or ()) for x in self._editions[position]]
+        apis = {
+            next((x for x in each.consumers if x in names), name) for each, names in subscribers
+        }
+        return name in apis or any(each.name in {name, *apis} for each in self._commanded)
+
     def _override(self, table, ledger):
         self._known_tables.add(table)
+        self._commanded.add(table)
         self._retaining = {key: x for key, x in self._retaining.items() if x.name != table.name}
         self._in_force[table.name], self._commands[table.name] = table, ledger.applied_index
         self._edition_number.pop(table.name, None)

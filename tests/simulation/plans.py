@@ -411,7 +411,8 @@ def _with_files(plan, rng):
     keys = KeyPlan(share=0.4, bulk_share=0.5, limits=(DAY_US, 500_000), later=None)
     return msgspec.structs.replace(
         plan, has_files=True, faults=faults, consumers=max(2, plan.consumers), body_bytes=40,
-        waits=rng.random() < 0.3, keys=keys if rng.random() < 0.3 else None, window=100_000,
+        waits=rng.random() < 0.3 or plan.relays, keys=keys if rng.random() < 0.3 else None,
+        window=100_000,
     )  # fmt: skip
 
 
@@ -534,7 +535,7 @@ def _waits(seed, profile):
 
 def _relays(seed, profile):
     """Return whether crowd fronts an API: in a sixth of the seeds, and in ``responses``."""
-    if profile in TARGETED_PROFILES:
+    if profile in TARGETED_PROFILES and profile != "files":
         return profile in {"responses", "rejections"}
     return random.Random(f"{seed} front").random() < 1 / 6
 

@@ -58,11 +58,11 @@ def relays_responses(request):
     """Return whether this consumer's responses may be passed through to waiting clients.
 
     Their rejections are not failures, and may reach the breaker up to a second late.
-    `tests.simulation.rejection_checks` covers such consumers.
+    `tests.simulation.rejection_checks` covers such consumers. With files, any consumer may get the route.
     """
     cluster = request.process.node.cluster
     return cluster.plan.relays and not request.pipeline.is_replay and (
-        not request.definition.routes or ROUTE in request.definition.routes
+        cluster.plan.has_files or not request.definition.routes or ROUTE in request.definition.routes
     )  # fmt: skip
 
 

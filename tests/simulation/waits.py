@@ -31,6 +31,12 @@ class Waits:
             (waiting_clients.ROUTE,) if process.node.cluster.plan.relays else ()
         )
 
+    def configure(self, configuration):
+        """Choose the API from a file. The plan decides ``response_from``, which editions lack."""
+        upstream_routes = self._waits.upstream_routes
+        self._waits.configure(configuration)
+        self._waits.upstream_routes = upstream_routes
+
     def make_marker(self):
         """Return the marker for messages whose clients get the API's response."""
         return waiting_clients.MarkingRelay(self._waits, self._process.clock)

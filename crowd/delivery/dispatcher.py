@@ -266,7 +266,7 @@ class Dispatcher(Service):
             if consumer == api or not (pipeline is None or pipeline.may_have_sent(position)):
                 continue
             try:
-                if state.is_recipient_of(position):
+                if state.may_be_recipient_of(position):
                     return True
             except LookupError:  # skipped and compacted during the attempt, so its route is unknown
                 return True

@@ -42,6 +42,9 @@ if TYPE_CHECKING:
 ALL_ROUTES: Final = -1
 """Route mask of a consumer that subscribes to every route, including future ones."""
 
+_RECENT_SUBSCRIPTIONS_MAX: Final = 8
+"""More edits of one consumer's routes than happen while a client waits."""
+
 SCAN_POSITIONS_MAX: Final = 16_384
 """Positions scanned past the first pending one per call: four index chunks, or about 1 ms."""
 
@@ -173,6 +176,7 @@ class Consumer:
         self.change_count = 0
         """Counter of applied changes that may affect delivery. Not replicated."""
         self._subscriptions = [_RouteSubscription(from_position, route_mask)]
+        self._recent_subscriptions: list[_RouteSubscription] = []  # replaced ones; not replicated
         # Cache, not replicated: this range has no pending message. It stays valid because new
         # messages get higher positions and no command makes an old position pending.
         self._scanned_range = (0, 0)
@@ -192,7 +196,7 @@ class Consumer:
         self._set_definition(definition)
 
     def set_former_filter(self, route_mask: int, text: FilterText) -> None:
-        in_use = reduce(or_, (each.route_mask for each in self._subscriptions))
+        in_use = self.route_mask_with_backlog
         self.former_filters.assign(route_mask, text, in_use)
 
     def _set_definition(self, definition: ConsumerDefinition) -> None:
@@ -222,6 +226,8 @@ class Consumer:
         if route_mask == self.route_mask:
             return
         ends = [following.after for following in self._subscriptions[1:]] + [after_position]
+        self._recent_subscriptions.append(self._subscriptions[-1])
+        del self._recent_subscriptions[:-_RECENT_SUBSCRIPTIONS_MAX]
         # Drop subscriptions that are empty or end at or below the watermark.
         self._subscriptions = [
             subscription
@@ -233,10 +239,7 @@ class Consumer:
     @property
     def route_mask_with_backlog(self) -> int:
         """The current routes, and the earlier ones on which messages may be pending."""
-        mask = 0
-        for each in self._subscriptions:
-            mask |= each.route_mask
-        return mask
+        return reduce(or_, (each.route_mask for each in self._subscriptions))
 
     @property
     def position_of_last_route_change(self) -> Position:
@@ -482,6 +485,13 @@ class Consumer:
         if position > self._subscriptions[0].after:
             return self._is_on_subscribed_route(position)
         return bool(self.route_mask >> self._index.locate(position).route & 1)
+
+    def may_be_recipient_of(self, position: Position) -> bool:
+        """Like `is_recipient_of`, but without a guess. It is true if this process cannot tell."""
+        if not self.from_position < position <= self.route_history_start_position:
+            return self.is_recipient_of(position)
+        masks = (x.route_mask for x in reversed(self._recent_subscriptions) if x.after < position)
+        return bool(next(masks, ALL_ROUTES) >> self._index.locate(position).route & 1)
 
     def _is_on_subscribed_route(self, position: Position) -> bool:
         current = self._subscriptions[-1]

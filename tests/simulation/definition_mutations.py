@@ -80,6 +80,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_moved_api.py::test_outdated_node_does_not_guess_the_successor_of_a_removed_api",
     ),
     Mutation(
+        "overlap: a new subscriber had the write", "a rejected write reaches no other consumer",
+        "crowd/delivery/dispatcher.py", "state.may_be_recipient_of", "state.is_recipient_of",
+        test="tests/unit/waiting/test_changed_routes.py::test_consumer_that_gains_the_route_meanwhile_does_not_prevent_a_rejection",
+    ),
+    Mutation(
         "overlap: a delayed edit is logged", "a file was checked against every earlier command",
         "crowd/replica/revision_guard.py", "if pending or is_sender_behind:", "if pending:",
         test=COMMAND_TESTS + "delayed_edit_does_not_undo_a_command_that_overtook_it",

@@ -10,6 +10,8 @@ from crowd.model.message import RESPONSE_MARK, encode_message_fields, make_waiti
 from crowd.waiting.marks import MarkReader
 from crowd.waiting.registry import WaitingClientRegistry
 from crowd.waiting.table import WaiterTable
+from tests.unit.delivery.front import Front, response
+from tests.unit.delivery.rig import consumer
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_revisions import start
 from tests.unit.replica.test_relocation import started, traffic
@@ -84,3 +86,17 @@ def test_relocated_write_is_read_from_its_copy():
         assert engine.ledger.compactable_position > 2
         assert not engine.ledger.is_settled(FIRST, 2)
         assert MarkReader(engine).possible_rejecters(2) == set()
+
+
+@pytest.mark.parametrize("edits", [1, 3])
+def test_consumer_that_gains_the_route_meanwhile_does_not_prevent_a_rejection(edits):
+    without, gained = consumer("next", routes=("/b",)), consumer("next", routes=("/a", "/b"))
+    front = Front(lambda _: (response(422), 0.9), consumer("audit"), without, routes=("/a",))
+    got = front.post(b"rejected")
+    for table in (gained, without, gained)[:edits]:
+        front.cluster.define(table)
+        front.cluster.accept(b"later", route=2)
+        front.pass_s(0.2)
+    front.pass_s(2)
+    assert got == [("rejected", 422)]
+    assert b"rejected" not in front.node.bodies("audit")

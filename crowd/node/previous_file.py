@@ -29,17 +29,17 @@ UNKNOWN_FILE: Final = FileDigests(b"", {})
 def logged_file(node: str, ledger: Ledger, recorded: Sequence[FileDigests]) -> FileDigests | None:
     """Return the file that a member last logged. A new member continues the current one."""
     if node not in ledger.config_hash_by_node:
-        node = _current_member(ledger)
+        node = current_member(ledger)
     for each in recorded:
         if each.file_hash == ledger.config_hash_by_node.get(node):
             return each
     files = ledger.revisions.files
-    if (file := files.get(node) or files.get(_current_member(ledger))) is None:
+    if (file := files.get(node) or files.get(current_member(ledger))) is None:
         return None
     return FileDigests(file.file_hash, dict(file.tables), message_shape=file.message_shape)
 
 
-def _current_member(ledger: Ledger) -> str:
+def current_member(ledger: Ledger) -> str:
     """Return a member with the revision in force, or else the newest one; "" if none has any."""
     revisions = ledger.revisions
 
@@ -54,7 +54,7 @@ def predecessor_of(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> FileDigests:
     """Return the file of an old cluster that `config` replaces, or `UNKNOWN_FILE`."""
-    file = logged_file(_current_member(ledger) or config.node.name, ledger, recorded)
+    file = logged_file(current_member(ledger) or config.node.name, ledger, recorded)
     if not {config.file_hash, config.legacy_file_hash} & {*ledger.config_hash_by_node.values()}:
         return file or UNKNOWN_FILE
     if file is None:

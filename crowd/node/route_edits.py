@@ -28,6 +28,9 @@ if TYPE_CHECKING:
     from crowd.config.settings import ConsumerSettings
     from crowd.model.message_filter import AnyOfConditionSets, FilterCondition, MessageFilter
 
+UNKNOWN_VALUE: Final = "a value"
+"""What may have changed if only the digest of a file is left."""
+
 _BODY: Final = "the body"
 _PRODUCER: Final = "the producer"
 _ANONYMOUS: Final = {"": ""}
@@ -199,7 +202,7 @@ def _changed_value(
     if message_filter is None or old == new:
         return ""
     if old is None or new is None:
-        return "a value"
+        return UNKNOWN_VALUE
     before, after = old.producers or _ANONYMOUS, new.producers or _ANONYMOUS
     remaining = {*after.values()}
     added = remaining.difference(before.values())

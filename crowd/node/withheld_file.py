@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
 from crowd.node.exposed_routes import Exposure, find_exposures
+from crowd.node.missed_routes import find_missed_routes
 from crowd.node.route_warnings import abbreviate_names
 from crowd.node.stale_filters import find_stale_filters
 from crowd.node.undone_commands import extended_subscriptions, undone_options
@@ -76,11 +77,17 @@ def find_objections(
     yield from map(_exposure_objection, find_exposures(config, ledger, record.files, since_logged))
     misread = find_misread_routes(config, ledger, record.files, since_logged)
     yield from map(_misreading_objection, misread)
+    for member, bypass in find_missed_routes(config, ledger, record.files):
+        yield Objection(
+            f"member {member} has newer routes or producers, where {bypass}",
+            f"make this edit in the file of {member}, and reload that member first",
+        )
     for key, bypasses in find_stale_filters(config, ledger, record.files):
         yield Objection(
             f"{bypasses[0]}, and its `{key}` is unchanged",
             f"keep the name that it reads, adapt its `{key}` in the same edit, or leave the route out "
-            f"of its `routes`. If the result is intended, confirm it by adding an unused value to its `{key}`",
+            f"of its `routes`. If the result is intended, confirm it by adding an unused value to its `{key}`. "
+            "To revoke a producer, add no other in the same edit",
             frozenset(each.path for each in bypasses),
         )
 

@@ -31,6 +31,7 @@ from crowd.config.placeholders import is_placeholder
 from crowd.ledger.filter_rollouts import StoredRoutes, may_depend_on_new_file
 from crowd.model.command import ApplyConfig
 from crowd.model.definition import CONSUMERS_MAX, LIST_ITEMS_MAX
+from crowd.node.api_warnings import listed_apis
 from crowd.node.auth_warnings import required_auth
 from crowd.node.config_record import FileDigests
 from crowd.node.key_scope_warnings import key_scopes
@@ -86,7 +87,7 @@ def digest_tables(config: Configuration, earlier: Sequence[FileDigests] = ()) ->
         config.has_routes, config.set_variables, kept_keys(config), key_scopes(config),
         config.node.admin, config.message_shape,
         {f"consumer {each.name}": digest_options(each) for each in config.consumers},
-        route_shapes(config),
+        route_shapes(config), listed_apis(config),
     )  # fmt: skip
 
 

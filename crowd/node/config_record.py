@@ -94,6 +94,8 @@ class FileDigests(msgspec.Struct, frozen=True):
     options: dict[str, dict[str, bytes]] = {}
     """By label and key: the digest of each option of a consumer (`crowd.node.undone_commands`)."""
     routes: dict[str, RouteShape] = {}
+    apis: dict[str, str] = {}
+    """As in `crowd.node.api_warnings`."""
 
 
 class _Contents(msgspec.Struct, frozen=True):

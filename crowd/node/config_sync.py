@@ -18,6 +18,7 @@ from crowd.ledger.revisions import consumer_label
 from crowd.ledger.table_changes import with_longer_retention
 from crowd.model.command import NO_FILE_HASH, REVISIONS_SINCE, ApplyConfig, UpgradeLogFormat
 from crowd.model.errors import ConfigurationError, UpgradeRequiredError, WithheldFileError
+from crowd.node.api_warnings import replaced_api_warnings
 from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import (
     build_command,
@@ -102,7 +103,11 @@ class ConfigFileProposer:
         if record.files:
             self._last_applied_hash = record.files[-1].file_hash
             last, own = record.files[-1], self.configuration
-            for warning in (*warnings_since(last, own), *bypass_warnings(last, own)):
+            for warning in (
+                *warnings_since(last, own),
+                *bypass_warnings(last, own),
+                *replaced_api_warnings(last.apis, own),
+            ):
                 self._log.warn("configuration warning: {warning}", warning=warning)
         else:
             self._may_be_upgrade = engine.journal.last_index > 1

@@ -19,6 +19,7 @@ from twisted.logger import Logger
 from crowd.config.destinations import VOID, destination_of, sqs_over_http_warning
 from crowd.model.command import NO_FILE_HASH
 from crowd.model.warning import ConfigWarning, WarningKind
+from crowd.node.previous_file import current_member
 from crowd.storage.atomic_file import Durability, replace_file
 
 if TYPE_CHECKING:
@@ -81,7 +82,10 @@ class ConsumerWarningTracker:
             del self._from_file[gone]
         self._save_if_changed()
         pairs = _duplicate_consumer_name_pairs(consumers)
-        found = [_duplicate_consumer_warning(older, newer, named) for older, newer in pairs]
+        # During a rename, an outdated file has only the name that is to be removed.
+        file = ledger.promises.files.get(current_member(ledger))
+        current = file.by_consumer if file else named
+        found = [_duplicate_consumer_warning(older, newer, current) for older, newer in pairs]
         found += [
             ConfigWarning(
                 WarningKind.SQS_OVER_HTTP, f"{each.settings.name} needs an sqs:// URL", *warning

@@ -22,6 +22,7 @@ from crowd.ledger.route_coverage import routes_without_consumer
 from crowd.model.errors import SecretUnreadableError
 from crowd.model.message_filter import form_only_fields
 from crowd.model.url_scheme import scheme_of
+from crowd.node.api_warnings import replaced_api_warnings
 from crowd.node.auth_warnings import lost_auth_warnings, shared_credential_warnings
 from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import digest_tables, edited_tables
@@ -99,6 +100,12 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
             "drop messages that a reload would keep. A route that the edit takes from the consumer keeps its "
             "old filter; `crowd replay --filtered --route` delivers what only the new one passes"
         )
+    if (
+        files
+        and configuration.cluster
+        and any(consumer_label(x.name) not in files[-1].tables for x in configuration.consumers)
+    ):
+        yield "this file adds a consumer; if members have different routes or producers, reload the one with the revision in force first"
     is_upgrade = bool(files and configuration.consumers and not files[-1].options)
     if is_upgrade or read_predecessor(DiskFileSystem(), configuration.node.directory):
         yield (
@@ -136,6 +143,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
 
 def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
     yield from bypass_warnings(old, new)
+    yield from replaced_api_warnings(old.apis, new)
     yield from exposure_notes(old, new)
     yield from renamed_variable_notes(old.routes, new)
     before, after = (StoredRoutes.of(x.tables, x.message_shape) for x in (old, digest_tables(new)))

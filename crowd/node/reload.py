@@ -20,6 +20,7 @@ from crowd.config.loader import CATCH_ALL_PATH, ROUTES_PART, load_with_defaults_
 from crowd.credentials.files import credential_files
 from crowd.model.errors import ConfigurationError, UpgradeRequiredError, WithheldFileError
 from crowd.model.warning import WarningKind
+from crowd.node.api_warnings import listed_apis, replaced_api_warnings
 from crowd.node.auth_warnings import lost_auth_warnings, required_auth
 from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import digest_tables
@@ -29,6 +30,7 @@ from crowd.node.key_warnings import key_change_warnings
 from crowd.node.reload_result import (
     BYPASSING_CONSUMER,
     CHANGING_KEYS,
+    DELIVERING_TWICE,
     KEEPING_CREDENTIAL,
     NEEDING_RESTART,
     NEEDS_EVERY_MEMBER,
@@ -39,6 +41,7 @@ from crowd.node.reload_result import (
     REJECTED,
     RELOADED,
     REMOVING_AUTH,
+    REPLACING_API,
     WITHHELD,
     WITHOUT_CONSUMER,
     send_reload_result,
@@ -62,6 +65,7 @@ _RESULT_BY_KIND: Final = {
     WarningKind.ROUTE_WITHOUT_CONSUMER: WITHOUT_CONSUMER,
     WarningKind.ROUTE_REFUSED: NOT_IN_FORCE + REFUSING_MESSAGES,
     WarningKind.UNDEFINED_PRODUCER: BYPASSING_CONSUMER,
+    WarningKind.DUPLICATE: DELIVERING_TWICE,
     WarningKind.LOST_VARIABLE: NOT_IN_FORCE,
     WarningKind.CONSUMER_OVERRIDDEN: NOT_IN_FORCE,
     WarningKind.CONSUMER_REMOVED: NOT_IN_FORCE,
@@ -182,7 +186,8 @@ class ConfigReloader:
         for warning in startup_warnings(checked):
             self._log.warn("configuration warning: {warning}", warning=warning)
         lost_auth = list(lost_auth_warnings(required_auth(old), read))
-        for warning in (*lost_auth, *bypasses):
+        replaced_apis = list(replaced_api_warnings(listed_apis(old), read))
+        for warning in (*lost_auth, *bypasses, *replaced_apis):
             self._log.warn("configuration reloaded: {warning}", warning=warning)
         self._log_changes(old, read)
         result += RAISING_FORMAT if raises_format else b""
@@ -191,6 +196,7 @@ class ConfigReloader:
         if any(changed_keys_needing_restart(old, read)):
             result += NEEDING_RESTART
         result += BYPASSING_CONSUMER if bypasses else b""
+        result += REPLACING_API if replaced_apis else b""
         result += await self._report_effect_on_cluster()
         return result + REMOVING_AUTH if lost_auth else result
 

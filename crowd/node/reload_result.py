@@ -26,6 +26,8 @@ REFUSING_MESSAGES: Final = b", refusing messages"
 NOT_COMMITTED: Final = b", not committed"
 WITHOUT_CONSUMER: Final = b", without a consumer"
 BYPASSING_CONSUMER: Final = b", bypassing a consumer"
+REPLACING_API: Final = b", replacing an API"
+DELIVERING_TWICE: Final = b", delivering twice"
 REMOVING_AUTH: Final = b", removing authentication"
 """Warnings, which may follow `RELOADED`."""
 

@@ -18,6 +18,7 @@ from crowd.model.errors import CrowdError, UsageError
 from crowd.node.reload_result import (
     BYPASSING_CONSUMER,
     CHANGING_KEYS,
+    DELIVERING_TWICE,
     KEEPING_CREDENTIAL,
     NEEDING_RESTART,
     NEEDS_EVERY_MEMBER,
@@ -27,6 +28,7 @@ from crowd.node.reload_result import (
     REFUSING_MESSAGES,
     RELOADED,
     REMOVING_AUTH,
+    REPLACING_API,
     WITHHELD,
     WITHOUT_CONSUMER,
     result_address,
@@ -41,6 +43,37 @@ TIMEOUT_S: Final = 60.0
 """Parsing a thousand routes takes seconds, and the node may then wait for its peers."""
 
 _CREDENTIALS: Final = struct.Struct("iII")  # struct ucred: PID, UID and GID
+
+_WARNINGS: Final = {
+    KEEPING_CREDENTIAL: (
+        "a token, certificate or secret could not be loaded, so the previous one stays "
+        "in use; the node's log names it"
+    ),
+    REFUSING_MESSAGES: "the node now responds 503 on some routes; `crowd status` names them",
+    NOT_IN_FORCE: (
+        "the cluster keeps definitions that differ from the file; the node's log "
+        "names them. If the file is outdated, reload the current one. To use all its consumers "
+        "instead, run `crowd consumer apply FILE`"
+    ),
+    NOT_COMMITTED: "the cluster has not committed the file yet; run `crowd status`",
+    WITHOUT_CONSUMER: (
+        "a route has no consumer, so its messages are not delivered; the node's log "
+        "names it. Check that the file is complete"
+    ),
+    BYPASSING_CONSUMER: (
+        "the edited routes may take messages from a consumer; the "
+        "node's log names it. Check its routes and filter"
+    ),
+    NEEDING_RESTART: "some changes apply only after a restart; the node's log names them",
+    RAISING_FORMAT: "this change raises the log format, which rules out a downgrade",
+    CHANGING_KEYS: (
+        "this file changes how an Idempotency-Key is matched, so a retry can run twice; "
+        "the node's log names the routes and the remedy"
+    ),
+    REMOVING_AUTH: "this change removes authentication; the node's log names the routes",
+    REPLACING_API: "a route's clients now get another consumer's response; the node's log names both",
+    DELIVERING_TWICE: "two consumers send the same messages to one destination; `crowd status` names them",
+}
 
 
 def add_arguments(command: CommandParser) -> None:
@@ -133,54 +166,17 @@ def _reload(pid: int) -> None:
     if result == WITHHELD:
         raise CrowdError(
             "the node rejected the file, and keeps its previous configuration: the edit would expose or misread "
-            "a route that a consumer still gets, or else bypass or undo a definition that only "
-            "`crowd consumer show NAME` has. The node's log names the consumer and the steps"
+            "a route, take a name from a filter, or conflict with a newer file or with the definition "
+            "in `crowd consumer show NAME`. The node's log names the consumer and the steps"
         )
     if not result.startswith(RELOADED):
         raise CrowdError(
             "the node rejected the file, and keeps its previous configuration; its log says why"
         )
     print_line("reloaded")
-    _print_warnings(result)
-
-
-def _print_warnings(result: bytes) -> None:
-    if KEEPING_CREDENTIAL in result:
-        print_error(
-            "WARNING: a token, certificate or secret could not be loaded, so the previous one stays "
-            "in use; the node's log names it"
-        )
-    if REFUSING_MESSAGES in result:
-        print_error("WARNING: the node now responds 503 on some routes; `crowd status` names them")
-    if NOT_IN_FORCE in result:
-        print_error(
-            "WARNING: the cluster keeps definitions that differ from the file; the node's log "
-            "names them. If the file is outdated, reload the current one. To use all its consumers "
-            "instead, run `crowd consumer apply FILE`"
-        )
-    if NOT_COMMITTED in result:
-        print_error("WARNING: the cluster has not committed the file yet; run `crowd status`")
-    if WITHOUT_CONSUMER in result:
-        print_error(
-            "WARNING: a route has no consumer, so its messages are not delivered; the node's log "
-            "names it. Check that the file is complete"
-        )
-    if BYPASSING_CONSUMER in result:
-        print_error(
-            "WARNING: the edited routes may take messages from a consumer; the "
-            "node's log names it. Check its routes and filter"
-        )
-    if NEEDING_RESTART in result:
-        print_error("WARNING: some changes apply only after a restart; the node's log names them")
-    if RAISING_FORMAT in result:
-        print_error("WARNING: this change raises the log format, which rules out a downgrade")
-    if CHANGING_KEYS in result:
-        print_error(
-            "WARNING: this file changes how an Idempotency-Key is matched, so a retry can run twice; "
-            "the node's log names the routes and the remedy"
-        )
-    if REMOVING_AUTH in result:
-        print_error("WARNING: this change removes authentication; the node's log names the routes")
+    for part, text in _WARNINGS.items():
+        if part in result:
+            print_error(f"WARNING: {text}")
 
 
 def _signal_and_wait(pid: int) -> bytes:
@@ -191,7 +187,7 @@ def _signal_and_wait(pid: int) -> bytes:
         os.kill(pid, signal.SIGHUP)
         while (left_s := deadline_s - time.monotonic()) > 0:
             listener.settimeout(left_s)
-            result, senders, _, _ = listener.recvmsg(256, socket.CMSG_SPACE(_CREDENTIALS.size))
+            result, senders, _, _ = listener.recvmsg(1024, socket.CMSG_SPACE(_CREDENTIALS.size))
             # Any local process can send to the socket.
             if senders and _CREDENTIALS.unpack(senders[0][2])[0] == pid:
                 return result

@@ -30,6 +30,7 @@ def node(tmp_path):
         (WarningKind.ROUTE_REFUSED, "responds 503"),
         (WarningKind.ROUTE_REFUSED, "crowd consumer apply"),
         (WarningKind.ROUTE_WITHOUT_CONSUMER, "no consumer"),
+        (WarningKind.DUPLICATE, "one destination"),
         (WarningKind.SUBSCRIPTION_KEPT, ""),  # a normal step of a rollout
     ],
 )

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from crowd.config.loader import Configuration
+    from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
-    from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import ConsumerId, RouteId
 
 _CHANGED: Final = "the route's first consumer has just changed; the message was not stored"
@@ -40,7 +40,7 @@ class Api(NamedTuple):
 class ApiChoice:
     """The APIs under one file, whose consumers are `tables`."""
 
-    def __init__(self, ledger: Ledger, tables: Iterable[ConsumerDefinition] = ()) -> None:
+    def __init__(self, ledger: Ledger, tables: Iterable[ConsumerSettings] = ()) -> None:
         self._ledger = ledger
         self.subscriptions = [(each.name, frozenset(each.routes)) for each in tables]
         self._cache: dict[RouteId, Api] = {}
@@ -62,9 +62,7 @@ class ApiChoice:
 
     def _choose(self, route: RouteId) -> Api:
         ledger, bit = self._ledger, 1 << route
-        receivers = {
-            x.definition.name: x.id for x in ledger.consumers.values() if x.route_mask & bit
-        }
+        receivers = {x.settings.name: x.id for x in ledger.consumers.values() if x.route_mask & bit}
         if len(receivers) < 2:
             return Api(next(iter(receivers.values()), None))
         path = ledger.route_path(route)
@@ -98,7 +96,7 @@ def disputed_paths(config: Configuration, ledger: Ledger) -> list[str]:
     waiting = {each.path for each in config.policies if each.wait_s}
     # Only these can have lost their first subscriber, and choosing takes time per consumer.
     paths = {path for each in {*config.consumers} - in_force for path in each.routes or waiting}
-    apis, routes = ApiChoice(ledger, config.consumers), ledger.routes
+    apis, routes = ApiChoice(ledger, config.consumer_settings), ledger.routes
     return sorted(
         x for x in paths & waiting & routes.keys() if apis.of_route(routes[x].id).is_disputed
     )

@@ -37,7 +37,8 @@ from crowd.peers.wire import (
 )
 from crowd.waiting.api_choice import ApiChoice
 from crowd.waiting.duplicates import is_same_client
-from crowd.waiting.marks import MarkReader
+from crowd.waiting.former_api import result_at_former_api
+from crowd.waiting.marks import MarkReader, api_of, awaited_consumer
 from crowd.waiting.results import (
     DEAD_WITHOUT_RESPONSE,
     KEY_OF_ANOTHER_CLIENT,
@@ -148,7 +149,7 @@ class WaitingClientRegistry:
 
     def configure(self, configuration: Configuration) -> None:
         before = self._apis.subscriptions, self.upstream_routes
-        self._apis = ApiChoice(self._engine.ledger, configuration.consumers)
+        self._apis = ApiChoice(self._engine.ledger, configuration.consumer_settings)
         self._engine.proposer.wait_refusal = self._apis.refusal
         self.upstream_routes = {
             each.path for each in configuration.policies if each.answer == "upstream"
@@ -231,21 +232,29 @@ class WaitingClientRegistry:
 
     def _check_duplicate(self, key: _WaitKey, fingerprint: bytes) -> WaitingClientResult | None:
         """Return a duplicate's result if it must not get the response to the original, else None."""
-        if not self._is_response_relayed(key):
-            return None
         (position, consumer), engine = key, self._engine
         try:
             location = engine.ledger.locate_message(position)
-            original = decode_message(engine.reader.read_message(location.index, location.offset))
+            stored = engine.reader.read_message(location.index, location.offset)
+            original = decode_message(stored)
         except (LookupError, CorruptEntryError, MalformedMessageError):
+            stored, original = b"", None
+        former = result_at_former_api(
+            engine.ledger, *key, awaited_consumer(stored), is_rejectable=bool(api_of(stored))
+        )
+        if not self._is_response_relayed(key):
+            return former
+        if original is None:
             # Compacted, erased or corrupt: the client is unknown, so it gets only the state.
             state = engine.ledger.final_outcome(consumer, position)
             if state is None:
                 return REJECTION_UNKNOWN if self._may_be_rejected(key) else UNKNOWN
-            return DEAD_WITHOUT_RESPONSE if state == "dead" else WaitingClientResult(state)
+            return former or (
+                DEAD_WITHOUT_RESPONSE if state == "dead" else WaitingClientResult(state)
+            )
         keeps_host = engine.ledger.consumers[consumer].settings.keep_host
         is_same = is_same_client(fingerprint, original.headers, keeps_host=keeps_host)
-        return None if is_same else KEY_OF_ANOTHER_CLIENT
+        return former if is_same else KEY_OF_ANOTHER_CLIENT
 
     def _try_subscribe_to_delivery(self, key: _WaitKey, within_s: float) -> bool:
         """Ask the leader to forward a consumer's response; return False if it is unreachable."""

@@ -161,6 +161,15 @@ _DEAD: Final = problem_reply(DEAD_LETTER)
 DEAD_WITHOUT_RESPONSE: Final = WaitingClientResult("dead", _DEAD.status, _DEAD.headers, _DEAD.body)
 """The 502 for a dead letter whose client expects the API's response, when there is none."""
 
+_DROPPED: Final = problem_reply(
+    NO_RESPONSE,
+    "the first request with this key may have been dropped when its API was removed. Check "
+    "whether it was processed, and otherwise repeat it with a new key",
+)
+MAY_BE_DROPPED: Final = WaitingClientResult(
+    "settled", _DROPPED.status, _DROPPED.headers, _DROPPED.body
+)
+
 _REUSED: Final = problem_reply(
     KEY_REUSED,
     "a request with this key was stored with another Host, token or user header; this one was not "

@@ -85,6 +85,11 @@ DEFINITIONS = (
         test="tests/unit/waiting/test_changed_routes.py::test_consumer_that_gains_the_route_meanwhile_does_not_prevent_a_rejection",
     ),
     Mutation(
+        "overlap: the next API decides a retry", "a retry gets the state at its original's API",
+        "crowd/waiting/former_api.py", "if marked == api:", "if True:",
+        test="tests/unit/node/test_moved_api.py::test_retry_of_a_failed_write_gets_no_200_from_the_next_api",
+    ),
+    Mutation(
         "overlap: a delayed edit is logged", "a file was checked against every earlier command",
         "crowd/replica/revision_guard.py", "if pending or is_sender_behind:", "if pending:",
         test=COMMAND_TESTS + "delayed_edit_does_not_undo_a_command_that_overtook_it",

@@ -255,7 +255,7 @@ FRONT = (
     ),
     Mutation(
         "share a response between users", "a duplicate gets only its own client's response",
-        "crowd/waiting/registry.py", "None if is_same else KEY_OF_ANOTHER_CLIENT", "None",
+        "crowd/waiting/registry.py", "former if is_same else KEY_OF_ANOTHER_CLIENT", "former",
         test="tests/unit/waiting/test_duplicates.py::test_another_user_gets_neither_the_response_nor_the_id",
     ),
     Mutation(

@@ -6,7 +6,11 @@ import pytest
 
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.model.message import RESPONSE_MARK, encode_message_fields, make_waiting_client_header
+from crowd.node.api_warnings import listed_apis, replaced_api_warnings
 from crowd.node.config_warnings import ConfigMonitor
+from crowd.node.consumer_warnings import ConsumerWarningTracker
+from crowd.waiting.duplicates import client_fingerprint
+from crowd.waiting.former_api import result_at_former_api
 from crowd.waiting.registry import WaitingClientRegistry
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_revisions import roll_out, start, submit
@@ -108,3 +112,53 @@ def test_next_subscriber_takes_over_if_nothing_contradicts_that():
     cluster.remove("v1")
     assert registry.consumer_to_wait_for(1) == cluster.ledger.consumer_id("v2")
     assert write(cluster, "a") == "v2"
+
+
+def retry(cluster):
+    """Return the state and status for a retry of the first write; None for crowd's `accepted`."""
+    registry, results = waits(cluster.run(0.5), "b"), []
+    consumer = registry.consumer_to_wait_for(cluster.ledger.route_id("/o"))
+    registry.wait_for_delivery_result(1, consumer, 1.0, client_fingerprint(())).addCallback(
+        results.append
+    )
+    return results[0] and (results[0].state, results[0].status)
+
+
+def moved_after_write(marks=(RESPONSE_MARK,)):
+    cluster = start(file("v1"))
+    assert write(cluster, "a", marks) == "v1"
+    return roll_out(cluster, file("v2"))
+
+
+def test_retry_of_a_failed_write_gets_no_200_from_the_next_api():
+    cluster = moved_after_write().make_letters(1)
+    assert retry(cluster) == ("dead", 502)
+    assert retry(cluster.remove("v1")) == ("dead", 502)
+    assert result_at_former_api(cluster.ledger, 1, 2, None, is_rejectable=False).status == 502
+
+
+def test_retry_gets_the_state_at_the_former_api():
+    assert retry(moved_after_write(())) is None
+    assert retry(moved_after_write()) == ("unknown", 503)
+    assert retry(moved_after_write().settle()) == ("delivered", 0)
+
+
+def test_retry_gets_an_error_only_if_the_removal_dropped_messages():
+    assert retry(moved_after_write().remove("v1")) == ("settled", 504)
+    ledger = moved_after_write().settle().remove("v1").ledger
+    assert result_at_former_api(ledger, 1, 2, 1, is_rejectable=True) is None
+
+
+@pytest.mark.parametrize(
+    ("new", "count"),
+    [(listing("audit"), 1), (listing("audit", "v1"), 1), (listing("v1"), 0), (file("v2"), 0)],
+)
+def test_api_that_still_receives_the_route_is_replaced_with_a_warning(new, count):
+    previous = listed_apis(parse(listing("v1", "audit")))
+    assert len(list(replaced_api_warnings(previous, parse(new)))) == count
+
+
+def test_outdated_node_does_not_advise_removing_the_new_name(tmp_path):
+    cluster = roll_out(start(listing("v1")), listing("v1").replace('"v1"', '"v2"'), "a")
+    tracker = ConsumerWarningTracker(str(tmp_path), cluster.ledger)
+    assert "remove v1" in tracker.current_warnings(parse(listing("v1"), "b"))[0].do

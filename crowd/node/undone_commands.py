@@ -7,7 +7,8 @@ Invariant: only an edit of the same option replaces a command's value, unless th
 An edit of a collection does not take a command's item from it, because it may only add to the file's
 outdated items. `crowd.node.withheld_file` refuses such a file.
 
-The same accident can undo another member's edit, once a majority has edited its outdated table.
+The same accident can undo another member's edit, once a majority has edited its outdated table, or has
+added another table with the same name.
 """
 
 from __future__ import annotations
@@ -42,10 +43,11 @@ def undone_options(
         current, label = replaced.get(table.name, table), consumer_label(table.name)
         if current == table or label not in edited:
             continue
-        if baseline.tables.get(label) in {None, digest_table(current)}:
+        previous = baseline.tables.get(label)
+        if previous == digest_table(current) or (previous is None and table.name in commanded):
             continue
         after, in_force = digest_options(table), digest_options(current)
-        before = baseline.options.get(label, after)  # the record of an older release shows no edit
+        before = baseline.options.get(label, after)  # a new table or an older record shows no edit
         losing = {*unsafe_options(current, table), *unsafe_selections(current, table)}
         undone = [
             key
@@ -54,7 +56,7 @@ def undone_options(
             and (key in losing & _COLLECTIONS or before.get(key) == after.get(key))
         ]
         if table.name not in commanded:  # that member's promises keep its routes
-            undone = [x for x in undone if x != "routes" and before.get(x) == after.get(x)]
+            undone = [x for x in undone if x != "routes"]
         if undone:
             yield table.name, undone
 
@@ -79,11 +81,11 @@ def _outvoted(config: Configuration, ledger: Ledger) -> dict[str, ConsumerDefini
     revisions, in_force = ledger.revisions, consumers_in_force(ledger)
     if config.node.name not in revisions.files:
         return {}
-    edited = {*revisions.differing_tables(config.node.name, config.consumers)}
+    logged = revisions.digests_of(config.node.name)
     return {
         table.name: current
         for table in config.consumers
-        if table.name in edited
+        if logged.get(consumer_label(table.name)) != digest_consumer(table)
         and (current := in_force.get(table.name))
         and revisions.files_with(current)
         and not revisions.was_in_force(table)

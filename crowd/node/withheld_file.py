@@ -66,7 +66,8 @@ def find_objections(
             f"the edited table of consumer {name} would also undo a change that was made outside "
             f"this file: {', '.join(keys)}",
             f"to keep that change, copy it from `crowd consumer show {name}` into the table, and "
-            "reload. To discard it, first run `crowd consumer apply --force` with the table",
+            "reload before you edit that option again. To replace it, first load this file on a member "
+            "whose file has the change, or run `crowd consumer apply --force` with the table",
         )
     for name, path in dict(extended_subscriptions(config, ledger)).items():
         yield Objection(

@@ -71,6 +71,17 @@ def test_outdated_majority_does_not_undo_a_filter_by_editing_another_option(old,
     assert is_in_force(roll_out(cluster, old + SLOWER, "ac"), old + SLOWER)
 
 
+@pytest.mark.parametrize("is_new", [False, True])
+@pytest.mark.parametrize("key", ["filter", "exclude"])
+def test_outdated_majority_does_not_take_another_operators_value(key, is_new):
+    def listing(*values):
+        return BASE + table(f'{key}."json:/a" = {[*values]}')
+
+    cluster = roll_out(start(BASE if is_new else listing(1)), listing(1, 2), "a")
+    assert is_refused(roll_out(cluster, listing(1, 3), "b"), listing(1, 3), "c")
+    assert is_in_force(roll_out(cluster, listing(1, 2, 3), "abc"), listing(1, 2, 3))
+
+
 def test_majority_restores_a_deleted_table_while_a_member_has_a_later_one():
     cluster = roll_out(roll_out(start(BOTH), UNSUBSCRIBED), WITHOUT_SHOP, "ab")
     restored = '[[route]]\npath = "/c"\n' + BOTH

@@ -298,14 +298,14 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         for entry in self._remove_entries(filter(is_due, entries)):
             self._by_consumer[entry.consumer].counters.dead -= 1
 
-    def purge_by_position(self, positions: Iterable[Position]) -> None:
+    def purge_by_position(self, positions: Iterable[Position]) -> list[DeadLetterEntry]:
         found = {
             table.number_by_position[position]
             for position in positions
             for table in self._by_consumer.values()
             if position in table.number_by_position
         }
-        self.purge(sorted(found))
+        return self.purge(sorted(found))
 
     def remove_expired(
         self, numbers: Iterable[DeadLetterNumber], is_expired: ExpiryCheck

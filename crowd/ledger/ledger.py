@@ -90,9 +90,10 @@ from crowd.model.message import MessageIdCodec, Position, PredecessorCluster
 from crowd.model.tombstone import TOMBSTONE_UPPER_BOUND
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Mapping, Sequence
+    from collections.abc import Container, Iterable, Mapping, Sequence
 
     from crowd.ledger.consumers import Consumer
+    from crowd.ledger.dead_letters import DeadLetterEntry
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import ConsumerId, RouteId
 
@@ -315,12 +316,22 @@ class Ledger(LedgerQueries):
         self, replay: Consumer, ranges: Sequence[tuple[Position, Position]]
     ) -> None:
         # A replay with a text filter settles messages that it did not deliver in the same way.
-        if replay.replay_of and not replay.is_filtered and self.format >= REPLAYED_FILTERED_SINCE:
-            original = self.consumer_id(replay.replay_of)
-            if original is not None and self.consumers[original].filtered.count:
-                self.consumers[original].filtered.mark_replayed(
-                    replay.pending_ranges_within(ranges)
-                )
+        if not replay.replay_of or replay.is_filtered:
+            return
+        if (original := self.consumer_id(replay.replay_of)) is None:
+            return
+        self.dropped.on_replayed(original, replay.pending_ranges_within(ranges))
+        if self.format >= REPLAYED_FILTERED_SINCE and self.consumers[original].filtered.count:
+            self.consumers[original].filtered.mark_replayed(replay.pending_ranges_within(ranges))
+
+    def _record_dropped_backlog(self, consumer: Consumer, through: Position) -> None:
+        ranges = () if consumer.replay_of else consumer.unsettled_ranges(1, through)
+        self.dropped.add(self.format, ((consumer.id, *each) for each in ranges))
+
+    def _record_dropped_letters(self, deleted: Iterable[DeadLetterEntry]) -> None:
+        undelivered = (each for each in deleted if each.state != "unconfirmed")
+        keyed = (each for each in undelivered if self.idempotency.key_id_of(each.position))
+        self.dropped.add(self.format, ((x.consumer, x.position, x.position) for x in keyed))
 
     def _update_consumer(self, command: _ConsumerCommand) -> None:
         consumer = self.consumers.get(command.consumer)
@@ -346,6 +357,7 @@ class Ledger(LedgerQueries):
                 each.paused = command.action == "pause"
         elif isinstance(command, SkipMessages):
             self.missed.on_skipped(self, consumer, consumer.unsettled_ranges(1, command.through))
+            self._record_dropped_backlog(consumer, command.through)
             consumer.skip_messages_through(command.through)
         elif isinstance(command, RemoveConsumer):
             self._remove_consumer(consumer, command)
@@ -360,7 +372,14 @@ class Ledger(LedgerQueries):
             return
         self.erasures.record_erasure(positions, self.applied_index, self.compactable_position)
         self.missed.on_final(self, positions)
-        self.dead_letters.purge_by_position(positions)
+        self._record_dropped_letters(self.dead_letters.purge_by_position(positions))
+        pending = (
+            (each.id, position, position)
+            for position in filter(self.idempotency.key_id_of, positions)
+            for each in self.non_replay_consumers()
+            if not each.is_settled(position)
+        )
+        self.dropped.add(self.format, pending)
         for consumer in self.consumers.values():
             consumer.skip_ranges([(position, position) for position in positions])
         self._batch_hash = hashlib.sha256(pack([self.applied_index, positions])).digest()
@@ -379,6 +398,7 @@ class Ledger(LedgerQueries):
         else:
             deleted = self.dead_letters.purge(command.letters)
         self.missed.on_dead_letters_deleted(self, deleted)
+        self._record_dropped_letters(deleted)
 
     def _remove_consumer(self, consumer: Consumer, command: RemoveConsumer) -> None:
         if command.backlog == "refuse" and consumer.backlog:
@@ -393,6 +413,8 @@ class Ledger(LedgerQueries):
                 return
             del removed[oldest]
             self.dead_letters.drop_consumer_counters(oldest)
+            self.dropped.forget_consumer(oldest)
+        self._record_dropped_backlog(consumer, self.last_position)
         self._definitions.remove_consumer(
             consumer, self.applied_index, self.log_time_us, self.format
         )
@@ -612,14 +634,17 @@ class Ledger(LedgerQueries):
         ]
 
     def _snapshot_fields_added_after_format_1(self) -> SnapshotFields:
-        """Return the snapshot's former cluster ids, and its erased, rejected and missed messages.
+        """Return the snapshot's former cluster ids, and its records of undelivered messages.
 
         Empty fields at the end are omitted, so that older versions can read the snapshot.
         """
         origins = list(map(msgspec.structs.astuple, self.ids.origins))
         parts: SnapshotFields
         parts = [self.erasures.snapshot_state(), origins, self._rejections.snapshot_state()]
-        if missed := self.missed.replicated.snapshot_state():
+        missed = self.missed.replicated.snapshot_state()
+        if dropped := self.dropped.snapshot_state():
+            return [*parts[:2], parts[2] or None, missed or None, dropped]
+        if missed:
             return [*parts[:2], parts[2] or None, missed]
         while parts and not parts[-1]:
             parts.pop()
@@ -701,6 +726,7 @@ class Ledger(LedgerQueries):
         self.erasures.restore(header.accepted.erased)
         self._rejections.restore(header)
         self.missed.replicated.restore(header)
+        self.dropped.restore(header)
         self.ids = MessageIdCodec(header.tag or "", header.accepted.predecessors)
 
 

@@ -145,6 +145,7 @@ class AcceptedMessageTotalsSnapshot(CborStruct, frozen=True):
     - ``predecessors``: the clusters that this one was restored from.
     - ``rejected``: the state of `ConsumerRejectedMessages`, from log format 3 on.
     - ``missed``: the state of `MissedMessageRecord`, from log format 4 on.
+    - ``dropped``: the state of `DroppedMessages`, from log format 6 on.
     """
 
     last_position: _Position
@@ -155,6 +156,9 @@ class AcceptedMessageTotalsSnapshot(CborStruct, frozen=True):
     predecessors: Annotated[tuple[PredecessorCluster, ...], Meta(max_length=PREDECESSORS_MAX)] = ()
     rejected: tuple[_Position, bytes] | None = None
     missed: _MissedMessages | None = None
+    dropped: Annotated[
+        tuple[tuple[_Id, bytes], ...], Meta(max_length=CONSUMERS_MAX + REMOVED_CONSUMERS_MAX)
+    ] = ()
 
 
 class RelocationSnapshot(CborStruct, frozen=True):

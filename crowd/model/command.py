@@ -101,6 +101,9 @@ BULK_MESSAGES_MAX: Final = 65_535
 UNCONFIRMED_SINCE: Final = 5
 """The format from which a deleted unconfirmed message counts as delivered instead of purged."""
 
+DROPPED_MESSAGES_SINCE: Final = 6
+"""The format from which the ledger's state includes the messages that a consumer lost undelivered."""
+
 FORMER_FILTERS_SINCE: Final = 6
 """The format from which the ledger's state includes the filters of a consumer's former routes."""
 

@@ -37,7 +37,6 @@ from crowd.peers.wire import (
 )
 from crowd.waiting.api_choice import ApiChoice
 from crowd.waiting.duplicates import is_same_client
-from crowd.waiting.former_api import result_at_former_api
 from crowd.waiting.marks import MarkReader, api_of, awaited_consumer
 from crowd.waiting.results import (
     DEAD_WITHOUT_RESPONSE,
@@ -47,6 +46,7 @@ from crowd.waiting.results import (
     REJECTION_UNKNOWN,
     build_502_response_unavailable,
 )
+from crowd.waiting.retry_results import retry_result
 from crowd.waiting.states import Phase
 from crowd.waiting.table import UNKNOWN, WaitingClientResult
 from crowd.waiting.transfer import (
@@ -239,7 +239,7 @@ class WaitingClientRegistry:
             original = decode_message(stored)
         except (LookupError, CorruptEntryError, MalformedMessageError):
             stored, original = b"", None
-        former = result_at_former_api(
+        former = retry_result(
             engine.ledger, *key, awaited_consumer(stored), is_rejectable=bool(api_of(stored))
         )
         if not self._is_response_relayed(key):

@@ -163,7 +163,7 @@ DEAD_WITHOUT_RESPONSE: Final = WaitingClientResult("dead", _DEAD.status, _DEAD.h
 
 _DROPPED: Final = problem_reply(
     NO_RESPONSE,
-    "the first request with this key may have been dropped when its API was removed. Check "
+    "the first request with this key may have been dropped by a command, or have expired. Check "
     "whether it was processed, and otherwise repeat it with a new key",
 )
 MAY_BE_DROPPED: Final = WaitingClientResult(

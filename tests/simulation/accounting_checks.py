@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from crowd.model.command import FILTER_HISTORY_SINCE
+from crowd.model.command import DROPPED_MESSAGES_SINCE, FILTER_HISTORY_SINCE, UNCONFIRMED_REASON
 from crowd.model.message import WAIT_HEADER, decode_message
 from tests.simulation.check import Check
 from tests.simulation.delivery_checks import is_success
@@ -155,3 +155,31 @@ class Accounting(Check):
             is_right = result != "pending"
         if not is_right:
             self.fail(f"{position} was acknowledged, and ends as {result} for {consumer.name}")
+
+
+class DropsAreRecorded(Check):
+    """The ledger knows which keyed messages a consumer lost, so that their retries get no 200."""
+
+    def __init__(self, checks):
+        super().__init__(checks)
+        self._expected = {}
+
+    def skipped(self, consumer, position):
+        self._expected[consumer.id, position] = not consumer.replay_of
+
+    def settled(self, consumer, position):
+        self._expected[consumer.id, position] = False
+
+    def letter_removed(self, letter):
+        if letter.reason != UNCONFIRMED_REASON:
+            is_dropped = letter.result in {"purged", "expired"}
+            self._expected[letter.consumer, letter.position] = is_dropped
+
+    def entry_applied(self, ledger):
+        expected, self._expected = self._expected, {}
+        if ledger.format < DROPPED_MESSAGES_SINCE:
+            return
+        for (consumer, position), is_dropped in expected.items():
+            is_wrong = ledger.dropped.has(consumer, position) != is_dropped
+            if is_wrong and ledger.idempotency.key_id_of(position):
+                self.fail(f"{position} must have dropped={is_dropped} for consumer {consumer}")

@@ -86,8 +86,16 @@ DEFINITIONS = (
     ),
     Mutation(
         "overlap: the next API decides a retry", "a retry gets the state at its original's API",
-        "crowd/waiting/former_api.py", "if marked == api:", "if True:",
-        test="tests/unit/node/test_moved_api.py::test_retry_of_a_failed_write_gets_no_200_from_the_next_api",
+        "crowd/waiting/retry_results.py", "candidates - {api}", "set()",
+        test="tests/unit/node/test_retry_results.py::test_retry_of_a_failed_write_gets_no_200_from_the_next_api",
+    ),
+    Mutation(
+        "dropped: a purge is not recorded", "a retry of a purged write gets no 200",
+        "crowd/ledger/ledger.py", "self._record_dropped_letters(deleted)", "pass",
+    ),
+    Mutation(
+        "dropped: a skip is not recorded", "a retry of a skipped write gets no 200",
+        "crowd/ledger/ledger.py", "self._record_dropped_backlog(consumer, command.through)", "pass",
     ),
     Mutation(
         "overlap: a delayed edit is logged", "a file was checked against every earlier command",

@@ -46,7 +46,7 @@ ERASED = (
     Mutation(
         "letters survive an erasure", "the letters of erased messages are purged",
         "crowd/ledger/ledger.py",
-        "        self.dead_letters.purge_by_position(positions)\n", "",
+        "self.dead_letters.purge_by_position(positions)", "()",
         profile="erased", seeds=200,
     ),
     Mutation(

@@ -311,6 +311,8 @@ class ReferenceModel:
         consumer.results[position] = result
         consumer.skipped += result in {"skipped", "full"}
         consumer.backlog_bytes -= size
+        if result == "skipped":
+            self._listener.skipped(consumer, position)
         return True
 
     def matches_filter(self, consumer, position):

@@ -9,8 +9,6 @@ from crowd.model.message import RESPONSE_MARK, encode_message_fields, make_waiti
 from crowd.node.api_warnings import listed_apis, replaced_api_warnings
 from crowd.node.config_warnings import ConfigMonitor
 from crowd.node.consumer_warnings import ConsumerWarningTracker
-from crowd.waiting.duplicates import client_fingerprint
-from crowd.waiting.former_api import result_at_former_api
 from crowd.waiting.registry import WaitingClientRegistry
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_revisions import roll_out, start, submit
@@ -35,12 +33,14 @@ def api(cluster, node):
     return cluster.ledger.consumers[consumer].settings.name
 
 
-def write(cluster, node, marks=(RESPONSE_MARK,), meanwhile=lambda: None):
+def write(cluster, node, marks=(RESPONSE_MARK,), meanwhile=lambda: None, key=b""):
     """Return the name of the consumer whose response the client gets, or the error's type."""
     name, results = api(cluster, node), []
     marks = *marks, make_waiting_client_header(cluster.ledger.consumer_id(name))
     stored = encode_message_fields(b"POST", b"/o", marks, b"", 1, b"::1", b"http")
-    accepted = cluster.engines[node].proposer.accept_message(cluster.ledger.route_id("/o"), stored)
+    accepted = cluster.engines[node].proposer.accept_message(
+        cluster.ledger.route_id("/o"), stored, key
+    )
     accepted.addCallbacks(lambda _: name, lambda failure: failure.type).addCallback(results.append)
     meanwhile()
     cluster.run_until(lambda: results)
@@ -112,41 +112,6 @@ def test_next_subscriber_takes_over_if_nothing_contradicts_that():
     cluster.remove("v1")
     assert registry.consumer_to_wait_for(1) == cluster.ledger.consumer_id("v2")
     assert write(cluster, "a") == "v2"
-
-
-def retry(cluster):
-    """Return the state and status for a retry of the first write; None for crowd's `accepted`."""
-    registry, results = waits(cluster.run(0.5), "b"), []
-    consumer = registry.consumer_to_wait_for(cluster.ledger.route_id("/o"))
-    registry.wait_for_delivery_result(1, consumer, 1.0, client_fingerprint(())).addCallback(
-        results.append
-    )
-    return results[0] and (results[0].state, results[0].status)
-
-
-def moved_after_write(marks=(RESPONSE_MARK,)):
-    cluster = start(file("v1"))
-    assert write(cluster, "a", marks) == "v1"
-    return roll_out(cluster, file("v2"))
-
-
-def test_retry_of_a_failed_write_gets_no_200_from_the_next_api():
-    cluster = moved_after_write().make_letters(1)
-    assert retry(cluster) == ("dead", 502)
-    assert retry(cluster.remove("v1")) == ("dead", 502)
-    assert result_at_former_api(cluster.ledger, 1, 2, None, is_rejectable=False).status == 502
-
-
-def test_retry_gets_the_state_at_the_former_api():
-    assert retry(moved_after_write(())) is None
-    assert retry(moved_after_write()) == ("unknown", 503)
-    assert retry(moved_after_write().settle()) == ("delivered", 0)
-
-
-def test_retry_gets_an_error_only_if_the_removal_dropped_messages():
-    assert retry(moved_after_write().remove("v1")) == ("settled", 504)
-    ledger = moved_after_write().settle().remove("v1").ledger
-    assert result_at_former_api(ledger, 1, 2, 1, is_rejectable=True) is None
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,84 @@
+"""Record of the messages that a command or an expiry took from a consumer before it had them.
+
+Their idempotency keys stay taken, so a waiting client's retry must not be told that they succeeded
+(`crowd.waiting.retry_results`). Unlike `crowd.ledger.missed_messages`, which frees an event id only
+if that is safe, this record errs towards "dropped", and outlives its consumer.
+
+Invariant: the record never affects the result of a log entry. Below `DROPPED_MESSAGES_SINCE` it is not
+replicated, and lasts only until the ledger is restored from a checkpoint.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from crowd.ledger.ranges import RangeSet
+from crowd.ledger.snapshot_header import SnapshotFields, decode_ranges, require_consistent_snapshot
+from crowd.model.command import DROPPED_MESSAGES_SINCE
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from crowd.ledger.snapshot_header import SnapshotHeader
+    from crowd.model.message import ConsumerId
+
+RANGES_MAX: Final = 16_384
+"""Maximum ranges of all consumers together: 256 KiB in each checkpoint and digest."""
+
+
+class DroppedMessages:
+    """Positions by consumer. A range may span the messages of routes that the consumer lacks."""
+
+    def __init__(self) -> None:
+        self._replicated: dict[ConsumerId, RangeSet] = {}
+        self._local: dict[ConsumerId, RangeSet] = {}
+
+    def has(self, consumer: ConsumerId, position: int) -> bool:
+        return any(position in each for each in self._sets_of(consumer))
+
+    def has_any(self, consumer: ConsumerId) -> bool:
+        return any(self._sets_of(consumer))
+
+    def add(self, log_format: int, ranges: Iterable[tuple[ConsumerId, int, int]]) -> None:
+        record = self._replicated if log_format >= DROPPED_MESSAGES_SINCE else self._local
+        for consumer, first, last in ranges:
+            record.setdefault(consumer, RangeSet()).add(first, last)
+        _limit(record)
+
+    def on_replayed(self, consumer: ConsumerId, ranges: Iterable[tuple[int, int]]) -> None:
+        sets = self._sets_of(consumer)
+        for first, last in ranges if any(sets) else ():
+            for each in sets:
+                each.discard(first, last)
+        _limit(self._replicated)
+        _limit(self._local)
+
+    def forget_consumer(self, consumer: ConsumerId) -> None:
+        self._replicated.pop(consumer, None)
+        self._local.pop(consumer, None)
+
+    def _sets_of(self, consumer: ConsumerId) -> list[RangeSet]:
+        return [each[consumer] for each in (self._replicated, self._local) if consumer in each]
+
+    def snapshot_state(self) -> SnapshotFields:
+        record = self._replicated
+        return [[each, record[each].to_bytes()] for each in sorted(record) if record[each]]
+
+    def restore(self, header: SnapshotHeader) -> None:
+        part, last = "dropped messages", header.accepted.last_position
+        self._replicated = {each: decode_ranges(x, part) for each, x in header.accepted.dropped}
+        sets = self._replicated.values()
+        require_consistent_snapshot(
+            not sets or header.format >= DROPPED_MESSAGES_SINCE,
+            sum(map(len, sets)) <= RANGES_MAX,
+            not any(each.values_after(last, 1) for each in sets),
+            part=part,
+        )
+
+
+def _limit(record: Mapping[ConsumerId, RangeSet]) -> None:
+    """Merge the oldest ranges of the largest sets, so that no dropped message is forgotten."""
+    while sum(map(len, record.values())) > RANGES_MAX:
+        largest = max((record[each] for each in sorted(record)), key=len)
+        ranges = list(largest)
+        largest.add(ranges[0][0], ranges[len(ranges) // 2][1])

@@ -1,0 +1,113 @@
+"""A waiting client's retry gets the state of its write at the original's API."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.ledger import Ledger
+from crowd.ledger.dropped_messages import RANGES_MAX, DroppedMessages
+from crowd.model.command import (
+    EraseMessages,
+    MarkMessagesFilteredOut,
+    PurgeDeadLetters,
+    SkipMessages,
+)
+from crowd.model.message import RESPONSE_MARK
+from crowd.waiting.duplicates import client_fingerprint
+from crowd.waiting.retry_results import retry_result
+from tests.unit.node.test_moved_api import file, waits, write
+from tests.unit.node.test_revisions import roll_out, start, submit
+
+
+def retry(cluster):
+    """Return the state and status for a retry of the first write; None for crowd's `accepted`."""
+    registry, results = waits(cluster.run(0.5), "b"), []
+    consumer = registry.consumer_to_wait_for(cluster.ledger.route_id("/o"))
+    registry.wait_for_delivery_result(1, consumer, 1.0, client_fingerprint(())).addCallback(
+        results.append
+    )
+    return results[0] and (results[0].state, results[0].status)
+
+
+def moved_after_write(marks=(RESPONSE_MARK,)):
+    cluster = start(file("v1"))
+    assert write(cluster, "a", marks) == "v1"
+    return roll_out(cluster, file("v2"))
+
+
+def test_retry_of_a_failed_write_gets_no_200_from_the_next_api():
+    cluster = moved_after_write().make_letters(1)
+    assert retry(cluster) == ("dead", 502)
+    assert retry(cluster.remove("v1")) == ("dead", 502)
+    assert retry_result(cluster.ledger, 1, 2, None, is_rejectable=False).status == 502
+
+
+def test_retry_gets_the_state_at_the_former_api():
+    assert retry(moved_after_write(())) is None
+    assert retry(moved_after_write()) == ("unknown", 503)
+    assert retry(moved_after_write().settle()) == ("delivered", 0)
+
+
+def test_retry_gets_an_error_only_if_the_removal_dropped_messages():
+    assert retry(moved_after_write().remove("v1")) == ("settled", 504)
+    assert retry(moved_after_write().settle().remove("v1")) == ("settled", 0)
+    cluster = moved_after_write().settle()
+    submit(cluster, "a", "/a")
+    assert retry(cluster.run(1).remove("v1")) == ("settled", 0)
+    assert cluster.ledger.removed_consumers[1].dropped == 1
+
+
+def commit(cluster, command):
+    assert cluster.engines[cluster.leader].try_propose(command)
+    return cluster.run(1)
+
+
+def restored(ledger):
+    copy = Ledger()
+    copy.restore(ledger.take_snapshot())
+    return copy
+
+
+@pytest.mark.parametrize("later", [file("v1"), file("v2")], ids=["same", "moved"])
+@pytest.mark.parametrize(
+    ("is_dead", "command"),
+    [
+        (True, PurgeDeadLetters(letters=(1,), reason="operator")),
+        (True, EraseMessages(positions=(1,))),
+        (False, EraseMessages(positions=(1,))),
+        (False, SkipMessages(consumer=1, through=1)),
+    ],
+)
+def test_only_the_retry_of_a_dropped_write_gets_504(later, is_dead, command):
+    cluster = start(file("v1"))
+    for key in (b"1", b"2"):
+        write(cluster, "a", key=key * 32)
+    roll_out(cluster.make_letters(1) if is_dead else cluster, later)
+    assert retry(commit(cluster, command).settle()) == ("settled", 504)
+    ledger, api = restored(cluster.ledger), waits(cluster, "a").consumer_to_wait_for(2)
+    assert retry_result(ledger, 1, api, None, is_rejectable=False).status == 504
+    assert retry_result(ledger, 2, api, None, is_rejectable=False) is None
+
+
+def test_canary_does_not_decide_for_a_removed_api():
+    cluster = start(file("v1", "v2"))
+    write(cluster, "a")
+    commit(cluster.make_letters(1), MarkMessagesFilteredOut(consumer=2, ranges=((1, 1),)))
+    assert retry(roll_out(cluster, file("v2")).remove("v1")) == ("dead", 502)
+    assert retry_result(cluster.ledger, 1, 2, None, is_rejectable=False).status == 502
+
+
+def test_full_record_forgets_no_dropped_message():
+    record, positions = DroppedMessages(), range(1, 3 * RANGES_MAX, 2)
+    record.add(6, [(2, 1, 1), (2, 3, 3), *((1, x, x) for x in positions)])
+    assert all(record.has(1, each) for each in positions)
+    assert [record.has(1, 2), record.has(1, positions[-1] - 1), record.has(2, 2)] == [1, 0, 0]
+
+
+@pytest.mark.parametrize("log_format", [5, 6])
+def test_record_is_replicated_from_format_6_and_cleared_by_a_replay(log_format):
+    record = DroppedMessages()
+    record.add(log_format, [(1, 1, 3)])
+    record.on_replayed(1, [(2, 2)])
+    assert [each for each in range(5) if record.has(1, each)] == [1, 3]
+    assert bool(record.snapshot_state()) == (log_format == 6)

@@ -23,7 +23,7 @@ from crowd.node.route_warnings import (
     route_warnings,
 )
 from crowd.node.withheld_file import withheld_file_warning
-from crowd.waiting.api_choice import disputed_paths
+from crowd.waiting.api_choice import paths_without_api
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -74,7 +74,9 @@ class ConfigMonitor:
         objections = self._file.objections()
         if objections:
             return [each._replace(do=objections[0].remedy) for each in found]
-        disputed = disputed_paths(own, self._engine.ledger) if self._file.is_file_applied() else []
+        disputed = (
+            paths_without_api(own, self._engine.ledger) if self._file.is_file_applied() else []
+        )
         return [*found, *disputed_api_warnings(own.node.name, disputed)]
 
     def reasons_not_ready(self) -> list[ConfigWarning]:

@@ -38,6 +38,7 @@ from crowd.node.startup_refusals import refusals_from_record
 from crowd.producers.idempotency import routes_that_compare_users
 from crowd.storage.journal import DiskFileSystem
 from crowd.storage.journal.opening import LOCK_NAME
+from crowd.waiting.api_choice import upstream_paths
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -121,6 +122,11 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         yield (
             "if a command takes a route from its first consumer, and several may replace that, waiting "
             "clients get 503; to use the next consumer, as 0.5.0 did, list it first and reload"
+        )
+    if is_upgrade and upstream_paths(configuration):
+        yield (
+            'a route with response_from = "upstream" responds 503 once a command removes its last consumer; '
+            "to keep storing its messages, as 0.5.0 did, pause the consumer instead, or remove that option"
         )
     if files:
         yield from _route_edit_notes(files[-1], configuration)

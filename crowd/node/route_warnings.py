@@ -80,8 +80,9 @@ def disputed_api_warnings(node: str, paths: Sequence[str]) -> Iterator[ConfigWar
             WarningKind.ROUTE_REFUSED,
             "A node rejects messages because its file is not in force",
             f"node {node} responds 503 to waiting clients on {abbreviate_names(paths)}, because its "
-            "file's first consumer there no longer receives the route, and several may replace it",
-            "give the node a file that lists the current API first, and reload",
+            "file's first consumer there no longer receives the route, and none or several may replace it",
+            "give the node a file that lists the current API first, and reload; "
+            "`crowd consumer apply` restores a removed one",
         )
 
 

@@ -53,12 +53,13 @@ from crowd.model.errors import (
 from crowd.model.histogram import LatencyHistogram
 from crowd.model.idempotency import (
     EVENT_REQUEST_DIGEST,
+    MISMATCH,
     NO_KEY,
     pack_idempotency_key,
     shift_keys_within_batch,
     unpack_duplicate_message_ranges,
 )
-from crowd.model.message import BulkMessages
+from crowd.model.message import BulkMessages, Position
 from crowd.replica.proposal import (
     BATCH_BYTES_MAX,
     MESSAGE_OVERHEAD_BYTES,
@@ -77,7 +78,7 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock, Timer
     from crowd.model.command import Command, SessionId
     from crowd.model.idempotency import BulkRequestResult, DuplicateOfStoredMessage
-    from crowd.model.message import Position, RouteId
+    from crowd.model.message import RouteId
     from crowd.replica.proposal import AcceptResultReceiver, MissedRejectionCheck, ProducerRequest
     from crowd.replica.recent_rejections import RecentRejections
 
@@ -244,7 +245,9 @@ class Proposer:
         waiter: Deferred[Any] = Deferred()
         if self.refusal is not None or route in self.refusals:
             refusal = self.refusal or self.refusals[route]
-            self._reject_unless_duplicate(waiter, refusal, route, idempotency_digests, 0)
+            self._reject_unless_duplicate(
+                waiter, refusal, route, idempotency_digests, 0, received_s
+            )
             return waiter
         now_s = self._clock.seconds()
         size = len(message) + len(idempotency_digests) + MESSAGE_OVERHEAD_BYTES
@@ -301,7 +304,7 @@ class Proposer:
                 if refusal is None:
                     refusal = self._queue_full_error_for_bulk_request(stored, size)
             if refusal is not None:
-                self._reject_unless_duplicate(waiter, refusal, route, keys, count)
+                self._reject_unless_duplicate(waiter, refusal, route, keys, count, received_s)
                 continue
             if count:
                 self._queued_bulk_bytes += size
@@ -330,6 +333,7 @@ class Proposer:
         route: RouteId,
         idempotency_keys: bytes,
         bulk_message_count: int,
+        received_s: float,
     ) -> None:
         """Fail a request with `error`, unless its idempotency keys show that it is already stored.
 
@@ -343,9 +347,12 @@ class Proposer:
             idempotency_keys = self._ledger.keys_to_propose(route, idempotency_keys)
             if packed := self._ledger.find_duplicates(idempotency_keys, bulk_message_count or 1):
                 duplicates = list(unpack_duplicate_message_ranges(packed))
-                unused_position = duplicates[0][2]  # no message is stored
-                send_accept_result(waiter, unused_position, 0, bulk_message_count, duplicates)
-                return
+                original = Position(duplicates[0][2])
+                may_wait = not bulk_message_count and original != MISMATCH
+                received_s = received_s or self._clock.seconds()
+                if not (may_wait and self.may_miss_rejection(route, received_s, original)):
+                    send_accept_result(waiter, original, 0, bulk_message_count, duplicates)
+                    return
         self.refused += 1
         if isinstance(error, BacklogFullError):
             error = error.with_retry_after(with_jitter(error.retry_after_s, self.refused))

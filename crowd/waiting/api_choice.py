@@ -7,7 +7,8 @@ takes its place, unless another one may have replaced it:
     2. An operator removes `v1`. Node c's next subscriber is `audit`, whose 422 would drop a write.
 
 Invariant: a waiting client's message is proposed only while the consumer in its mark is the undisputed
-API. The mark is set at admission, which may precede a reload or the logging of its file.
+API. The mark is set at admission, which may precede a reload or the logging of its file. A route with
+``response_from = "upstream"`` accepts nothing without an API: its clients would take a 200 for the API's.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from crowd.ledger.revisions import consumer_label
 from crowd.waiting.marks import awaited_consumer
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Collection, Iterable, Iterator
 
     from crowd.config.loader import Configuration
     from crowd.config.settings import ConsumerSettings
@@ -30,6 +31,7 @@ _DISPUTED: Final = (
     "the route's first consumer in this node's file does not receive it, and its successor is "
     "unknown; the message was not stored"
 )
+_MISSING: Final = "no consumer receives this route, so none can respond; the message was not stored"
 
 
 class Api(NamedTuple):
@@ -40,8 +42,13 @@ class Api(NamedTuple):
 class ApiChoice:
     """The APIs under one file, whose consumers are `tables`."""
 
-    def __init__(self, ledger: Ledger, tables: Iterable[ConsumerSettings] = ()) -> None:
-        self._ledger = ledger
+    def __init__(
+        self,
+        ledger: Ledger,
+        tables: Iterable[ConsumerSettings] = (),
+        upstream_paths: Collection[str] = (),
+    ) -> None:
+        self._ledger, self._upstream_paths = ledger, upstream_paths
         self.subscriptions = [(each.name, frozenset(each.routes)) for each in tables]
         self._cache: dict[RouteId, Api] = {}
         self._cached_for: object = None
@@ -56,9 +63,13 @@ class ApiChoice:
     def refusal(self, route: RouteId, stored: bytes) -> str:
         """Return why a message must not be proposed now, or ""."""
         if (awaited := awaited_consumer(stored)) is None:
-            return ""
+            return _MISSING if self._upstream_paths and self.is_missing(route) else ""
         api = self.of_route(route)
         return _DISPUTED if api.is_disputed else _CHANGED if awaited != api.consumer else ""
+
+    def is_missing(self, route: RouteId) -> bool:
+        is_needed = self._ledger.route_path(route) in self._upstream_paths
+        return is_needed and self.of_route(route).consumer is None
 
     def _choose(self, route: RouteId) -> Api:
         ledger, bit = self._ledger, 1 << route
@@ -90,13 +101,20 @@ class ApiChoice:
             yield next((names[label] for label in in_order if label in names), "")
 
 
-def disputed_paths(config: Configuration, ledger: Ledger) -> list[str]:
-    """Return the routes with a configured wait whose API is disputed."""
+def paths_without_api(config: Configuration, ledger: Ledger) -> list[str]:
+    """Return the routes with a configured wait whose API is disputed or missing."""
     in_force = {each.definition for each in ledger.consumers.values()}
     waiting = {each.path for each in config.policies if each.wait_s}
     # Only these can have lost their first subscriber, and choosing takes time per consumer.
     paths = {path for each in {*config.consumers} - in_force for path in each.routes or waiting}
-    apis, routes = ApiChoice(ledger, config.consumer_settings), ledger.routes
-    return sorted(
-        x for x in paths & waiting & routes.keys() if apis.of_route(routes[x].id).is_disputed
-    )
+    if not (paths := paths & waiting & ledger.routes.keys()):
+        return []
+    apis = ApiChoice(ledger, config.consumer_settings, upstream_paths(config))
+    routes = {path: ledger.routes[path].id for path in sorted(paths)}
+    return [
+        path for path, x in routes.items() if apis.of_route(x).is_disputed or apis.is_missing(x)
+    ]
+
+
+def upstream_paths(config: Configuration) -> set[str]:
+    return {each.path for each in config.policies if each.answer == "upstream"}

@@ -35,7 +35,7 @@ from crowd.peers.wire import (
     ResponseBodyChunkAck,
     SubscribeToDelivery,
 )
-from crowd.waiting.api_choice import ApiChoice
+from crowd.waiting.api_choice import ApiChoice, upstream_paths
 from crowd.waiting.duplicates import is_same_client
 from crowd.waiting.marks import MarkReader, api_of, awaited_consumer
 from crowd.waiting.results import (
@@ -149,11 +149,9 @@ class WaitingClientRegistry:
 
     def configure(self, configuration: Configuration) -> None:
         before = self._apis.subscriptions, self.upstream_routes
-        self._apis = ApiChoice(self._engine.ledger, configuration.consumer_settings)
+        self.upstream_routes = paths = upstream_paths(configuration)
+        self._apis = ApiChoice(self._engine.ledger, configuration.consumer_settings, paths)
         self._engine.proposer.wait_refusal = self._apis.refusal
-        self.upstream_routes = {
-            each.path for each in configuration.policies if each.answer == "upstream"
-        }
         if before != (self._apis.subscriptions, self.upstream_routes):
             self._changed_s = self._clock.seconds()
             self._former_routes = self._former_routes.union(before[1]) - self.upstream_routes
@@ -162,7 +160,7 @@ class WaitingClientRegistry:
         """Return whether a duplicate would not wait for the API that can drop its original."""
         ledger = self._engine.ledger
         if received_s > self._changed_s and ledger.route_path(route) in self.upstream_routes:
-            return bool(
+            return self._apis.is_missing(route) or bool(
                 self._marks.possible_rejecters(original) - {self.consumer_to_wait_for(route)}
             )
         return ledger.was_rejected_by_consumer(original) or bool(

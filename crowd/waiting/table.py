@@ -269,6 +269,8 @@ class WaiterTable:
         cached = self._cached_result(consumer, position)
         if cached is not None and cached.result is UNKNOWN and committed_state is not None:
             cached = None  # the message has ended since
+        if cached is not None and (cached.result.state, committed_state) == ("dead", "delivered"):
+            cached = None  # the dead letter was replayed
         if cached is not None and (
             cached.is_safe_to_report or cached.try_confirm_with_committed_state(committed_state)
         ):

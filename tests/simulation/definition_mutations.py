@@ -90,6 +90,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_retry_results.py::test_retry_of_a_failed_write_gets_no_200_from_the_next_api",
     ),
     Mutation(
+        "dropped: a route without an API is served", "a client's 200 needs an API",
+        "crowd/waiting/api_choice.py", "return is_needed and", "return False and",
+        test="tests/unit/node/test_retry_results.py::test_retry_needs_an_api_even_while_new_messages_are_refused",
+    ),
+    Mutation(
         "dropped: a purge is not recorded", "a retry of a purged write gets no 200",
         "crowd/ledger/ledger.py", "self._record_dropped_letters(deleted)", "pass",
     ),

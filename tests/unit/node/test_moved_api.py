@@ -100,6 +100,17 @@ def test_outdated_node_does_not_guess_the_successor_of_a_removed_api(old):
     assert not refusals(cluster, "c")
 
 
+@pytest.mark.parametrize("is_upstream", [True, False])
+def test_only_a_route_that_returns_responses_needs_an_api(is_upstream):
+    text = listing("v1") if is_upstream else listing("v1").replace("response_from", "#")
+    cluster = start(text).remove("v1")
+    waits(cluster, "a")
+    submit(cluster, "a", "/o")
+    assert cluster.run(1).ledger.last_position == (0 if is_upstream else 1)
+    assert bool(refusals(cluster, "a")) == is_upstream
+    assert write(cluster.apply(text), "a") == "v1"
+
+
 def test_api_that_only_a_command_added_is_not_passed_over():
     cluster = start(listing("v1", "audit")).apply(listing("v2")).remove("v1")
     assert write(cluster, "a") is RouteNotReplicatedError

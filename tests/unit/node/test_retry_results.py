@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from twisted.python.failure import Failure
 
 from crowd.ledger import Ledger
 from crowd.ledger.dropped_messages import RANGES_MAX, DroppedMessages
@@ -12,10 +13,12 @@ from crowd.model.command import (
     PurgeDeadLetters,
     SkipMessages,
 )
+from crowd.model.errors import RefusedError
 from crowd.model.message import RESPONSE_MARK
 from crowd.waiting.duplicates import client_fingerprint
 from crowd.waiting.retry_results import retry_result
-from tests.unit.node.test_moved_api import file, waits, write
+from crowd.waiting.table import WaiterTable, WaitingClientResult
+from tests.unit.node.test_moved_api import file, listing, waits, write
 from tests.unit.node.test_revisions import roll_out, start, submit
 
 
@@ -95,6 +98,28 @@ def test_canary_does_not_decide_for_a_removed_api():
     commit(cluster.make_letters(1), MarkMessagesFilteredOut(consumer=2, ranges=((1, 1),)))
     assert retry(roll_out(cluster, file("v2")).remove("v1")) == ("dead", 502)
     assert retry_result(cluster.ledger, 1, 2, None, is_rejectable=False).status == 502
+
+
+def test_retry_needs_an_api_even_while_new_messages_are_refused():
+    def retry_while_full():
+        proposer, results = cluster.engines["a"].proposer, []
+        proposer.refusal = RefusedError("full", retry_after_s=1)
+        proposer.accept_message(1, b"", b"k" * 32).addBoth(results.append)
+        return results[0]
+
+    cluster = start(listing("v1"))
+    write(cluster, "a", key=b"k" * 32)
+    assert not isinstance(retry_while_full(), Failure)
+    cluster.remove("v1")
+    assert isinstance(retry_while_full(), Failure)
+
+
+def test_cached_rejection_ends_when_the_dead_letter_is_delivered():
+    table, results = WaiterTable(), []
+    table.notify_waiters_without_commit(1, 1, WaitingClientResult("dead", 422), 0.0)
+    for state in ("dead", "delivered"):
+        table.add_waiter(1, 1, "a", results.append, 1.0, 2.0, state)
+    assert results == [WaitingClientResult("dead", 422), WaitingClientResult("delivered")]
 
 
 def test_full_record_forgets_no_dropped_message():

@@ -1,6 +1,6 @@
 """Record of the messages that a command or an expiry took from a consumer before it had them.
 
-Their idempotency keys stay taken, so a waiting client's retry must not be told that they succeeded
+Their idempotency keys remain in use, so a waiting client's retry is a duplicate, and must get no 200
 (`crowd.waiting.retry_results`). Unlike `crowd.ledger.missed_messages`, which frees an event id only
 if that is safe, this record errs towards "dropped", and outlives its consumer.
 

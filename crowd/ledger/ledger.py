@@ -373,10 +373,11 @@ class Ledger(LedgerQueries):
         self.erasures.record_erasure(positions, self.applied_index, self.compactable_position)
         self.missed.on_final(self, positions)
         self._record_dropped_letters(self.dead_letters.purge_by_position(positions))
+        consumers = self.non_replay_consumers()
         pending = (
             (each.id, position, position)
             for position in filter(self.idempotency.key_id_of, positions)
-            for each in self.non_replay_consumers()
+            for each in consumers
             if not each.is_settled(position)
         )
         self.dropped.add(self.format, pending)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from crowd.waiting.api_choice import upstream_paths
+
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
@@ -13,7 +15,7 @@ if TYPE_CHECKING:
 def listed_apis(config: Configuration) -> dict[str, str]:
     """Return the file's first consumer of each route with ``response_from = "upstream"``."""
     apis: dict[str, str] = {}
-    paths = {each.path for each in config.policies if each.answer == "upstream"}
+    paths = upstream_paths(config)
     for table in config.consumers:
         own = paths.intersection(table.routes or paths)
         apis |= dict.fromkeys(sorted(own), table.name)

@@ -11,8 +11,8 @@ already known, the original's position or a rejection. The ledger returns the sa
 resent proposal. The messages of one bulk request share one proposal and one result.
 
 While new messages are being rejected, a duplicate whose key is in the local ledger is still
-acknowledged, because the original is committed. A key that is unknown locally is rejected, since
-another node's proposal with it may be in flight.
+acknowledged, because the original is committed, unless it `may_miss_rejection`. A key that is unknown
+locally is rejected, since another node's proposal with it may be in flight.
 
 A request that was received before a rejection of its key is stale, and is never sent once this node
 has applied the rejection (`crowd.replica.recent_rejections`). If it is already in a proposal, the

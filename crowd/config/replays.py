@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 CONCURRENCY_DIVISOR: Final = 4
 """A replay gets a quarter of its consumer's concurrency, leaving most capacity for new messages."""
 
+NAME_INFIX: Final = ".replay-"
+"""Part of every replay's name. It cannot collide: configured consumers' names contain no dot."""
+
 _TEXT: Final = "replay.text"
 _REPLAY_OPTIONS: Final = ("replay.filtered", "replay.of", _TEXT, "replay.through")
 

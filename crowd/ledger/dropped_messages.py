@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from crowd.config.replays import NAME_INFIX
 from crowd.ledger.ranges import RangeSet
 from crowd.ledger.snapshot_header import SnapshotFields, decode_ranges, require_consistent_snapshot
 from crowd.model.command import DROPPED_MESSAGES_SINCE
@@ -19,7 +20,7 @@ from crowd.model.command import DROPPED_MESSAGES_SINCE
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from crowd.ledger.snapshot_header import SnapshotHeader
+    from crowd.ledger.snapshot_header import RemovedConsumer, SnapshotHeader
     from crowd.model.message import ConsumerId
 
 RANGES_MAX: Final = 16_384
@@ -36,14 +37,18 @@ class DroppedMessages:
     def has(self, consumer: ConsumerId, position: int) -> bool:
         return any(position in each for each in self._sets_of(consumer))
 
-    def has_any(self, consumer: ConsumerId) -> bool:
-        return any(self._sets_of(consumer))
-
     def add(self, log_format: int, ranges: Iterable[tuple[ConsumerId, int, int]]) -> None:
         record = self._replicated if log_format >= DROPPED_MESSAGES_SINCE else self._local
         for consumer, first, last in ranges:
             record.setdefault(consumer, RangeSet()).add(first, last)
         _limit(record)
+
+    def add_unrecorded_removals(
+        self, log_format: int, removed: Iterable[RemovedConsumer], last_position: int
+    ) -> None:
+        """Assume the worst of removals in an older format, which recorded only a count."""
+        lossy = (each for each in removed if each.dropped and NAME_INFIX not in each.name)
+        self.add(log_format, ((each.id, 1, last_position) for each in lossy))
 
     def on_replayed(self, consumer: ConsumerId, ranges: Iterable[tuple[int, int]]) -> None:
         sets = self._sets_of(consumer)

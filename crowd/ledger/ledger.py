@@ -43,6 +43,7 @@ from crowd.ledger.snapshot_header import (
 )
 from crowd.model.codec import pack
 from crowd.model.command import (
+    DROPPED_MESSAGES_SINCE,
     ERASE_SINCE,
     FORMAT,
     FORMER_FILTERS_SINCE,
@@ -439,8 +440,14 @@ class Ledger(LedgerQueries):
     def _raise_format(self, version: int) -> None:
         if self.format < FORMER_FILTERS_SINCE <= version:
             self._definitions.record_first_former_filters()
+        if self.format < DROPPED_MESSAGES_SINCE <= version:
+            self._add_unrecorded_removals(version)
         self.format = max(self.format, version)
         self._enable_fair_key_eviction_by_format()
+
+    def _add_unrecorded_removals(self, log_format: int) -> None:
+        removed = self.removed_consumers.values()
+        self.dropped.add_unrecorded_removals(log_format, removed, self.last_position)
 
     def _enable_fair_key_eviction_by_format(self) -> None:
         if self.format >= PRODUCER_TAGS_SINCE:
@@ -728,6 +735,8 @@ class Ledger(LedgerQueries):
         self._rejections.restore(header)
         self.missed.replicated.restore(header)
         self.dropped.restore(header)
+        if header.format < DROPPED_MESSAGES_SINCE:
+            self._add_unrecorded_removals(header.format)
         self.ids = MessageIdCodec(header.tag or "", header.accepted.predecessors)
 
 

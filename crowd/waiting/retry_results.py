@@ -45,10 +45,7 @@ def _may_be_dropped(ledger: Ledger, api: ConsumerId, position: Position) -> bool
             and ledger.dropped.has(api, position)
             and ledger.final_outcome(api, position) == "settled"
         )
-    if ledger.dropped.has_any(api):
-        return ledger.dropped.has(api, position)
-    removed = ledger.removed_consumers.get(api)
-    return removed is None or bool(removed.dropped)  # an older log format has only the count
+    return api not in ledger.removed_consumers or ledger.dropped.has(api, position)
 
 
 def _possible_apis(ledger: Ledger, position: Position, api: ConsumerId) -> set[ConsumerId]:

@@ -19,7 +19,7 @@ from crowd.admin.ops.search_filter import SearchCriteria
 from crowd.admin.ops.search_records import SearchProgress, SearchRecord
 from crowd.config import options
 from crowd.config.codec import decode_consumer, encode_consumer
-from crowd.config.replays import build_replay_consumer
+from crowd.config.replays import NAME_INFIX, build_replay_consumer
 from crowd.config.schema import TEXT_MAX
 from crowd.ledger.filter_history import FilterText
 from crowd.ledger.resends import find_resent
@@ -49,9 +49,6 @@ if TYPE_CHECKING:
 
 DEFAULT_RATE: Final = "100/s"
 """Default replay rate, unless the consumer's own limit is lower. Most services can absorb it."""
-
-NAME_INFIX: Final = ".replay-"
-"""Part of every replay's name. It cannot collide: configured consumers' names contain no dot."""
 
 ENDED_LISTED_MAX: Final = 10
 

@@ -12,6 +12,7 @@ from crowd.model.command import (
     MarkMessagesFilteredOut,
     PurgeDeadLetters,
     SkipMessages,
+    UpgradeLogFormat,
 )
 from crowd.model.errors import RefusedError
 from crowd.model.message import RESPONSE_MARK
@@ -136,3 +137,14 @@ def test_record_is_replicated_from_format_6_and_cleared_by_a_replay(log_format):
     record.on_replayed(1, [(2, 2)])
     assert [each for each in range(5) if record.has(1, each)] == [1, 3]
     assert bool(record.snapshot_state()) == (log_format == 6)
+
+
+@pytest.mark.parametrize("is_raised", [False, True])
+@pytest.mark.parametrize("marked", [1, None])
+def test_removal_below_format_6_outlasts_a_restart_and_a_later_purge(marked, is_raised):
+    cluster = start(file("v1"), first_format=5)
+    write(cluster, "a")
+    roll_out(cluster, file("v2")).remove("v1")
+    ledger = restored((commit(cluster, UpgradeLogFormat(6)) if is_raised else cluster).ledger)
+    ledger.dropped.add(ledger.format, [(1, 9, 9)])
+    assert retry_result(ledger, 1, 2, marked, is_rejectable=False).status == 504

@@ -1,7 +1,7 @@
 """Decides what happens to a file whose routes bypass a consumer (`crowd.node.route_edits`). No I/O.
 
 If the file has the consumer's selection, it says what the consumer gets, so that is only a warning,
-unless its filter loses a name (`crowd.node.stale_filters`).
+unless its filter would read another value (`crowd.node.stale_filters`).
 If it bypasses any other selection, the file is withheld (`crowd.node.withheld_file`). The exceptions are
 an edit that deletes a consumer's table with its route, and one that replaces the table with another.
 

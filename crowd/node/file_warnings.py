@@ -157,7 +157,7 @@ def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
         yield (
             "this file edits routes, so the node refuses it if they take messages from a consumer that "
             "is not in the file; to allow that, first add the consumer's table to every member's file. "
-            "It also refuses to take a producer or path variable from a filter, unless you edit that filter too. "
+            "It also refuses to change a value that a filter reads, such as a producer or path variable, unless you edit that filter too. "
             "Reload every member before you remove a consumer, or an outdated one may respond 503"
         )
 

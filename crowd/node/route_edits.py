@@ -131,17 +131,6 @@ class RouteEdit:
                 paths, possible_names = possible_names, possible_names[:_POSSIBLE_NAMES_MAX]
             yield from filter(None, (bypass(old_path, each) for each in paths))
 
-    def lost_names(self, consumer: ConsumerSettings) -> Iterator[Bypass]:
-        """Yield the bypasses that are due to a path variable, or to a producer that is gone."""
-        tables = *(consumer.filter or ()), *(consumer.exclude or ())
-        for each in self.bypasses(consumer):
-            if each.filtered_value == _PRODUCER:
-                gone = _producers(self._old[each.old_path]) - _producers(self._new[each.path])
-                if any(_for_producer(tables, x) != _for_producer(tables, "") for x in gone):
-                    yield each
-            elif each.filtered_value.startswith("path:"):
-                yield each
-
     def _changes_variable(self, condition: FilterCondition, old_path: str, path: str) -> bool:
         """Return whether a condition on a path variable may have another result on the new route."""
         name = condition.selector.name

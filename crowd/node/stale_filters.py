@@ -1,10 +1,11 @@
-"""Detects an edit of the routes that removes a name which an unedited filter reads. No I/O.
+"""Detects an edit of the routes that changes a value which an unedited filter reads. No I/O.
 
     1. `partner` receives /shops/<shop>, and excludes ``path:shop = "secret"``.
     2. An edit adds /shops/secret, to limit its rate. That route has no such variable.
 
-A renamed variable or producer does the same: a ``filter`` would drop everything, and an ``exclude``
-nothing. `crowd.node.withheld_file` refuses the file. Editing that option too confirms the change.
+Another producer name, claim header, ``key_from`` or ``bulk`` does the same: a ``filter`` may drop
+everything, and an ``exclude`` nothing. `crowd.node.withheld_file` refuses the file, also if a new disk
+cannot rule that out. Editing that option too confirms the change.
 """
 
 from __future__ import annotations
@@ -37,6 +38,8 @@ def find_stale_filters(
     if not (filtered and previous) or accepted & {config.file_hash, config.legacy_file_hash}:
         return
     edit = RouteEdit(replaced_shapes(previous, config, ledger), route_shapes(config))
+    # A record of 0.4.0 has no authentication, so every edit would seem to add that.
+    has_shapes = previous.kept_keys is not None or previous not in recorded
     in_force = consumers_in_force(ledger)
     for table, settings in filtered:
         if (current := in_force.get(table.name)) is None:
@@ -50,6 +53,11 @@ def find_stale_filters(
         )
         for key, other in (("filter", "exclude"), ("exclude", "filter")):
             if key in before and before[key] == digest_options(table).get(key):
-                lost = edit.lost_names(replace(settings, routes=routes, **{other: None}))
-                if found := [each for each in lost if each.path in (table.routes or [each.path])]:
+                bypasses = edit.bypasses(replace(settings, routes=routes, **{other: None}))
+                changed = (
+                    x
+                    for x in bypasses
+                    if x.filtered_value and (has_shapes or x.filtered_value.startswith("path:"))
+                )
+                if found := [x for x in changed if x.path in (table.routes or [x.path])]:
                     yield key, found

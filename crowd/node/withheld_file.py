@@ -12,6 +12,7 @@ from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
 from crowd.node.exposed_routes import Exposure, find_exposures
 from crowd.node.missed_routes import find_missed_routes
+from crowd.node.route_edits import UNKNOWN_VALUE
 from crowd.node.route_warnings import abbreviate_names
 from crowd.node.stale_filters import find_stale_filters
 from crowd.node.undone_commands import extended_subscriptions, undone_options
@@ -84,13 +85,22 @@ def find_objections(
             f"make this edit in the file of {member}, and reload that member first",
         )
     for key, bypasses in find_stale_filters(config, ledger, record.files):
-        yield Objection(
-            f"{bypasses[0]}, and its `{key}` is unchanged",
-            f"keep the name that it reads, adapt its `{key}` in the same edit, or leave the route out "
-            f"of its `routes`. If the result is intended, confirm it by adding an unused value to its `{key}`. "
-            "To revoke a producer, add no other in the same edit",
-            frozenset(each.path for each in bypasses),
+        yield _stale_filter_objection(key, bypasses)
+
+
+def _stale_filter_objection(key: str, bypasses: Sequence[Bypass]) -> Objection:
+    remedy = (
+        f"keep the value that it reads, adapt its `{key}` in the same edit, or leave the route out "
+        f"of its `routes`. If the result is intended, confirm it by adding an unused value to its `{key}`. "
+        "To revoke a producer, add no other in the same edit"
+    )
+    if bypasses[0].filtered_value == UNKNOWN_VALUE:
+        remedy = (
+            "this node has no record of the previous authentication and `bulk` settings. Load the file on a member "
+            "that has kept its disk, or start this node with the previous file, and then reload"
         )
+    paths = frozenset(each.path for each in bypasses)
+    return Objection(f"{bypasses[0]}, and its `{key}` is unchanged", remedy, paths)
 
 
 def _exposure_objection(exposure: Exposure) -> Objection:

@@ -1,4 +1,4 @@
-"""An edit of the routes takes no name from a filter, unless it edits that filter too."""
+"""An edit of the routes changes no value that a filter reads, unless it edits that filter too."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from crowd.model.errors import RouteNotReplicatedError
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_outdated_tables import each_format
 from tests.unit.node.test_revisions import post, replace_disk, roll_out, shop, start
-from tests.unit.node.test_route_edits import keys, table
+from tests.unit.node.test_route_edits import claim, keys, route, table
 
 SHOPS, RETURNS, STORES = "/shops/<shop>", "/returns/<shop>", "/stores/<store>"
 each_option = pytest.mark.parametrize("option", ["filter", "exclude"])
@@ -68,3 +68,36 @@ def test_renamed_producer_is_refused_but_not_a_revoked_one(option):
 def test_filter_with_both_names_allows_the_rename(option):
     consumer = table(f'{option}.producer = ["a", "b"]')
     assert not objection(start(keys(a=1) + consumer), keys(b=1) + consumer)
+
+
+def two_keys(name):
+    return keys(**{name: 1}).replace('"]', f'", "{"2" * 64}"]')
+
+
+CHANGED_VALUES = {
+    "swapped": ("producer", keys(a=1, b=2), keys(a=2, b=1)),
+    "split": ("producer", two_keys("a"), keys(a=1, b=2)),
+    "credential": ("query:shop", keys(a=1), keys(a=1) + 'key_from = "query:shop"\n'),
+    "claim": ("header:Crowd-Claim-Org", claim("Crowd-Claim-Org"), claim("Crowd-Claim-Tenant")),
+    "bulk": ("json:/shop", route("/k"), route("/k", 'bulk = "ndjson"')),
+}
+
+
+@each_option
+@pytest.mark.parametrize(("selector", "old", "new"), CHANGED_VALUES.values(), ids=CHANGED_VALUES)
+def test_every_changed_value_needs_an_edit_of_the_option(option, selector, old, new):
+    consumer = table(f'{option}."{selector}" = "a"')
+    cluster = start(old + consumer)
+    assert f"`{option}` is unchanged" in objection(cluster, new + consumer)
+    assert not objection(cluster, new + table(f'{option}."{selector}" = ["a", "unused"]'))
+    replace_disk(cluster, "c", new + consumer).run(5)
+    assert post(cluster, "c", "/k") is RouteNotReplicatedError
+
+
+@each_option
+def test_new_disk_serves_a_rotated_key_once_another_member_has_checked_it(option):
+    consumer = table(f'{option}.producer = "a"')
+    cluster = start(keys(a=1) + consumer)
+    replace_disk(cluster, "c", keys(a=2) + consumer).run(5)
+    assert "kept its disk" in str(cluster.proposers["c"].objections()[0])
+    assert post(roll_out(cluster, keys(a=2) + consumer, "a").run(2), "c", "/k") is True

@@ -83,6 +83,11 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
                 )
             if keys := ", ".join(effects[name].unsafe_options):
                 poller.print_progress(f"the change of {keys} also applies to stored messages")
+            if paths := ", ".join(effects[name].diverted_routes):
+                print_error(
+                    f"WARNING: the pending messages of {name} on {paths} become dead letters, because "
+                    "its destination changed. Replay them only if that may receive them"
+                )
         if could_downgrade and not (could_downgrade := can_downgrade(endpoint)):
             print_error("WARNING: this change raised the log format, which rules out a downgrade")
     return 0

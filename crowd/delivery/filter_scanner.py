@@ -15,6 +15,7 @@ Until then it stays pending, so correcting a filter in time leaves the backlog a
 During a rollout, a replaced filter may have to exclude it too (`crowd.ledger.filter_rollouts`).
 A message whose sender only that filter excludes becomes a dead letter as well.
 On a route that an edit took, a message must also pass the former filter (`crowd.ledger.former_filters`).
+It becomes a dead letter if that edit changed the destination (`crowd.ledger.diverted_routes`).
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ if TYPE_CHECKING:
     from crowd.delivery.waiting_hooks import PipelineWaits
     from crowd.ledger.filter_history import FilterText
     from crowd.ledger.queries import LedgerQueries
-    from crowd.model.message import ConsumerId, Message, Position
+    from crowd.model.message import ConsumerId, Message, Position, RouteId
 
 SCAN_MESSAGES_MAX: Final = 128
 """Messages examined per poll: one or two milliseconds, while other work waits."""
@@ -58,9 +59,10 @@ SETTLED_RANGES_MAX: Final = 500_000
 """Gaps in a backlog (8 MB per checkpoint) at which the filter stops scanning ahead of delivery."""
 
 _FORMER_ROUTE: Final = (
-    "replay this only if the consumer may receive it: an edit took its route from the consumer, "
-    "and the last filter for that route"
+    "replay this only if the consumer may receive it: an edit took its route from the consumer"
 )
+_FORMER_FILTER: Final = f"{_FORMER_ROUTE}, and the last filter for that route"
+_DIVERTED: Final = f"{_FORMER_ROUTE}, and changed the destination or credentials"
 
 _FORMER_ROUTE_DETAIL: Final = dead_letter_error_text(
     AttemptFailure(FailureKind.UNDELIVERABLE, _FORMER_ROUTE)
@@ -190,7 +192,7 @@ class FilterScanner:
             view = MessageView.from_message(message)
             try:
                 passes = self._filter.excluding_conditions(view) is None
-                former = self._former_filter(position, message, view) if passes else None
+                former = self._former_filter(position, message) if passes else None
                 if passes and not (former and self._parsed(former).excluding_conditions(view)):
                     if not self._has_excluded_sender(position, message, view):
                         return None
@@ -205,18 +207,24 @@ class FilterScanner:
         self._recheck_through = position
         return None
 
-    def _former_filter(
-        self, position: Position, message: Message, view: MessageView
-    ) -> FilterText | None:
+    def _route_of(self, position: Position, message: Message) -> RouteId | None:
+        try:
+            return self._ledger.log_span_containing(position).route
+        except LookupError:  # a dead letter outlives its log entry
+            path = decode_path(MessageView.from_message(message).path)
+            return self._ledger.route_id(likely_route(self._ledger, message.method, path))
+
+    def _is_diverted(self, position: Position, message: Message) -> bool:
+        if not (mask := self._ledger.consumers[self._consumer].diverted_routes):
+            return False
+        route = self._route_of(position, message)
+        return route is None or bool(mask >> route & 1)
+
+    def _former_filter(self, position: Position, message: Message) -> FilterText | None:
         if not (filters := self._ledger.consumers[self._consumer].former_filters):
             return None
-        try:
-            former = filters.of_route(self._ledger.log_span_containing(position).route)
-        except LookupError:
-            route = self._ledger.route_id(
-                likely_route(self._ledger, message.method, decode_path(view.path))
-            )
-            former = FORGOTTEN if route is None else filters.of_route(route)
+        route = self._route_of(position, message)
+        former = FORGOTTEN if route is None else filters.of_route(route)
         if former != FORGOTTEN and self._parsed(former) == self._filter:
             return None  # as after a plain rename: evaluate it only once
         return None if former == NO_FILTER else former
@@ -224,15 +232,15 @@ class FilterScanner:
     def _require_former_filter(
         self, position: Position, message: Message, view: MessageView
     ) -> None:
-        former = self._former_filter(position, message, view)
+        former = self._former_filter(position, message)
         if former == FORGOTTEN:
-            raise UndeliverableByFilterError(f"{_FORMER_ROUTE} is no longer known")
+            raise UndeliverableByFilterError(f"{_FORMER_FILTER} is no longer known")
         try:
             reason = former and self._parsed(former).describe_exclusion(view)
         except UnreadableBodyError as error:
-            raise UndeliverableByFilterError(f"{_FORMER_ROUTE} {error}"[:1_000]) from None
+            raise UndeliverableByFilterError(f"{_FORMER_FILTER} {error}"[:1_000]) from None
         if reason:
-            raise UndeliverableByFilterError(f"{_FORMER_ROUTE} excludes it: {reason}"[:1_000])
+            raise UndeliverableByFilterError(f"{_FORMER_FILTER} excludes it: {reason}"[:1_000])
 
     def _old_filters(self, position: Position, message: Message) -> list[FilterText]:
         name = self._ledger.consumers[self._consumer].settings.name
@@ -302,15 +310,16 @@ class FilterScanner:
         passed an earlier filter, and dead letters. An excluded dead letter is kept, because it may
         be the last copy, replayed to the wrong consumer. Other messages are checked only if `always`.
 
-        `letter_detail` is a dead letter's last error. If that names the former filter, the replay
-        overrides it, because no edit can change that filter.
+        `letter_detail` is a dead letter's last error. If that says that the route was taken, the
+        replay overrides the route's restrictions, because no edit can change them.
         """
         is_dead_letter = letter_detail is not None
+        is_confirmed = (letter_detail or "").startswith(_FORMER_ROUTE_DETAIL)
         if always or is_dead_letter or position <= self._recheck_through:
             view = MessageView.from_message(message)
             try:
                 reason = self._filter.describe_exclusion(view)
-                if not (reason or (letter_detail or "").startswith(_FORMER_ROUTE_DETAIL)):
+                if not (reason or is_confirmed):
                     self._require_former_filter(position, message, view)
                 if not (reason or is_dead_letter) and self._has_excluded_sender(
                     position, message, view
@@ -323,3 +332,5 @@ class FilterScanner:
                 raise UndeliverableByFilterError(
                     f"the filter {changed}excludes it: {reason}"[:1_000]
                 )
+        if not is_confirmed and self._is_diverted(position, message):
+            raise UndeliverableByFilterError(_DIVERTED)

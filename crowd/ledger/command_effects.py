@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from crowd.ledger.diverted_routes import routes_diverted_by
 from crowd.ledger.filter_history import NO_FILTER, FilterText, may_exclude_more
 from crowd.ledger.table_changes import unsafe_options
 
@@ -18,6 +19,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     """The response of ``/api/check/consumer``.
 
     - ``lost_routes``: the routes that the consumer would no longer receive.
+    - ``diverted_routes``: those whose pending messages would become dead letters.
     - ``narrows_filter``: it may drop a message that it would now receive or keep as a dead letter.
     - ``unsafe_options``: the other changed options, except for those that only set the pace.
     - ``in_rollout``: an earlier filter still applies, because a member lacks an edit.
@@ -26,6 +28,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     """
 
     lost_routes: tuple[str, ...] = ()
+    diverted_routes: tuple[str, ...] = ()
     narrows_filter: bool = False
     unsafe_options: tuple[str, ...] = ()
     in_rollout: bool = False
@@ -42,7 +45,9 @@ class CommandEffects(msgspec.Struct, frozen=True):
         return bool(self.lost_routes) or self.narrows_filter
 
 
-def effects_of_command(state: RoutesAndConsumers, new: ConsumerDefinition) -> CommandEffects:
+def effects_of_command(
+    state: RoutesAndConsumers, new: ConsumerDefinition, log_format: int
+) -> CommandEffects:
     revisions, defined = state.revisions, state.route_bitmask_for_paths(new.routes)
     digests = revisions.routes_digests()
     if new.name not in state.consumer_ids:
@@ -57,6 +62,7 @@ def effects_of_command(state: RoutesAndConsumers, new: ConsumerDefinition) -> Co
     has_majority = 2 * len(others) > len(digests)
     return CommandEffects(
         lost_routes=_paths(state, lost),
+        diverted_routes=_paths(state, routes_diverted_by(state, new, log_format)),
         narrows_filter=narrows or not all(map(FilterText.of(new).passes_all_of, earlier)),
         unsafe_options=tuple(unsafe_options(old, new)),
         in_rollout=bool(earlier),

@@ -26,7 +26,7 @@ from crowd.ledger.filter_history import FilterHistory, FilterText, changes_filte
 from crowd.ledger.former_filters import FormerFilters
 from crowd.ledger.ranges import RangeSet
 from crowd.ledger.snapshot_header import SnapshotFields, decode_ranges, require_consistent_snapshot
-from crowd.model.command import REPLAYED_FILTERED_SINCE
+from crowd.model.command import DIVERTED_ROUTES_SINCE, REPLAYED_FILTERED_SINCE
 from crowd.model.definition import definition_as_cbor_values
 from crowd.model.message import Position, SkippedOrErasedMessages
 from crowd.model.struct import INTEGER_MAX
@@ -156,6 +156,8 @@ class Consumer:
         self._set_definition(definition)
         self.filter_history = FilterHistory()
         self.former_filters = FormerFilters()
+        self.diverted_routes = 0
+        """Mask of the routes that must not reach its destination (`crowd.ledger.diverted_routes`)."""
         self.from_position = from_position
         self.watermark = from_position
         self.settled = RangeSet()
@@ -198,6 +200,11 @@ class Consumer:
     def set_former_filter(self, route_mask: int, text: FilterText) -> None:
         in_use = self.route_mask_with_backlog
         self.former_filters.assign(route_mask, text, in_use)
+
+    @property
+    def has_restricted_routes(self) -> bool:
+        """Whether delivery must check the route of each message."""
+        return bool(self.former_filters or self.diverted_routes)
 
     def _set_definition(self, definition: ConsumerDefinition) -> None:
         self.definition = definition
@@ -556,6 +563,7 @@ class Consumer:
             self.filter_history.snapshot_state(),
             self.filtered.replayed.to_bytes(),
             self.former_filters.snapshot_state(),
+            f"{self.diverted_routes:x}" if self.diverted_routes else None,
         ]
         while optional and not optional[-1]:
             optional.pop()
@@ -589,6 +597,12 @@ class Consumer:
             self.filtered.restore(*snapshot.filtered, last_position)
         self.filter_history.restore(snapshot.earlier_filters, last_position, header.format)
         self.former_filters.restore(snapshot.former_filters, header.format)
+        self.diverted_routes = int(snapshot.diverted_routes, 16)
+        require_consistent_snapshot(
+            self.diverted_routes >= 0,
+            not self.diverted_routes or header.format >= DIVERTED_ROUTES_SINCE,
+            part="diverted routes",
+        )
         replayed = self.filtered.replayed = decode_ranges(snapshot.replayed, "replayed positions")
         require_consistent_snapshot(
             not replayed or (header.format >= REPLAYED_FILTERED_SINCE and self.filtered.count > 0),

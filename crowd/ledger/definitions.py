@@ -18,6 +18,7 @@ from crowd.config.codec import decode_consumer
 from crowd.config.replays import inherit_consumer_settings
 from crowd.ledger.conflicts import ConflictTable
 from crowd.ledger.consumers import ALL_ROUTES, Consumer
+from crowd.ledger.diverted_routes import routes_diverted_by
 from crowd.ledger.filter_history import NO_FILTER, FilterText, changes_filter, may_exclude_more
 from crowd.ledger.filter_rollouts import FilterRollouts
 from crowd.ledger.promises import FilePromises, PromiseTable
@@ -159,6 +160,8 @@ class RoutesAndConsumers:
             lost = before & ~after & ~consumer.former_filters.routes
             consumer.set_former_filter(after, NO_FILTER)
             consumer.set_former_filter(lost, FilterText.of(old))
+        node = None if source.file_hash == NO_FILE_HASH else source.node
+        consumer.diverted_routes |= routes_diverted_by(self, new, log_format, node, source.routes)
         consumer.redefine(new, log_format)
 
     def record_first_former_filters(self) -> None:
@@ -168,7 +171,7 @@ class RoutesAndConsumers:
             each.set_former_filter(kept, FilterText.of(each.definition))
 
     def _routes_of_current_filter(self, table: ConsumerDefinition) -> int:
-        """Return the routes that need no former filter, because `table` was written for them."""
+        """Return the routes that need no restriction, because `table` was written for them."""
         if table.routes:
             return self.route_bitmask_for_paths(table.routes)
         mask, promised = 0, self.promises.promised(table.name)
@@ -299,9 +302,10 @@ class RoutesAndConsumers:
         for consumer in self.consumers.values():
             if consumer.replay_of is None:
                 defined = self.route_bitmask_for_paths(consumer.definition.routes)
-                if consumer.former_filters:
+                if consumer.has_restricted_routes:
                     current = self._routes_of_current_filter(consumer.definition)
                     consumer.set_former_filter(current, NO_FILTER)
+                    consumer.diverted_routes &= ~current
                 route_mask = self.promises.route_mask(
                     consumer.definition.name, defined, consumer.route_mask & existing,
                     are_all_known=are_all_known,

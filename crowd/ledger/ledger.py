@@ -27,6 +27,7 @@ import msgspec
 
 from crowd.config.placeholders import is_placeholder
 from crowd.ledger.command_effects import CommandEffects, effects_of_command
+from crowd.ledger.diverted_routes import routes_diverted_by
 from crowd.ledger.members import MembershipChange
 from crowd.ledger.queries import LedgerQueries
 from crowd.ledger.relocations import Relocation
@@ -95,7 +96,7 @@ if TYPE_CHECKING:
 
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.dead_letters import DeadLetterEntry
-    from crowd.model.definition import ConsumerDefinition
+    from crowd.model.definition import ConsumerDefinition, RouteDefinition
     from crowd.model.message import ConsumerId, RouteId
 
 
@@ -278,7 +279,12 @@ class Ledger(LedgerQueries):
         return self.revisions.plan(proposal, in_force, len(self.members))
 
     def effects_of_command(self, definition: ConsumerDefinition) -> CommandEffects:
-        return effects_of_command(self._definitions, definition)
+        return effects_of_command(self._definitions, definition, self.format)
+
+    def routes_diverted_by_file(
+        self, node: str, routes: Sequence[RouteDefinition], table: ConsumerDefinition
+    ) -> int:
+        return routes_diverted_by(self._definitions, table, self.format, node, routes)
 
     def _try_merge(self, config: ApplyConfig) -> bool:
         return self._definitions.try_merge_config(

@@ -67,6 +67,17 @@ def kept_subscriptions(ledger: LedgerQueries) -> dict[str, list[str]]:
     return kept
 
 
+def diverted_subscriptions(ledger: LedgerQueries) -> dict[str, list[str]]:
+    """Return, by consumer, its diverted routes, while more of their messages may become dead letters."""
+    found = {}
+    for consumer in ledger.non_replay_consumers():
+        name, mask = consumer.definition.name, consumer.diverted_routes
+        is_promised = mask & consumer.route_mask & ledger.promises.promised(name)
+        if is_promised or (mask and consumer.end_of_backlog_on(mask)):
+            found[name] = [path for path, route in ledger.routes.items() if mask >> route.id & 1]
+    return found
+
+
 def unconsumed_routes(ledger: LedgerQueries) -> list[str]:
     """Return the routes that a member may store, and that no consumer receives."""
     mask = _stored_by_members(ledger) or ALL_ROUTES

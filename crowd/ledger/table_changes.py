@@ -66,17 +66,6 @@ def may_lose_messages(current: ConsumerDefinition, table: ConsumerDefinition) ->
     return bool(unsafe_options(current, table)) or may_exclude_more(current, table)
 
 
-def adds_destination(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
-    """Return whether messages may reach someone else. A header or login can select a tenant."""
-    old, new = decode_consumer(current), decode_consumer(table)
-    (old_urls, old_names), (urls, names) = old.delivery_target, new.delivery_target
-    return not urls <= old_urls or (names, new.headers, new.auth) != (
-        old_names,
-        old.headers,
-        old.auth,
-    )
-
-
 def revealing_options(current: ConsumerDefinition, table: ConsumerDefinition) -> list[str]:
     """Return the options by which `table` may send a part of a request that `current` withholds."""
     old, new = (_limited_parts(decode_consumer(each)) for each in (current, table))

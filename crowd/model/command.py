@@ -104,6 +104,9 @@ UNCONFIRMED_SINCE: Final = 5
 DROPPED_MESSAGES_SINCE: Final = 6
 """The format from which the ledger's state includes the messages that a consumer lost undelivered."""
 
+DIVERTED_ROUTES_SINCE: Final = 6
+"""First format in which a taken route does not follow its consumer (`crowd.ledger.diverted_routes`)."""
+
 FORMER_FILTERS_SINCE: Final = 6
 """The format from which the ledger's state includes the filters of a consumer's former routes."""
 

@@ -6,7 +6,7 @@
 
 Invariant: until the consumer has the last of those messages, no file reveals more of them, or gives them
 a new destination. `crowd.node.withheld_file` refuses it. The exceptions are a route that may be renamed,
-and the destination in a rollback.
+and one whose messages a rollback turns into dead letters (`crowd.ledger.diverted_routes`).
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from msgspec.structs import replace
 
 from crowd.config.codec import decode_consumer
 from crowd.config.placeholders import is_placeholder
+from crowd.ledger.diverted_routes import adds_destination
 from crowd.ledger.filter_history import FilterText, may_exclude_more
 from crowd.ledger.former_filters import FORGOTTEN
 from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.ledger.table_changes import (
     SELECTION_KEYS,
-    adds_destination,
     revealing_options,
     sets_pace,
 )
 from crowd.model.command import FORMER_FILTERS_SINCE
 from crowd.model.message import RouteId
-from crowd.node.config_edits import digest_table, digest_tables, edited_tables
+from crowd.node.config_edits import digest_tables, edited_tables
 from crowd.node.previous_file import logged_file, shapes_of
 from crowd.node.route_edits import RouteEdit, route_shapes
 
@@ -82,9 +82,11 @@ def find_exposures(
         is_wider = may_exclude_more(table, consumer.definition)
         if shared and is_wider and ledger.format < FORMER_FILTERS_SINCE:
             yield Exposure(table.name, shared, "its filter (`crowd format raise` makes that safe)")
-        if changes := _exposing_changes(consumer.definition, table, ledger, earlier):
+        if changes := _exposing_changes(consumer.definition, table):
             taken += _split_paths(table, route_edit)
             kept += (path for each in from_members() for path in _split_paths(table, each))
+            held = _held_back(consumer, table, config, ledger)
+            taken, kept = ([x for x in each if x not in held] for each in (taken, kept))
             yield from _undelivered(consumer, taken, kept, " and ".join(changes), ledger)
 
 
@@ -106,7 +108,7 @@ def exposure_notes(previous: FileDigests, config: Configuration) -> Iterator[str
             yield (
                 f"this file may take a route from consumer {table.name}, and changes its {', '.join(keys)}. "
                 "If that could expose the route's last messages, a reload fails, and a restarted node "
-                "responds 503. Take the route in an earlier edit, or in a later one if they may get the change"
+                "responds 503; after a rollback of the destination or `crowd consumer apply`, they become dead letters. Take the route in an earlier edit, or in a later one if they may get the change"
             )
 
 
@@ -194,21 +196,24 @@ def changes_nothing(
     return 0 < number(previous) < number(digest_consumer(table))
 
 
-def _exposing_changes(
-    current: ConsumerDefinition,
-    table: ConsumerDefinition,
-    ledger: Ledger,
-    earlier: Sequence[FileDigests],
-) -> list[str]:
+def _exposing_changes(current: ConsumerDefinition, table: ConsumerDefinition) -> list[str]:
     changes = [f"its `{key}`" for key in revealing_options(current, table)]
-    # A rollback must be able to undo a wrong URL, to which nothing can be delivered.
-    is_rollback = ledger.revisions.was_in_force(table) or (
-        not ledger.revisions.files
-        and any(digest_table(table) in x.tables.values() for x in earlier)
-    )
-    if adds_destination(current, table) and not is_rollback:
+    if adds_destination(current, table):
         changes.append("its destination or credentials")
     return changes
+
+
+def _held_back(
+    consumer: Consumer, table: ConsumerDefinition, config: Configuration, ledger: Ledger
+) -> set[str]:
+    """Return the routes whose messages may become dead letters, so that `table` need not wait."""
+    mask = consumer.diverted_routes
+    # A rollback must be able to undo a wrong URL, to which nothing can be delivered.
+    if ledger.revisions.was_in_force(table):
+        mask |= ledger.routes_diverted_by_file(config.node.name, config.routes, table)
+    for replay in _with_replays(consumer, ledger)[1:]:
+        mask &= ~replay.route_mask_with_backlog
+    return {path for path, route in ledger.routes.items() if mask >> route.id & 1}
 
 
 def _undelivered(

@@ -44,7 +44,16 @@ def routes_with_foreign_selections(
             paths |= _exposing_routes(table, current, config, shapes, ledger)
         # This also concerns the table in force, while its file is withheld.
         paths |= _routes_with_narrower_former_filter(table, current, config, ledger)
+        paths |= _diverted_routes(table, config, ledger)
     return paths
+
+
+def _diverted_routes(table: ConsumerDefinition, config: Configuration, ledger: Ledger) -> set[str]:
+    if (consumer_id := ledger.consumer_id(table.name)) is None:
+        return set()
+    consumer = ledger.consumers[consumer_id]
+    mask = consumer.route_mask & consumer.diverted_routes
+    return _within(_subscribed(table, config), mask, ledger)
 
 
 def _dropping_routes(

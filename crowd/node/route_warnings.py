@@ -16,6 +16,7 @@ import shlex
 from typing import TYPE_CHECKING, Final
 
 from crowd.ledger.route_coverage import (
+    diverted_subscriptions,
     kept_subscriptions,
     routes_with_recent_unconsumed_messages,
     routes_without_consumer,
@@ -70,7 +71,8 @@ def refusal_warnings(
             f"node {node} responds 503 on {abbreviate_names(refused)}, because the cluster would "
             "not deliver those messages as its file promises",
             "if the file is outdated, give the node the current one and reload; "
-            "otherwise, reload it on the other members, and if that is not enough, run `crowd consumer apply` with it",
+            "otherwise, reload it on the other members, and if that is not enough, run `crowd consumer apply` with it, "
+            "adding --force to replace the edit of a member that is down",
         )
 
 
@@ -87,6 +89,14 @@ def disputed_api_warnings(node: str, paths: Sequence[str]) -> Iterator[ConfigWar
 
 
 def kept_subscription_warnings(ledger: LedgerQueries) -> Iterator[ConfigWarning]:
+    for name, paths in diverted_subscriptions(ledger).items():
+        yield ConfigWarning(
+            WarningKind.SUBSCRIPTION_KEPT,
+            "A consumer lost a route and changed its destination",
+            f"the last messages of {name} on {abbreviate_names(paths)} become dead letters, because "
+            "it lost the route when its destination or credentials changed",
+            "reload every member with the same file, and replay the dead letters to a consumer that may receive them",
+        )
     if kept := kept_subscriptions(ledger):
         names = [f"{name} ({abbreviate_names(paths)})" for name, paths in kept.items()]
         yield ConfigWarning(

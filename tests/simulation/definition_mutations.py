@@ -32,6 +32,21 @@ DEFINITIONS = (
         profile="files", seeds=40,
     ),
     Mutation(
+        "diverted: the route is sent", "a rollback sends no route to a destination that lacks it",
+        "crowd/delivery/filter_scanner.py", "if not is_confirmed and self._is_diverted(position, message):", "if False:",
+        profile="files",
+    ),
+    Mutation(
+        "diverted: the route is served", "a member gives no 200 for a certain dead letter",
+        FOREIGN, "paths |= _diverted_routes(table, config, ledger)", "pass",
+        test="tests/unit/node/test_diverted_routes.py::test_rollback_applies_and_the_last_member_refuses_the_route",
+    ),
+    Mutation(
+        "dropped: an older removal is forgotten", "a retry of a write that was dropped with its API gets no 200",
+        "crowd/ledger/ledger.py", "self._add_unrecorded_removals(header.format)", "pass",
+        test="tests/unit/node/test_retry_results.py::test_removal_below_format_6_outlasts_a_restart_and_a_later_purge",
+    ),
+    Mutation(
         "former: the filter is not applied", "a kept route gets no wider filter",
         "crowd/delivery/filter_scanner.py", "None if former == NO_FILTER else former", "None", profile="files", seeds=100,
     ),

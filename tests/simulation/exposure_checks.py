@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 from crowd.ledger.revisions import route_label
-from crowd.model.command import FORMER_FILTERS_SINCE, ApplyConfig
+from crowd.model.command import DIVERTED_ROUTES_SINCE, FORMER_FILTERS_SINCE, ApplyConfig
 from crowd.model.message import decode_message
 from tests.simulation.check import Check
 from tests.simulation.filters import verdict
@@ -54,3 +54,30 @@ class SelectedByOneTable(Check):
                 if is_in_force and after < position:
                     return True
         return False
+
+
+class TakenRoutesDoNotMove(Check):
+    """A definition with fewer routes and another URL than its predecessor gets no route that it lost."""
+
+    def __init__(self, checks):
+        super().__init__(checks)
+        self._in_force = {}
+        self._lost = {}
+        """By name, URL and routes: the paths that a definition lost when it last came into force."""
+
+    def command_applied(self, command, ledger):
+        for new in (each.definition for each in ledger.non_replay_consumers()):
+            old, self._in_force[new.name] = self._in_force.get(new.name), new
+            if old != new:
+                is_moved = old and old.url != new.url and ledger.format >= DIVERTED_ROUTES_SINCE
+                is_narrower = is_moved and new.routes and {*new.routes} < {*old.routes}
+                lost = {*old.routes} - {*new.routes} if is_narrower else set()
+                self._lost[new.name, new.url, new.routes] = lost
+
+    def attempted(self, request):
+        table = request.definition
+        lost = self._lost.get((table.name, table.url, table.routes), ())
+        for _, metadata in request.items if lost else ():
+            path = self.truth.model.messages[metadata.position - 1][0]
+            if path in lost and not metadata.replay:
+                self.fail(f"{table.url} got {metadata.position} of {path}, which it lost")

@@ -45,6 +45,7 @@ class Table(msgspec.Struct, frozen=True):
     keys: list[int] | None = None
     concurrency: int = 4
     max_age_days: int = 30
+    url_path: str = ""
 
 
 class Edition(msgspec.Struct, frozen=True):
@@ -63,7 +64,7 @@ class Edition(msgspec.Struct, frozen=True):
         for name, table in self.consumers.items():
             lines += [
                 f'[[consumer]]\nname = "{name}"\ntimeout = "300 ms"',
-                f'url = "http://{name}.${{STAGE:-test}}.example/"',
+                f'url = "http://{name}.${{STAGE:-test}}.example/{table.url_path}"',
                 f"concurrency = {table.concurrency}",
                 f'dead_letter.max_age = "{table.max_age_days} d"',
                 'retry = { initial_interval = "50 ms", max_interval = "500 ms" }',
@@ -317,6 +318,17 @@ class Files:
         edited = last.with_table(name, routes=(rng.choice(last.stored),), keys=None)
         self._cluster.world.after(0.3, self._load_on, [node], edited)
 
+    def _roll_back_destination(self, fault, node, rng):
+        """Give a vendor one route. Then replace the vendor and add a route, and undo that on one machine."""
+        world, last, nodes = self._cluster.world, self.editions[-1], self._cluster.present()
+        name, (kept, added) = rng.choice(list(last.consumers)), rng.sample(self._paths, 2)
+        first = Edition(self._paths, (), last.consumers).with_table(name, routes=(kept,))
+        vendor = first.with_table(name, url_path=f"vendor{len(self.editions)}")
+        self._load_on(nodes, first)
+        world.after(0.3, self._load_on, nodes, vendor)
+        world.after(0.6, self._load_on, nodes, first.with_table(name, routes=(kept, added)))
+        world.after(0.9, self._load_on, [node], vendor)
+
     def _rename_route_and_widen(self, fault, node, rng):
         """Roll out a filter on all routes. Then remove it on one machine, and rename a route there."""
         last = self.editions[-1]
@@ -458,6 +470,7 @@ FAULTS = {
     "file-new-terms": Files._retain_longer_on_new_disk,
     "file-kept-route": Files._take_route_and_filter,
     "file-renamed-route": Files._rename_route_and_widen,
+    "file-destination": Files._roll_back_destination,
     "file-truncated": Files._truncate,
     "file-variable": Files._lose_variable,
     "file-new-image": Files._widen_on_new_disk,

@@ -34,6 +34,8 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
     """Whether the consumer's configuration filters its messages."""
     has_former_filter: bool = False
     """Whether an edit took a selected route, whose filter may exclude more than the current one."""
+    has_diverted_route: bool = False
+    """Whether an edit took a selected route, and changed the destination."""
     only_filtered: bool = False
     """Whether only the messages that the filter excluded are replayed."""
     forgotten: int = 0
@@ -63,6 +65,10 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
             found.append(
                 f"crowd cannot check {format_count(self.unchecked, 'message')} for resends by the provider. "
                 f"{consumer_name} may receive such an event more than once, with different message IDs."
+            )
+        if self.has_diverted_route:
+            found.append(
+                f"{consumer_name} had another destination until it lost a selected route. A replay sends that route's messages to the current one."
             )
         if self.has_former_filter:
             found.append(

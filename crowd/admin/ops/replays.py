@@ -331,6 +331,7 @@ class ReplayAdmin:
         with_former_filter = consumer.former_filters.routes_excluding(
             FilterText.of(consumer.definition)
         )
+        selected = ledger.route_bitmask_for_paths(settings.routes)
         risks = ReplaySideEffects(
             new=new,
             maybe_new=maybe_new,
@@ -340,9 +341,8 @@ class ReplayAdmin:
             is_truncated=self._is_too_old_to_replay(request.since),
             has_filter=settings.message_filter is not None,
             only_filtered=request.filtered,
-            has_former_filter=bool(
-                with_former_filter & ledger.route_bitmask_for_paths(settings.routes)
-            ),
+            has_former_filter=bool(with_former_filter & selected),
+            has_diverted_route=bool(consumer.diverted_routes & selected),
             forgotten=forgotten,
             resent=resent,
             unchecked=unchecked,

@@ -1,0 +1,63 @@
+"""The routes that a consumer loses in the same change that gives it another destination.
+
+    1. An edit moves `crm` from a vendor to an internal service, and gives it /staff.
+    2. A rollback restores the vendor's URL. /staff has a backlog, and other members still promise it.
+
+Invariant: from log format 6 on, a message of such a *diverted* route becomes a dead letter instead of
+being sent (`crowd.delivery.filter_scanner`), and a member that promises the route responds 503
+(`crowd.node.foreign_selections`). That ends when a definition has the route again.
+Except in a rollback, a node avoids both by refusing the file (`crowd.node.exposed_routes`).
+
+These rules are part of the log format.
+"""
+
+from __future__ import annotations
+
+from functools import reduce
+from operator import and_
+from typing import TYPE_CHECKING
+
+from crowd.config.codec import decode_consumer
+from crowd.model.command import DIVERTED_ROUTES_SINCE
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from crowd.ledger.definitions import RoutesAndConsumers
+    from crowd.model.definition import ConsumerDefinition, RouteDefinition
+
+
+def adds_destination(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
+    """Return whether messages may reach someone else. A header or login can select a tenant."""
+    old, new = decode_consumer(current), decode_consumer(table)
+    (old_urls, old_names), (urls, names) = old.delivery_target, new.delivery_target
+    is_same_tenant = new.headers == old.headers and new.auth == old.auth
+    return not (urls <= old_urls and names == old_names and is_same_tenant)
+
+
+def routes_diverted_by(
+    state: RoutesAndConsumers, new: ConsumerDefinition, log_format: int,
+    node: str | None = None, routes: Sequence[RouteDefinition] = (),
+) -> int:  # fmt: skip
+    """Return the mask for a table in the file of `node`, which has `routes`; or else for a command.
+
+    A route that goes while the consumer gains another may be renamed, and so follows the consumer.
+    """
+    consumer = state.consumers[state.consumer_ids[new.name]]
+    old, files = consumer.definition, state.promises.files
+    if log_format < DIVERTED_ROUTES_SINCE or not adds_destination(old, new):
+        return 0
+    before, after = (state.route_bitmask_for_paths(each.routes) for each in (old, new))
+    taken = before & ~after if {*new.routes} < {*old.routes} else 0
+    if node is None:
+        # A command also confirms the destination for the routes that an earlier edit took.
+        stored_by_all = reduce(and_, (each.stored for each in files.values())) if files else 0
+        taken |= stored_by_all & before & ~after
+    else:
+        paths = [each.path for each in routes]
+        stored = state.route_bitmask_for_paths(paths) if paths else 0
+        previous = files[node].stored if node in files else 0
+        taken |= stored & ~after
+        if all(previous & state.route_bitmask_for_paths([x]) for x in new.routes or paths):
+            taken |= previous & ~stored
+    return taken & consumer.route_mask_with_backlog

@@ -1,0 +1,111 @@
+"""A route's last messages do not follow its consumer to a destination that was not meant for them."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from crowd.model.command import (
+    FORMAT,
+    REVISIONS_SINCE,
+    PauseOrResumeConsumer,
+    ReplayDeadLetters,
+    UpgradeLogFormat,
+)
+from crowd.node.config_edits import consumers_in_force
+from crowd.node.route_warnings import kept_subscription_warnings
+from tests.unit.delivery.test_filters import (
+    CHARGE,
+    INVOICE,
+    SINGLE_AND_BATCH,
+    Stage,
+    add_route,
+    crm,
+)
+from tests.unit.node.configured_cluster import parse
+from tests.unit.node.test_conflicts import refused
+from tests.unit.node.test_exposed_routes import ID, moved, objection
+from tests.unit.node.test_former_filters import restored
+from tests.unit.node.test_revisions import (
+    BOTH,
+    RELOAD,
+    RENAMED,
+    RESTART,
+    UNSUBSCRIBED,
+    roll_out,
+    shop,
+    start,
+)
+
+
+def diverted(cluster):
+    ledger = restored(cluster.ledger)
+    mask = ledger.consumers[ledger.consumer_id("shop")].diverted_routes
+    return [path for path, route in ledger.routes.items() if mask >> route.id & 1]
+
+
+@pytest.mark.parametrize("load", [RELOAD, RESTART])
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (UNSUBSCRIBED, moved(BOTH)),
+        (UNSUBSCRIBED, moved(BOTH) + ID),
+        (shop(["/a"], ["/a"]), moved(BOTH)),
+        (shop(["/a"], []), moved(shop(["/a", "/b"], []))),
+    ],
+    ids=["taken", "with a transform", "removed", "all routes"],
+)
+def test_rollback_applies_and_the_last_member_refuses_the_route(old, new, load):
+    cluster = roll_out(start(old), new)
+    assert not objection(cluster, old)
+    roll_out(cluster, old, "ab", load)
+    assert consumers_in_force(cluster.ledger)["shop"] == parse(old).consumers[-1]
+    assert any(
+        "dead letters" in x.one_line_text for x in kept_subscription_warnings(cluster.ledger)
+    )
+    assert refused(cluster, "c") == diverted(cluster) == ["/b"]
+    assert not [*kept_subscription_warnings(roll_out(cluster, old, "c", load).ledger)]
+    roll_out(cluster, new)
+    assert refused(cluster, "c") == diverted(cluster) == []
+
+
+def test_renamed_route_follows_a_rollback():
+    cluster = roll_out(roll_out(start(BOTH), moved(RENAMED)), BOTH, "a")
+    assert refused(cluster, "c") == diverted(cluster) == []
+
+
+def test_route_of_another_member_follows_a_table_without_routes():
+    cluster = roll_out(start(shop(["/a"], [])), shop(["/a", "/b"], []), "c")
+    assert diverted(roll_out(cluster, moved(shop(["/a"], [])), "a")) == []
+
+
+def test_command_diverts_only_the_routes_that_it_takes():
+    cluster, table = start(BOTH), parse(moved(UNSUBSCRIBED)).consumers[-1]
+    assert cluster.ledger.effects_of_command(table).diverted_routes == ("/b",)
+    assert diverted(cluster.apply(moved(UNSUBSCRIBED))) == ["/b"]
+    assert refused(cluster, "c") == []
+    assert diverted(roll_out(start(BOTH), UNSUBSCRIBED, "a").apply(moved(UNSUBSCRIBED))) == []
+
+
+def test_format_5_rolls_back_in_two_steps():
+    cluster = roll_out(start(UNSUBSCRIBED, first_format=REVISIONS_SINCE), moved(BOTH))
+    assert "its destination" in objection(cluster, UNSUBSCRIBED)
+    assert not objection(roll_out(cluster, BOTH, "a"), UNSUBSCRIBED)
+    assert diverted(cluster.apply(moved(UNSUBSCRIBED))) == []
+
+
+@SINGLE_AND_BATCH
+@pytest.mark.parametrize(("selection", "second"), [((), "filtered"), ((None,), "dead")])
+def test_queued_message_becomes_a_dead_letter_that_a_replay_delivers(batch, selection, second):
+    stage = Stage(crm(*selection, batch=batch, routes=("/leads", "/other")))
+    stage.cluster.append(UpgradeLogFormat(FORMAT))
+    stage.cluster.append(PauseOrResumeConsumer(1, "pause"))
+    stage.cluster.accept(INVOICE, CHARGE, route=add_route(stage, "/leads"))
+    stage.node.pass_s(5)
+    stage.cluster.define(replace(stage.crm.definition, routes=("/other",), url="http://vendor"))
+    stage.cluster.append(PauseOrResumeConsumer(1, "resume"))
+    stage.node.pass_s(5)
+    assert (stage.outcomes(), stage.positions()) == (["dead", second], [])
+    stage.cluster.append(ReplayDeadLetters(1, (1,)))
+    stage.node.pass_s(5)
+    assert stage.positions() == [1]

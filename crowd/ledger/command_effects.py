@@ -62,7 +62,7 @@ def effects_of_command(
     has_majority = 2 * len(others) > len(digests)
     return CommandEffects(
         lost_routes=_paths(state, lost),
-        diverted_routes=_paths(state, routes_diverted_by(state, new, log_format)),
+        diverted_routes=_paths(state, routes_diverted_by(state, consumer, new, log_format)),
         narrows_filter=narrows or not all(map(FilterText.of(new).passes_all_of, earlier)),
         unsafe_options=tuple(unsafe_options(old, new)),
         in_rollout=bool(earlier),

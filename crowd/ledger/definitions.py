@@ -161,7 +161,9 @@ class RoutesAndConsumers:
             consumer.set_former_filter(after, NO_FILTER)
             consumer.set_former_filter(lost, FilterText.of(old))
         node = None if source.file_hash == NO_FILE_HASH else source.node
-        consumer.diverted_routes |= routes_diverted_by(self, new, log_format, node, source.routes)
+        consumer.diverted_routes |= routes_diverted_by(
+            self, consumer, new, log_format, node, source.routes
+        )
         consumer.redefine(new, log_format)
 
     def record_first_former_filters(self) -> None:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from functools import reduce
 from operator import and_
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from crowd.config.codec import decode_consumer
 from crowd.model.command import DIVERTED_ROUTES_SINCE
@@ -23,8 +23,16 @@ from crowd.model.command import DIVERTED_ROUTES_SINCE
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.ledger.definitions import RoutesAndConsumers
+    from crowd.ledger.consumers import Consumer
+    from crowd.ledger.promises import PromiseTable
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
+
+
+class _Routes(Protocol):
+    promises: PromiseTable
+
+    def route_bitmask_for_paths(self, paths: Sequence[str], /) -> int:
+        """Return the mask of those routes; of all routes if `paths` is empty."""
 
 
 def adds_destination(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
@@ -36,14 +44,13 @@ def adds_destination(current: ConsumerDefinition, table: ConsumerDefinition) -> 
 
 
 def routes_diverted_by(
-    state: RoutesAndConsumers, new: ConsumerDefinition, log_format: int,
+    state: _Routes, consumer: Consumer, new: ConsumerDefinition, log_format: int,
     node: str | None = None, routes: Sequence[RouteDefinition] = (),
 ) -> int:  # fmt: skip
     """Return the mask for a table in the file of `node`, which has `routes`; or else for a command.
 
     A route that goes while the consumer gains another may be renamed, and so follows the consumer.
     """
-    consumer = state.consumers[state.consumer_ids[new.name]]
     old, files = consumer.definition, state.promises.files
     if log_format < DIVERTED_ROUTES_SINCE or not adds_destination(old, new):
         return 0

@@ -284,7 +284,8 @@ class Ledger(LedgerQueries):
     def routes_diverted_by_file(
         self, node: str, routes: Sequence[RouteDefinition], table: ConsumerDefinition
     ) -> int:
-        return routes_diverted_by(self._definitions, table, self.format, node, routes)
+        consumer = self.consumers[self._definitions.consumer_ids[table.name]]
+        return routes_diverted_by(self._definitions, consumer, table, self.format, node, routes)
 
     def _try_merge(self, config: ApplyConfig) -> bool:
         return self._definitions.try_merge_config(

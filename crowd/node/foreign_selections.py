@@ -52,7 +52,7 @@ def _diverted_routes(table: ConsumerDefinition, config: Configuration, ledger: L
     if (consumer_id := ledger.consumer_id(table.name)) is None:
         return set()
     consumer = ledger.consumers[consumer_id]
-    mask = consumer.route_mask & consumer.diverted_routes
+    mask = consumer.diverted_routes & consumer.route_mask
     return _within(_subscribed(table, config), mask, ledger)
 
 

@@ -7,6 +7,7 @@ which the consumer has been attempted are read from the leader.
 from __future__ import annotations
 
 import math
+from itertools import pairwise
 
 from crowd.config.settings import DEFAULT_MAX_DURATION_US
 from crowd.delivery.progress_reporter import SETTLE_PROPOSED_MAX
@@ -160,8 +161,10 @@ class RetriesBounded(Check):
         """Return whether a filter could not read the message, or excluded what it had to keep.
 
         That is a dead letter, or a message that passed an earlier filter. An ordering key that
-        exceeds the work limit has the same result.
+        exceeds the work limit has the same result, and so has a route that was lost with its URL.
         """
+        if self._is_diverted(consumer, letter.position):
+            return True
         message = decode_message(self.truth.positions[letter.position][1])
         if any(exceeds_work_limit_for_key(each, message) for _, each in consumer.defined):
             return True
@@ -171,6 +174,15 @@ class RetriesBounded(Check):
         found |= {verdict(without_charset(each), message) for each in earlier}
         return "unreadable" in found or (
             "excluded" in found and (older is not None or "passes" in found)
+        )
+
+    def _is_diverted(self, consumer, position):
+        path = self.truth.model.messages[position - 1][0]
+        history = [*(each for _, each in consumer.replaced), consumer.definition]
+        return any(
+            old.url != new.url
+            and path not in (new.routes or consumer.file_paths.get(number, (path,)))
+            for number, (old, new) in enumerate(pairwise(history), 1)
         )
 
     def _check_others_delivered(self, letter, state, consumer):

@@ -139,7 +139,15 @@ class AdminServer:
             RejectedRequestsApi(engine, queries, rejected, node.traffic.route_traffic, auth),
             MemberApi(MemberAdmin(engine), auth),
             ConsumerApi(
-                ConsumerAdmin(commands, name, progress, config.route_paths_in_file), auth, refresh
+                ConsumerAdmin(
+                    commands,
+                    name,
+                    progress,
+                    config.route_paths_in_file,
+                    lambda: config.route_shapes,
+                ),
+                auth,
+                refresh,
             ),
             RetryApi(engine.ledger, RetryAdmin(reactor, engine, node.dispatcher, queries), auth),
             DeadLetterApi(dead_letters, self._jobs, auth, mask),

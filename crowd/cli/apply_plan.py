@@ -58,6 +58,17 @@ def require_no_unintended_drop(
             raise _refusal(
                 f"{drop}: the members have different routes or producers", _FINISH_ROLLOUT
             )
+        if each.undefined_producers and not each.do_routes_differ:
+            raise _refusal(
+                f"the filter of consumer {name} would replace a producer with "
+                f"{', '.join(each.undefined_producers)}, which no member defines",
+                _FINISH_ROLLOUT,
+            )
+        if each.moves_all_routes and has_routes and routes_digest and others:
+            raise _refusal(
+                f"consumer {name} would send every route of {others} to another destination, and this file has other routes",
+                "Reload the nodes with the file instead, or list the consumer's `routes`",
+            )
 
 
 def steps_without_gap(

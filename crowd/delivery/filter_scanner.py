@@ -13,7 +13,7 @@ acceptance exclude it. If only the current one does, or a filter cannot be evalu
 passes the message, and `raise_if_blocked` turns it into a dead letter when it is due.
 Until then it stays pending, so correcting a filter in time leaves the backlog as it was.
 During a rollout, a replaced filter may have to exclude it too (`crowd.ledger.filter_rollouts`).
-A message whose sender only that filter excludes becomes a dead letter as well.
+A message that only that filter's ``exclude`` matches becomes a dead letter as well.
 On a route that an edit took, a message must also pass the former filter (`crowd.ledger.former_filters`).
 It becomes a dead letter if that edit changed the destination (`crowd.ledger.diverted_routes`).
 """
@@ -68,8 +68,8 @@ _FORMER_ROUTE_DETAIL: Final = dead_letter_error_text(
     AttemptFailure(FailureKind.UNDELIVERABLE, _FORMER_ROUTE)
 )
 
-_EXCLUDED_SENDER: Final = (
-    "the filter's previous `exclude` matches its sender, whose name may have changed in the same edit; "
+_OLD_EXCLUSION: Final = (
+    "the filter's previous `exclude` matches it, and the new one may be written for other routes or producers; "
     "replay it only if the consumer may receive it"
 )
 
@@ -194,7 +194,7 @@ class FilterScanner:
                 passes = self._filter.excluding_conditions(view) is None
                 former = self._former_filter(position, message) if passes else None
                 if passes and not (former and self._parsed(former).excluding_conditions(view)):
-                    if not self._has_excluded_sender(position, message, view):
+                    if not self._has_old_exclusion(position, message, view):
                         return None
                 elif self._was_excluded_at_acceptance(position, view) and all(
                     self._is_excluded_by(each, view)
@@ -246,14 +246,11 @@ class FilterScanner:
         name = self._ledger.consumers[self._consumer].settings.name
         return self._ledger.revisions.rollouts.old_filters(name, position, message.received_us)
 
-    def _has_excluded_sender(self, position: Position, message: Message, view: MessageView) -> bool:
-        """Return whether a rollout's old ``exclude`` names the sender, which the edit may rename."""
-        for each in self._old_filters(position, message) if self._filter.unless else ():
-            tables = self._parsed(each).unless
-            by_sender = tuple(t for t in tables if any(x.selector.reads_sender for x in t))
-            if MessageFilter(unless=by_sender).excluding_conditions(view) is not None:
-                return True
-        return False
+    def _has_old_exclusion(self, position: Position, message: Message, view: MessageView) -> bool:
+        """Return whether a rollout's old ``exclude`` matches, which the new one may only restate."""
+        old = self._old_filters(position, message) if self._filter.unless else ()
+        exclusions = (MessageFilter(unless=self._parsed(each).unless) for each in old)
+        return any(each.excluding_conditions(view) is not None for each in exclusions)
 
     def _was_excluded_at_acceptance(self, position: Position, view: MessageView) -> bool:
         """Return whether a message that the current filter excludes was excluded from the start."""
@@ -321,10 +318,10 @@ class FilterScanner:
                 reason = self._filter.describe_exclusion(view)
                 if not (reason or is_confirmed):
                     self._require_former_filter(position, message, view)
-                if not (reason or is_dead_letter) and self._has_excluded_sender(
+                if not (reason or is_dead_letter) and self._has_old_exclusion(
                     position, message, view
                 ):
-                    raise UndeliverableByFilterError(_EXCLUDED_SENDER)
+                    raise UndeliverableByFilterError(_OLD_EXCLUSION)
             except UnreadableBodyError as error:
                 raise UndeliverableByFilterError(f"the filter {error}") from None
             if reason:

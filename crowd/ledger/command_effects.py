@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from crowd.ledger.diverted_routes import routes_diverted_by
+from crowd.ledger.diverted_routes import adds_destination, routes_diverted_by
 from crowd.ledger.filter_history import NO_FILTER, FilterText, may_exclude_more
 from crowd.ledger.table_changes import unsafe_options
 
@@ -22,6 +22,9 @@ class CommandEffects(msgspec.Struct, frozen=True):
     - ``diverted_routes``: those whose pending messages would become dead letters.
     - ``narrows_filter``: it may drop a message that it would now receive or keep as a dead letter.
     - ``unsafe_options``: the other changed options, except for those that only set the pace.
+    - ``moves_all_routes``: a table without ``routes`` gets another destination.
+    - ``undefined_producers``: names that replace a producer in the filter, and that the responding
+      node's file lacks. The ledger cannot know them.
     - ``in_rollout``: an earlier filter still applies, because a member lacks an edit.
     - ``is_outvoted``: a member's file has this table, and most have another.
     - ``routes_digests``: by member with a revision, the `StoredRoutes.digest` of its file.
@@ -31,6 +34,8 @@ class CommandEffects(msgspec.Struct, frozen=True):
     diverted_routes: tuple[str, ...] = ()
     narrows_filter: bool = False
     unsafe_options: tuple[str, ...] = ()
+    moves_all_routes: bool = False
+    undefined_producers: tuple[str, ...] = ()
     in_rollout: bool = False
     is_outvoted: bool = False
     routes_digests: dict[str, str] = {}
@@ -65,6 +70,7 @@ def effects_of_command(
         diverted_routes=_paths(state, routes_diverted_by(state, consumer, new, log_format)),
         narrows_filter=narrows or not all(map(FilterText.of(new).passes_all_of, earlier)),
         unsafe_options=tuple(unsafe_options(old, new)),
+        moves_all_routes=not new.routes and adds_destination(old, new),
         in_rollout=bool(earlier),
         is_outvoted=bool((old != new or lost) and has_majority and revisions.files_with(new)),
         routes_digests=digests,

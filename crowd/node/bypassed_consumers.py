@@ -22,7 +22,8 @@ from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.config_edits import consumers_in_force, digest_options
 from crowd.node.config_record import FileDigests, RouteShape
 from crowd.node.previous_file import UNKNOWN_FILE, logged_file, replaced_shapes, shapes_of
-from crowd.node.route_edits import Bypass, RouteEdit, passes_no_producer, route_shapes
+from crowd.node.producer_filters import passes_no_producer
+from crowd.node.route_edits import Bypass, RouteEdit, route_shapes
 from crowd.node.route_warnings import abbreviate_names
 from crowd.node.variable_edits import missing_variable_warnings
 

@@ -22,7 +22,7 @@ from crowd.ledger.filter_history import FilterText, may_exclude_more
 from crowd.ledger.filter_rollouts import may_include
 from crowd.ledger.revisions import route_label
 from crowd.node.config_edits import consumers_in_force
-from crowd.node.route_edits import admits_excluded_producer
+from crowd.node.producer_filters import admits_excluded_producer
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

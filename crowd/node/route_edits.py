@@ -18,22 +18,22 @@ from crowd.config.policy import ANY_METHOD
 from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import PLACEHOLDER, most_specific_route, parse_route_pattern
 from crowd.node.config_record import MessageShape, RouteShape
+from crowd.node.producer_filters import ANONYMOUS, selects_alike
 from crowd.producers.admission.jwt import PRODUCER_NAME
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator, Mapping, Sequence
 
     from crowd.config.loader import Configuration
     from crowd.config.policy import AdmissionPolicy
     from crowd.config.settings import ConsumerSettings
-    from crowd.model.message_filter import AnyOfConditionSets, FilterCondition, MessageFilter
+    from crowd.model.message_filter import FilterCondition, MessageFilter
 
 UNKNOWN_VALUE: Final = "a value"
 """What may have changed if only the digest of a file is left."""
 
 _BODY: Final = "the body"
 _PRODUCER: Final = "the producer"
-_ANONYMOUS: Final = {"": ""}
 
 _POSSIBLE_NAMES_MAX: Final = 8
 """Added routes that a removed one is compared with, once a consumer has been reported with all."""
@@ -131,6 +131,15 @@ class RouteEdit:
                 paths, possible_names = possible_names, possible_names[:_POSSIBLE_NAMES_MAX]
             yield from filter(None, (bypass(old_path, each) for each in paths))
 
+    def renamed_producers(self, paths: Sequence[str]) -> Iterator[tuple[str, str, str]]:
+        """Yield the route, old name and new name of each credential. No `paths` means all routes."""
+        for old_path in self._affected:
+            for path in self._successors(old_path):
+                old, new = self._old[old_path].message, self._new[path].message
+                if old and new and path in (paths or [path]):
+                    names = {(x, new.producers.get(key, x)) for key, x in old.producers.items()}
+                    yield from ((path, x, y) for x, y in sorted(names) if x != y)
+
     def _changes_variable(self, condition: FilterCondition, old_path: str, path: str) -> bool:
         """Return whether a condition on a path variable may have another result on the new route."""
         name = condition.selector.name
@@ -176,10 +185,6 @@ class RouteEdit:
         )
 
 
-def _producers(route: RouteShape) -> set[str]:
-    return {*route.message.producers.values()} if route.message else set()
-
-
 def _route_of(routes: Mapping[str, RouteShape], method: str, path: str) -> str:
     allowing = (x for x, each in routes.items() if {method, ANY_METHOD}.intersection(each.methods))
     return most_specific_route(allowing, path)
@@ -192,55 +197,16 @@ def _changed_value(
         return ""
     if old is None or new is None:
         return UNKNOWN_VALUE
-    before, after = old.producers or _ANONYMOUS, new.producers or _ANONYMOUS
+    before, after = old.producers or ANONYMOUS, new.producers or ANONYMOUS
     remaining = {*after.values()}
     added = remaining.difference(before.values())
     for credential, name in before.items():
         # A name that goes with its credential was revoked, unless a new name may replace it.
         names = {after[credential]} if credential in after else ({name} & remaining or added)
-        if names and not any(_selects_alike(message_filter, name, each) for each in names):
+        if names and not any(selects_alike(message_filter, name, each) for each in names):
             return _PRODUCER
     for table in (*message_filter.only, *message_filter.unless):
         for value in (_BODY if x.selector.reads_body else str(x.selector) for x in table):
             if old.values.get(value) != new.values.get(value):
                 return value
     return ""
-
-
-def passes_no_producer(consumer: ConsumerSettings, routes: Mapping[str, RouteShape]) -> bool:
-    """Return whether the consumer has some of `routes`, but its filter rejects all their producers."""
-    if _for_producer(tables := consumer.filter or ((),), ""):
-        return False
-    messages = [routes[each].message for each in consumer.routes or routes if each in routes]
-    names = {x for each in messages if each for x in (each.producers or _ANONYMOUS).values()}
-    return bool(names) and not any(_for_producer(tables, each) for each in names)
-
-
-def admits_excluded_producer(
-    old: ConsumerSettings, new: ConsumerSettings, route: RouteShape
-) -> bool:
-    """Return whether `new` may pass a producer of the route that `old` excludes by its name."""
-
-    def is_excluded(consumer: ConsumerSettings, name: str) -> bool:
-        tables = consumer.exclude or ()
-        is_named = bool(_for_producer(tables, name) - _for_producer(tables, ""))
-        return is_named or not _for_producer(consumer.filter or ((),), name)
-
-    return any(is_excluded(old, each) and not is_excluded(new, each) for each in _producers(route))
-
-
-def _selects_alike(message_filter: MessageFilter, old: str, new: str) -> bool:
-    """Return whether the producer `new` passes wherever `old` does, and is excluded alike."""
-    return _for_producer(message_filter.only, old) <= _for_producer(message_filter.only, new) and (
-        _for_producer(message_filter.unless, old) == _for_producer(message_filter.unless, new)
-    )
-
-
-def _for_producer(tables: AnyOfConditionSets, name: str) -> set[tuple[str, ...]]:
-    """Return the other conditions of each table that a message from this producer can match."""
-    remaining = set()
-    for table in tables:
-        own = [x for x in table if str(x.selector) in {"producer", "header:crowd-producer"}]
-        if all(each.matches([name] if name else []) for each in own):
-            remaining.add(tuple(each.text for each in table if each not in own))
-    return remaining

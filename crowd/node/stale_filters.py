@@ -5,18 +5,26 @@
 
 Another producer name, claim header, ``key_from`` or ``bulk`` does the same: a ``filter`` may drop
 everything, and an ``exclude`` nothing. `crowd.node.withheld_file` refuses the file, also if a new disk
-cannot rule that out. Editing that option too confirms the change.
+cannot rule that out. Editing that option too confirms the change, unless it keeps or reuses the old name
+of a renamed producer.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
+from crowd.config.codec import decode_consumer
 from crowd.ledger.revisions import consumer_label
 from crowd.node.config_edits import consumers_in_force, digest_options
 from crowd.node.previous_file import logged_file, replaced_shapes
+from crowd.node.producer_filters import (
+    defined_producers,
+    named_producers,
+    passes_only_old_name,
+    selects_alike,
+)
 from crowd.node.route_edits import Bypass, RouteEdit, route_shapes
 
 if TYPE_CHECKING:
@@ -27,22 +35,59 @@ if TYPE_CHECKING:
     from crowd.node.config_record import FileDigests
 
 
+class StaleName(NamedTuple):
+    """The old name of a producer, which the consumer's new filter has."""
+
+    consumer: str
+    path: str
+    old: str
+    new: str
+    is_reused: bool
+
+
+def _file_to_compare(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> FileDigests | None:
+    """Return the previous file; None if `config` has no filter, or a member has accepted it."""
+    accepted = {*ledger.revisions.history, *ledger.config_hash_by_node.values()}
+    has_filter = any(each.message_filter for each in config.consumer_settings)
+    if not has_filter or accepted & {config.file_hash, config.legacy_file_hash}:
+        return None
+    return logged_file(config.node.name, ledger, recorded)
+
+
+def find_stale_names(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> Iterator[StaleName]:
+    if (previous := _file_to_compare(config, ledger, recorded)) is None:
+        return
+    shapes, in_force = route_shapes(config), consumers_in_force(ledger)
+    edit = RouteEdit(replaced_shapes(previous, config, ledger), shapes)
+    for table in config.consumer_settings:
+        if not (message_filter := table.message_filter) or table.name not in in_force:
+            continue
+        current = decode_consumer(in_force[table.name])
+        defined = defined_producers(shapes[x] for x in table.routes or shapes if x in shapes)
+        for path, old, new in edit.renamed_producers(table.routes):
+            if old in named_producers(table) - defined:
+                if not selects_alike(message_filter, old, new):
+                    yield StaleName(table.name, path, old, new, is_reused=False)
+            elif passes_only_old_name(current, table, old, new):
+                yield StaleName(table.name, path, old, new, is_reused=True)
+
+
 def find_stale_filters(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> Iterator[tuple[str, list[Bypass]]]:
     """Yield the key of each such option, and the requests for which its result may change."""
-    tables = zip(config.consumers, config.consumer_settings, strict=True)
-    filtered = [(table, settings) for table, settings in tables if settings.message_filter]
-    accepted = {*ledger.revisions.history, *ledger.config_hash_by_node.values()}
-    previous = logged_file(config.node.name, ledger, recorded)
-    if not (filtered and previous) or accepted & {config.file_hash, config.legacy_file_hash}:
+    if (previous := _file_to_compare(config, ledger, recorded)) is None:
         return
     edit = RouteEdit(replaced_shapes(previous, config, ledger), route_shapes(config))
     # A record of 0.4.0 has no authentication, so every edit would seem to add that.
     has_shapes = previous.kept_keys is not None or previous not in recorded
     in_force = consumers_in_force(ledger)
-    for table, settings in filtered:
-        if (current := in_force.get(table.name)) is None:
+    for table, settings in zip(config.consumers, config.consumer_settings, strict=True):
+        if not settings.message_filter or (current := in_force.get(table.name)) is None:
             continue
         # The previous file shows the edit, even if another member's file has already applied it.
         before = previous.options.get(consumer_label(table.name)) or digest_options(current)

@@ -14,7 +14,7 @@ from crowd.node.exposed_routes import Exposure, find_exposures
 from crowd.node.missed_routes import find_missed_routes
 from crowd.node.route_edits import UNKNOWN_VALUE
 from crowd.node.route_warnings import abbreviate_names
-from crowd.node.stale_filters import find_stale_filters
+from crowd.node.stale_filters import StaleName, find_stale_filters, find_stale_names
 from crowd.node.undone_commands import extended_subscriptions, undone_options
 from crowd.node.variable_edits import MisreadRoute, find_misread_routes
 
@@ -86,6 +86,18 @@ def find_objections(
         )
     for key, bypasses in find_stale_filters(config, ledger, record.files):
         yield _stale_filter_objection(key, bypasses)
+    yield from map(_stale_name_objection, find_stale_names(config, ledger, record.files))
+
+
+def _stale_name_objection(name: StaleName) -> Objection:
+    cause = f"producer {name.old} becomes {name.new} on {name.path}, but the filter of consumer {name.consumer}"
+    if name.is_reused:
+        cause += f" now selects {name.old}, under which its messages are still stored"
+        remedy = f"rename it on every member first, and select {name.old} in a later edit"
+    else:
+        cause += " has only the old name"
+        remedy = f"add {name.new} there, or remove {name.old} if the filter no longer concerns it"
+    return Objection(cause, remedy, frozenset({name.path}))
 
 
 def _stale_filter_objection(key: str, bypasses: Sequence[Bypass]) -> Objection:

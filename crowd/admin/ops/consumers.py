@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from crowd.admin.ops.proposals import require_cluster_bootstrapped
 from crowd.config.codec import decode_consumer
@@ -22,15 +23,18 @@ from crowd.model.command import (
 from crowd.model.errors import BacklogNotEmptyError, ChangeRefusedError, UnknownConsumerError
 from crowd.model.message import ConsumerId, Position
 from crowd.model.units import format_count
+from crowd.node.config_edits import consumers_in_force
+from crowd.node.producer_filters import undefined_replacements
 from crowd.node.redirect_report import describe_redirects
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from crowd.admin.ops.proposals import OperatorCommandProposer
     from crowd.delivery.status import DeliveryProgress
     from crowd.ledger import Consumer, Ledger
     from crowd.ledger.command_effects import CommandEffects
+    from crowd.node.config_record import RouteShape
 
 
 @dataclass(frozen=True)
@@ -41,13 +45,14 @@ class ConsumerAdmin:
     They raise ChangeRefusedError if the current state rules the change out, and
     UnknownConsumerError if the consumer does not exist.
 
-    `own_routes` returns the routes in this node's configuration file.
+    `own_routes` returns the routes in this node's configuration file, and `own_shapes` their producers.
     """
 
     commands: OperatorCommandProposer
     node_name: str
     delivery_progress: Callable[[], Iterable[DeliveryProgress]]
     own_routes: Callable[[], Iterable[str]]
+    own_shapes: Callable[[], Mapping[str, RouteShape]] = dict
 
     def describe_consumers(self) -> list[dict[str, Any]]:
         delivering = {progress.consumer: progress for progress in self.delivery_progress()}
@@ -92,7 +97,12 @@ class ConsumerAdmin:
         """Return the effects of `propose_definition`, or raise its errors. Changes nothing."""
         command = self._defining_command(consumer_config)
         self.commands.require_proposable(command)
-        return self.commands.ledger.effects_of_command(command.consumers[0])
+        ledger, new = self.commands.ledger, command.consumers[0]
+        old = consumers_in_force(ledger).get(new.name, new)
+        names = undefined_replacements(
+            decode_consumer(old), decode_consumer(new), self.own_shapes().values()
+        )
+        return replace(ledger.effects_of_command(new), undefined_producers=tuple(names))
 
     def _defining_command(self, *tables: dict[str, Any]) -> ApplyConfig:
         require_cluster_bootstrapped(self.commands.ledger)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import tomllib
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
+from crowd.admin.ops.consumers import ConsumerAdmin
 from crowd.cli.apply_plan import require_no_unintended_drop, steps_without_gap
 from crowd.cli.consumer_apply import routes_digest_of
 from crowd.config.loader import load_file
@@ -15,6 +17,7 @@ from crowd.model.errors import CrowdError
 from crowd.node.file_warnings import upgrade_notes
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_conflicts import NARROW, WIDE
+from tests.unit.node.test_exposed_routes import moved
 from tests.unit.node.test_filter_rollouts import NEW, OLD, producers
 from tests.unit.node.test_kept_keys import check
 from tests.unit.node.test_revisions import (
@@ -27,6 +30,7 @@ from tests.unit.node.test_revisions import (
     shop,
     start,
 )
+from tests.unit.node.test_route_edits import keys
 
 UNCHANGED_ORDER = [["audit"], ["shop"]]
 
@@ -167,3 +171,27 @@ def test_first_members_file_does_not_end_what_most_files_promise():
     with pytest.raises(CrowdError, match="on /b: most members"):
         plan(cluster, UNSUBSCRIBED)
     assert plan(roll_out(cluster, UNSUBSCRIBED, "b"), UNSUBSCRIBED) == UNCHANGED_ORDER
+
+
+def test_new_destination_gets_no_route_that_its_file_lacks():
+    cluster = start(shop(["/a", "/b"], []))
+    with pytest.raises(CrowdError, match="every route of a, b, c"):
+        plan(cluster, moved(shop(["/a"], [])))
+    assert plan(cluster, moved(shop(["/a", "/b"], []))) == UNCHANGED_ORDER
+
+
+@pytest.mark.parametrize("option", ["filter", "exclude"])
+def test_table_alone_cannot_rename_a_producer(option):
+    head = f'[[consumer]]\nname = "shop"\nurl = "http://shop"\n{option}.producer = '
+    cluster = start(keys(a=1, b=2, c=3) + head + '["a", "b"]')
+    shapes = cluster.proposers["a"].route_shapes
+    admin = ConsumerAdmin(mock.Mock(ledger=cluster.ledger), "a", list, list, lambda: shapes)
+
+    def apply(names):
+        effects = admin.check_definition(tomllib.loads(f"{head}{list(names)}")["consumer"][0])
+        require_no_unintended_drop({"shop": effects}, has_routes=False, routes_digest=None)
+
+    for names in ("a", "ac", "abx"):
+        apply(names)
+    with pytest.raises(CrowdError, match="with x, which no member defines"):
+        apply("ax")

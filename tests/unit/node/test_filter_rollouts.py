@@ -27,6 +27,7 @@ from tests.unit.node.test_revisions import (
     start,
     submit,
 )
+from tests.unit.node.test_route_edits import route, table
 
 HOUR_US = 3_600_000_000
 
@@ -206,3 +207,12 @@ def test_excluded_producer_is_not_delivered_under_its_old_name():
     names = (b"shop", b"other")
     stage.accept(*(stored(b"", headers=((PRODUCER_HEADER, name),)) for name in names))
     assert stage.outcomes() == ["dead", "delivered"]
+
+
+def test_excluded_envelope_is_not_delivered_while_bulk_is_rolled_out():
+    old = route("/k") + table('exclude."json:/t" = "v"')
+    new = route("/k", 'bulk = "json:/batch"') + table('exclude."json:/e" = "v"')
+    stage = Stage(consumer("shop", options=(("unless", '{"json:/e": "v"}'),)))
+    stage.ledger.revisions.rollouts = roll_out(start(old), new, "a").ledger.revisions.rollouts
+    stage.accept(b'{"t": "v"}', b'{"t": "u"}', b'{"e": "u"}')
+    assert stage.outcomes() == ["dead", "delivered", "delivered"]

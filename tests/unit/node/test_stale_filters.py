@@ -101,3 +101,22 @@ def test_new_disk_serves_a_rotated_key_once_another_member_has_checked_it(option
     replace_disk(cluster, "c", keys(a=2) + consumer).run(5)
     assert "kept its disk" in str(cluster.proposers["c"].objections()[0])
     assert post(roll_out(cluster, keys(a=2) + consumer, "a").run(2), "c", "/k") is True
+
+
+@each_option
+def test_edit_for_one_renamed_producer_does_not_confirm_another(option):
+    def renamed(*names):
+        return keys(x=1, y=2) + table(f"{option}.producer = {list(names)}")
+
+    cluster = start(keys(a=1, b=2) + table(f'{option}.producer = ["a", "b"]'))
+    assert "b becomes y" in objection(cluster, renamed("x", "b"))
+    assert not any(objection(cluster, renamed(*each)) for each in ("x", "xy", "abxy"))
+
+
+def test_filter_does_not_select_a_name_that_other_members_give_to_another_producer():
+    cluster = start(keys(a=1, b=2) + table('filter.producer = "a"'))
+    swapped = keys(b=1, c=2) + table('filter.producer = "b"')
+    assert "now selects b" in objection(cluster, swapped)
+    assert not objection(
+        roll_out(cluster, keys(a=1, c=2) + table('filter.producer = "a"')), swapped
+    )

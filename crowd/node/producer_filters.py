@@ -1,0 +1,87 @@
+"""What a consumer's ``filter`` and ``exclude`` do with the names of producers. No I/O."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from crowd.config.settings import ConsumerSettings
+    from crowd.model.message_filter import AnyOfConditionSets, MessageFilter
+    from crowd.node.config_record import RouteShape
+
+ANONYMOUS: Final = {"": ""}
+"""The producers of a route without authentication."""
+
+_SELECTORS: Final = {"producer", "header:crowd-producer"}
+
+
+def defined_producers(routes: Iterable[RouteShape]) -> set[str]:
+    return {x for each in routes if each.message for x in each.message.producers.values()}
+
+
+def named_producers(consumer: ConsumerSettings) -> set[str]:
+    tables = *(consumer.filter or ()), *(consumer.exclude or ())
+    conditions = (x for table in tables for x in table if str(x.selector) in _SELECTORS)
+    return {name for each in conditions for name in each.exact}
+
+
+def undefined_replacements(
+    old: ConsumerSettings, new: ConsumerSettings, routes: Iterable[RouteShape]
+) -> list[str]:
+    """Return the names that `routes` lack, and that `new` has in place of one of their producers."""
+    defined, before, after = defined_producers(routes), named_producers(old), named_producers(new)
+    if not (before & defined) - after:
+        return []
+    return sorted((after - before if after & defined else after) - defined)
+
+
+def passes_only_old_name(
+    old: ConsumerSettings, new: ConsumerSettings, name: str, renamed: str
+) -> bool:
+    """Return whether both filters reject a renamed producer, but the new one passes its old name."""
+    before, after = old.filter or ((),), new.filter or ((),)
+    intended = _for_producer(before, name) | _for_producer(after, renamed)
+    return () not in intended and bool(_for_producer(after, name) - intended)
+
+
+def passes_no_producer(consumer: ConsumerSettings, routes: Mapping[str, RouteShape]) -> bool:
+    """Return whether the consumer has some of `routes`, but its filter rejects all their producers."""
+    if _for_producer(tables := consumer.filter or ((),), ""):
+        return False
+    messages = [routes[each].message for each in consumer.routes or routes if each in routes]
+    names = {x for each in messages if each for x in (each.producers or ANONYMOUS).values()}
+    return bool(names) and not any(_for_producer(tables, each) for each in names)
+
+
+def admits_excluded_producer(
+    old: ConsumerSettings, new: ConsumerSettings, route: RouteShape
+) -> bool:
+    """Return whether `new` may pass a producer of the route that `old` excludes by its name."""
+
+    def is_excluded(consumer: ConsumerSettings, name: str) -> bool:
+        tables = consumer.exclude or ()
+        is_named = bool(_for_producer(tables, name) - _for_producer(tables, ""))
+        return is_named or not _for_producer(consumer.filter or ((),), name)
+
+    return any(
+        is_excluded(old, each) and not is_excluded(new, each) for each in defined_producers([route])
+    )
+
+
+def selects_alike(message_filter: MessageFilter, old: str, new: str) -> bool:
+    """Return whether the producer `new` passes wherever `old` does, and is excluded alike."""
+    return _for_producer(message_filter.only, old) <= _for_producer(message_filter.only, new) and (
+        _for_producer(message_filter.unless, old) == _for_producer(message_filter.unless, new)
+    )
+
+
+def _for_producer(tables: AnyOfConditionSets, name: str) -> set[tuple[str, ...]]:
+    """Return the other conditions of each table that a message from this producer can match."""
+    remaining = set()
+    for table in tables:
+        own = [x for x in table if str(x.selector) in _SELECTORS]
+        if all(each.matches([name] if name else []) for each in own):
+            remaining.add(tuple(each.text for each in table if each not in own))
+    return remaining

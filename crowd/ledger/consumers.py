@@ -158,6 +158,8 @@ class Consumer:
         self.former_filters = FormerFilters()
         self.diverted_routes = 0
         """Mask of the routes that must not reach its destination (`crowd.ledger.diverted_routes`)."""
+        self.diverted_after_letter = 0
+        """Only the replay of a dead letter with a higher number overrides that."""
         self.from_position = from_position
         self.watermark = from_position
         self.settled = RangeSet()
@@ -558,12 +560,13 @@ class Consumer:
         return count, size
 
     def snapshot_state(self) -> SnapshotFields:
+        diverted = self.diverted_routes, self.diverted_after_letter
         optional = [
             *(self.filtered.snapshot_state() or [None]),
             self.filter_history.snapshot_state(),
             self.filtered.replayed.to_bytes(),
             self.former_filters.snapshot_state(),
-            f"{self.diverted_routes:x}" if self.diverted_routes else None,
+            [f"{diverted[0]:x}", diverted[1]] if any(diverted) else None,
         ]
         while optional and not optional[-1]:
             optional.pop()
@@ -597,7 +600,8 @@ class Consumer:
             self.filtered.restore(*snapshot.filtered, last_position)
         self.filter_history.restore(snapshot.earlier_filters, last_position, header.format)
         self.former_filters.restore(snapshot.former_filters, header.format)
-        self.diverted_routes = int(snapshot.diverted_routes, 16)
+        mask, self.diverted_after_letter = snapshot.diverted
+        self.diverted_routes = int(mask, 16)
         require_consistent_snapshot(
             self.diverted_routes >= 0,
             not self.diverted_routes or header.format >= DIVERTED_ROUTES_SINCE,

@@ -68,3 +68,13 @@ def routes_diverted_by(
         if all(previous & state.route_bitmask_for_paths([x]) for x in new.routes or paths):
             taken |= previous & ~stored
     return taken & consumer.route_mask_with_backlog
+
+
+def void_earlier_confirmations(
+    consumer: Consumer, old: ConsumerDefinition, last_letter: int
+) -> None:
+    """Keep a replay that was queued for the destination of `old` from confirming another one."""
+    if not consumer.diverted_routes:
+        consumer.diverted_after_letter = 0
+    elif old != consumer.definition and adds_destination(old, consumer.definition):
+        consumer.diverted_after_letter = last_letter

@@ -27,7 +27,7 @@ import msgspec
 
 from crowd.config.placeholders import is_placeholder
 from crowd.ledger.command_effects import CommandEffects, effects_of_command
-from crowd.ledger.diverted_routes import routes_diverted_by
+from crowd.ledger.diverted_routes import routes_diverted_by, void_earlier_confirmations
 from crowd.ledger.members import MembershipChange
 from crowd.ledger.queries import LedgerQueries
 from crowd.ledger.relocations import Relocation
@@ -217,6 +217,8 @@ class Ledger(LedgerQueries):
         if merged is None:
             return
         self._definitions.update_subscriptions(self.format)
+        for number, (old, _) in before.items():
+            void_earlier_confirmations(self.consumers[number], old, self.dead_letters.last)
         self.missed.on_config_applied(self, before)
         if merged.keys:
             self.idempotency.set_limits(merged.keys, self.log_time_us)

@@ -228,7 +228,7 @@ class ConsumerSnapshot(CborStruct, frozen=True):
     - ``earlier_filters``: the state of `FilterHistory`, absent while that is empty (log format 4).
     - ``replayed``: filtered positions that a replay delivered, absent while empty (log format 4).
     - ``former_filters``: the state of `FormerFilters`, absent while that is empty (log format 6).
-    - ``diverted_routes``: their ids as a bit mask, absent if there are none (log format 6).
+    - ``diverted``: ``diverted_routes`` and ``diverted_after_letter``, absent if 0 (log format 6).
     """
 
     id: _Id
@@ -250,7 +250,7 @@ class ConsumerSnapshot(CborStruct, frozen=True):
     former_filters: Annotated[
         tuple[tuple[_SignedMask, str, str], ...], Meta(max_length=EARLIER_FILTERS_MAX)
     ] = ()
-    diverted_routes: _Mask = "0"
+    diverted: tuple[_Mask, Amount] = ("0", 0)
 
 
 class RemovedConsumer(CborStruct, frozen=True):

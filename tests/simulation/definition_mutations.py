@@ -37,6 +37,11 @@ DEFINITIONS = (
         profile="files",
     ),
     Mutation(
+        "diverted: an earlier replay confirms", "a queued replay follows no rollback",
+        "crowd/delivery/pipeline.py", "letter.number > void_through", "True",
+        test="tests/unit/node/test_diverted_routes.py::test_queued_replay_confirms_no_later_destination",
+    ),
+    Mutation(
         "diverted: the route is served", "a member gives no 200 for a certain dead letter",
         FOREIGN, "paths |= _diverted_routes(table, config, ledger)", "pass",
         test="tests/unit/node/test_diverted_routes.py::test_rollback_applies_and_the_last_member_refuses_the_route",

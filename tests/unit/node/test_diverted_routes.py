@@ -109,3 +109,20 @@ def test_queued_message_becomes_a_dead_letter_that_a_replay_delivers(batch, sele
     stage.cluster.append(ReplayDeadLetters(1, (1,)))
     stage.node.pass_s(5)
     assert stage.positions() == [1]
+
+
+def test_queued_replay_confirms_no_later_destination():
+    stage = Stage(crm(routes=("/leads", "/other")))
+    stage.cluster.append(UpgradeLogFormat(FORMAT))
+    stage.cluster.append(PauseOrResumeConsumer(1, "pause"))
+    stage.cluster.accept(INVOICE, route=add_route(stage, "/leads"))
+    for number, host, received in ((1, "a", []), (2, "b", []), (3, "b", [1])):
+        stage.cluster.define(
+            replace(stage.crm.definition, routes=("/other",), url=f"http://{host}")
+        )
+        assert restored(stage.ledger).consumers[1].diverted_after_letter == min(number - 1, 1)
+        stage.cluster.append(PauseOrResumeConsumer(1, "resume"))
+        stage.node.pass_s(5)
+        assert stage.positions() == received
+        stage.cluster.append(PauseOrResumeConsumer(1, "pause"))
+        stage.cluster.append(ReplayDeadLetters(1, (number,)))

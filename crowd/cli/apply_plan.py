@@ -64,10 +64,12 @@ def require_no_unintended_drop(
                 f"{', '.join(each.undefined_producers)}, which no member defines",
                 _FINISH_ROLLOUT,
             )
-        if each.moves_all_routes and has_routes and routes_digest and others:
+        is_foreign = others and routes_digest not in {None, *each.routes_digests.values()}
+        if each.sends_more and has_routes and is_foreign:
             raise _refusal(
-                f"consumer {name} would send every route of {others} to another destination, and this file has other routes",
-                "Reload the nodes with the file instead, or list the consumer's `routes`",
+                f"consumer {name} may get messages that this file does not accept: this command does "
+                f"not apply its routes and producers, which differ from those of {others}",
+                "Reload the nodes with the file instead",
             )
 
 
@@ -93,5 +95,5 @@ def steps_without_gap(
 
 def _refusal(problem: str, advice: str) -> CrowdError:
     return CrowdError(
-        f"{problem}. Nothing was changed. {advice}. To apply it although messages may be lost, pass --force"
+        f"{problem}. Nothing was changed. {advice}. To apply it although messages may be lost or exposed, pass --force"
     )

@@ -131,7 +131,8 @@ def report_definitions(
             "The new cluster does not use these tables. If they are current, start the nodes and run "
             "`crowd consumer apply FILE` BEFORE traffic returns. Until then, a node may respond 503 "
             "on the routes of a consumer that was removed, or whose table differs in more than the pace. "
-            "To apply a table before the first delivery, edit it before you start the node."
+            "To apply a table before the first delivery, edit it before you start the node; "
+            "one that takes a route and changes the destination still needs that command."
         )
     if (log_format := required_log_format(configuration, ledger)) > ledger.format:
         report(

@@ -22,7 +22,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     - ``diverted_routes``: those whose pending messages would become dead letters.
     - ``narrows_filter``: it may drop a message that it would now receive or keep as a dead letter.
     - ``unsafe_options``: the other changed options, except for those that only set the pace.
-    - ``moves_all_routes``: a table without ``routes`` gets another destination.
+    - ``sends_more``: the filter or an exclusion goes, or a table without ``routes`` gets another destination.
     - ``undefined_producers``: names that replace a producer in the filter, and that the responding
       node's file lacks. The ledger cannot know them.
     - ``in_rollout``: an earlier filter still applies, because a member lacks an edit.
@@ -34,7 +34,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     diverted_routes: tuple[str, ...] = ()
     narrows_filter: bool = False
     unsafe_options: tuple[str, ...] = ()
-    moves_all_routes: bool = False
+    sends_more: bool = False
     undefined_producers: tuple[str, ...] = ()
     in_rollout: bool = False
     is_outvoted: bool = False
@@ -70,11 +70,17 @@ def effects_of_command(
         diverted_routes=_paths(state, routes_diverted_by(state, consumer, new, log_format)),
         narrows_filter=narrows or not all(map(FilterText.of(new).passes_all_of, earlier)),
         unsafe_options=tuple(unsafe_options(old, new)),
-        moves_all_routes=not new.routes and adds_destination(old, new),
+        sends_more=_opens_filter(old, new) or (not new.routes and adds_destination(old, new)),
         in_rollout=bool(earlier),
         is_outvoted=bool((old != new or lost) and has_majority and revisions.files_with(new)),
         routes_digests=digests,
     )
+
+
+def _opens_filter(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
+    """Return whether `new` may pass more messages than those that its ``filter`` adds."""
+    before, after = FilterText.of(old), FilterText.of(new)
+    return may_exclude_more(new, old) and (before.unless != after.unless or not after.only)
 
 
 def _effects_of_creation(state: RoutesAndConsumers, new: ConsumerDefinition) -> CommandEffects:

@@ -26,6 +26,7 @@ class WarningKind(StrEnum):
     CONSUMER_OVERRIDDEN = auto()
     CONSUMER_REMOVED = auto()
     LIMITS_OVERRIDDEN = auto()
+    ROUTE_DIVERTED = auto()
     SUBSCRIPTION_KEPT = auto()
     ROUTE_REFUSED = auto()
     FILE_WITHHELD = auto()

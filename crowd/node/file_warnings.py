@@ -106,7 +106,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         and configuration.cluster
         and any(consumer_label(x.name) not in files[-1].tables for x in configuration.consumers)
     ):
-        yield "this file adds a consumer; if members have different routes or producers, reload the one with the revision in force first"
+        yield "this file adds a consumer; if members have different routes or producers, reload the one with the revision in force first; if it has an `exclude`, give every member its routes in an earlier edit"
     is_upgrade = bool(files and configuration.consumers and not files[-1].options)
     if is_upgrade or read_predecessor(DiskFileSystem(), configuration.node.directory):
         yield (

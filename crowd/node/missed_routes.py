@@ -1,29 +1,34 @@
-"""Detects a selection that is written for routes which the file in force has replaced. No I/O.
+"""Detects a selection that is written for other routes than a member has. No I/O.
 
     1. One operator renames the producer "shop" to "store", and reloads member a.
     2. Another adds a consumer that excludes "shop" to the old file, and reloads member b.
 
 That consumer would get the excluded messages from a. `crowd.node.withheld_file` refuses the second
 file. A route that shares no request with this file's is ignored, because members may differ.
+The same holds if one edit does both, and excludes only "store".
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from crowd.config.selector_uses import consumer_selectors
 from crowd.ledger.filter_history import changes_filter
-from crowd.ledger.revisions import consumer_label
+from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.model.route_overlap import OverlapIndex
 from crowd.node.config_edits import consumers_in_force
-from crowd.node.previous_file import current_member, logged_file, shapes_of
+from crowd.node.previous_file import current_member, knows_message_shape, logged_file, shapes_of
 from crowd.node.route_edits import UNKNOWN_VALUE, Bypass, RouteEdit, route_shapes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from crowd.config.loader import Configuration
+    from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
+    from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
 
 
@@ -35,24 +40,54 @@ def find_missed_routes(
     digests, file = revisions.routes_digests(), logged_file(member, ledger, recorded)
     if file is None or node not in digests or digests[node] == digests[member]:
         return
-    own, in_force = route_shapes(config), consumers_in_force(ledger)
-    index, theirs = OverlapIndex(own), shapes_of(file, config, ledger)
-    edit = RouteEdit(own, {path: each for path, each in theirs.items() if index.overlapping(path)})
-    edited = {*revisions.differing_tables(node, config.consumers)}
-    for table, settings in zip(config.consumers, config.consumer_settings, strict=True):
+    edit, in_force = _edit_to(file, config, ledger), consumers_in_force(ledger)
+    for table, settings in _edited_tables(config, ledger):
         current = in_force.get(table.name)
-        is_kept = (
-            consumer_label(table.name) in revisions.digests_of(node) and table.name not in edited
-        )
         is_same = current and current.routes == table.routes and not changes_filter(current, table)
-        if is_kept or is_same or revisions.was_in_force(table):
+        if is_same or revisions.was_in_force(table):
             continue
-        reads_sender = any(
-            x.reads_sender
-            for key, x in consumer_selectors(settings)
-            if key in {"filter", "exclude"}
-        )
-        for each in edit.bypasses(settings):
-            if reads_sender or each.filtered_value != UNKNOWN_VALUE:
-                yield member, each
-                break
+        if bypass := next(_bypasses(edit, settings), None):
+            yield member, bypass
+
+
+def find_early_exclusions(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> Iterator[tuple[str, Bypass]]:
+    """Yield a member whose messages would pass the ``exclude`` of a new subscription."""
+    hashes, in_force = ledger.config_hash_by_node, consumers_in_force(ledger)
+    others = sorted(hashes.keys() - {config.node.name}) if config.node.name in hashes else []
+    stored = [each.path for each in config.routes]
+    for table, settings in _edited_tables(config, ledger):
+        received = in_force[table.name].routes or stored if table.name in in_force else ()
+        gained = tuple(sorted({*(table.routes or stored)} - {*received}))
+        for member in others if gained and settings.exclude else ():
+            if (file := logged_file(member, ledger, recorded)) is None or not knows_message_shape(
+                file, recorded
+            ):
+                continue
+            exclusion = replace(settings, filter=None)
+            for each in _bypasses(_edit_to(file, config, ledger), exclusion):
+                if each.filtered_value and (each.path in gained or table.name not in in_force):
+                    yield member, each
+                    return
+
+
+def _edited_tables(
+    config: Configuration, ledger: Ledger
+) -> Iterator[tuple[ConsumerDefinition, ConsumerSettings]]:
+    logged = ledger.revisions.digests_of(config.node.name)
+    for table, settings in zip(config.consumers, config.consumer_settings, strict=True):
+        if logged.get(consumer_label(table.name)) != digest_consumer(table):
+            yield table, settings
+
+
+def _edit_to(file: FileDigests, config: Configuration, ledger: Ledger) -> RouteEdit:
+    own, theirs = route_shapes(config), shapes_of(file, config, ledger)
+    index = OverlapIndex(own)
+    return RouteEdit(own, {path: each for path, each in theirs.items() if index.overlapping(path)})
+
+
+def _bypasses(edit: RouteEdit, settings: ConsumerSettings) -> Iterator[Bypass]:
+    selectors = (x for key, x in consumer_selectors(settings) if key in {"filter", "exclude"})
+    reads_sender = any(each.reads_sender for each in selectors)
+    return (x for x in edit.bypasses(settings) if reads_sender or x.filtered_value != UNKNOWN_VALUE)

@@ -66,6 +66,11 @@ def predecessor_of(
     return replace(file, routes=shapes | separate)
 
 
+def knows_message_shape(file: FileDigests, recorded: Sequence[FileDigests]) -> bool:
+    """Return False for a record of 0.4.0, after which every edit would seem to add authentication."""
+    return file.kept_keys is not None or file not in recorded
+
+
 def keeps_message_shape(file: FileDigests, config: Configuration) -> bool:
     """Return whether the routes of `file` have the same authentication and ``bulk`` in `config`."""
     shared = tuple(each for each in config.policies if route_label(each.path) in file.tables)

@@ -28,6 +28,7 @@ WITHOUT_CONSUMER: Final = b", without a consumer"
 BYPASSING_CONSUMER: Final = b", bypassing a consumer"
 REPLACING_API: Final = b", replacing an API"
 DELIVERING_TWICE: Final = b", delivering twice"
+DIVERTING_ROUTE: Final = b", diverting a route"
 REMOVING_AUTH: Final = b", removing authentication"
 """Warnings, which may follow `RELOADED`."""
 

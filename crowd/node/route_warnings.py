@@ -91,7 +91,7 @@ def disputed_api_warnings(node: str, paths: Sequence[str]) -> Iterator[ConfigWar
 def kept_subscription_warnings(ledger: LedgerQueries) -> Iterator[ConfigWarning]:
     for name, paths in diverted_subscriptions(ledger).items():
         yield ConfigWarning(
-            WarningKind.SUBSCRIPTION_KEPT,
+            WarningKind.ROUTE_DIVERTED,
             "A consumer lost a route and changed its destination",
             f"the last messages of {name} on {abbreviate_names(paths)} become dead letters, because "
             "it lost the route when its destination or credentials changed",

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from crowd.config.codec import decode_consumer
 from crowd.ledger.revisions import consumer_label
 from crowd.node.config_edits import consumers_in_force, digest_options
-from crowd.node.previous_file import logged_file, replaced_shapes
+from crowd.node.previous_file import knows_message_shape, logged_file, replaced_shapes
 from crowd.node.producer_filters import (
     defined_producers,
     named_producers,
@@ -83,8 +83,7 @@ def find_stale_filters(
     if (previous := _file_to_compare(config, ledger, recorded)) is None:
         return
     edit = RouteEdit(replaced_shapes(previous, config, ledger), route_shapes(config))
-    # A record of 0.4.0 has no authentication, so every edit would seem to add that.
-    has_shapes = previous.kept_keys is not None or previous not in recorded
+    has_shapes = knows_message_shape(previous, recorded)
     in_force = consumers_in_force(ledger)
     for table, settings in zip(config.consumers, config.consumer_settings, strict=True):
         if not settings.message_filter or (current := in_force.get(table.name)) is None:

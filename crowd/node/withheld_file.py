@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
 from crowd.node.exposed_routes import Exposure, find_exposures
-from crowd.node.missed_routes import find_missed_routes
+from crowd.node.missed_routes import find_early_exclusions, find_missed_routes
 from crowd.node.route_edits import UNKNOWN_VALUE
 from crowd.node.route_warnings import abbreviate_names
 from crowd.node.stale_filters import StaleName, find_stale_filters, find_stale_names
@@ -83,6 +83,12 @@ def find_objections(
         yield Objection(
             f"member {member} has newer routes or producers, where {bypass}",
             f"make this edit in the file of {member}, and reload that member first",
+        )
+    for member, bypass in find_early_exclusions(config, ledger, record.files):
+        yield Objection(
+            f"consumer {bypass.consumer} would get excluded messages of {bypass.path}, because member "
+            f"{member} may differ in {bypass.filtered_value} that its `exclude` reads",
+            "give every member these routes and producers first, and subscribe the consumer in a later edit",
         )
     for key, bypasses in find_stale_filters(config, ledger, record.files):
         yield _stale_filter_objection(key, bypasses)

@@ -19,6 +19,7 @@ from crowd.node.reload_result import (
     BYPASSING_CONSUMER,
     CHANGING_KEYS,
     DELIVERING_TWICE,
+    DIVERTING_ROUTE,
     KEEPING_CREDENTIAL,
     NEEDING_RESTART,
     NEEDS_EVERY_MEMBER,
@@ -72,6 +73,8 @@ _WARNINGS: Final = {
     ),
     REMOVING_AUTH: "this change removes authentication; the node's log names the routes",
     REPLACING_API: "a route's clients now get another consumer's response; the node's log names both",
+    DIVERTING_ROUTE: "a consumer lost a route and changed its destination, so that route's last messages "
+    "become dead letters; the node's log names both",
     DELIVERING_TWICE: "two consumers send the same messages to one destination; `crowd status` names them",
 }
 

@@ -175,7 +175,7 @@ def test_first_members_file_does_not_end_what_most_files_promise():
 
 def test_new_destination_gets_no_route_that_its_file_lacks():
     cluster = start(shop(["/a", "/b"], []))
-    with pytest.raises(CrowdError, match="every route of a, b, c"):
+    with pytest.raises(CrowdError, match=r"does not accept.* of a, b, c"):
         plan(cluster, moved(shop(["/a"], [])))
     assert plan(cluster, moved(shop(["/a", "/b"], []))) == UNCHANGED_ORDER
 
@@ -195,3 +195,11 @@ def test_table_alone_cannot_rename_a_producer(option):
         apply(names)
     with pytest.raises(CrowdError, match="with x, which no member defines"):
         apply("ax")
+
+
+def test_wider_filter_gets_no_producer_that_its_file_lacks():
+    consumer = '[[consumer]]\nname = "shop"\nurl = "http://shop"\n'
+    cluster = start(keys(a=1, b=2) + consumer + 'exclude.producer = "b"')
+    with pytest.raises(CrowdError, match="does not accept"):
+        plan(cluster, keys(a=1) + consumer)
+    assert plan(cluster, keys(a=1, b=2) + consumer) == [["shop"]]

@@ -18,6 +18,7 @@ from tests.unit.node.test_route_edits import route, table
 def test_edit_must_begin_on_the_member_with_the_newer_routes(old, new, added, before):
     cluster = roll_out(start(old + before), new + before, "a")
     assert "member a has newer routes" in objection(cluster, old + added, "b")
+    added = added.replace('producer = "a"', 'producer = ["a", "b"]')
     assert not objection(cluster, new + added, "b")
     assert not objection(roll_out(cluster, new + added, "a"), old + added, "b")
 

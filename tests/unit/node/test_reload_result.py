@@ -31,6 +31,7 @@ def node(tmp_path):
         (WarningKind.ROUTE_REFUSED, "crowd consumer apply"),
         (WarningKind.ROUTE_WITHOUT_CONSUMER, "no consumer"),
         (WarningKind.DUPLICATE, "one destination"),
+        (WarningKind.ROUTE_DIVERTED, "dead letters"),
         (WarningKind.SUBSCRIPTION_KEPT, ""),  # a normal step of a rollout
     ],
 )

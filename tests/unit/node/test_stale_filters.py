@@ -120,3 +120,13 @@ def test_filter_does_not_select_a_name_that_other_members_give_to_another_produc
     assert not objection(
         roll_out(cluster, keys(a=1, c=2) + table('filter.producer = "a"')), swapped
     )
+
+
+@pytest.mark.parametrize(("selector", "new", "old"), CHANGED_VALUES.values(), ids=CHANGED_VALUES)
+def test_new_consumer_waits_until_every_member_stores_what_it_excludes(selector, old, new):
+    audit, added = table(name="audit"), table(f'exclude."{selector}" = "a"')
+    cluster = start(old + audit)
+    for name in "abc":
+        assert "would get excluded messages" in objection(cluster, new + audit + added)
+        roll_out(cluster, new + audit, name)
+    assert not objection(cluster, new + audit + added)

@@ -22,7 +22,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     - ``diverted_routes``: those whose pending messages would become dead letters.
     - ``narrows_filter``: it may drop a message that it would now receive or keep as a dead letter.
     - ``unsafe_options``: the other changed options, except for those that only set the pace.
-    - ``sends_more``: the filter or an exclusion goes, or a table without ``routes`` gets another destination.
+    - ``sends_more``: ``routes``, the filter or an exclusion goes, or a table without ``routes`` gets another destination.
     - ``undefined_producers``: names that replace a producer in the filter, and that the responding
       node's file lacks. The ledger cannot know them.
     - ``in_rollout``: an earlier filter still applies, because a member lacks an edit.
@@ -70,7 +70,8 @@ def effects_of_command(
         diverted_routes=_paths(state, routes_diverted_by(state, consumer, new, log_format)),
         narrows_filter=narrows or not all(map(FilterText.of(new).passes_all_of, earlier)),
         unsafe_options=tuple(unsafe_options(old, new)),
-        sends_more=_opens_filter(old, new) or (not new.routes and adds_destination(old, new)),
+        sends_more=_opens_filter(old, new)
+        or (not new.routes and (bool(old.routes) or adds_destination(old, new))),
         in_rollout=bool(earlier),
         is_outvoted=bool((old != new or lost) and has_majority and revisions.files_with(new)),
         routes_digests=digests,

@@ -18,7 +18,7 @@ from crowd.config.codec import decode_consumer
 from crowd.config.replays import inherit_consumer_settings
 from crowd.ledger.conflicts import ConflictTable
 from crowd.ledger.consumers import ALL_ROUTES, Consumer
-from crowd.ledger.diverted_routes import routes_diverted_by
+from crowd.ledger.diverted_routes import adds_destination, routes_diverted_by
 from crowd.ledger.filter_history import NO_FILTER, FilterText, changes_filter, may_exclude_more
 from crowd.ledger.filter_rollouts import FilterRollouts
 from crowd.ledger.promises import FilePromises, PromiseTable
@@ -194,6 +194,23 @@ class RoutesAndConsumers:
                 if is_absent or self.revisions.differing_tables(node, [table]):
                     routes &= ~other.stored
             consumer.set_former_filter(routes, FilterText.of(table))
+
+    def divert_returning_routes(self, file: ProposeRevision) -> None:
+        """Divert the routes that a file brings back with a replaced destination. Precedes its promises."""
+        files = self.promises.files
+        if not self.file_hashes.keys() - {file.node} <= files.keys():
+            return  # a member without a revision may store any route
+        stored = reduce(or_, (each.stored for each in files.values()), 0)
+        returning = [bit for x in file.routes if (bit := 1 << self.routes[x.path].id) & ~stored]
+        for table in file.consumers if returning else ():
+            if table.name not in self.consumer_ids or self.conflicts.is_overridden(table):
+                continue
+            consumer = self.consumers[self.consumer_ids[table.name]]
+            current = consumer.definition
+            if self.revisions.files_with(current) and adds_destination(table, current):
+                # A route with a backlog was renamed, and an outdated file must not affect that.
+                drained = sum(each for each in returning if not consumer.end_of_backlog_on(each))
+                consumer.diverted_routes |= drained & self.route_bitmask_for_paths(table.routes)
 
     def record_promises(
         self,

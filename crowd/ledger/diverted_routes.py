@@ -7,6 +7,7 @@ Invariant: from log format 6 on, a message of such a *diverted* route becomes a 
 being sent (`crowd.delivery.filter_scanner`), and a member that promises the route responds 503
 (`crowd.node.foreign_selections`). That ends when a definition has the route again.
 Except in a rollback, a node avoids both by refusing the file (`crowd.node.exposed_routes`).
+A route is also diverted if an outdated file brings it back after the destination changed.
 
 These rules are part of the log format.
 """

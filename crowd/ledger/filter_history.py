@@ -96,6 +96,10 @@ class FilterHistory:
                 return replaced
         return None
 
+    def has_exclusion_after(self, position: int) -> bool:
+        replaced = chain(self._local, self._replicated)
+        return any(text.unless and through > position for through, text in replaced)
+
     def snapshot_state(self) -> SnapshotFields:
         return [[through, *replaced] for through, replaced in self._replicated]
 

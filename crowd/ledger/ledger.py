@@ -44,6 +44,7 @@ from crowd.ledger.snapshot_header import (
 )
 from crowd.model.codec import pack
 from crowd.model.command import (
+    DIVERTED_ROUTES_SINCE,
     DROPPED_MESSAGES_SINCE,
     ERASE_SINCE,
     FORMAT,
@@ -256,6 +257,8 @@ class Ledger(LedgerQueries):
             return None
         self.revisions.record(proposal, plan, self.log_time_us)
         self.revisions.record_rollouts(plan, self.config_hash_by_node, self.log_time_us)
+        if self.format >= DIVERTED_ROUTES_SINCE:
+            self._definitions.divert_returning_routes(proposal)
         self._definitions.record_promises(
             proposal, plan.changes.consumers, previous, had_file=had_file
         )

@@ -42,6 +42,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_diverted_routes.py::test_queued_replay_confirms_no_later_destination",
     ),
     Mutation(
+        "diverted: a returning route is served", "an outdated file exposes no removed route",
+        "crowd/ledger/ledger.py", "self._definitions.divert_returning_routes(proposal)", "pass",
+        test="tests/unit/node/test_diverted_routes.py::test_outdated_file_brings_no_removed_route_to_a_new_destination",
+    ),
+    Mutation(
         "diverted: the route is served", "a member gives no 200 for a certain dead letter",
         FOREIGN, "paths |= _diverted_routes(table, config, ledger)", "pass",
         test="tests/unit/node/test_diverted_routes.py::test_rollback_applies_and_the_last_member_refuses_the_route",

@@ -80,7 +80,7 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
             )
         elif self.has_filter:
             found.append(
-                f"The current filter of {consumer_name} applies, so fewer messages may be sent. Those that it has already received are sent again."
+                f"The current filter of {consumer_name} applies, and may pass messages that an earlier one excluded, such as those of a renamed producer. Those that it has already received are sent again."
             )
         if self.new:
             found.append(

@@ -203,3 +203,8 @@ def test_wider_filter_gets_no_producer_that_its_file_lacks():
     with pytest.raises(CrowdError, match="does not accept"):
         plan(cluster, keys(a=1) + consumer)
     assert plan(cluster, keys(a=1, b=2) + consumer) == [["shop"]]
+
+
+def test_table_that_loses_its_routes_gets_none_that_its_file_lacks():
+    with pytest.raises(CrowdError, match="does not accept"):
+        plan(start(UNSUBSCRIBED), shop(["/a"], []))

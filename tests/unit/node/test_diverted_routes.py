@@ -32,6 +32,7 @@ from tests.unit.node.test_revisions import (
     RENAMED,
     RESTART,
     UNSUBSCRIBED,
+    replace_disk,
     roll_out,
     shop,
     start,
@@ -126,3 +127,16 @@ def test_queued_replay_confirms_no_later_destination():
         assert stage.positions() == received
         stage.cluster.append(PauseOrResumeConsumer(1, "pause"))
         stage.cluster.append(ReplayDeadLetters(1, (number,)))
+
+
+@pytest.mark.parametrize(("old", "routes"), [(BOTH, ["/a"]), (shop(["/a", "/b"], []), [])])
+def test_outdated_file_brings_no_removed_route_to_a_new_destination(old, routes):
+    new = shop(["/a"], routes)
+    cluster = roll_out(roll_out(start(old), new), moved(new))
+    assert refused(replace_disk(cluster, "c", old).run(5), "c") == ["/b"]
+    assert refused(roll_out(cluster, old, "ab", RESTART), "c") == []
+
+
+def test_new_route_reaches_the_destination_that_a_command_set():
+    cluster = start(shop(["/a"], [])).apply(moved(shop(["/a"], [])))
+    assert diverted(roll_out(cluster, shop(["/a", "/b"], []))) == []

@@ -9,7 +9,7 @@ from crowd.ledger import Ledger
 from crowd.ledger.filter_history import NO_FILTER, FilterText
 from crowd.ledger.filter_rollouts import StoredRoutes
 from crowd.ledger.snapshot_header import EARLIER_FILTERS_MAX
-from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE
+from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE, PauseOrResumeConsumer
 from crowd.model.message import PRODUCER_HEADER
 from crowd.node.file_warnings import upgrade_notes
 from tests.unit.delivery.rig import stored
@@ -216,3 +216,14 @@ def test_excluded_envelope_is_not_delivered_while_bulk_is_rolled_out():
     stage.ledger.revisions.rollouts = roll_out(start(old), new, "a").ledger.revisions.rollouts
     stage.accept(b'{"t": "v"}', b'{"t": "u"}', b'{"e": "u"}')
     assert stage.outcomes() == ["dead", "delivered", "delivered"]
+
+
+def test_rollback_does_not_deliver_an_excluded_message_that_a_rollout_kept():
+    stage = Stage(consumer("shop", options=(("unless", '{"producer": "bob"}'),)))
+    stage.ledger.revisions.rollouts.begin(consumer("shop"), ["b"])
+    stage.cluster.append(PauseOrResumeConsumer(1, "pause"))
+    stage.accept(*(stored(b"", headers=((PRODUCER_HEADER, name),)) for name in (b"bob", b"al")))
+    stage.cluster.define(consumer("shop"))
+    stage.cluster.append(PauseOrResumeConsumer(1, "resume"))
+    stage.node.pass_s(5)
+    assert stage.outcomes() == ["dead", "delivered"]

@@ -247,14 +247,14 @@ class FilterScanner:
         return self._ledger.revisions.rollouts.old_filters(name, position, message.received_us)
 
     def _has_old_exclusion(self, position: Position, message: Message, view: MessageView) -> bool:
-        """Return whether a rollout's old ``exclude`` matches, which the new one may only restate.
+        """Return whether a rollout's old ``exclude`` matches, which the new file may not need.
 
         The one at acceptance counts too: without the rollout, it would have dropped the message.
         """
         if not (old := self._old_filters(position, message)):
             return False
         accepted = self._ledger.consumers[self._consumer].filter_history.at(position)
-        texts = {*(old if self._filter.unless else ()), accepted or NO_FILTER}
+        texts = {*old, accepted or NO_FILTER}
         exclusions = (MessageFilter(unless=self._parsed(each).unless) for each in sorted(texts))
         return any(each.excluding_conditions(view) is not None for each in exclusions)
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from crowd.ledger.diverted_routes import adds_destination, routes_diverted_by
-from crowd.ledger.filter_history import NO_FILTER, FilterText, may_exclude_more
+from crowd.ledger.filter_history import NO_FILTER, FilterText, lifts_exclusion, may_exclude_more
 from crowd.ledger.table_changes import unsafe_options
 
 if TYPE_CHECKING:
@@ -80,8 +80,8 @@ def effects_of_command(
 
 def _opens_filter(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
     """Return whether `new` may pass more messages than those that its ``filter`` adds."""
-    before, after = FilterText.of(old), FilterText.of(new)
-    return may_exclude_more(new, old) and (before.unless != after.unless or not after.only)
+    loses_filter = bool(FilterText.of(old).only) and not FilterText.of(new).only
+    return loses_filter or lifts_exclusion(old, new)
 
 
 def _effects_of_creation(state: RoutesAndConsumers, new: ConsumerDefinition) -> CommandEffects:

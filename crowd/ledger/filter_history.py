@@ -64,6 +64,12 @@ def may_exclude_more(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
     return not FilterText.of(new).passes_all_of(FilterText.of(old))
 
 
+def lifts_exclusion(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
+    """Return whether only the ``exclude`` of `old` may match a message."""
+    before, after = (FilterText(unless=FilterText.of(each).unless) for each in (old, new))
+    return before != after and not before.passes_all_of(after)
+
+
 def changes_filter(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
     """Return whether `new` may exclude other messages: its filter differs, or reads other text."""
     if FilterText.of(old) != FilterText.of(new):

@@ -54,8 +54,11 @@ class StoredRoutes(NamedTuple):
 
     def covers(self, other: StoredRoutes) -> bool:
         """Return whether this file would store each message of `other` in the same way."""
-        has_routes = other.digests.keys() <= self.digests.keys()
-        return other.message_shape == self.message_shape and has_routes and not self._moves(other)
+        return other.digests.keys() <= self.digests.keys() and not self.alters(other)
+
+    def alters(self, other: StoredRoutes) -> bool:
+        """Return whether this file may give a request of `other` another route, sender or body."""
+        return other.message_shape != self.message_shape or self._moves(other)
 
     def _moves(self, other: StoredRoutes) -> bool:
         """Return whether a new route, or new methods, may give a request other path variables."""
@@ -104,6 +107,9 @@ class FilterRollouts:
         """Return the replaced filters that still apply to new messages."""
         rollouts = self._by_consumer.get(consumer, ())
         return [FilterText(each.only, each.unless) for each in rollouts if each.members]
+
+    def has_exclusion(self, consumer: str) -> bool:
+        return any(each.unless for each in self._by_consumer.get(consumer, ()))
 
     def awaits(self, consumer: str, member: str) -> bool:
         return any(member in each.members for each in self._by_consumer.get(consumer, ()))

@@ -281,7 +281,12 @@ class Ledger(LedgerQueries):
             self._definitions.tables_served_by_all(others or self.members),
             [x for node, x in self.config_hash_by_node.items() if node not in self.revisions.files],
         )
-        return self.revisions.plan(proposal, in_force, len(self.members))
+        plan = self.revisions.plan(proposal, in_force, len(self.members))
+        if self.format < FORMER_FILTERS_SINCE:
+            return plan
+        return self.revisions.with_outgoing_exclusions(
+            plan, proposal.message_shape, in_force.consumers
+        )
 
     def effects_of_command(self, definition: ConsumerDefinition) -> CommandEffects:
         return effects_of_command(self._definitions, definition, self.format)

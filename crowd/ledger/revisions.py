@@ -38,7 +38,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from crowd.config.codec import decode_consumer
-from crowd.ledger.filter_history import may_exclude_more
+from crowd.ledger.filter_history import lifts_exclusion, may_exclude_more
 from crowd.ledger.filter_rollouts import FilterRollouts, StoredRoutes, may_depend_on_new_file
 from crowd.ledger.snapshot_header import (
     REVISIONS_MAX,
@@ -219,6 +219,21 @@ class RevisionTable:
             changes, digests, applied, agreeing, comes_into_force, outgoing, outdated, ignored,
             unrequested,
         )  # fmt: skip
+
+    def with_outgoing_exclusions(
+        self, plan: RevisionPlan, message_shape: bytes, in_force: Iterable[ConsumerDefinition]
+    ) -> RevisionPlan:
+        """Also begin a rollout for an exclusion that may go with its producer or route (format 6).
+
+        The other members then respond 503, but that does not stop their batches in flight.
+        """
+        own, tables = StoredRoutes.of(plan.digests, message_shape), plan.changes.consumers
+        new = {each.name: each for each in tables}
+        replaced = (x for x in in_force if x.name in new and x not in plan.outgoing)
+        lifted = [each for each in replaced if lifts_exclusion(each, new[each.name])]
+        if not lifted or not any(own.alters(_stored_routes(x)) for x in self.files.values()):
+            return plan
+        return plan._replace(outgoing=[*plan.outgoing, *lifted])
 
     def covers(self, node: str, other: str) -> bool:
         """Return whether `node` would store each message of the member `other` in the same way."""

@@ -47,6 +47,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_diverted_routes.py::test_outdated_file_brings_no_removed_route_to_a_new_destination",
     ),
     Mutation(
+        "former: an exclusion ends at once", "a batch in flight passes no exclusion of its file",
+        REVISIONS, "[*plan.outgoing, *lifted]", "plan.outgoing",
+        test="tests/unit/node/test_filter_rollouts.py::test_exclusion_that_goes_with_its_producer_covers_batches_in_flight",
+    ),
+    Mutation(
         "diverted: the route is served", "a member gives no 200 for a certain dead letter",
         FOREIGN, "paths |= _diverted_routes(table, config, ledger)", "pass",
         test="tests/unit/node/test_diverted_routes.py::test_rollback_applies_and_the_last_member_refuses_the_route",
@@ -168,7 +173,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "bypass: an excluded sender's old name passes", "renaming a producer exposes nothing",
-        "crowd/delivery/filter_scanner.py", "if self._filter.unless else ()", "if False else ()",
+        "crowd/delivery/filter_scanner.py", "{*old, accepted", "{accepted",
         test="tests/unit/node/test_filter_rollouts.py::test_excluded_producer_is_not_delivered_under_its_old_name",
     ),
     Mutation(
@@ -227,12 +232,12 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: files' producers are not compared", "a renamed producer's messages are not dropped",
-        "crowd/ledger/filter_rollouts.py", "other.message_shape == self.message_shape and ", "",
+        "crowd/ledger/filter_rollouts.py", "other.message_shape != self.message_shape or ", "",
         test="tests/unit/node/test_filter_rollouts.py::test_old_filter_applies_while_a_member_lacks_an_earlier_rename",
     ),
     Mutation(
         "revision: a new route moves no request", "a filter for a more specific route waits for every member",
-        "crowd/ledger/filter_rollouts.py", " and not self._moves(other)", "",
+        "crowd/ledger/filter_rollouts.py", " or self._moves(other)", "",
         test="tests/unit/node/test_filter_rollouts.py::test_old_filter_applies_until_the_last_member_has_the_edit",
     ),
     Mutation(

@@ -27,7 +27,7 @@ from tests.unit.node.test_revisions import (
     start,
     submit,
 )
-from tests.unit.node.test_route_edits import route, table
+from tests.unit.node.test_route_edits import keys, route, table
 
 HOUR_US = 3_600_000_000
 
@@ -227,3 +227,22 @@ def test_rollback_does_not_deliver_an_excluded_message_that_a_rollout_kept():
     stage.cluster.append(PauseOrResumeConsumer(1, "resume"))
     stage.node.pass_s(5)
     assert stage.outcomes() == ["dead", "delivered"]
+
+
+@pytest.mark.parametrize(
+    ("routes", "log_format", "outcome"),
+    [(keys(al=1), 6, "dead"), (keys(al=1), 5, "delivered"), (keys(al=1, bob=2), 6, "delivered")],
+)
+def test_exclusion_that_goes_with_its_producer_covers_batches_in_flight(
+    routes, log_format, outcome
+):
+    cluster = start(keys(al=1, bob=2) + table('exclude.producer = "bob"'), first_format=log_format)
+    stage = Stage(consumer("shop"))
+    stage.node.dispatcher.stop_delivering()
+    stage.ledger.revisions.rollouts = roll_out(
+        cluster, routes + table(), "a"
+    ).ledger.revisions.rollouts
+    stage.node = stage.lead()
+    stage.accept(*(stored(b"", headers=((PRODUCER_HEADER, name),)) for name in (b"bob", b"al")))
+    stage.node.pass_s(5)
+    assert stage.outcomes() == [outcome, "delivered"]

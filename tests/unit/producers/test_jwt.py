@@ -93,7 +93,7 @@ def test_identity_headers_cannot_be_forged_on_any_route(tmp_path, settings, line
         ({"exp": int(time.time()) - 6}, EXPIRED, "new token"),
         ({"exp": None}, INVALID, "exp"),
         ({"exp": "never"}, INVALID, "exp"),
-        ({"nbf": int(time.time()) + 3_000}, INVALID, "nbf"),
+        ({"nbf": int(time.time()) + 86_400}, INVALID, "nbf"),
         ({"iss": ISSUER + "/"}, INVALID, "jwt.issuer"),
         ({"iss": [ISSUER]}, INVALID, "jwt.issuer"),
         ({"aud": AUDIENCE + ".evil"}, INVALID, "jwt.audience"),

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import tomllib
 from pathlib import Path
-from unittest import mock
+from random import Random
 
 import pytest
 
 from crowd.admin.ops.consumers import ConsumerAdmin
+from crowd.admin.ops.proposals import OperatorCommandProposer
 from crowd.cli.apply_plan import require_no_unintended_drop, steps_without_gap
 from crowd.cli.consumer_apply import routes_digest_of
 from crowd.config.loader import load_file
@@ -185,7 +186,8 @@ def test_table_alone_cannot_rename_a_producer(option):
     head = f'[[consumer]]\nname = "shop"\nurl = "http://shop"\n{option}.producer = '
     cluster = start(keys(a=1, b=2, c=3) + head + '["a", "b"]')
     shapes = cluster.proposers["a"].route_shapes
-    admin = ConsumerAdmin(mock.Mock(ledger=cluster.ledger), "a", list, list, lambda: shapes)
+    commands = OperatorCommandProposer(cluster.engines["a"], lambda: 0.0, Random(1))
+    admin = ConsumerAdmin(commands, "a", list, list, lambda: shapes)
 
     def apply(names):
         effects = admin.check_definition(tomllib.loads(f"{head}{list(names)}")["consumer"][0])

@@ -31,6 +31,7 @@ from crowd.node.exposed_routes import exposure_notes
 from crowd.node.guard_notes import guard_notes
 from crowd.node.key_scope_warnings import first_claims_warnings, scope_change_warnings
 from crowd.node.key_warnings import key_change_warnings, shared_key_warnings, unreplaced_keys
+from crowd.node.producer_filters import named_producers
 from crowd.node.record_warnings import lost_header_warnings
 from crowd.node.route_warnings import no_consumer_warning_text
 from crowd.node.selector_warnings import selector_warnings
@@ -133,6 +134,11 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     if not files or files[-1].kept_keys is not None:  # 0.4.0 did not write the record
         return
     yield from guard_notes(configuration)
+    if any(map(named_producers, configuration.consumer_settings)):
+        yield (
+            "a filter names producers, and 0.4.0 kept no record of them, so the node may refuse "
+            "an edited file; upgrade with the unchanged file, and edit it afterwards"
+        )
     if configuration.cluster is not None and configuration.consumers:
         yield (
             "an edit that takes a route from a consumer, or changes routes and a filter together, "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import product
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -25,6 +26,18 @@ def named_producers(consumer: ConsumerSettings) -> set[str]:
     tables = *(consumer.filter or ()), *(consumer.exclude or ())
     conditions = (x for table in tables for x in table if str(x.selector) in _SELECTORS)
     return {name for each in conditions for name in each.exact}
+
+
+def possible_renames(old: Mapping[str, str], new: Mapping[str, str]) -> list[tuple[str, str]]:
+    """Return each old name with each that may replace it. The arguments have names by credential.
+
+    A producer that goes with its credential may be any that gains one. If none does, it was revoked.
+    """
+    old, new = old or ANONYMOUS, new or ANONYMOUS
+    renames = {(name, new[key]) for key, name in old.items() if key in new}
+    gone = {name for key, name in old.items() if key not in new}.difference(new.values())
+    renames.update(product(gone, {name for key, name in new.items() if key not in old}))
+    return sorted((x, y) for x, y in renames if x != y)
 
 
 def undefined_replacements(

@@ -18,11 +18,11 @@ from crowd.config.policy import ANY_METHOD
 from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import PLACEHOLDER, most_specific_route, parse_route_pattern
 from crowd.node.config_record import MessageShape, RouteShape
-from crowd.node.producer_filters import ANONYMOUS, selects_alike
+from crowd.node.producer_filters import named_producers, possible_renames, selects_alike
 from crowd.producers.admission.jwt import PRODUCER_NAME
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Mapping
 
     from crowd.config.loader import Configuration
     from crowd.config.policy import AdmissionPolicy
@@ -131,14 +131,21 @@ class RouteEdit:
                 paths, possible_names = possible_names, possible_names[:_POSSIBLE_NAMES_MAX]
             yield from filter(None, (bypass(old_path, each) for each in paths))
 
-    def renamed_producers(self, paths: Sequence[str]) -> Iterator[tuple[str, str, str]]:
-        """Yield the route, old name and new name of each credential. No `paths` means all routes."""
+    def changed_messages(
+        self, consumer: ConsumerSettings
+    ) -> Iterator[tuple[str, MessageShape | None, MessageShape]]:
+        """Yield the consumer's routes that may store requests differently, with the old and new shape."""
+        named, subscribed = named_producers(consumer), {*(consumer.routes or self._new)}
+        removed: list[MessageShape | None] = []
         for old_path in self._affected:
-            for path in self._successors(old_path):
-                old, new = self._old[old_path].message, self._new[path].message
-                if old and new and path in (paths or [path]):
-                    names = {(x, new.producers.get(key, x)) for key, x in old.producers.items()}
-                    yield from ((path, x, y) for x, y in sorted(names) if x != y)
+            old, paths = self._old[old_path].message, self._successors(old_path)
+            has_named = old is None or not named.isdisjoint(old.producers.values())
+            if not paths and has_named and old not in removed:
+                removed.append(old)
+                paths = self._added  # its producers may move to any new route
+            for path in paths:
+                if path in subscribed and (new := self._new[path].message) and new != old:
+                    yield path, old, new
 
     def _changes_variable(self, condition: FilterCondition, old_path: str, path: str) -> bool:
         """Return whether a condition on a path variable may have another result on the new route."""
@@ -197,14 +204,9 @@ def _changed_value(
         return ""
     if old is None or new is None:
         return UNKNOWN_VALUE
-    before, after = old.producers or ANONYMOUS, new.producers or ANONYMOUS
-    remaining = {*after.values()}
-    added = remaining.difference(before.values())
-    for credential, name in before.items():
-        # A name that goes with its credential was revoked, unless a new name may replace it.
-        names = {after[credential]} if credential in after else ({name} & remaining or added)
-        if names and not any(selects_alike(message_filter, name, each) for each in names):
-            return _PRODUCER
+    renames = possible_renames(old.producers, new.producers)
+    if not all(selects_alike(message_filter, *each) for each in renames):
+        return _PRODUCER
     for table in (*message_filter.only, *message_filter.unless):
         for value in (_BODY if x.selector.reads_body else str(x.selector) for x in table):
             if old.values.get(value) != new.values.get(value):

@@ -11,6 +11,7 @@ of a renamed producer.
 
 from __future__ import annotations
 
+from itertools import product
 from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
@@ -23,6 +24,7 @@ from crowd.node.producer_filters import (
     defined_producers,
     named_producers,
     passes_only_old_name,
+    possible_renames,
     selects_alike,
 )
 from crowd.node.route_edits import Bypass, RouteEdit, route_shapes
@@ -36,13 +38,15 @@ if TYPE_CHECKING:
 
 
 class StaleName(NamedTuple):
-    """The old name of a producer, which the consumer's new filter has."""
+    """What may be the old name of a producer, which the consumer's new filter has."""
 
     consumer: str
     path: str
     old: str
     new: str
     is_reused: bool
+    has_record: bool
+    """Whether the node knows the producers of the previous file."""
 
 
 def _file_to_compare(
@@ -68,12 +72,23 @@ def find_stale_names(
             continue
         current = decode_consumer(in_force[table.name])
         defined = defined_producers(shapes[x] for x in table.routes or shapes if x in shapes)
-        for path, old, new in edit.renamed_producers(table.routes):
-            if old in named_producers(table) - defined:
-                if not selects_alike(message_filter, old, new):
-                    yield StaleName(table.name, path, old, new, is_reused=False)
-            elif passes_only_old_name(current, table, old, new):
-                yield StaleName(table.name, path, old, new, is_reused=True)
+        named = named_producers(table)
+        for path, before, after in edit.changed_messages(table):
+            has_record = before is not None and knows_message_shape(previous, recorded)
+            if before and has_record:
+                renames = possible_renames(before.producers, after.producers)
+            else:
+                old_names = named & (named_producers(current) | defined)
+                renames = sorted(product(old_names, {*after.producers.values()}))
+            for old, new in renames:
+                is_reused = old in defined or old not in named
+                if (
+                    passes_only_old_name(current, table, old, new)
+                    if is_reused
+                    else not selects_alike(message_filter, old, new)
+                ):
+                    yield StaleName(table.name, path, old, new, is_reused, has_record)
+                    break
 
 
 def find_stale_filters(

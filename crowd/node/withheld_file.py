@@ -6,7 +6,7 @@ It keeps running, because the remedies need its admin API, and serves what the c
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
@@ -25,6 +25,11 @@ if TYPE_CHECKING:
     from crowd.ledger import Ledger
     from crowd.node.config_record import ConfigRecord, FileDigests
     from crowd.node.route_edits import Bypass
+
+_WITHOUT_RECORD: Final = (
+    "this node has no record of the previous authentication and `bulk` settings. Load the file on a member "
+    "that has kept its disk, or start this node with the previous file, and then reload"
+)
 
 
 class Objection(NamedTuple):
@@ -96,13 +101,15 @@ def find_objections(
 
 
 def _stale_name_objection(name: StaleName) -> Objection:
-    cause = f"producer {name.old} becomes {name.new} on {name.path}, but the filter of consumer {name.consumer}"
+    cause = f"producer {name.old} may become {name.new} on {name.path}, but the filter of consumer {name.consumer}"
     if name.is_reused:
         cause += f" now selects {name.old}, under which its messages are still stored"
         remedy = f"rename it on every member first, and select {name.old} in a later edit"
     else:
         cause += " has only the old name"
-        remedy = f"add {name.new} there, or remove {name.old} if the filter no longer concerns it"
+        remedy = f"replace {name.old} there with its new name, or remove it if the filter no longer concerns it"
+    if not name.has_record:
+        remedy += f". Otherwise: {_WITHOUT_RECORD}"
     return Objection(cause, remedy, frozenset({name.path}))
 
 
@@ -110,13 +117,10 @@ def _stale_filter_objection(key: str, bypasses: Sequence[Bypass]) -> Objection:
     remedy = (
         f"keep the value that it reads, adapt its `{key}` in the same edit, or leave the route out "
         f"of its `routes`. If the result is intended, confirm it by adding an unused value to its `{key}`. "
-        "To revoke a producer, add no other in the same edit"
+        "To revoke a producer, add no key in the same edit"
     )
     if bypasses[0].filtered_value == UNKNOWN_VALUE:
-        remedy = (
-            "this node has no record of the previous authentication and `bulk` settings. Load the file on a member "
-            "that has kept its disk, or start this node with the previous file, and then reload"
-        )
+        remedy = _WITHOUT_RECORD
     paths = frozenset(each.path for each in bypasses)
     return Objection(f"{bypasses[0]}, and its `{key}` is unchanged", remedy, paths)
 

@@ -104,13 +104,47 @@ def test_new_disk_serves_a_rotated_key_once_another_member_has_checked_it(option
 
 
 @each_option
-def test_edit_for_one_renamed_producer_does_not_confirm_another(option):
+@pytest.mark.parametrize(("x", "y"), [(1, 2), (1, 4), (3, 4)], ids=["same", "one new", "new keys"])
+def test_edit_for_one_renamed_producer_does_not_confirm_another(option, x, y):
     def renamed(*names):
-        return keys(x=1, y=2) + table(f"{option}.producer = {list(names)}")
+        return keys(x=x, y=y) + table(f"{option}.producer = {list(names)}")
 
     cluster = start(keys(a=1, b=2) + table(f'{option}.producer = ["a", "b"]'))
-    assert "b becomes y" in objection(cluster, renamed("x", "b"))
+    assert "b may become y" in objection(cluster, renamed("x", "b"))
+    assert "b may become y" in objection(cluster, renamed("x", "b").replace('"/k"', '"/moved"'))
     assert not any(objection(cluster, renamed(*each)) for each in ("x", "xy", "abxy"))
+
+
+@each_option
+def test_selected_new_name_does_not_stand_for_two_producers_with_new_keys(option):
+    consumer, audit = table(f'{option}.producer = ["a", "b", "x"]'), table(name="audit")
+    assert objection(start(keys(a=1, b=2) + consumer), keys(x=3, y=4) + consumer)
+    assert objection(
+        start(keys(a=1, b=2) + audit).apply(keys(a=1) + consumer), keys(x=3, y=4) + audit
+    )
+
+
+@each_option
+def test_new_key_under_the_name_of_another_producer_may_be_a_rename(option):
+    consumer = table(f'{option}.producer = "a"')
+    assert "the producer" in objection(start(keys(b=1, a=3) + consumer), two_keys("b") + consumer)
+
+
+@pytest.mark.parametrize(
+    ("option", "old", "producers", "new", "is_refused"),
+    [
+        ("filter", "ab", keys(x=1, y=2), "xb", True),
+        ("exclude", "ab", keys(x=1, y=2), "xb", True),
+        ("filter", "a", keys(b=1, c=2), "b", True),
+        ("filter", "ab", keys(x=1, y=2), "xy", False),
+        ("exclude", "a", keys(x=1, b=2), "x", False),
+        ("filter", "a", keys(a=3, b=2), ["a", "unused"], False),
+    ],
+)
+def test_new_disk_refuses_a_name_that_may_be_stale(option, old, producers, new, is_refused):
+    cluster = start(keys(a=1, b=2) + table(f"{option}.producer = {list(old)}"))
+    replace_disk(cluster, "c", producers + table(f"{option}.producer = {list(new)}")).run(5)
+    assert any("kept its disk" in str(x) for x in cluster.proposers["c"].objections()) == is_refused
 
 
 def test_filter_does_not_select_a_name_that_other_members_give_to_another_producer():

@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, TypeAlias
 import msgspec
 
 from crowd.config.codec import decode_consumer
-from crowd.config.replays import inherit_consumer_settings
 from crowd.ledger.conflicts import ConflictTable
 from crowd.ledger.consumers import ALL_ROUTES, Consumer
 from crowd.ledger.diverted_routes import adds_destination, routes_diverted_by
 from crowd.ledger.filter_history import NO_FILTER, FilterText, changes_filter, may_exclude_more
 from crowd.ledger.filter_rollouts import FilterRollouts
 from crowd.ledger.promises import FilePromises, PromiseTable
+from crowd.ledger.replay_updates import follow_consumer
 from crowd.ledger.revisions import RevisionTable, consumer_label
 from crowd.ledger.snapshot_header import (
     RemovedConsumer,
@@ -332,9 +332,7 @@ class RoutesAndConsumers:
                 consumer.subscribe(route_mask, self._index.last)
             elif consumer.replay_of in self.consumer_ids:
                 target = self.consumers[self.consumer_ids[consumer.replay_of]]
-                updated = inherit_consumer_settings(consumer.definition, target.definition)
-                if updated != consumer.definition:
-                    consumer.redefine(updated, log_format)
+                follow_consumer(consumer, target, log_format)
         self.conflicts.forget_uncontradicted_commands()
         if are_all_known:
             self.promises.forget_uncontradicted_commands()

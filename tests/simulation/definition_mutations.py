@@ -37,6 +37,21 @@ DEFINITIONS = (
         profile="files",
     ),
     Mutation(
+        "diverted: a running replay follows", "a replay confirms only the destination of its time",
+        "crowd/ledger/replay_updates.py", "if adds_destination(old, new):", "if False:",
+        profile="files", seeds=300,
+    ),
+    Mutation(
+        "former: a running replay widens", "a replay confirms only the filter of its time",
+        "crowd/ledger/replay_updates.py", "if changes_filter(old, new):", "if False:",
+        test="tests/unit/node/test_diverted_routes.py::test_running_replay_keeps_the_filter_of_a_taken_route",
+    ),
+    Mutation(
+        "bypass: a new key hides a rename", "a filter keeps no old name of a producer",
+        "crowd/node/producer_filters.py", "product(gone, ", "product((), ",
+        test="tests/unit/node/test_stale_filters.py::test_edit_for_one_renamed_producer_does_not_confirm_another",
+    ),
+    Mutation(
         "diverted: an earlier replay confirms", "a queued replay follows no rollback",
         "crowd/delivery/pipeline.py", "letter.number > void_through", "True",
         test="tests/unit/node/test_diverted_routes.py::test_queued_replay_confirms_no_later_destination",

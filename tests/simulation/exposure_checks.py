@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections import defaultdict
 
 from crowd.ledger.revisions import route_label
-from crowd.model.command import DIVERTED_ROUTES_SINCE, FORMER_FILTERS_SINCE, ApplyConfig
+from crowd.model.command import (
+    DIVERTED_ROUTES_SINCE,
+    FORMER_FILTERS_SINCE,
+    ApplyConfig,
+    IdempotentOperatorCommand,
+    ReplayDeadLetters,
+)
 from crowd.model.message import decode_message
 from tests.simulation.check import Check
 from tests.simulation.filters import verdict
@@ -57,15 +63,27 @@ class SelectedByOneTable(Check):
 
 
 class TakenRoutesDoNotMove(Check):
-    """A definition with fewer routes and another URL than its predecessor gets no route that it lost."""
+    """A definition with fewer routes and another URL than its predecessor gets no route that it lost.
+
+    That includes the replays that were running then.
+    """
 
     def __init__(self, checks):
         super().__init__(checks)
         self._in_force = {}
         self._lost = {}
         """By name, URL and routes: the paths that a definition lost when it last came into force."""
+        self._confirmed = set()
+        """The consumer names and positions of the dead letters that an operator has replayed."""
 
     def command_applied(self, command, ledger):
+        if isinstance(command, IdempotentOperatorCommand | ReplayDeadLetters):
+            letters = (ledger.dead_letters[each] for each in ledger.dead_letters)
+            self._confirmed |= {
+                (ledger.consumers[each.target].definition.name, each.position)
+                for each in letters
+                if each.state == "replay"
+            }
         for new in (each.definition for each in ledger.non_replay_consumers()):
             old, self._in_force[new.name] = self._in_force.get(new.name), new
             if old != new:
@@ -73,11 +91,15 @@ class TakenRoutesDoNotMove(Check):
                 is_narrower = is_moved and new.routes and {*new.routes} < {*old.routes}
                 lost = {*old.routes} - {*new.routes} if is_narrower else set()
                 self._lost[new.name, new.url, new.routes] = lost
+                for each in ledger.consumers.values():
+                    if each.replay_of == new.name:
+                        self._lost[each.definition.name, new.url, each.definition.routes] = lost
 
     def attempted(self, request):
         table = request.definition
         lost = self._lost.get((table.name, table.url, table.routes), ())
         for _, metadata in request.items if lost else ():
             path = self.truth.model.messages[metadata.position - 1][0]
-            if path in lost and not metadata.replay:
+            is_confirmed = metadata.replay and (table.name, metadata.position) in self._confirmed
+            if path in lost and not is_confirmed:
                 self.fail(f"{table.url} got {metadata.position} of {path}, which it lost")

@@ -329,6 +329,16 @@ class Files:
         world.after(0.6, self._load_on, nodes, first.with_table(name, routes=(kept, added)))
         world.after(0.9, self._load_on, [node], vendor)
 
+    def _move_during_replay(self, fault, node, rng):
+        """Replay two routes. Then take one of them and change the URL, by a command."""
+        world, last = self._cluster.world, self.editions[-1]
+        name, (kept, taken) = rng.choice(list(last.consumers)), rng.sample(self._paths, 2)
+        first = Edition(self._paths, (), last.consumers).with_table(name, routes=(kept, taken))
+        self._load_on(self._cluster.present(), first)
+        world.after(0.3, self._cluster.injector.operators.replay_slowly, name)
+        vendor = first.with_table(name, routes=(kept,), url_path=f"vendor{len(self.editions)}")
+        world.after(0.4, self._apply_table, vendor, name)
+
     def _rename_route_and_widen(self, fault, node, rng):
         """Roll out a filter on all routes. Then remove it on one machine, and rename a route there."""
         last = self.editions[-1]
@@ -471,6 +481,7 @@ FAULTS = {
     "file-kept-route": Files._take_route_and_filter,
     "file-renamed-route": Files._rename_route_and_widen,
     "file-destination": Files._roll_back_destination,
+    "file-replay": Files._move_during_replay,
     "file-truncated": Files._truncate,
     "file-variable": Files._lose_variable,
     "file-new-image": Files._widen_on_new_disk,

@@ -234,6 +234,14 @@ class Operators:
         )
         self._begin_replay(process, selection, rng if fault.power else None)
 
+    def replay_slowly(self, name):
+        """Replay the last messages of the log, so that an edit can overtake them."""
+        leader = self._cluster.leader
+        if leader is not None and (ledger := leader.engine.ledger).consumer_id(name):
+            since = max(ledger.compactable_position, ledger.last_position - 30) + 1
+            selection = ReplayRequest(name, ledger.ids.id_for_position(since), rate=RATES[0])
+            self._run_request(leader, Operators._begin_replay, selection, None)
+
     def _begin_replay(self, process, selection, rng):
         """Retry until accepted, as `_erase_at` does."""
         cluster = self._cluster

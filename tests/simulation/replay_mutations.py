@@ -21,8 +21,7 @@ REPLAYS = (
     ),
     Mutation(
         "a replay keeps the old definition", "a replay follows its consumer's definition",
-        "crowd/ledger/definitions.py",
-        "                    consumer.redefine(updated, log_format)\n", "                    pass\n",
+        "crowd/ledger/replay_updates.py", "replay.redefine(new, log_format)", "pass",
         profile="replays", seeds=200,
     ),
     Mutation(

@@ -177,7 +177,12 @@ class RetriesBounded(Check):
         )
 
     def _is_diverted(self, consumer, position):
-        path = self.truth.model.messages[position - 1][0]
+        model = self.truth.model
+        path = model.messages[position - 1][0]
+        if consumer.replay_of:
+            if len({each.url for _, each in consumer.defined}) == 1:
+                return False
+            consumer = model.consumers[model.names[consumer.replay_of]]
         history = [*(each for _, each in consumer.replaced), consumer.definition]
         return any(
             old.url != new.url

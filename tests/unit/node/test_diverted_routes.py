@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from crowd.config.replays import build_replay_consumer
 from crowd.model.command import (
     FORMAT,
     REVISIONS_SINCE,
@@ -110,6 +111,55 @@ def test_queued_message_becomes_a_dead_letter_that_a_replay_delivers(batch, sele
     stage.cluster.append(ReplayDeadLetters(1, (1,)))
     stage.node.pass_s(5)
     assert stage.positions() == [1]
+
+
+def with_paused_replay(table, *earlier):
+    stage = Stage(table)
+    stage.cluster.append(UpgradeLogFormat(FORMAT))
+    stage.accept(INVOICE, CHARGE, route=add_route(stage, "/leads"))
+    for each in earlier:
+        stage.cluster.define(each)
+    stage.cluster.define(
+        build_replay_consumer(stage.crm.definition, "again", ("/leads",), "100/s", 1, 2)
+    )
+    stage.cluster.append(PauseOrResumeConsumer(2, "pause"))
+    return stage
+
+
+def replayed_after(stage, *tables):
+    for each in tables:
+        stage.cluster.define(each)
+    assert (
+        restored(stage.ledger).consumers[2].has_restricted_routes
+        == stage.ledger.consumers[2].has_restricted_routes
+    )
+    stage.cluster.append(PauseOrResumeConsumer(2, "resume"))
+    stage.node.pass_s(5)
+    return stage.positions("again")
+
+
+@SINGLE_AND_BATCH
+@pytest.mark.parametrize(("is_undone", "replayed", "dead"), [(False, [], 2), (True, [1, 2], 0)])
+def test_running_replay_does_not_follow_to_the_new_destination(batch, is_undone, replayed, dead):
+    old = crm(None, batch=batch, routes=("/leads", "/other"))
+    stage, new = with_paused_replay(old), replace(old, routes=("/other",), url="http://vendor")
+    assert replayed_after(stage, new, old if is_undone else new) == replayed
+    assert stage.ledger.dead_letters.last == dead
+
+
+@pytest.mark.parametrize(("host", "replayed"), [("a", [1, 2]), ("b", [])])
+def test_later_replay_confirms_only_the_destination_of_its_time(host, replayed):
+    old = crm(None, routes=("/leads", "/other"))
+    new = replace(old, routes=("/other",), url="http://a")
+    stage = with_paused_replay(old, new)
+    assert replayed_after(stage, replace(new, url=f"http://{host}", concurrency=40)) == replayed
+
+
+@SINGLE_AND_BATCH
+@pytest.mark.parametrize(("routes", "replayed"), [(("/other",), [1]), (("/leads",), [1, 2])])
+def test_running_replay_keeps_the_filter_of_a_taken_route(batch, routes, replayed):
+    stage = with_paused_replay(crm(batch=batch, routes=("/leads", "/other")))
+    assert replayed_after(stage, crm(None, batch=batch, routes=routes)) == replayed
 
 
 def test_queued_replay_confirms_no_later_destination():

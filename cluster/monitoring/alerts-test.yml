@@ -182,8 +182,8 @@ tests:
       - {series: 'crowd_disk_floor_bytes{job="crowd", instance="a"}', values: "1073741824x40"}
       - {series: 'crowd_disk_free_bytes{job="crowd", instance="b"}', values: "9147483648x40"}
       - {series: 'crowd_disk_floor_bytes{job="crowd", instance="b"}', values: "1073741824x40"}
-      - {series: 'crowd_journal_mended_total{job="crowd", instance="a"}', values: "0x10 1x1500"}
-      - {series: 'crowd_journal_damaged_entries{job="crowd", instance="a"}', values: "0x1510"}
+      - {series: 'crowd_journal_mended_total{job="crowd", instance="a"}', values: "0x10 1x30"}
+      - {series: 'crowd_journal_damaged_entries{job="crowd", instance="a"}', values: "0x40"}
       - {series: 'crowd_http_certificate_end_seconds{job="crowd", instance="a"}', values: "1210200x30 9999999x10"}
       - {series: 'crowd_peer_certificate_end_seconds{job="crowd", instance="a"}', values: "9999999x40"}
       - {series: 'crowd_peer_certificate_end_seconds{job="crowd", instance="b"}', values: "9999999x30 1210200x10"}
@@ -205,7 +205,6 @@ tests:
             exp_annotations:
               summary: a found corrupt data on its disk
               runbook_url: docs/reference/alerts.md#crowddiskdamaged
-      - {alertname: CrowdDiskDamaged, eval_time: 25h, exp_alerts: []}
       - {alertname: CrowdCertificateEnds, eval_time: 9m, exp_alerts: []}
       - alertname: CrowdCertificateEnds
         eval_time: 25m
@@ -301,22 +300,6 @@ tests:
             exp_annotations:
               summary: "Prometheus has no target for crowd: no other alert can fire"
               runbook_url: docs/reference/alerts.md#crowdtargetsabsent
-
-  - name: backups stop, and the node that served the last one is down
-    interval: 1h
-    input_series:
-      - {series: 'crowd_last_backup_timestamp_seconds{job="crowd", instance="a"}', values: "3600x3 stale"}
-      - {series: 'crowd_last_backup_timestamp_seconds{job="crowd", instance="b"}', values: "0x30 111600x5"}
-    alert_rule_test:
-      - {alertname: CrowdBackupTooOld, eval_time: 26h, exp_alerts: []}
-      - alertname: CrowdBackupTooOld
-        eval_time: 29h
-        exp_alerts:
-          - exp_labels: {job: crowd, severity: ticket}
-            exp_annotations:
-              summary: "crowd has had no verified backup for more than 26 hours"
-              runbook_url: docs/reference/alerts.md#crowdbackuptooold
-      - {alertname: CrowdBackupTooOld, eval_time: 32h, exp_alerts: []}
 
   - name: a consumer was renamed, and is removed later
     interval: 1m

@@ -260,7 +260,8 @@ def test_every_alert_was_exercised(deployment):
 
 
 def test_rules_pass_promtool_checks():
-    for command in (["check", "config", "prometheus.yml"], ["test", "rules", "alerts-test.yml"]):
+    cases = "alerts-test.yml", "alerts-test-days.yml"
+    for command in (["check", "config", "prometheus.yml"], ["test", "rules", *cases]):
         done = subprocess.run(
             ["promtool", *command], cwd=MONITORING, capture_output=True, text=True, check=False
         )

@@ -22,7 +22,7 @@ from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.config_edits import consumers_in_force, digest_options
 from crowd.node.config_record import FileDigests, RouteShape
 from crowd.node.previous_file import UNKNOWN_FILE, logged_file, replaced_shapes, shapes_of
-from crowd.node.producer_filters import passes_no_producer
+from crowd.node.producer_filters import defined_producers, named_producers, passes_no_producer
 from crowd.node.route_edits import Bypass, RouteEdit, route_shapes
 from crowd.node.route_warnings import abbreviate_names
 from crowd.node.variable_edits import missing_variable_warnings
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 def bypass_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
     """Warn of the file's own consumers that its edit of the routes leaves behind."""
     edit = RouteEdit(previous.routes, route_shapes(config))
+    had, has = (defined_producers(x.values()) for x in (previous.routes, route_shapes(config)))
     for table, settings in zip(config.consumers, config.consumer_settings, strict=True):
         if consumer_label(table.name) not in previous.tables:
             continue
@@ -46,6 +47,14 @@ def bypass_warnings(previous: FileDigests, config: Configuration) -> Iterator[st
             if not (bypass.filtered_value and _edits_filter(previous, table)):
                 yield f"{bypass}; unless that is intended, edit its table too"
                 break
+        else:
+            undefined = named_producers(settings) - has
+            is_edited = previous.options and _edits_filter(previous, table)
+            if names := sorted(undefined if is_edited else undefined & had):
+                yield (
+                    f"consumer {table.name} has {abbreviate_names(names)} in its `filter` or `exclude`, but this "
+                    "file has no such producer; if that sender now has another name, that must be there too"
+                )
     yield from missing_variable_warnings(previous, config)
 
 

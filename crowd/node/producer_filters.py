@@ -40,6 +40,21 @@ def possible_renames(old: Mapping[str, str], new: Mapping[str, str]) -> list[tup
     return sorted((x, y) for x, y in renames if x != y)
 
 
+def keeps_selection(old: ConsumerSettings, new: ConsumerSettings, name: str, renamed: str) -> bool:
+    """Return whether `new` does with the producer `renamed` what `old` does with `name`.
+
+    Tables that do not read the producer may differ.
+    """
+
+    def keeps(before: AnyOfConditionSets, after: AnyOfConditionSets) -> bool:
+        had, has = _for_producer(before, name), _for_producer(after, renamed)
+        return had == has or had - _for_producer(before, "") == has - _for_producer(after, "")
+
+    return keeps(old.filter or ((),), new.filter or ((),)) and keeps(
+        old.exclude or (), new.exclude or ()
+    )
+
+
 def undefined_replacements(
     old: ConsumerSettings, new: ConsumerSettings, routes: Iterable[RouteShape]
 ) -> list[str]:

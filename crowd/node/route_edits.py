@@ -29,11 +29,11 @@ if TYPE_CHECKING:
     from crowd.config.settings import ConsumerSettings
     from crowd.model.message_filter import FilterCondition, MessageFilter
 
+PRODUCER: Final = "the producer"
 UNKNOWN_VALUE: Final = "a value"
 """What may have changed if only the digest of a file is left."""
 
 _BODY: Final = "the body"
-_PRODUCER: Final = "the producer"
 
 _POSSIBLE_NAMES_MAX: Final = 8
 """Added routes that a removed one is compared with, once a consumer has been reported with all."""
@@ -206,7 +206,7 @@ def _changed_value(
         return UNKNOWN_VALUE
     renames = possible_renames(old.producers, new.producers)
     if not all(selects_alike(message_filter, *each) for each in renames):
-        return _PRODUCER
+        return PRODUCER
     for table in (*message_filter.only, *message_filter.unless):
         for value in (_BODY if x.selector.reads_body else str(x.selector) for x in table):
             if old.values.get(value) != new.values.get(value):

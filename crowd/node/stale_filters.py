@@ -6,7 +6,7 @@
 Another producer name, claim header, ``key_from`` or ``bulk`` does the same: a ``filter`` may drop
 everything, and an ``exclude`` nothing. `crowd.node.withheld_file` refuses the file, also if a new disk
 cannot rule that out. Editing that option too confirms the change, unless it keeps or reuses the old name
-of a renamed producer.
+of a renamed producer, or `crowd.node.renamed_senders` objects.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class StaleName(NamedTuple):
     """Whether the node knows the producers of the previous file."""
 
 
-def _file_to_compare(
+def file_to_compare(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> FileDigests | None:
     """Return the previous file; None if `config` has no filter, or a member has accepted it."""
@@ -63,7 +63,7 @@ def _file_to_compare(
 def find_stale_names(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> Iterator[StaleName]:
-    if (previous := _file_to_compare(config, ledger, recorded)) is None:
+    if (previous := file_to_compare(config, ledger, recorded)) is None:
         return
     shapes, in_force = route_shapes(config), consumers_in_force(ledger)
     edit = RouteEdit(replaced_shapes(previous, config, ledger), shapes)
@@ -95,7 +95,7 @@ def find_stale_filters(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> Iterator[tuple[str, list[Bypass]]]:
     """Yield the key of each such option, and the requests for which its result may change."""
-    if (previous := _file_to_compare(config, ledger, recorded)) is None:
+    if (previous := file_to_compare(config, ledger, recorded)) is None:
         return
     edit = RouteEdit(replaced_shapes(previous, config, ledger), route_shapes(config))
     has_shapes = knows_message_shape(previous, recorded)

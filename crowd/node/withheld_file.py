@@ -12,7 +12,8 @@ from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
 from crowd.node.exposed_routes import Exposure, find_exposures
 from crowd.node.missed_routes import find_early_exclusions, find_missed_routes
-from crowd.node.route_edits import UNKNOWN_VALUE
+from crowd.node.renamed_senders import Sender, find_changed_senders
+from crowd.node.route_edits import PRODUCER, UNKNOWN_VALUE
 from crowd.node.route_warnings import abbreviate_names
 from crowd.node.stale_filters import StaleName, find_stale_filters, find_stale_names
 from crowd.node.undone_commands import extended_subscriptions, undone_options
@@ -98,6 +99,22 @@ def find_objections(
     for key, bypasses in find_stale_filters(config, ledger, record.files):
         yield _stale_filter_objection(key, bypasses)
     yield from map(_stale_name_objection, find_stale_names(config, ledger, record.files))
+    for name, sender in find_changed_senders(config, ledger, record.files):
+        yield _sender_objection(name, sender)
+
+
+def _sender_objection(consumer: str, sender: Sender) -> Objection:
+    name = (
+        "keeps its name"
+        if sender.new == (sender.old,)
+        else f"may become {abbreviate_names(sender.new)}"
+    )
+    return Objection(
+        f"producer {sender.old} {name} on {sender.path}, and consumer {consumer} would gain or lose its messages",
+        "check the names in `filter` and `exclude`, and rename a producer on all its routes. If the result "
+        "is intended, rename producers in one edit, and change what the consumer selects in another",
+        frozenset({sender.path}),
+    )
 
 
 def _stale_name_objection(name: StaleName) -> Objection:
@@ -107,7 +124,7 @@ def _stale_name_objection(name: StaleName) -> Objection:
         remedy = f"rename it on every member first, and select {name.old} in a later edit"
     else:
         cause += " has only the old name"
-        remedy = f"replace {name.old} there with its new name, or remove it if the filter no longer concerns it"
+        remedy = f"if {name.old} is revoked, remove it from `filter` and `exclude`; if it is renamed, add its new name there"
     if not name.has_record:
         remedy += f". Otherwise: {_WITHOUT_RECORD}"
     return Objection(cause, remedy, frozenset({name.path}))
@@ -116,9 +133,13 @@ def _stale_name_objection(name: StaleName) -> Objection:
 def _stale_filter_objection(key: str, bypasses: Sequence[Bypass]) -> Objection:
     remedy = (
         f"keep the value that it reads, adapt its `{key}` in the same edit, or leave the route out "
-        f"of its `routes`. If the result is intended, confirm it by adding an unused value to its `{key}`. "
-        "To revoke a producer, add no key in the same edit"
+        f"of its `routes`. If the result is intended, confirm it by adding an unused value to its `{key}`"
     )
+    if bypasses[0].filtered_value == PRODUCER:
+        remedy = (
+            f"first give its `{key}` both the old and the new name of a renamed producer, or neither. "
+            "To revoke a producer, add no key in the same edit"
+        )
     if bypasses[0].filtered_value == UNKNOWN_VALUE:
         remedy = _WITHOUT_RECORD
     paths = frozenset(each.path for each in bypasses)

@@ -5,6 +5,9 @@ from __future__ import annotations
 import pytest
 
 from crowd.model.errors import RouteNotReplicatedError
+from crowd.node.bypassed_consumers import bypass_warnings
+from crowd.node.config_edits import digest_tables
+from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_outdated_tables import each_format
 from tests.unit.node.test_revisions import post, replace_disk, roll_out, shop, start
@@ -89,7 +92,8 @@ def test_every_changed_value_needs_an_edit_of_the_option(option, selector, old, 
     consumer = table(f'{option}."{selector}" = "a"')
     cluster = start(old + consumer)
     assert f"`{option}` is unchanged" in objection(cluster, new + consumer)
-    assert not objection(cluster, new + table(f'{option}."{selector}" = ["a", "unused"]'))
+    confirmed = new + table(f'{option}."{selector}" = ["a", "unused"]')
+    assert bool(objection(cluster, confirmed)) == (selector == "producer")
     replace_disk(cluster, "c", new + consumer).run(5)
     assert post(cluster, "c", "/k") is RouteNotReplicatedError
 
@@ -112,7 +116,9 @@ def test_edit_for_one_renamed_producer_does_not_confirm_another(option, x, y):
     cluster = start(keys(a=1, b=2) + table(f'{option}.producer = ["a", "b"]'))
     assert "b may become y" in objection(cluster, renamed("x", "b"))
     assert "b may become y" in objection(cluster, renamed("x", "b").replace('"/k"', '"/moved"'))
-    assert not any(objection(cluster, renamed(*each)) for each in ("x", "xy", "abxy"))
+    assert not any(objection(cluster, renamed(*each)) for each in ("xy", "abxy"))
+    assert "would gain or lose" in objection(cluster, renamed("x", "typo"))
+    assert bool(objection(cluster, renamed("x"))) == (y == 2), "without its key, b may be revoked"
 
 
 @each_option
@@ -164,3 +170,44 @@ def test_new_consumer_waits_until_every_member_stores_what_it_excludes(selector,
         assert "would get excluded messages" in objection(cluster, new + audit + added)
         roll_out(cluster, new + audit, name)
     assert not objection(cluster, new + audit + added)
+
+
+@each_option
+@pytest.mark.parametrize("key", [1, 3], ids=["same key", "new key"])
+def test_filter_keeps_a_name_that_one_route_still_has(option, key):
+    other = keys(a=1).replace('"/k"', '"/other"')
+    cluster = start(keys(a=1) + other + table(f'{option}.producer = "a"'))
+    half = keys(x=key) + other
+    assert "a keeps its name on /other" in objection(
+        cluster, half + table(f'{option}.producer = "x"')
+    )
+    assert not objection(cluster, half + table(f'{option}.producer = ["a", "x"]'))
+
+
+@each_option
+def test_revoked_producer_is_not_replaced_by_one_whose_key_is_rotated(option):
+    def file_with(*names):
+        return keys(a=1, c=4) + table(f"{option}.producer = {list(names)}")
+
+    cluster = start(keys(a=1, b=2, c=3) + table(f'{option}.producer = ["a", "b"]'))
+    assert "if b is revoked, remove it" in objection(cluster, file_with("a", "b", "unused"))
+    assert "c keeps its name" in objection(cluster, file_with("a", "c"))
+    assert not objection(cluster, file_with("a"))
+
+
+@each_option
+def test_rename_allows_an_edit_of_the_other_producers(option):
+    cluster = start(keys(a=1, b=2) + table(f'{option}.producer = "a"'))
+    assert not objection(cluster, keys(x=1, b=2) + table(f'{option}.producer = ["x", "b"]'))
+
+
+@each_option
+@pytest.mark.parametrize(
+    ("producers", "name", "count"),
+    [(keys(b=2), "a", 1), (keys(a=1, b=2), "typo", 1), (keys(a=1), "a", 0)],
+)
+def test_edit_that_leaves_an_undefined_name_warns(option, producers, name, count):
+    old = digest_tables(parse(keys(a=1, b=2) + table(f'{option}.producer = "a"')))
+    new = parse(producers + table(f'{option}.producer = "{name}"'))
+    assert sum("no such producer" in each for each in bypass_warnings(old, new)) == count
+    assert not [*bypass_warnings(digest_tables(new), new)]

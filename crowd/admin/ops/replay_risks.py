@@ -38,6 +38,8 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
     """Whether an edit took a selected route, and changed the destination."""
     only_filtered: bool = False
     """Whether only the messages that the filter excluded are replayed."""
+    once_filtered: int = 0
+    """Without `only_filtered`: the most messages of the period that may have been filtered out."""
     forgotten: int = 0
     """With `only_filtered`: messages left out because it is no longer known if they were filtered."""
     resent: int = 0
@@ -66,22 +68,7 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
                 f"crowd cannot check {format_count(self.unchecked, 'message')} for resends by the provider. "
                 f"{consumer_name} may receive such an event more than once, with different message IDs."
             )
-        if self.has_diverted_route:
-            found.append(
-                f"{consumer_name} had another destination until it lost a selected route. A replay sends that route's messages to the current one."
-            )
-        if self.has_former_filter:
-            found.append(
-                f"{consumer_name} had another filter when it lost a selected route. A replay ignores that filter, and may send messages that it excluded."
-            )
-        if self.has_filter and self.only_filtered:
-            found.append(
-                f"The current filter of {consumer_name} applies. Correct it first, or it excludes these messages again."
-            )
-        elif self.has_filter:
-            found.append(
-                f"The current filter of {consumer_name} applies, and may pass messages that an earlier one excluded, such as those of a renamed producer. Those that it has already received are sent again."
-            )
+        found += self._selection_warnings(consumer_name)
         if self.new:
             found.append(
                 f"{consumer_name} will receive {'up to ' if self.is_estimate else ''}{format_count(self.new, 'message')} "
@@ -103,5 +90,30 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
         if not self.is_ordered:
             found.append(
                 f"{consumer_name} has no `order` setting, so a replayed message can arrive after a newer one and overwrite it."
+            )
+        return found
+
+    def _selection_warnings(self, consumer_name: str) -> list[str]:
+        found = []
+        if self.has_diverted_route:
+            found.append(
+                f"{consumer_name} had another destination until it lost a selected route. A replay sends that route's messages to the current one."
+            )
+        if self.has_former_filter:
+            found.append(
+                f"{consumer_name} had another filter when it lost a selected route. A replay ignores that filter, and may send messages that it excluded."
+            )
+        if self.has_filter and self.only_filtered:
+            found.append(
+                f"The current filter of {consumer_name} applies. Correct it first, or it excludes these messages again."
+            )
+        elif self.has_filter:
+            found.append(
+                f"The current filter of {consumer_name} applies. Messages that it has already received are sent again."
+            )
+        if self.once_filtered:
+            found.append(
+                f"{consumer_name} filtered out up to {format_count(self.once_filtered, 'message')} of this period, and gets those "
+                "that it no longer excludes. Stored messages keep a renamed producer's old name, so check that `exclude` has it."
             )
         return found

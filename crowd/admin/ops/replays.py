@@ -320,7 +320,7 @@ class ReplayAdmin:
             consumer, own_routes, own_first, consumer.highest_settled_position
         )
         repeated = 0 if is_foreign else replayed - before_it_existed
-        forgotten = resent = unchecked = 0
+        forgotten = resent = unchecked = once_filtered = 0
         if request.filtered:  # such messages were always the consumer's own
             new = maybe_new = 0
             start = max(consumer.from_position, ledger.resolve_start_position(settings.from_)) + 1
@@ -328,6 +328,11 @@ class ReplayAdmin:
                 consumer, settings.routes, start, min(last, consumer.filtered.horizon)
             )
             resent, unchecked = self._count_resent_and_unchecked(settings)
+        elif consumer.filtered.count:
+            once_filtered = count_replayed_up_to(consumer.filtered.horizon)
+            once_filtered += self._count_replayable_messages(
+                consumer, settings.routes, first, last, only_filtered=True
+            )
         with_former_filter = consumer.former_filters.routes_excluding(
             FilterText.of(consumer.definition)
         )
@@ -343,6 +348,7 @@ class ReplayAdmin:
             only_filtered=request.filtered,
             has_former_filter=bool(with_former_filter & selected),
             has_diverted_route=bool(consumer.diverted_routes & selected),
+            once_filtered=min(once_filtered, replayed),
             forgotten=forgotten,
             resent=resent,
             unchecked=unchecked,

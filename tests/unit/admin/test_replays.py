@@ -323,6 +323,15 @@ def test_replay_can_select_only_filtered_messages_and_reports_forgotten_ones(rep
     assert replays.cancel(replay["name"])["again"]["filtered"]
 
 
+def test_preview_counts_the_filtered_messages_that_a_replay_may_send(replays):
+    ledger, request = replays.engine.ledger, ReplayRequest(NAME)
+    assert "filtered out" not in "".join(preview(replays, request)["warnings"])
+    filtered = ledger.consumers[ledger.consumer_id(NAME)].filtered
+    filtered.add_range(5, 7)
+    filtered.count, filtered.horizon = 4, 2
+    assert "filtered out up to 5 messages" in "".join(preview(replays, request)["warnings"])
+
+
 def test_preview_warns_of_bodies_that_cannot_be_searched(replays):
     searches = Searches(5)
     searches.records[-1] = SearchProgress(end="all", unread=2, undecodable=2)

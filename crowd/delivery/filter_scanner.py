@@ -33,9 +33,8 @@ from crowd.delivery.message_reader import (
     work_s_of,
 )
 from crowd.delivery.progress_reporter import SETTLE_AT, SETTLE_EVERY_S, SETTLE_PROPOSED_MAX
-from crowd.delivery.scheduling.outcome import AttemptFailure, dead_letter_error_text
+from crowd.delivery.restricted_letters import RESTRICTED, TAKEN_ROUTE, is_restricted
 from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
-from crowd.http.client.failure import FailureKind
 from crowd.ledger.filter_history import NO_FILTER
 from crowd.ledger.former_filters import FORGOTTEN
 from crowd.model.command import MarkMessagesFilteredOut
@@ -48,6 +47,7 @@ if TYPE_CHECKING:
     from crowd.delivery.interfaces import RaftLeaderOperations
     from crowd.delivery.message_reader import MessageReader
     from crowd.delivery.waiting_hooks import PipelineWaits
+    from crowd.ledger.dead_letters import DeadLetterEntry
     from crowd.ledger.filter_history import FilterText
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.message import ConsumerId, Message, Position, RouteId
@@ -58,19 +58,13 @@ SCAN_MESSAGES_MAX: Final = 128
 SETTLED_RANGES_MAX: Final = 500_000
 """Gaps in a backlog (8 MB per checkpoint) at which the filter stops scanning ahead of delivery."""
 
-_FORMER_ROUTE: Final = (
-    "replay this only if the consumer may receive it: an edit took its route from the consumer"
+_FORMER_FILTER: Final = f"{TAKEN_ROUTE}, and the last filter for that route"
+_DIVERTED: Final = (
+    f"{TAKEN_ROUTE}, and its destination, credentials or forwarded values have changed"
 )
-_FORMER_FILTER: Final = f"{_FORMER_ROUTE}, and the last filter for that route"
-_DIVERTED: Final = f"{_FORMER_ROUTE}, and changed the destination or credentials"
-
-_FORMER_ROUTE_DETAIL: Final = dead_letter_error_text(
-    AttemptFailure(FailureKind.UNDELIVERABLE, _FORMER_ROUTE)
-)
-
 _OLD_EXCLUSION: Final = (
-    "the filter's previous `exclude` matches it, and the new one may be written for other routes or producers; "
-    "replay it only if the consumer may receive it"
+    f"{RESTRICTED}: the filter's previous `exclude` matches it, and the new one may be written for "
+    "other routes or producers"
 )
 
 
@@ -220,6 +214,11 @@ class FilterScanner:
         route = self._route_of(position, message)
         return route is None or bool(mask >> route & 1)
 
+    def _overrides_taken_route(self, letter: DeadLetterEntry) -> bool:
+        """Return whether an operator forced its replay, since the destination last changed."""
+        void_through = self._ledger.consumers[self._consumer].diverted_after_letter
+        return letter.number > void_through and is_restricted(letter, TAKEN_ROUTE)
+
     def _former_filter(self, position: Position, message: Message) -> FilterText | None:
         if not (filters := self._ledger.consumers[self._consumer].former_filters):
             return None
@@ -304,7 +303,7 @@ class FilterScanner:
         position: Position,
         message: Message,
         *,
-        letter_detail: str | None,
+        letter: DeadLetterEntry | None,
         always: bool = False,
     ) -> None:
         """Raise UndeliverableByFilterError unless a message passes the consumer's filter.
@@ -312,12 +311,9 @@ class FilterScanner:
         This catches what filtering the backlog lets through: unreadable bodies, messages that
         passed an earlier filter, and dead letters. An excluded dead letter is kept, because it may
         be the last copy, replayed to the wrong consumer. Other messages are checked only if `always`.
-
-        `letter_detail` is a dead letter's last error. If that says that the route was taken, the
-        replay overrides the route's restrictions, because no edit can change them.
         """
-        is_dead_letter = letter_detail is not None
-        is_confirmed = (letter_detail or "").startswith(_FORMER_ROUTE_DETAIL)
+        is_dead_letter = letter is not None
+        is_confirmed = letter is not None and self._overrides_taken_route(letter)
         if always or is_dead_letter or position <= self._recheck_through:
             view = MessageView.from_message(message)
             try:

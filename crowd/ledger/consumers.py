@@ -156,6 +156,8 @@ class Consumer:
         self._set_definition(definition)
         self.filter_history = FilterHistory()
         self.former_filters = FormerFilters()
+        self.taken_routes = 0
+        """Mask of the routes that it has lost, other than by a rename."""
         self.diverted_routes = 0
         """Mask of the routes that must not reach its destination (`crowd.ledger.diverted_routes`)."""
         self.diverted_after_letter = 0
@@ -566,7 +568,8 @@ class Consumer:
             self.filter_history.snapshot_state(),
             self.filtered.replayed.to_bytes(),
             self.former_filters.snapshot_state(),
-            [f"{diverted[0]:x}", diverted[1]] if any(diverted) else None,
+            [f"{diverted[0]:x}", diverted[1]] if any(diverted) or self.taken_routes else None,
+            f"{self.taken_routes:x}" if self.taken_routes else None,
         ]
         while optional and not optional[-1]:
             optional.pop()
@@ -602,9 +605,10 @@ class Consumer:
         self.former_filters.restore(snapshot.former_filters, header.format)
         mask, self.diverted_after_letter = snapshot.diverted
         self.diverted_routes = int(mask, 16)
+        self.taken_routes = int(snapshot.taken, 16)
         require_consistent_snapshot(
-            self.diverted_routes >= 0,
-            not self.diverted_routes or header.format >= DIVERTED_ROUTES_SINCE,
+            self.diverted_routes | self.taken_routes >= 0,
+            not self.diverted_routes | self.taken_routes or header.format >= DIVERTED_ROUTES_SINCE,
             part="diverted routes",
         )
         replayed = self.filtered.replayed = decode_ranges(snapshot.replayed, "replayed positions")

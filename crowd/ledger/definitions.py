@@ -17,7 +17,7 @@ import msgspec
 from crowd.config.codec import decode_consumer
 from crowd.ledger.conflicts import ConflictTable
 from crowd.ledger.consumers import ALL_ROUTES, Consumer
-from crowd.ledger.diverted_routes import adds_destination, routes_diverted_by
+from crowd.ledger.diverted_routes import adds_destination, routes_taken_by
 from crowd.ledger.filter_history import NO_FILTER, FilterText, changes_filter, may_exclude_more
 from crowd.ledger.filter_rollouts import FilterRollouts
 from crowd.ledger.promises import FilePromises, PromiseTable
@@ -161,9 +161,9 @@ class RoutesAndConsumers:
             consumer.set_former_filter(after, NO_FILTER)
             consumer.set_former_filter(lost, FilterText.of(old))
         node = None if source.file_hash == NO_FILE_HASH else source.node
-        consumer.diverted_routes |= routes_diverted_by(
-            self, consumer, new, log_format, node, source.routes
-        )
+        if taken := routes_taken_by(self, consumer, new, log_format, node, source.routes):
+            consumer.taken_routes |= taken
+            consumer.diverted_routes |= taken if adds_destination(old, new) else 0
         consumer.redefine(new, log_format)
 
     def record_first_former_filters(self) -> None:
@@ -194,6 +194,18 @@ class RoutesAndConsumers:
                 if is_absent or self.revisions.differing_tables(node, [table]):
                     routes &= ~other.stored
             consumer.set_former_filter(routes, FilterText.of(table))
+
+    def record_removed_routes(self, file: ProposeRevision, log_format: int) -> None:
+        """Take the routes that a file removes from tables without ``routes``. Precedes its promises."""
+        previous = self.promises.files.get(file.node)
+        stored = sum({1 << self.routes[each.path].id for each in file.routes})
+        if previous is None or not previous.stored & ~stored:
+            return
+        for each in self.consumers.values():
+            if each.replay_of is None and not each.definition.routes:
+                each.taken_routes |= routes_taken_by(
+                    self, each, each.definition, log_format, file.node, file.routes
+                )
 
     def divert_returning_routes(self, file: ProposeRevision) -> None:
         """Divert the routes that a file brings back with a replaced destination. Precedes its promises."""
@@ -321,10 +333,11 @@ class RoutesAndConsumers:
         for consumer in self.consumers.values():
             if consumer.replay_of is None:
                 defined = self.route_bitmask_for_paths(consumer.definition.routes)
-                if consumer.has_restricted_routes:
+                if consumer.has_restricted_routes or consumer.taken_routes:
                     current = self._routes_of_current_filter(consumer.definition)
                     consumer.set_former_filter(current, NO_FILTER)
                     consumer.diverted_routes &= ~current
+                    consumer.taken_routes &= ~current
                 route_mask = self.promises.route_mask(
                     consumer.definition.name, defined, consumer.route_mask & existing,
                     are_all_known=are_all_known,

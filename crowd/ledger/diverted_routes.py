@@ -7,7 +7,8 @@ Invariant: from log format 6 on, a message of such a *diverted* route becomes a 
 being sent (`crowd.delivery.filter_scanner`), and a member that promises the route responds 503
 (`crowd.node.foreign_selections`). That ends when a definition has the route again.
 Except in a rollback, a node avoids both by refusing the file (`crowd.node.exposed_routes`).
-A route is also diverted if an outdated file brings it back after the destination changed.
+A route is also diverted if an outdated file brings it back after the destination changed, or if
+an earlier edit took it, and the destination changes while the consumer has dead letters.
 
 These rules are part of the log format.
 """
@@ -18,13 +19,14 @@ from functools import reduce
 from operator import and_
 from typing import TYPE_CHECKING, Protocol
 
-from crowd.config.codec import decode_consumer
+from crowd.config.codec import decode_consumer, stored_json
 from crowd.model.command import DIVERTED_ROUTES_SINCE
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from crowd.ledger.consumers import Consumer
+    from crowd.ledger.dead_letters import DeadLetterTable
     from crowd.ledger.promises import PromiseTable
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
@@ -48,12 +50,21 @@ def routes_diverted_by(
     state: _Routes, consumer: Consumer, new: ConsumerDefinition, log_format: int,
     node: str | None = None, routes: Sequence[RouteDefinition] = (),
 ) -> int:  # fmt: skip
+    if not adds_destination(consumer.definition, new):
+        return 0
+    return routes_taken_by(state, consumer, new, log_format, node, routes)
+
+
+def routes_taken_by(
+    state: _Routes, consumer: Consumer, new: ConsumerDefinition, log_format: int,
+    node: str | None = None, routes: Sequence[RouteDefinition] = (),
+) -> int:  # fmt: skip
     """Return the mask for a table in the file of `node`, which has `routes`; or else for a command.
 
     A route that goes while the consumer gains another may be renamed, and so follows the consumer.
     """
     old, files = consumer.definition, state.promises.files
-    if log_format < DIVERTED_ROUTES_SINCE or not adds_destination(old, new):
+    if log_format < DIVERTED_ROUTES_SINCE:
         return 0
     before, after = (state.route_bitmask_for_paths(each.routes) for each in (old, new))
     taken = before & ~after if {*new.routes} < {*old.routes} else 0
@@ -71,11 +82,30 @@ def routes_diverted_by(
     return taken & consumer.route_mask_with_backlog
 
 
-def void_earlier_confirmations(
-    consumer: Consumer, old: ConsumerDefinition, last_letter: int
+def restrict_dead_letters(
+    consumer: Consumer, old: ConsumerDefinition, letters: DeadLetterTable
 ) -> None:
-    """Keep a replay that was queued for the destination of `old` from confirming another one."""
+    """Keep the dead letters of its taken routes from following a consumer or replay that was `old`."""
+    taken_routes = consumer.taken_routes
+    if (taken_routes or consumer.diverted_routes) and _may_reveal_more(old, consumer.definition):
+        if letters.consumer_counters(consumer.id).queued_message_count:
+            # While a route has a backlog, only a command that confirms the change can make it.
+            routes = (1 << x for x in range(taken_routes.bit_length()) if taken_routes >> x & 1)
+            drained = sum(each for each in routes if not consumer.end_of_backlog_on(each))
+            consumer.diverted_routes |= drained & ~(
+                0 if consumer.replay_of else consumer.route_mask
+            )
+        consumer.diverted_after_letter = letters.last  # a queued replay was meant for `old`
     if not consumer.diverted_routes:
         consumer.diverted_after_letter = 0
-    elif old != consumer.definition and adds_destination(old, consumer.definition):
-        consumer.diverted_after_letter = last_letter
+
+
+def _may_reveal_more(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
+    if old == new:
+        return False
+    limits = (key for key in ("transform", "forward_headers") if stored_json(old, key))
+    return (
+        adds_destination(old, new)
+        or any(stored_json(old, key) != stored_json(new, key) for key in limits)
+        or bool(decode_consumer(old).batch and not decode_consumer(new).batch)
+    )

@@ -27,7 +27,7 @@ import msgspec
 
 from crowd.config.placeholders import is_placeholder
 from crowd.ledger.command_effects import CommandEffects, effects_of_command
-from crowd.ledger.diverted_routes import routes_diverted_by, void_earlier_confirmations
+from crowd.ledger.diverted_routes import restrict_dead_letters, routes_diverted_by
 from crowd.ledger.members import MembershipChange
 from crowd.ledger.queries import LedgerQueries
 from crowd.ledger.relocations import Relocation
@@ -211,6 +211,7 @@ class Ledger(LedgerQueries):
             return
         last_consumer = self._definitions.last_consumer
         before = self._definitions_and_route_masks()
+        replaced = [(each, each.definition) for each in self.consumers.values()]
         if isinstance(config, ProposeRevision) and self.format >= REVISIONS_SINCE:
             merged = self._merge_revision(config)
         else:
@@ -218,8 +219,8 @@ class Ledger(LedgerQueries):
         if merged is None:
             return
         self._definitions.update_subscriptions(self.format)
-        for number, (old, _) in before.items():
-            void_earlier_confirmations(self.consumers[number], old, self.dead_letters.last)
+        for consumer, old in replaced:
+            restrict_dead_letters(consumer, old, self.dead_letters)
         self.missed.on_config_applied(self, before)
         if merged.keys:
             self.idempotency.set_limits(merged.keys, self.log_time_us)
@@ -258,6 +259,7 @@ class Ledger(LedgerQueries):
         self.revisions.record(proposal, plan, self.log_time_us)
         self.revisions.record_rollouts(plan, self.config_hash_by_node, self.log_time_us)
         if self.format >= DIVERTED_ROUTES_SINCE:
+            self._definitions.record_removed_routes(proposal, self.format)
             self._definitions.divert_returning_routes(proposal)
         self._definitions.record_promises(
             proposal, plan.changes.consumers, previous, had_file=had_file

@@ -23,11 +23,12 @@ def follow_consumer(replay: Consumer, consumer: Consumer, log_format: int) -> No
     old, lost = replay.definition, consumer.former_filters.routes
     new = inherit_consumer_settings(old, consumer.definition)
     replay.set_former_filter(~lost, NO_FILTER)
-    replay.diverted_routes &= consumer.diverted_routes
+    replay.taken_routes = consumer.taken_routes
+    replay.diverted_routes &= consumer.diverted_routes | consumer.taken_routes
     if new == old:
         return
     if changes_filter(old, new):
         replay.set_former_filter(lost & ~replay.former_filters.routes, FilterText.of(old))
     if adds_destination(old, new):
-        replay.diverted_routes = consumer.diverted_routes
+        replay.diverted_routes |= consumer.diverted_routes
     replay.redefine(new, log_format)

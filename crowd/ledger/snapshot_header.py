@@ -229,6 +229,7 @@ class ConsumerSnapshot(CborStruct, frozen=True):
     - ``replayed``: filtered positions that a replay delivered, absent while empty (log format 4).
     - ``former_filters``: the state of `FormerFilters`, absent while that is empty (log format 6).
     - ``diverted``: ``diverted_routes`` and ``diverted_after_letter``, absent if 0 (log format 6).
+    - ``taken``: ``taken_routes``, absent if 0 (log format 6).
     """
 
     id: _Id
@@ -251,6 +252,7 @@ class ConsumerSnapshot(CborStruct, frozen=True):
         tuple[tuple[_SignedMask, str, str], ...], Meta(max_length=EARLIER_FILTERS_MAX)
     ] = ()
     diverted: tuple[_Mask, Amount] = ("0", 0)
+    taken: _Mask = "0"
 
 
 class RemovedConsumer(CborStruct, frozen=True):

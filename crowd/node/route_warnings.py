@@ -95,7 +95,7 @@ def kept_subscription_warnings(ledger: LedgerQueries) -> Iterator[ConfigWarning]
             "A consumer lost a route and changed its destination",
             f"the last messages of {name} on {abbreviate_names(paths)} become dead letters, because "
             "it lost the route when its destination or credentials changed",
-            "reload every member with the same file, and replay the dead letters to a consumer that may receive them. "
+            "reload every member with the same file, and replay the dead letters with --force to a consumer that may receive them. "
             'If they block ordering keys, set on_dead_letter = "continue" until the backlog is delivered',
         )
     if kept := kept_subscriptions(ledger):

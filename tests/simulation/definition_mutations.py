@@ -42,9 +42,24 @@ DEFINITIONS = (
         profile="files", seeds=300,
     ),
     Mutation(
+        "diverted: old dead letters follow", "a taken route's dead letters get no later destination",
+        "crowd/ledger/definitions.py", "consumer.taken_routes |= taken\n", "pass\n",
+        profile="files", seeds=300,
+    ),
+    Mutation(
+        "diverted: every replay confirms", "only --force replays a restricted dead letter",
+        "crowd/admin/ops/dead_letter_jobs.py", "not self.force and is_restricted(letter)", "False",
+        test="tests/unit/node/test_diverted_routes.py::test_only_a_forced_replay_sends_an_old_dead_letter_of_a_taken_route",
+    ),
+    Mutation(
         "former: a running replay widens", "a replay confirms only the filter of its time",
         "crowd/ledger/replay_updates.py", "if changes_filter(old, new):", "if False:",
         test="tests/unit/node/test_diverted_routes.py::test_running_replay_keeps_the_filter_of_a_taken_route",
+    ),
+    Mutation(
+        "bypass: a rename changes a selection", "a rename keeps each sender's result",
+        "crowd/node/renamed_senders.py", "if keeps_selection(old, new, name, renamed):", "if True:",
+        test="tests/unit/node/test_stale_filters.py::test_filter_keeps_a_name_that_one_route_still_has",
     ),
     Mutation(
         "bypass: a new key hides a rename", "a filter keeps no old name of a producer",
@@ -53,7 +68,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "diverted: an earlier replay confirms", "a queued replay follows no rollback",
-        "crowd/delivery/pipeline.py", "letter.number > void_through", "True",
+        "crowd/delivery/filter_scanner.py", "letter.number > void_through", "True",
         test="tests/unit/node/test_diverted_routes.py::test_queued_replay_confirms_no_later_destination",
     ),
     Mutation(
@@ -92,7 +107,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "former: every dead letter passes", "a replay overrides only a filter that the error names",
-        "crowd/delivery/filter_scanner.py", '(letter_detail or "").startswith(_FORMER_ROUTE_DETAIL)', "is_dead_letter",
+        "crowd/delivery/filter_scanner.py", "is_restricted(letter, TAKEN_ROUTE)", "True",
         test=FORMER_TESTS + "dead_letter_passes_the_former_filter_only_after_its_error_has_named_it",
     ),
     Mutation(

@@ -65,7 +65,7 @@ class SelectedByOneTable(Check):
 class TakenRoutesDoNotMove(Check):
     """A definition with fewer routes and another URL than its predecessor gets no route that it lost.
 
-    That includes the replays that were running then.
+    That includes the replays that were running then. If the URL changes later, it includes dead letters.
     """
 
     def __init__(self, checks):
@@ -74,7 +74,9 @@ class TakenRoutesDoNotMove(Check):
         self._lost = {}
         """By name, URL and routes: the paths that a definition lost when it last came into force."""
         self._confirmed = set()
-        """The consumer names and positions of the dead letters that an operator has replayed."""
+        """The consumer names and positions of the restricted dead letters that were replayed."""
+        self._taken = {}
+        """By name: the paths that it lost to a definition with fewer routes."""
 
     def command_applied(self, command, ledger):
         if isinstance(command, IdempotentOperatorCommand | ReplayDeadLetters):
@@ -82,7 +84,7 @@ class TakenRoutesDoNotMove(Check):
             self._confirmed |= {
                 (ledger.consumers[each.target].definition.name, each.position)
                 for each in letters
-                if each.state == "replay"
+                if each.state == "replay" and each.reason == "undeliverable"
             }
         for new in (each.definition for each in ledger.non_replay_consumers()):
             old, self._in_force[new.name] = self._in_force.get(new.name), new
@@ -90,10 +92,31 @@ class TakenRoutesDoNotMove(Check):
                 is_moved = old and old.url != new.url and ledger.format >= DIVERTED_ROUTES_SINCE
                 is_narrower = is_moved and new.routes and {*new.routes} < {*old.routes}
                 lost = {*old.routes} - {*new.routes} if is_narrower else set()
-                self._lost[new.name, new.url, new.routes] = lost
+                self._lost[new.name, new.url, new.routes] = lost | (
+                    self._taken_with_dead_letters(new, ledger) if is_moved else set()
+                )
+                self._record_taken(old, new, ledger)
                 for each in ledger.consumers.values():
                     if each.replay_of == new.name:
                         self._lost[each.definition.name, new.url, each.definition.routes] = lost
+
+    def _record_taken(self, old, new, ledger):
+        taken = self._taken.get(new.name, set())
+        if old and ledger.format >= DIVERTED_ROUTES_SINCE and {*new.routes} < {*old.routes}:
+            taken |= {*old.routes}
+        self._taken[new.name] = taken - {*new.routes} if new.routes else set()
+
+    def _taken_with_dead_letters(self, new, ledger):
+        """Return the taken paths of which only dead letters are left."""
+        consumer = ledger.consumers[ledger.consumer_id(new.name)]
+        if not new.routes or not ledger.dead_letters.counts_by_state(consumer.id)["dead"]:
+            return set()
+        masks = {x: ledger.route_bitmask_for_paths([x]) for x in self._taken.get(new.name, ())}
+        return {
+            path
+            for path, mask in masks.items()
+            if not (consumer.route_mask & mask or consumer.end_of_backlog_on(mask))
+        }
 
     def attempted(self, request):
         table = request.definition

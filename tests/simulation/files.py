@@ -67,6 +67,7 @@ class Edition(msgspec.Struct, frozen=True):
                 f'url = "http://{name}.${{STAGE:-test}}.example/{table.url_path}"',
                 f"concurrency = {table.concurrency}",
                 f'dead_letter.max_age = "{table.max_age_days} d"',
+                "on_status.dead_letter = [422]",
                 'retry = { initial_interval = "50 ms", max_interval = "500 ms" }',
             ]
             lines += [f"routes = {json.dumps(table.routes)}"] if table.routes else []
@@ -339,6 +340,21 @@ class Files:
         vendor = first.with_table(name, routes=(kept,), url_path=f"vendor{len(self.editions)}")
         world.after(0.4, self._apply_table, vendor, name)
 
+    def _move_with_dead_letters(self, fault, node, rng):
+        """Let a consumer refuse messages. Take a route, then change the URL, and replay them twice."""
+        world, last, nodes = self._cluster.world, self.editions[-1], self._cluster.present()
+        name, (kept, taken) = rng.choice(list(last.consumers)), rng.sample(self._paths, 2)
+        first = Edition(self._paths, (), last.consumers).with_table(name, routes=(kept, taken))
+        self._load_on(nodes, first)
+        service, narrow = self._cluster.consumers[name], first.with_table(name, routes=(kept,))
+        service.poison_every, service.poison_status = 4, 422
+        world.after(0.5, setattr, service, "poison_every", 0)
+        world.after(0.5, self._load_on, nodes, narrow)
+        vendor = narrow.with_table(name, url_path=f"vendor{len(self.editions)}")
+        world.after(1.0, self._load_on, nodes, vendor)
+        for delay_s in (1.3, 1.7):
+            world.after(delay_s, self._cluster.injector.operators.replay_letters, name, rng)
+
     def _rename_route_and_widen(self, fault, node, rng):
         """Roll out a filter on all routes. Then remove it on one machine, and rename a route there."""
         last = self.editions[-1]
@@ -482,6 +498,7 @@ FAULTS = {
     "file-renamed-route": Files._rename_route_and_widen,
     "file-destination": Files._roll_back_destination,
     "file-replay": Files._move_during_replay,
+    "file-old-letters": Files._move_with_dead_letters,
     "file-truncated": Files._truncate,
     "file-variable": Files._lose_variable,
     "file-new-image": Files._widen_on_new_disk,

@@ -159,6 +159,10 @@ class Operators:
         process.dead_letters.start_replay_job(DeadLetterFilter(consumer=name), to=None, rate=rate)
         return None
 
+    def replay_letters(self, name, rng):
+        if (leader := self._cluster.leader) and leader.engine.ledger.consumer_id(name):
+            self._run_request(leader, Operators._replay_all, name, None, rng)
+
     def _replay_elsewhere(self, process, name, fault, rng):
         if not self._letters(process):
             return False
@@ -310,7 +314,7 @@ class Operators:
 
         def order(operators, process):
             if action == "replay":
-                process.dead_letters.start_replay_job(selection, to=None, rate=None)
+                process.dead_letters.start_replay_job(selection, to=None, rate=None, force=True)
             else:
                 process.dead_letters.start_purge_job(selection, rate=None)
 

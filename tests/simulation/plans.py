@@ -128,7 +128,7 @@ FILES = (
     "file-edit", "file-rollback", "file-missed", "file-truncated", "file-variable", "file-old-image",
     "file-new-image", "file-outdated-edit", "file-outdated-move", "file-outdated-rollback",
     "file-command", "file-command-route", "file-conflict", "file-command-filter", "file-new-terms",
-    "file-kept-route", "file-renamed-route", "file-destination", "file-replay",
+    "file-kept-route", "file-renamed-route", "file-destination", "file-replay", "file-old-letters",
 )  # fmt: skip
 TARGETED_KINDS = (
     "split-change",

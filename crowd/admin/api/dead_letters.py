@@ -61,7 +61,7 @@ _Numbers = Annotated[tuple[_Number, ...], Meta(min_length=1, max_length=DEAD_LET
 
 
 class DeadLetterJobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Request body that selects dead letters to replay or purge. Only a replay may set ``to``."""
+    """Request body that selects dead letters. Only a replay may set ``to`` and ``force``."""
 
     letters: _Numbers | None = None
     consumer: str | None = None
@@ -72,6 +72,7 @@ class DeadLetterJobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=Tr
     until: str | None = None
     rate: str | None = None
     to: str | None = None
+    force: bool = False
     location: str | None = None
 
 
@@ -139,15 +140,16 @@ class DeadLetterApi:
     def start_replay_job(self, request: Any) -> Reply:
         body = self.auth.read_json_body(request, DeadLetterJobRequest, _EXAMPLE)
         letters, rate = self._parse_dead_letter_selection(body), _parse_rate(body.rate)
-        job = self.letters.start_replay_job(letters, to=body.to, rate=rate)
+        job = self.letters.start_replay_job(letters, to=body.to, rate=rate, force=body.force)
         return json_response(202, {"asked": "replay", "order": job})
 
     @route("POST", "/api/dead/purge", BAD_CHANGE)
     def start_purge_job(self, request: Any) -> Reply:
         body = self.auth.read_json_body(request, DeadLetterJobRequest, _EXAMPLE)
         letters, rate = self._parse_dead_letter_selection(body), _parse_rate(body.rate)
-        if body.to is not None:
-            raise ValueError("to: valid only for a replay, not for a purge")
+        if body.to is not None or body.force:
+            key = "force" if body.force else "to"
+            raise ValueError(f"{key}: valid only for a replay, not for a purge")
         job = self.letters.start_purge_job(letters, rate=rate)
         return json_response(202, {"asked": "purge", "order": job})
 

@@ -16,11 +16,13 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 from twisted.logger import Logger
 
 from crowd.admin.ops.proposals import PROPOSAL_TIMEOUT_S
+from crowd.delivery.restricted_letters import is_restricted
 from crowd.model.command import PurgeDeadLetters, ReplayDeadLetters
 from crowd.model.errors import ChangeRefusedError, UnknownJobError
+from crowd.model.units import format_count
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from crowd.admin.ops.proposals import OperatorCommandProposer
     from crowd.ledger import Ledger
@@ -46,7 +48,8 @@ class DeadLetterJob:
 
     It processes those of `dead_letter_numbers` that still exist and pass `matches`. The list is
     fixed when the job starts, so the job ends even if replayed dead letters fail again. A replay
-    goes to `target_consumer`, or else to each dead letter's own consumer.
+    goes to `target_consumer`, or else to each dead letter's own consumer. It leaves out the
+    restricted ones (`crowd.delivery.restricted_letters`), unless `force` is set.
     """
 
     kind: Literal["replay", "purge"]
@@ -55,12 +58,15 @@ class DeadLetterJob:
     matches: Callable[[DeadLetterEntry], bool]
     rate_per_s: float | None
     target_consumer: ConsumerId | None = None
+    force: bool = False
 
     job_number: int = 0
     unproposed: deque[ReplayOrPurge] = field(default_factory=deque)
     examined_count: int = 0
     done_count: int = 0
     orphaned_count: int = 0  # not replayed because their consumer was removed
+    restricted_count: int = 0
+    first_restricted: int = 0
     has_ended: bool = False
     error: str | None = None
     timer: Timer | None = None
@@ -84,10 +90,23 @@ class DeadLetterJob:
             target = letter.consumer if self.target_consumer is None else self.target_consumer
             if target not in self.ledger.consumers:
                 self.orphaned_count += 1
+            elif not self.force and is_restricted(letter):
+                self.restricted_count += 1
+                self.first_restricted = self.first_restricted or letter.number
             elif letter.state != "parked":  # a parked message is still being retried
                 by_target.setdefault(target, []).append(letter.number)
         for target, numbers in by_target.items():
             self.unproposed.append(ReplayDeadLetters(target, tuple(sorted(numbers))))
+
+    def omissions(self) -> Iterator[str]:
+        if self.orphaned_count:
+            yield f"{self.orphaned_count} more were not replayed because their consumer was removed; choose another one with --to"
+        if self.restricted_count:
+            yield (
+                f"left out {format_count(self.restricted_count, 'restricted dead letter')}, which the consumer may not be "
+                f"meant to receive. Read `crowd dlq show {self.first_restricted}`; then purge, or use "
+                '`crowd dlq replay --force` ("force" in the API)'
+            )
 
     def is_command_applied(self, command: ReplayOrPurge) -> bool:
         """Return whether the replicated state shows that a replay or purge was applied.
@@ -169,11 +188,8 @@ class DeadLetterJobRunner:
             self._propose_job_command(job, job.unproposed.popleft())
         elif job.examined_count < len(job.dead_letter_numbers):
             job.timer = self._clock.callLater(0, self._run_next_job_step, job)
-        elif job.orphaned_count:
-            error = f"{job.orphaned_count} more were not replayed because their consumer was removed; choose another one with --to"
-            self._finish_job(job, error)
         else:
-            self._finish_job(job, None)
+            self._finish_job(job, "; ".join(job.omissions()) or None)
 
     def _propose_job_command(self, job: DeadLetterJob, command: ReplayOrPurge) -> None:
         name = f"order {job.job_number}"

@@ -197,11 +197,17 @@ class DeadLetterAdmin:
         return matches
 
     def start_replay_job(
-        self, letters: DeadLetterSelection, *, to: str | None, rate: float | None
+        self,
+        letters: DeadLetterSelection,
+        *,
+        to: str | None,
+        rate: float | None,
+        force: bool = False,
     ) -> int:
         """Start a job that redelivers dead letters; return its number.
 
         `to` defaults to each dead letter's own consumer. `rate` is in dead letters per second.
+        `force` includes the restricted ones.
         """
         require_cluster_bootstrapped(self._ledger)
         target = None if to is None else get_consumer_id_or_raise(self._ledger, to)
@@ -215,7 +221,7 @@ class DeadLetterAdmin:
                 raise ChangeRefusedError(
                     f'consumer {letters.consumer} was removed; choose another one with --to ("to" in the API)'
                 )
-        return self._start_job("replay", letters, rate, target)
+        return self._start_job("replay", letters, rate, target, force=force)
 
     def start_purge_job(self, letters: DeadLetterSelection, *, rate: float | None) -> int:
         """Start a job that permanently deletes dead letters; return its number."""
@@ -241,6 +247,8 @@ class DeadLetterAdmin:
         selection: DeadLetterSelection,
         rate_per_s: float | None,
         redirect_to: ConsumerId | None,
+        *,
+        force: bool = False,
     ) -> int:
         """Start replaying or purging dead letters in the background; return the job's number.
 
@@ -265,5 +273,5 @@ class DeadLetterAdmin:
             def matches(letter: DeadLetterEntry) -> bool:  # noqa: ARG001  selected by number
                 return True
 
-        job = DeadLetterJob(kind, self._ledger, numbers, matches, rate_per_s, redirect_to)
+        job = DeadLetterJob(kind, self._ledger, numbers, matches, rate_per_s, redirect_to, force)
         return self._jobs.start_job(job)

@@ -84,6 +84,8 @@ def add_arguments(command: CommandParser) -> None:
     )
     to_help = "deliver to this consumer instead of the original one"
     replay.add_name_argument("--to", "consumers", help=to_help)
+    force_help = "include restricted dead letters, which the consumer may not be meant to receive"
+    replay.add_argument("--force", action="store_true", help=force_help)
     replay.add_argument("--yes", action="store_true", help="no effect: there is no prompt")
     purge = add("purge", "delete dead letters permanently", _run_purge, "7 8")
     purge.add_yes_option()
@@ -176,6 +178,8 @@ def _run_replay(options: argparse.Namespace) -> ExitStatus:
     selection = _build_job_request(options)
     if options.to is not None:
         selection["to"] = options.to
+    if options.force:
+        selection["force"] = True
     return _run_replay_or_purge(options, "replay", selection)
 
 

@@ -51,7 +51,7 @@ class Letters:
     def fetch_payload(self, number):
         return succeed(self.stored if number == 7 else None)
 
-    def start_replay_job(self, letters, *, to, rate):
+    def start_replay_job(self, letters, *, to, rate, force):
         if self.refusal is not None:
             raise self.refusal
         self.calls.append(("replay", letters, to, rate))

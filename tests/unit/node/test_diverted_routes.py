@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from crowd.admin.ops.dead_letter_jobs import DeadLetterJob
 from crowd.config.replays import build_replay_consumer
+from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.model.command import (
     FORMAT,
     REVISIONS_SINCE,
@@ -190,3 +192,83 @@ def test_outdated_file_brings_no_removed_route_to_a_new_destination(old, routes)
 def test_new_route_reaches_the_destination_that_a_command_set():
     cluster = start(shop(["/a"], [])).apply(moved(shop(["/a"], [])))
     assert diverted(roll_out(cluster, shop(["/a", "/b"], []))) == []
+
+
+def with_dead_letters(table, name="crm"):
+    """Return a stage on which `name` has a dead letter of /leads, and then one of /other."""
+    stage = Stage(table)
+    stage.cluster.append(UpgradeLogFormat(FORMAT))
+    stage.response = ConsumerResponse(422 if name == "crm" else 200)
+    for path in table.routes:
+        stage.accept(INVOICE, route=add_route(stage, path))
+    if name != "crm":
+        stage.response = ConsumerResponse(422)
+        stage.cluster.define(build_replay_consumer(table, name, table.routes, "100/s", 1, 2))
+        stage.node.pass_s(5)
+    assert len(stage.ledger.dead_letters) == 2
+    stage.response = ConsumerResponse(200)
+    stage.node.attempts.clear()
+    return stage
+
+
+def replay_all(stage, *, force=False):
+    job = DeadLetterJob(
+        "replay", stage.ledger, [*stage.ledger.dead_letters], bool, None, force=force
+    )
+    job.queue_next_batch()
+    for command in job.unproposed:
+        stage.cluster.append(command)
+    stage.node.pass_s(5)
+    return "".join(job.omissions())
+
+
+def crm_on(*routes, url="http://crm", options=""):
+    table = f'[[consumer]]\nname = "crm"\nurl = "{url}"\nroutes = {[*routes]}\non_status.dead_letter = [422]\n'
+    return parse(shop(routes, []) + table + options).consumers[-1]
+
+
+@pytest.mark.parametrize("name", ["crm", "again"])
+@pytest.mark.parametrize(
+    "old",
+    [
+        {"url": "http://old"},
+        {"options": ID.replace("/id", "/key")},
+        {"options": 'forward_headers = ["X-A"]'},
+    ],
+    ids=str,
+)
+def test_only_a_forced_replay_sends_an_old_dead_letter_of_a_taken_route(name, old):
+    stage = with_dead_letters(crm_on("/leads", "/other", **old), name)
+    stage.cluster.define(crm_on("/other", **old))
+    assert restored(stage.ledger).consumers[1].taken_routes == 1 << stage.ledger.route_id("/leads")
+    stage.cluster.define(crm_on("/other"))
+    replay_all(stage)
+    assert "left out 1 restricted dead letter" in replay_all(stage)
+    assert stage.positions(name) == [2]
+    assert (replay_all(stage, force=True), stage.positions(name)) == ("", [2, 1])
+
+
+@pytest.mark.parametrize(
+    "edits",
+    [
+        [crm_on("/other"), crm_on("/other", options="concurrency = 3")],
+        [crm_on("/other", "/new"), crm_on("/other", "/new", url="http://new")],
+        [crm_on("/other"), crm_on("/leads", "/other", url="http://new")],
+    ],
+    ids=["same destination", "renamed", "subscribed again"],
+)
+def test_other_old_dead_letters_need_one_replay(edits):
+    stage = with_dead_letters(crm_on("/leads", "/other"))
+    for each in edits:
+        stage.cluster.define(each)
+    assert (replay_all(stage), sorted(stage.positions())) == ("", [1, 2])
+
+
+@pytest.mark.parametrize("is_listed", [True, False])
+@pytest.mark.parametrize(("paths", "is_taken"), [(["/a"], True), (["/a", "/c"], False)])
+def test_removed_route_is_taken_unless_it_may_be_renamed(paths, is_taken, is_listed):
+    old, new = (shop(each, each if is_listed else []) for each in (["/a", "/b"], paths))
+    ledger = roll_out(start(old), new).ledger
+    assert ledger.consumers[ledger.consumer_id("shop")].taken_routes == is_taken << ledger.route_id(
+        "/b"
+    )

@@ -48,7 +48,9 @@ def bypass_warnings(previous: FileDigests, config: Configuration) -> Iterator[st
                 yield f"{bypass}; unless that is intended, edit its table too"
                 break
         else:
-            undefined = named_producers(settings) - has
+            named = named_producers(settings)
+            # Beside its new name, a producer's old one is for the stored messages.
+            undefined = named - has - (had if named & (has - had) else set())
             is_edited = previous.options and _edits_filter(previous, table)
             if names := sorted(undefined if is_edited else undefined & had):
                 yield (

@@ -211,3 +211,9 @@ def test_edit_that_leaves_an_undefined_name_warns(option, producers, name, count
     new = parse(producers + table(f'{option}.producer = "{name}"'))
     assert sum("no such producer" in each for each in bypass_warnings(old, new)) == count
     assert not [*bypass_warnings(digest_tables(new), new)]
+
+
+@each_option
+def test_rename_that_keeps_both_names_does_not_warn(option):
+    old = digest_tables(parse(keys(a=1) + table(f'{option}.producer = "a"')))
+    assert not [*bypass_warnings(old, parse(keys(b=1) + table(f'{option}.producer = ["a", "b"]')))]

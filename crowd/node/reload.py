@@ -43,6 +43,7 @@ from crowd.node.reload_result import (
     RELOADED,
     REMOVING_AUTH,
     REPLACING_API,
+    STILL_WITHHELD,
     WITHHELD,
     WITHOUT_CONSUMER,
     send_reload_result,
@@ -209,6 +210,11 @@ class ConfigReloader:
                 break
             await deferLater(self.reactor, _COMMIT_POLL_S)
         else:
+            if withheld := [
+                x for x in self.cluster_warnings() if x.kind == WarningKind.FILE_WITHHELD
+            ]:
+                self._log.warn("configuration reloaded: {words}", words=withheld[0].one_line_text)
+                return STILL_WITHHELD
             self._log.warn("configuration reloaded, but the cluster has not committed it yet")
             return NOT_COMMITTED
         warnings = [each for each in self.cluster_warnings() if each.kind in _RESULT_BY_KIND]

@@ -30,6 +30,7 @@ from crowd.node.reload_result import (
     RELOADED,
     REMOVING_AUTH,
     REPLACING_API,
+    STILL_WITHHELD,
     WITHHELD,
     WITHOUT_CONSUMER,
     result_address,
@@ -51,6 +52,7 @@ _WARNINGS: Final = {
         "in use; the node's log names it"
     ),
     REFUSING_MESSAGES: "the node now responds 503 on some routes; `crowd status` names them",
+    STILL_WITHHELD: "the node still withholds this file, and is not ready; `crowd status` has the reason and the steps",
     NOT_IN_FORCE: (
         "the cluster keeps definitions that differ from the file; the node's log "
         "names them. If the file is outdated, reload the current one. To use all its consumers "

@@ -72,3 +72,12 @@ def test_credential_that_was_not_replaced_is_reported(node, capsys, has_file):
         node.reload.reload_files = lambda is_valid=is_valid: is_valid
         assert main(["reload", str(os.getpid())]) == 0
         assert ("previous one stays in use" in capsys.readouterr().err) != is_valid
+
+
+def test_reload_of_a_file_that_stays_withheld_does_not_blame_the_quorum(node, capsys):
+    node.reload.reactor = clock = Clock()
+    node.reload.is_committed = lambda: False
+    node.reload.cluster_warnings = lambda: [ConfigWarning(WarningKind.FILE_WITHHELD, "", "", "")]
+    signal.signal(signal.SIGHUP, lambda *_: (node.reload.reload(), clock.pump([0.05] * 70)))
+    assert main(["reload", str(os.getpid())]) == 0
+    assert "still withholds" in capsys.readouterr().err

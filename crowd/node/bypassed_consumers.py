@@ -41,9 +41,8 @@ def bypass_warnings(previous: FileDigests, config: Configuration) -> Iterator[st
     edit = RouteEdit(previous.routes, route_shapes(config))
     had, has = (defined_producers(x.values()) for x in (previous.routes, route_shapes(config)))
     for table, settings in zip(config.consumers, config.consumer_settings, strict=True):
-        if consumer_label(table.name) not in previous.tables:
-            continue
-        for bypass in edit.bypasses(settings):
+        is_new = consumer_label(table.name) not in previous.tables
+        for bypass in () if is_new else edit.bypasses(settings):
             if not (bypass.filtered_value and _edits_filter(previous, table)):
                 yield f"{bypass}; unless that is intended, edit its table too"
                 break
@@ -51,7 +50,7 @@ def bypass_warnings(previous: FileDigests, config: Configuration) -> Iterator[st
             named = named_producers(settings)
             # Beside its new name, a producer's old one is for the stored messages.
             undefined = named - has - (had if named & (has - had) else set())
-            is_edited = previous.options and _edits_filter(previous, table)
+            is_edited = is_new or (previous.options and _edits_filter(previous, table))
             if names := sorted(undefined if is_edited else undefined & had):
                 yield (
                     f"consumer {table.name} has {abbreviate_names(names)} in its `filter` or `exclude`, but this "

@@ -10,17 +10,21 @@ The same holds if one edit does both, and excludes only "store".
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from itertools import product
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
+from crowd.config.codec import decode_consumer
 from crowd.config.selector_uses import consumer_selectors
 from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.model.route_overlap import OverlapIndex
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.previous_file import current_member, knows_message_shape, logged_file, shapes_of
+from crowd.node.producer_filters import keeps_selection, possible_renames, selects_alike
 from crowd.node.route_edits import UNKNOWN_VALUE, Bypass, RouteEdit, route_shapes
+from crowd.node.stale_filters import file_to_compare
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -30,6 +34,16 @@ if TYPE_CHECKING:
     from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
+
+
+class OtherName(NamedTuple):
+    """A sender that this file calls `name`, and that `member` may call `other`."""
+
+    consumer: str
+    path: str
+    name: str
+    member: str
+    other: str
 
 
 def find_missed_routes(
@@ -70,6 +84,49 @@ def find_early_exclusions(
                 if each.filtered_value and (each.path in gained or table.name not in in_force):
                     yield member, each
                     return
+
+
+def find_early_names(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> Iterator[OtherName]:
+    """Yield the senders that a filter newly selects or excludes, but not under a member's name for them."""
+    if file_to_compare(config, ledger, recorded) is None:
+        return
+    for member in sorted(ledger.config_hash_by_node.keys() - {config.node.name}):
+        if (file := logged_file(member, ledger, recorded)) is None:
+            continue
+        edit = _edit_to(file, config, ledger)
+        for _, new in _edited_tables(config, ledger):
+            for path, name, other in _names_that_differ(edit, new):
+                covering = product(_filters_that_cover(member, new, config, ledger), (other, name))
+                if not any(keeps_selection(old, new, each, name) for old, each in covering):
+                    yield OtherName(new.name, path, name, member, other)
+
+
+def _names_that_differ(edit: RouteEdit, table: ConsumerSettings) -> Iterator[tuple[str, str, str]]:
+    """Yield a route and both names of a sender, if the filter's result depends on the name."""
+    if not (message_filter := table.message_filter):
+        return
+    for path, own, theirs in edit.changed_messages(table):
+        for names in possible_renames(own.producers, theirs.producers) if own else ():
+            if all(names) and not selects_alike(message_filter, *names):
+                yield path, *names
+
+
+def _filters_that_cover(
+    member: str, table: ConsumerSettings, config: Configuration, ledger: Ledger
+) -> Iterator[ConsumerSettings]:
+    """Yield the selections that keep applying to that member's messages while it lacks `table`."""
+    in_force, revisions = consumers_in_force(ledger), ledger.revisions
+    if table.name in in_force:
+        yield decode_consumer(in_force[table.name])
+    else:  # it may be the new name of a consumer in the member's file
+        for name in in_force.keys() - {each.name for each in config.consumers}:
+            if consumer_label(name) in revisions.digests_of(member):
+                yield decode_consumer(in_force[name])
+    if revisions.rollouts.awaits(table.name, member):
+        for old in (each.parse() for each in revisions.rollouts.open_filters(table.name)):
+            yield replace(table, filter=old.only, exclude=old.unless)
 
 
 def _edited_tables(

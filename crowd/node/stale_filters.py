@@ -68,15 +68,17 @@ def find_stale_names(
     shapes, in_force = route_shapes(config), consumers_in_force(ledger)
     edit = RouteEdit(replaced_shapes(previous, config, ledger), shapes)
     for table in config.consumer_settings:
-        if not (message_filter := table.message_filter) or table.name not in in_force:
+        if not (message_filter := table.message_filter):
             continue
-        current = decode_consumer(in_force[table.name])
+        current = decode_consumer(in_force[table.name]) if table.name in in_force else table
         defined = defined_producers(shapes[x] for x in table.routes or shapes if x in shapes)
         named = named_producers(table)
         for path, before, after in edit.changed_messages(table):
             has_record = before is not None and knows_message_shape(previous, recorded)
             if before and has_record:
                 renames = possible_renames(before.producers, after.producers)
+            elif table.name not in in_force:
+                continue
             else:
                 old_names = named & (named_producers(current) | defined)
                 renames = sorted(product(old_names, {*after.producers.values()}))

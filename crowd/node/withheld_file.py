@@ -11,7 +11,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
 from crowd.node.exposed_routes import Exposure, find_exposures
-from crowd.node.missed_routes import find_early_exclusions, find_missed_routes
+from crowd.node.missed_routes import (
+    OtherName,
+    find_early_exclusions,
+    find_early_names,
+    find_missed_routes,
+)
 from crowd.node.renamed_senders import Sender, find_changed_senders
 from crowd.node.route_edits import PRODUCER, UNKNOWN_VALUE
 from crowd.node.route_warnings import abbreviate_names
@@ -101,6 +106,15 @@ def find_objections(
     yield from map(_stale_name_objection, find_stale_names(config, ledger, record.files))
     for name, sender in find_changed_senders(config, ledger, record.files):
         yield _sender_objection(name, sender)
+    yield from map(_other_name_objection, find_early_names(config, ledger, record.files))
+
+
+def _other_name_objection(sender: OtherName) -> Objection:
+    return Objection(
+        f"member {sender.member} may store producer {sender.name} as {sender.other} on {sender.path}, "
+        f"and the filter of consumer {sender.consumer} has only one of these names",
+        "if they are the same sender, list both; or else give every member these producers first",
+    )
 
 
 def _sender_objection(consumer: str, sender: Sender) -> Objection:
@@ -118,6 +132,12 @@ def _sender_objection(consumer: str, sender: Sender) -> Objection:
 
 
 def _stale_name_objection(name: StaleName) -> Objection:
+    if not name.new:
+        return Objection(
+            f"route {name.path} would accept every request without a producer's name, and the filter of consumer {name.consumer} has {name.old}",
+            f"to revoke {name.old}, remove the route or replace its key. Remove it from the filter only if the route is meant to be open",
+            frozenset({name.path}),
+        )
     cause = f"producer {name.old} may become {name.new} on {name.path}, but the filter of consumer {name.consumer}"
     if name.is_reused:
         cause += f" now selects {name.old}, under which its messages are still stored"

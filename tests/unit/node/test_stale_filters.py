@@ -217,3 +217,36 @@ def test_edit_that_leaves_an_undefined_name_warns(option, producers, name, count
 def test_rename_that_keeps_both_names_does_not_warn(option):
     old = digest_tables(parse(keys(a=1) + table(f'{option}.producer = "a"')))
     assert not [*bypass_warnings(old, parse(keys(b=1) + table(f'{option}.producer = ["a", "b"]')))]
+
+
+@each_option
+def test_new_consumer_needs_both_names_until_every_member_has_the_rename(option):
+    def file_with(*names):
+        return keys(b=1) + table(name="audit") + table(f"{option}.producer = {list(names)}")
+
+    cluster = start(keys(a=1) + table(name="audit"))
+    assert "only the old name" in objection(cluster, file_with("a"))
+    for name in "abc":
+        assert "may store producer b as a" in objection(cluster, file_with("b"))
+        assert not objection(cluster, file_with("a", "b"))
+        roll_out(cluster, keys(b=1) + table(name="audit"), name)
+    assert not objection(cluster, file_with("b"))
+    previous = digest_tables(parse(keys(b=1) + table(name="audit")))
+    assert "no such producer" in "".join(bypass_warnings(previous, parse(file_with("a"))))
+
+
+@pytest.mark.parametrize(("option", "old"), [("exclude", ""), ("filter", 'filter.producer = "c"')])
+def test_new_selection_needs_the_name_that_an_outdated_member_stores(option, old):
+    cluster = roll_out(start(keys(a=1, c=3) + table(old)), keys(b=1, c=3) + table(old), "ab")
+    only_new, both = (
+        keys(b=1, c=3) + table(f"{option}.producer = {list(x)}") for x in ("bc", "abc")
+    )
+    assert "member c may store" in objection(cluster, only_new)
+    assert not objection(cluster, both)
+
+
+def test_refusal_says_that_a_route_would_lose_its_last_key():
+    consumer = table('exclude.producer = "a"')
+    assert "would accept every request" in objection(
+        start(keys(a=1) + consumer), route("/k") + consumer
+    )

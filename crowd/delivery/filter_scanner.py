@@ -62,6 +62,7 @@ _FORMER_FILTER: Final = f"{TAKEN_ROUTE}, and the last filter for that route"
 _DIVERTED: Final = (
     f"{TAKEN_ROUTE}, and its destination, credentials or forwarded values have changed"
 )
+_KEPT_EXCLUSION: Final = f"{RESTRICTED}: it was kept because of an edit, but the filter excludes it"
 _OLD_EXCLUSION: Final = (
     f"{RESTRICTED}: the filter's previous `exclude` matches it, and the new one may be written for "
     "other routes or producers"
@@ -257,6 +258,19 @@ class FilterScanner:
         exclusions = (MessageFilter(unless=self._parsed(each).unless) for each in sorted(texts))
         return any(each.excluding_conditions(view) is not None for each in exclusions)
 
+    def _is_kept_despite_exclusion(
+        self, position: Position, message: Message, view: MessageView
+    ) -> bool:
+        """Return whether an ``exclude`` matched at acceptance. A rollback must not release such a message."""
+        accepted = self._ledger.consumers[self._consumer].filter_history.at(position)
+        exclusion = MessageFilter(
+            unless=(self._filter if accepted is None else self._parsed(accepted)).unless
+        )
+        return bool(self._old_filters(position, message)) and (
+            exclusion.excluding_conditions(view) is not None
+            or self._has_old_exclusion(position, message, view)
+        )
+
     def _was_excluded_at_acceptance(self, position: Position, view: MessageView) -> bool:
         """Return whether a message that the current filter excludes was excluded from the start."""
         earlier = self._ledger.consumers[self._consumer].filter_history.at(position)
@@ -324,6 +338,12 @@ class FilterScanner:
                     position, message, view
                 ):
                     raise UndeliverableByFilterError(_OLD_EXCLUSION)
+                if reason and (
+                    is_restricted(letter)
+                    if letter
+                    else self._is_kept_despite_exclusion(position, message, view)
+                ):
+                    raise UndeliverableByFilterError(f"{_KEPT_EXCLUSION}: {reason}"[:1_000])
             except UnreadableBodyError as error:
                 raise UndeliverableByFilterError(f"the filter {error}") from None
             if reason:

@@ -92,9 +92,8 @@ def restrict_dead_letters(
             # While a route has a backlog, only a command that confirms the change can make it.
             routes = (1 << x for x in range(taken_routes.bit_length()) if taken_routes >> x & 1)
             drained = sum(each for each in routes if not consumer.end_of_backlog_on(each))
-            consumer.diverted_routes |= drained & ~(
-                0 if consumer.replay_of else consumer.route_mask
-            )
+            is_listed = consumer.definition.routes and not consumer.replay_of
+            consumer.diverted_routes |= drained & ~(consumer.route_mask if is_listed else 0)
         consumer.diverted_after_letter = letters.last  # a queued replay was meant for `old`
     if not consumer.diverted_routes:
         consumer.diverted_after_letter = 0

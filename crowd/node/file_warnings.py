@@ -101,7 +101,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
             "a command or an edit that it missed, or exposes or misreads a route that the consumer still gets, and may respond 503 if it missed an edit. `crowd consumer apply --force` applies it, but can "
             "drop messages that a reload would keep. A route that the edit takes from the consumer keeps its "
             "old filter; `crowd replay --filtered --route` delivers what only the new one passes. Dead letters of a "
-            "taken route need `crowd dlq replay --force` once the destination or the forwarded values change. "
+            "taken route need `crowd dlq replay --force` once the destination or the forwarded values change, and so do those that an `exclude` matches during the rollout. "
             "Rename a producer in another edit than one that selects it differently"
         )
     if (
@@ -109,7 +109,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         and configuration.cluster
         and any(consumer_label(x.name) not in files[-1].tables for x in configuration.consumers)
     ):
-        yield "this file adds a consumer; if members have different routes or producers, reload the one with the revision in force first; if it has an `exclude`, give every member its routes in an earlier edit"
+        yield "this file adds a consumer; if members have different routes or producers, reload the one with the revision in force first; if it has an `exclude` or selects a renamed producer, give every member its routes in an earlier edit"
     is_upgrade = bool(files and configuration.consumers and not files[-1].options)
     if is_upgrade or read_predecessor(DiskFileSystem(), configuration.node.directory):
         yield (

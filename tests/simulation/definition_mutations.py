@@ -62,6 +62,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_stale_filters.py::test_filter_keeps_a_name_that_one_route_still_has",
     ),
     Mutation(
+        "bypass: a kept exclusion is released", "no plain replay sends what every file excluded",
+        "crowd/delivery/filter_scanner.py", "exclusion.excluding_conditions(view) is not None", "False",
+        test="tests/unit/node/test_filter_rollouts.py::test_excluded_dead_letter_of_a_rollout_stays_restricted",
+    ),
+    Mutation(
         "bypass: a new key hides a rename", "a filter keeps no old name of a producer",
         "crowd/node/producer_filters.py", "product(gone, ", "product((), ",
         test="tests/unit/node/test_stale_filters.py::test_edit_for_one_renamed_producer_does_not_confirm_another",

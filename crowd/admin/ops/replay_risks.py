@@ -7,6 +7,8 @@ import msgspec
 from crowd.model.units import format_count
 from crowd.node.route_warnings import abbreviate_names
 
+_OLD_NAMES = "Stored messages keep a renamed producer's old name, so check that `exclude` has it."
+
 
 def former_routes_warning(consumer_name: str, paths: list[str]) -> str:
     return (
@@ -105,7 +107,7 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
             )
         if self.has_filter and self.only_filtered:
             found.append(
-                f"The current filter of {consumer_name} applies. Correct it first, or it excludes these messages again."
+                f"The current filter of {consumer_name} applies. Correct it first, or it excludes these messages again. {_OLD_NAMES}"
             )
         elif self.has_filter:
             found.append(
@@ -114,6 +116,6 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
         if self.once_filtered:
             found.append(
                 f"{consumer_name} filtered out up to {format_count(self.once_filtered, 'message')} of this period, and gets those "
-                "that it no longer excludes. Stored messages keep a renamed producer's old name, so check that `exclude` has it."
+                "that it no longer excludes. {_OLD_NAMES}"
             )
         return found

@@ -272,3 +272,13 @@ def test_removed_route_is_taken_unless_it_may_be_renamed(paths, is_taken, is_lis
     assert ledger.consumers[ledger.consumer_id("shop")].taken_routes == is_taken << ledger.route_id(
         "/b"
     )
+
+
+def test_dead_letter_of_a_removed_route_does_not_follow_a_table_without_routes():
+    stage = with_dead_letters(crm_on("/leads", "/other"))
+    everything = replace(stage.crm.definition, routes=())
+    stage.cluster.define(everything)
+    stage.crm.taken_routes = 1 << stage.ledger.route_id("/leads")  # as the files above do
+    stage.cluster.define(replace(everything, url="http://vendor"))
+    replay_all(stage)
+    assert stage.positions() == [2]

@@ -5,11 +5,17 @@ from __future__ import annotations
 import pytest
 
 from crowd.config.loader import from_text, load_file
+from crowd.delivery.restricted_letters import is_restricted
 from crowd.ledger import Ledger
 from crowd.ledger.filter_history import NO_FILTER, FilterText
 from crowd.ledger.filter_rollouts import StoredRoutes
 from crowd.ledger.snapshot_header import EARLIER_FILTERS_MAX
-from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE, PauseOrResumeConsumer
+from crowd.model.command import (
+    PREVIOUS_FORMAT,
+    REVISIONS_SINCE,
+    PauseOrResumeConsumer,
+    ReplayDeadLetters,
+)
 from crowd.model.message import PRODUCER_HEADER
 from crowd.node.file_warnings import upgrade_notes
 from tests.unit.delivery.rig import stored
@@ -216,6 +222,16 @@ def test_excluded_envelope_is_not_delivered_while_bulk_is_rolled_out():
     stage.ledger.revisions.rollouts = roll_out(start(old), new, "a").ledger.revisions.rollouts
     stage.accept(b'{"t": "v"}', b'{"t": "u"}', b'{"e": "u"}')
     assert stage.outcomes() == ["dead", "delivered", "delivered"]
+
+
+def test_excluded_dead_letter_of_a_rollout_stays_restricted():
+    stage = Stage(consumer("shop", options=(("unless", '{"producer": "bob"}'),)))
+    stage.ledger.revisions.rollouts.begin(consumer("shop"), ["b"])
+    stage.accept(stored(b"", headers=((PRODUCER_HEADER, b"bob"),)))
+    assert is_restricted(stage.ledger.dead_letters[1])
+    stage.cluster.append(ReplayDeadLetters(1, (1,)))
+    stage.node.pass_s(5)
+    assert is_restricted(stage.ledger.dead_letters[2])
 
 
 def test_rollback_does_not_deliver_an_excluded_message_that_a_rollout_kept():

@@ -38,6 +38,8 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
     """Whether an edit took a selected route, whose filter may exclude more than the current one."""
     has_diverted_route: bool = False
     """Whether an edit took a selected route, and changed the destination."""
+    has_taken_route: bool = False
+    """Whether an edit took a selected route. A later one may have changed the destination."""
     only_filtered: bool = False
     """Whether only the messages that the filter excluded are replayed."""
     once_filtered: int = 0
@@ -100,6 +102,10 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
         if self.has_diverted_route:
             found.append(
                 f"{consumer_name} had another destination until it lost a selected route. A replay sends that route's messages to the current one."
+            )
+        elif self.has_taken_route:
+            found.append(
+                f"An edit took a selected route from {consumer_name}. A replay sends any messages of that route with its current destination and options; limit that with --route."
             )
         if self.has_former_filter:
             found.append(

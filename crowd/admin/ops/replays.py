@@ -347,6 +347,7 @@ class ReplayAdmin:
             has_filter=settings.message_filter is not None,
             only_filtered=request.filtered,
             has_former_filter=bool(with_former_filter & selected),
+            has_taken_route=bool(consumer.taken_routes & selected),
             has_diverted_route=bool(consumer.diverted_routes & selected),
             once_filtered=min(once_filtered, replayed),
             forgotten=forgotten,

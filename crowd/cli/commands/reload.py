@@ -64,7 +64,7 @@ _WARNINGS: Final = {
         "names it. Check that the file is complete"
     ),
     BYPASSING_CONSUMER: (
-        "the edited routes may take messages from a consumer; the "
+        "the edit may take messages from a consumer, or bypass its `exclude`; the "
         "node's log names it. Check its routes and filter"
     ),
     NEEDING_RESTART: "some changes apply only after a restart; the node's log names them",

@@ -332,6 +332,13 @@ def test_preview_counts_the_filtered_messages_that_a_replay_may_send(replays):
     assert "filtered out up to 5 messages" in "".join(preview(replays, request)["warnings"])
 
 
+def test_preview_warns_of_a_taken_route(replays):
+    ledger, request = replays.engine.ledger, ReplayRequest(NAME)
+    assert "took a selected route" not in "".join(preview(replays, request)["warnings"])
+    ledger.consumers[ledger.consumer_id(NAME)].taken_routes = 1 << ledger.route_id("/leads")
+    assert "took a selected route" in "".join(preview(replays, request)["warnings"])
+
+
 def test_preview_warns_of_bodies_that_cannot_be_searched(replays):
     searches = Searches(5)
     searches.records[-1] = SearchProgress(end="all", unread=2, undecodable=2)

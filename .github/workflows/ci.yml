@@ -15,6 +15,10 @@ concurrency:
 
 jobs:
   test:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [not extended, extended]
     runs-on: ubuntu-24.04
     timeout-minutes: 65 # .ci/run stops its tests after 57 minutes
     steps:
@@ -28,4 +32,4 @@ jobs:
           sudo chmod 755 /usr/sbin/policy-rc.d
       - name: Allow the user namespaces of Chromium's sandbox
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      - run: .ci/run
+      - run: .ci/run "${{ matrix.part }}"

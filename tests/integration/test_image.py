@@ -73,6 +73,7 @@ def image():
 
 @pytest.mark.long
 @pytest.mark.parametrize("uses_member", [False, True])
+@pytest.mark.extended
 def test_dockerfile_steps_build_healthy_node_that_stops_gracefully(image, tmp_path, uses_member):
     root, inside = image
     port, file = free_ports(1), root / "node.toml"

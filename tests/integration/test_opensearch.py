@@ -71,6 +71,7 @@ def opensearch():
             process.wait()
 
 
+@pytest.mark.extended
 def test_indexes_and_data_streams_store_each_message_once(opensearch, tmp_path, capsys):
     consumers = [
         {"name": name, "url": f"http://127.0.0.1:{opensearch}", "path": f"/{target}/_bulk",

@@ -162,6 +162,7 @@ def replace_node_c_with_d(machines, update_balancer=None):
     assert "members: a (voter), b (voter), d (voter)" in output
 
 
+@pytest.mark.extended
 def test_replacing_machines_one_by_one_loses_no_message(machines, traffic):
     follow(machines, "1. Generate the configuration")
     install_cluster(machines)
@@ -374,6 +375,7 @@ def test_no_request_fails_during_any_deployment(machines, traffic, tmp_path, fir
     assert set(statuses) == {200}, [e for e in lines(traffic.load_logs[1:]) if e["status"] != 200]
 
 
+@pytest.mark.extended
 def test_failed_installation_leaves_the_node_as_it_was(machines):
     machines.type(SINGLE)
     state = "ssh root@10.0.0.11 'readlink /opt/crowd; ls /opt/crowd-releases /etc/crowd; cat /etc/crowd/*.toml'"
@@ -446,7 +448,9 @@ def test_reload_fails_if_the_node_rejects_the_file_and_data_can_be_moved(machine
     assert "--config /etc/crowd/node.toml" in on_node("cluster/systemd/install")
 
 
-@pytest.mark.parametrize("has_cluster_table", [True, False])
+@pytest.mark.parametrize(
+    "has_cluster_table", [True, pytest.param(False, marks=pytest.mark.extended)]
+)
 def test_a_single_node_becomes_three_and_keeps_its_messages(machines, traffic, has_cluster_table):
     (generate,) = PAGE["1. Generate the configuration"]
     add_files, add_members, renew, add_all = MEMBERSHIP["Grow a single node to three"]
@@ -473,6 +477,7 @@ def test_a_single_node_becomes_three_and_keeps_its_messages(machines, traffic, h
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_cluster_is_restored_and_then_recovered_with_all_its_messages(machines, traffic):
     guide, url = blocks(RECOVERY), f"http://{machines.address('e')}"
 

@@ -14,6 +14,7 @@ AT_ONCE = 50
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_unique_paths_keys_and_headers_add_no_metric_series(tmp_path):
     consumer = free_ports(1) + 5
     nodes = Nodes(tmp_path, size=1, upstream=f"http://127.0.0.1:{consumer}")

@@ -195,7 +195,9 @@ def cluster(tmp_path):
     nodes.close()
 
 
-@pytest.mark.parametrize("version", [None, "0.1.0"], ids=["previous", "first"])
+@pytest.mark.parametrize(
+    "version", [None, pytest.param("0.1.0", marks=pytest.mark.extended)], ids=["previous", "first"]
+)
 def test_rolling_upgrade_is_reversible_until_new_option_is_used(cluster, version):
     """No request fails on a healthy node and nothing is lost. A new option prevents downgrade."""
     needed = STORED_OPTIONS[NEW_OPTION].since_format

@@ -10,7 +10,7 @@ from tests.simulation.disasters import CATCH_UP_EVERY, run_seed
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seeds", [4, 20])
+@pytest.mark.parametrize("seeds", [4, pytest.param(20, marks=pytest.mark.extended)])
 def test_invariants_hold(seeds):
     done = Counter()
     for seed in range(seeds):

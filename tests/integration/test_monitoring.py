@@ -192,7 +192,6 @@ def test_idempotency_key_eviction_alert_fires_and_clears(deployment):
     deployment.clears("CrowdKeysForgotten")
 
 
-@pytest.mark.extended
 def test_corruption_alert_fires_and_clears(deployment):
     """A segment is verified as soon as it is full, which takes about 70 messages here."""
     nodes, leader = deployment.nodes, deployment.nodes.leader()

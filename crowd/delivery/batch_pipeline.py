@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import fail, maybeDeferred
 
-from crowd.delivery.filter_scanner import UndeliverableByFilterError
 from crowd.delivery.formats.cloudevents_parser import estimate_event_work
 from crowd.delivery.message_reader import READ_BYTES_MAX, REPAIR_WAIT_S, WORK_PER_READ_BYTE
 from crowd.delivery.pipeline import DeliveryPipeline
+from crowd.delivery.restricted_letters import UndeliverableByFilterError
 from crowd.delivery.scheduling.batch_scheduler import BatchScheduler
 from crowd.delivery.scheduling.outcome import Outcome
 from crowd.http.client.request import DeliveryMetadata

@@ -24,8 +24,8 @@ import msgspec
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from crowd.delivery.filter_scanner import UndeliverableByFilterError
 from crowd.delivery.health import REPORT_BUG
+from crowd.delivery.restricted_letters import UndeliverableByFilterError
 from crowd.delivery.scheduling.outcome import AttemptFailure
 from crowd.http.client.failure import FailureKind
 from crowd.model.backoff import exponential_delay_s

@@ -32,8 +32,15 @@ from crowd.delivery.message_reader import (
     likely_route,
     work_s_of,
 )
+from crowd.delivery.old_messages import OldMessageGuard
 from crowd.delivery.progress_reporter import SETTLE_AT, SETTLE_EVERY_S, SETTLE_PROPOSED_MAX
-from crowd.delivery.restricted_letters import RESTRICTED, TAKEN_ROUTE, is_restricted
+from crowd.delivery.restricted_letters import (
+    EXCLUDES,
+    RESTRICTED,
+    TAKEN_ROUTE,
+    UndeliverableByFilterError,
+    is_restricted,
+)
 from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
 from crowd.ledger.filter_history import NO_FILTER
 from crowd.ledger.former_filters import FORGOTTEN
@@ -69,10 +76,6 @@ _OLD_EXCLUSION: Final = (
 )
 
 
-class UndeliverableByFilterError(Exception):
-    """A message may not be sent, because it does not verifiably pass the consumer's filter."""
-
-
 class FilterScanner:
     def __init__(
         self, consumer: ConsumerId, message_filter: MessageFilter | None, ledger: LedgerQueries,
@@ -86,6 +89,7 @@ class FilterScanner:
         self._leadership = leadership
         self._reader = reader
         self._waiting = waiting
+        self._old_messages = OldMessageGuard(consumer, ledger)
         self._cursor = ledger.delivery_watermark(consumer)  # the last position examined
         self._queued_through = self._cursor  # the queue needs no position up to here
         self._recheck_through = 0  # the last position that was queued without passing the filter
@@ -189,6 +193,8 @@ class FilterScanner:
                 passes = self._filter.excluding_conditions(view) is None
                 former = self._former_filter(position, message) if passes else None
                 if passes and not (former and self._parsed(former).excluding_conditions(view)):
+                    if self._old_messages.stays_filtered(position, message):
+                        return message
                     if not self._has_old_exclusion(position, message, view):
                         return None
                 elif self._was_excluded_at_acceptance(position, view) and all(
@@ -348,8 +354,6 @@ class FilterScanner:
                 raise UndeliverableByFilterError(f"the filter {error}") from None
             if reason:
                 changed = "" if is_dead_letter else "changed after the message was accepted, and "
-                raise UndeliverableByFilterError(
-                    f"the filter {changed}excludes it: {reason}"[:1_000]
-                )
+                raise UndeliverableByFilterError(f"the filter {changed}{EXCLUDES}{reason}"[:1_000])
         if not is_confirmed and self._is_diverted(position, message):
             raise UndeliverableByFilterError(_DIVERTED)

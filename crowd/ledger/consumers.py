@@ -134,6 +134,14 @@ class _RouteSubscription(msgspec.Struct, frozen=True, gc=False):
     route_mask: int
 
 
+class DestinationChange(NamedTuple):
+    """The last message and dead letter before a consumer's destination, and the routes stored then."""
+
+    position: int = 0
+    letter: int = 0
+    routes: int = 0
+
+
 class Consumer:
     """Replicated delivery progress of one consumer. Only the ledger may modify it.
 
@@ -162,6 +170,8 @@ class Consumer:
         """Mask of the routes that must not reach its destination (`crowd.ledger.diverted_routes`)."""
         self.diverted_after_letter = 0
         """Only the replay of a dead letter with a higher number overrides that."""
+        self.destination = DestinationChange()
+        """Empty if the consumer had all of those routes."""
         self.from_position = from_position
         self.watermark = from_position
         self.settled = RangeSet()
@@ -568,9 +578,14 @@ class Consumer:
             self.filter_history.snapshot_state(),
             self.filtered.replayed.to_bytes(),
             self.former_filters.snapshot_state(),
-            [f"{diverted[0]:x}", diverted[1]] if any(diverted) or self.taken_routes else None,
-            f"{self.taken_routes:x}" if self.taken_routes else None,
         ]
+        restrictions = [
+            [f"{diverted[0]:x}", diverted[1]],
+            f"{self.taken_routes:x}",
+            [self.destination.position, self.destination.letter, f"{self.destination.routes:x}"],
+        ]
+        used = 3 if self.destination.routes else 2 if self.taken_routes else int(any(diverted))
+        optional += restrictions[:used]
         while optional and not optional[-1]:
             optional.pop()
         return [
@@ -606,9 +621,13 @@ class Consumer:
         mask, self.diverted_after_letter = snapshot.diverted
         self.diverted_routes = int(mask, 16)
         self.taken_routes = int(snapshot.taken, 16)
+        position, letter, mask = snapshot.destination
+        self.destination = DestinationChange(position, letter, int(mask, 16))
+        masks = self.diverted_routes | self.taken_routes | self.destination.routes
         require_consistent_snapshot(
-            self.diverted_routes | self.taken_routes >= 0,
-            not self.diverted_routes | self.taken_routes or header.format >= DIVERTED_ROUTES_SINCE,
+            masks >= 0,
+            not masks or header.format >= DIVERTED_ROUTES_SINCE,
+            position <= last_position,
             part="diverted routes",
         )
         replayed = self.filtered.replayed = decode_ranges(snapshot.replayed, "replayed positions")

@@ -20,6 +20,7 @@ from crowd.ledger.consumers import ALL_ROUTES, Consumer
 from crowd.ledger.diverted_routes import adds_destination, routes_taken_by
 from crowd.ledger.filter_history import NO_FILTER, FilterText, changes_filter, may_exclude_more
 from crowd.ledger.filter_rollouts import FilterRollouts
+from crowd.ledger.producer_names import ProducerNames
 from crowd.ledger.promises import FilePromises, PromiseTable
 from crowd.ledger.replay_updates import follow_consumer
 from crowd.ledger.revisions import RevisionTable, consumer_label
@@ -85,6 +86,7 @@ class RoutesAndConsumers:
         self.file_hashes: dict[str, bytes] = {}
         self.revisions = RevisionTable(FilterRollouts(position_index))
         self.promises = PromiseTable()
+        self.producer_names = ProducerNames()
         self.conflicts = ConflictTable(self.revisions)
         self._served_routes: dict[str, frozenset[RouteId]] = {}  # cache, by member
         self.subscriptions_token = object()
@@ -468,7 +470,9 @@ class RoutesAndConsumers:
         removed = [self.last_consumer, tombstones]
         revisions = [*self.revisions.snapshot_state(), *self.promises.snapshot_state()]
         revisions += self.conflicts.snapshot_state()
-        revisions += self.revisions.rollouts.snapshot_state()
+        names = self.producer_names.snapshot_state()
+        revisions += self.revisions.rollouts.snapshot_state() or ([[]] if names else [])
+        revisions += names
         if self._route_mask_by_node or self._last_route != len(self.routes) or any(revisions):
             masks = [[node, f"{mask:x}"] for node, mask in sorted(self._route_mask_by_node.items())]
             removed.append([self._last_route, self._accepted_on_removed_routes, masks])
@@ -529,6 +533,7 @@ class RoutesAndConsumers:
             self.revisions.restore(revisions, set(self.file_hashes))
             self.promises.restore(revisions)
             self.conflicts.restore(revisions)
+            self.producer_names.restore(revisions, header.format)
 
     def _restore_removed_consumers(self, header: SnapshotHeader) -> None:
         before = Index(0)

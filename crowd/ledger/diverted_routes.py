@@ -16,11 +16,12 @@ These rules are part of the log format.
 from __future__ import annotations
 
 from functools import reduce
-from operator import and_
+from operator import and_, or_
 from typing import TYPE_CHECKING, Protocol
 
 from crowd.config.codec import decode_consumer, stored_json
-from crowd.model.command import DIVERTED_ROUTES_SINCE
+from crowd.ledger.consumers import DestinationChange
+from crowd.model.command import DIVERTED_ROUTES_SINCE, NO_FILE_HASH
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,7 +29,9 @@ if TYPE_CHECKING:
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.dead_letters import DeadLetterTable
     from crowd.ledger.promises import PromiseTable
+    from crowd.model.command import ApplyConfig
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
+    from crowd.model.message import Position
 
 
 class _Routes(Protocol):
@@ -36,6 +39,14 @@ class _Routes(Protocol):
 
     def route_bitmask_for_paths(self, paths: Sequence[str], /) -> int:
         """Return the mask of those routes; of all routes if `paths` is empty."""
+
+
+class _Log(_Routes, Protocol):
+    format: int
+    dead_letters: DeadLetterTable
+
+    @property
+    def last_position(self) -> Position: ...
 
 
 def adds_destination(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
@@ -97,6 +108,28 @@ def restrict_dead_letters(
         consumer.diverted_after_letter = letters.last  # a queued replay was meant for `old`
     if not consumer.diverted_routes:
         consumer.diverted_after_letter = 0
+
+
+def record_destination(
+    state: _Log, consumer: Consumer, old: ConsumerDefinition | None, source: ApplyConfig
+) -> None:
+    """Record the routes for which a new destination is chosen. A command counts as seeing every member's.
+
+    Earlier messages may be stored on a less specific route (`crowd.delivery.old_messages`).
+    """
+    if state.format < DIVERTED_ROUTES_SINCE:
+        return
+    if old is None or _may_reveal_more(old, consumer.definition):
+        is_command, files = source.file_hash == NO_FILE_HASH, state.promises.files
+        seen = (file.stored for node, file in files.items() if is_command or node == source.node)
+        stored = reduce(or_, seen, 0)
+        consumer.destination = DestinationChange()
+        if state.last_position and stored & ~state.route_bitmask_for_paths(
+            consumer.definition.routes
+        ):
+            consumer.destination = DestinationChange(
+                state.last_position, state.dead_letters.last, stored
+            )
 
 
 def _may_reveal_more(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:

@@ -27,7 +27,11 @@ import msgspec
 
 from crowd.config.placeholders import is_placeholder
 from crowd.ledger.command_effects import CommandEffects, effects_of_command
-from crowd.ledger.diverted_routes import restrict_dead_letters, routes_diverted_by
+from crowd.ledger.diverted_routes import (
+    record_destination,
+    restrict_dead_letters,
+    routes_diverted_by,
+)
 from crowd.ledger.members import MembershipChange
 from crowd.ledger.queries import LedgerQueries
 from crowd.ledger.relocations import Relocation
@@ -50,6 +54,7 @@ from crowd.model.command import (
     FORMAT,
     FORMER_FILTERS_SINCE,
     NO_FILE_HASH,
+    PRODUCER_NAMES_SINCE,
     REPLAYED_FILTERED_SINCE,
     REVISIONS_SINCE,
     UNCONFIRMED_SINCE,
@@ -70,6 +75,7 @@ from crowd.model.command import (
     OpenProposalSession,
     PauseOrResumeConsumer,
     ProposeRevision,
+    ProposeRevisionWithProducers,
     PurgeDeadLetters,
     RecordConsumerRejections,
     RelocateMessages,
@@ -221,6 +227,10 @@ class Ledger(LedgerQueries):
         self._definitions.update_subscriptions(self.format)
         for consumer, old in replaced:
             restrict_dead_letters(consumer, old, self.dead_letters)
+        for each in self.non_replay_consumers():
+            record_destination(
+                self, each, before[each.id][0] if each.id in before else None, merged
+            )
         self.missed.on_config_applied(self, before)
         if merged.keys:
             self.idempotency.set_limits(merged.keys, self.log_time_us)
@@ -258,6 +268,9 @@ class Ledger(LedgerQueries):
             return None
         self.revisions.record(proposal, plan, self.log_time_us)
         self.revisions.record_rollouts(plan, self.config_hash_by_node, self.log_time_us)
+        if self.format >= PRODUCER_NAMES_SINCE:
+            logged = proposal.credentials if type(proposal) is ProposeRevisionWithProducers else ()
+            self.producer_names.record_file(node, logged, self.last_position, self.log_time_us)
         if self.format >= DIVERTED_ROUTES_SINCE:
             self._definitions.record_removed_routes(proposal, self.format)
             self._definitions.divert_returning_routes(proposal)
@@ -489,6 +502,7 @@ class Ledger(LedgerQueries):
     def _forget_member(self, name: str) -> None:
         self.sessions.remove_node_sessions(name)
         self._definitions.forget_config_file_of_node(name)
+        self.producer_names.forget_member(name, self.last_position, self.log_time_us)
 
     def _replace_cluster_id_and_members(self, command: BootstrapFromExistingLog) -> None:
         """Replace the cluster's name, message id prefix and members after a restore or recovery."""

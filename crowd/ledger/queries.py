@@ -83,6 +83,7 @@ class LedgerQueries:
         self.config_hash_by_node: Mapping[str, bytes] = self._definitions.file_hashes
         self.revisions = self._definitions.revisions
         self.promises = self._definitions.promises
+        self.producer_names = self._definitions.producer_names
         self.relocations = self.position_index.relocations
         self.dead_letters = DeadLetterTable()
         self._retry_states = RetryStateTable()

@@ -25,6 +25,7 @@ from crowd.model.command import (
     TABLES_MAX,
     Address,
     ClusterTag,
+    Credentials,
     Index,
     SessionId,
     Term,
@@ -56,6 +57,12 @@ REVISIONS_MAX: Final = 128
 
 TABLE_VERSIONS_MAX: Final = 4 * CONSUMERS_MAX
 """Maximum versions of consumers and limits remembered: 80 KiB. An older one counts as new."""
+
+FORMER_NAMES_MAX: Final = 4_096
+"""Maximum former names of producers remembered. A forgotten one may have become any other."""
+
+SUCCESSORS_MAX: Final = 8
+"""Maximum names remembered that may replace a former one. Beyond that, any may."""
 
 TIME_SAMPLES_MAX: Final = 4_096
 """Maximum samples in the time index: 64 KiB, copied in microseconds."""
@@ -230,6 +237,7 @@ class ConsumerSnapshot(CborStruct, frozen=True):
     - ``former_filters``: the state of `FormerFilters`, absent while that is empty (log format 6).
     - ``diverted``: ``diverted_routes`` and ``diverted_after_letter``, absent if 0 (log format 6).
     - ``taken``: ``taken_routes``, absent if 0 (log format 6).
+    - ``destination``: the fields of `DestinationChange`, absent if 0 (log format 6).
     """
 
     id: _Id
@@ -253,6 +261,7 @@ class ConsumerSnapshot(CborStruct, frozen=True):
     ] = ()
     diverted: tuple[_Mask, Amount] = ("0", 0)
     taken: _Mask = "0"
+    destination: tuple[Amount, Amount, _Mask] = (0, 0, "0")
 
 
 class RemovedConsumer(CborStruct, frozen=True):
@@ -323,13 +332,26 @@ class FilterRollout(CborStruct, frozen=True):
     until_us: Amount
 
 
+class FormerName(CborStruct, frozen=True):
+    """The names that may have replaced a producer's.
+
+    If the name is in use again, that holds only up to the position, or the log time, in ``end``.
+    """
+
+    successors: Annotated[tuple[Name, ...], Meta(max_length=SUCCESSORS_MAX)]
+    end: tuple[Amount, Amount] | None
+
+
 _Rollouts = Annotated[tuple[FilterRollout, ...], Meta(max_length=EARLIER_FILTERS_MAX)]
 _MaskByConsumer = Annotated[tuple[tuple[Name, _SignedMask], ...], Meta(max_length=CONSUMERS_MAX)]
 _ConsumerNames = Annotated[tuple[Name, ...], Meta(max_length=CONSUMERS_MAX)]
 
 
 class RevisionsSnapshot(CborStruct, frozen=True):
-    """Snapshot of `RevisionTable`, `PromiseTable` and `ConflictTable` (log format 5)."""
+    """Snapshot of `RevisionTable`, `PromiseTable` and `ConflictTable` (log format 5).
+
+    The last two fields are the state of `ProducerNames`, absent while that is empty (log format 6).
+    """
 
     history: Annotated[tuple[Revision, ...], Meta(max_length=REVISIONS_MAX)]
     in_force: Revision | None
@@ -343,6 +365,10 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     conflicts: Annotated[tuple[tuple[Name, _ConsumerNames], ...], Meta(max_length=MEMBERS_MAX)]
     overridden: Annotated[tuple[Bytes16, ...], Meta(max_length=MEMBERS_MAX * TABLES_MAX)]
     rollouts: Annotated[tuple[tuple[Name, _Rollouts], ...], Meta(max_length=CONSUMERS_MAX)] = ()
+    credentials: Annotated[tuple[tuple[str, Credentials], ...], Meta(max_length=MEMBERS_MAX)] = ()
+    former_names: Annotated[
+        tuple[tuple[Name, FormerName], ...], Meta(max_length=FORMER_NAMES_MAX)
+    ] = ()
 
 
 class RemovedConsumersSnapshot(CborStruct, frozen=True):

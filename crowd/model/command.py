@@ -110,6 +110,15 @@ DIVERTED_ROUTES_SINCE: Final = 6
 FORMER_FILTERS_SINCE: Final = 6
 """The format from which the ledger's state includes the filters of a consumer's former routes."""
 
+PRODUCER_NAMES_SINCE: Final = 6
+"""The format that introduced `ProposeRevisionWithProducers`."""
+
+CREDENTIALS_MAX: Final = 16_384
+"""Maximum credentials that are logged with a file: about 1 MiB with the longest names."""
+
+FINGERPRINT_DIGITS: Final = 6
+"""Hexadecimal digits of a logged credential. They reveal little, and a collision only keeps a message."""
+
 UNCONFIRMED_REASON: Final = "operator"
 """With 200 or a 3xx, the reason that marks an unconfirmed delivery (`crowd.ledger.dead_letters`).
 Every release reads it, and none up to 0.4.0 wrote it.
@@ -305,6 +314,19 @@ class ProposeRevision(ApplyConfig, frozen=True, tag=28):
     edited: Annotated[tuple[str, ...], Meta(max_length=TABLES_MAX)] = ()
     overridden: Annotated[tuple[str, ...], Meta(max_length=TABLES_MAX)] = ()
     message_shape: Annotated[bytes, Meta(max_length=16)] = b""
+
+
+Credentials = Annotated[
+    tuple[tuple[Annotated[str, Meta(max_length=FINGERPRINT_DIGITS)], Name], ...],
+    Meta(max_length=CREDENTIALS_MAX),
+]
+"""Sorted pairs of a credential's fingerprint and the name of its producer."""
+
+
+class ProposeRevisionWithProducers(ProposeRevision, frozen=True, tag=30):
+    """Log command with a file that authenticates producers; see `crowd.ledger.producer_names`."""
+
+    credentials: Credentials = ()
 
 
 class PromoteLearner(CborStruct, frozen=True, tag=6):
@@ -581,6 +603,7 @@ Command: TypeAlias = (
     | RelocateMessages
     | MarkMessagesFilteredOut
     | ProposeRevision
+    | ProposeRevisionWithProducers
     | AcceptBulkRequest
     | IdempotentOperatorCommand
 )
@@ -589,7 +612,7 @@ CONFIG_WITH_OPTIONS_TAG: Final = 21
 """The type tag of an `ApplyConfig` that does not fit log format 1. Introduced in format 2."""
 _CONFIG_TAG: Final = 5
 _OPERATOR_TAG: Final = 20
-_TAG_MAX: Final = 29
+_TAG_MAX: Final = 30
 
 _STAMP_HEAD: Final = b"\x82\x1b"  # CBOR: array of two items, then an 8-byte unsigned integer
 _STAMP_BYTES: Final = len(_STAMP_HEAD) + 8

@@ -99,6 +99,10 @@ class FilterCondition(msgspec.Struct, frozen=True):
             f"{msgspec.json.encode(selector).decode()} = {msgspec.json.encode(value).decode()}",
         )
 
+    @property
+    def reads_producer(self) -> bool:
+        return str(self.selector) in {"producer", "header:crowd-producer"}
+
     def matches(self, texts: Sequence[str]) -> bool:
         for text in texts:
             if text in self.exact:
@@ -139,6 +143,15 @@ def parse_filter_conditions(value: Any) -> AnyOfConditionSets:
     return tuple(
         tuple(sorted(table, key=lambda each: (each.selector.reads_body, each.text)))
         for table in parsed
+    )
+
+
+def conditions_for_producer(tables: AnyOfConditionSets, name: str | None) -> AnyOfConditionSets:
+    """Return the other conditions of each table that this producer can match. None may be any."""
+    return tuple(
+        tuple(each for each in table if not each.reads_producer)
+        for table in tables
+        if name is None or all(x.matches([name] if name else []) for x in table if x.reads_producer)
     )
 
 

@@ -22,7 +22,12 @@ from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.config_edits import consumers_in_force, digest_options
 from crowd.node.config_record import FileDigests, RouteShape
 from crowd.node.previous_file import UNKNOWN_FILE, logged_file, replaced_shapes, shapes_of
-from crowd.node.producer_filters import defined_producers, named_producers, passes_no_producer
+from crowd.node.producer_filters import (
+    defined_producers,
+    named_producers,
+    passes_no_producer,
+    unexcluded_second_name,
+)
 from crowd.node.route_edits import Bypass, RouteEdit, route_shapes
 from crowd.node.route_warnings import abbreviate_names
 from crowd.node.variable_edits import missing_variable_warnings
@@ -56,7 +61,17 @@ def bypass_warnings(previous: FileDigests, config: Configuration) -> Iterator[st
                     f"consumer {table.name} has {abbreviate_names(names)} in its `filter` or `exclude`, but this "
                     "file has no such producer; if that sender now has another name, that must be there too"
                 )
+    yield from _second_name_warnings(previous, config)
     yield from missing_variable_warnings(previous, config)
+
+
+def _second_name_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
+    for each in config.consumer_settings if previous.file_hash != config.file_hash else ():
+        if found := unexcluded_second_name(each, config.policies):
+            yield (
+                f"consumer {each.name} excludes producer {found[0]}, but the same credential is producer "
+                f"{found[1]} on another of its routes; give it one name, or exclude both"
+            )
 
 
 def unconfirmed_bypasses(

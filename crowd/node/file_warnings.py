@@ -21,6 +21,7 @@ from crowd.ledger.revisions import consumer_label
 from crowd.ledger.route_coverage import routes_without_consumer
 from crowd.model.errors import SecretUnreadableError
 from crowd.model.message_filter import form_only_fields
+from crowd.model.route_overlap import OverlapIndex
 from crowd.model.url_scheme import scheme_of
 from crowd.node.api_warnings import replaced_api_warnings
 from crowd.node.auth_warnings import lost_auth_warnings, shared_credential_warnings
@@ -31,8 +32,9 @@ from crowd.node.exposed_routes import exposure_notes
 from crowd.node.guard_notes import guard_notes
 from crowd.node.key_scope_warnings import first_claims_warnings, scope_change_warnings
 from crowd.node.key_warnings import key_change_warnings, shared_key_warnings, unreplaced_keys
-from crowd.node.producer_filters import named_producers
+from crowd.node.producer_filters import defined_producers, named_producers
 from crowd.node.record_warnings import lost_header_warnings
+from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import no_consumer_warning_text
 from crowd.node.selector_warnings import selector_warnings
 from crowd.node.startup_refusals import refusals_from_record
@@ -110,6 +112,16 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         and any(consumer_label(x.name) not in files[-1].tables for x in configuration.consumers)
     ):
         yield "this file adds a consumer; if members have different routes or producers, reload the one with the revision in force first; if it has an `exclude` or selects a renamed producer, give every member its routes in an earlier edit"
+    if (
+        files
+        and files[-1].file_hash != configuration.file_hash
+        and _may_restrict_old_messages(files[-1], configuration)
+    ):
+        yield (
+            "stored messages need `crowd dlq replay --force` if `exclude` has a later name of their producer, if they "
+            "were excluded and their producer is removed, or if a more specific route took such requests before their "
+            "consumer got its destination"
+        )
     is_upgrade = bool(files and configuration.consumers and not files[-1].options)
     if is_upgrade or read_predecessor(DiskFileSystem(), configuration.node.directory):
         yield (
@@ -169,6 +181,19 @@ def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
             "What only a replaced or removed `exclude` matches becomes a dead letter during the rollout; to deliver it, edit that separately. "
             "Reload every member before you remove a consumer, or an outdated one may respond 503"
         )
+
+
+def _may_restrict_old_messages(previous: FileDigests, configuration: Configuration) -> bool:
+    """Return whether `crowd.delivery.old_messages` may apply after this edit."""
+    shapes, consumers = route_shapes(configuration), configuration.consumer_settings
+    index = OverlapIndex([each.path for each in configuration.routes])
+    return bool(
+        defined_producers(previous.routes.values()) - defined_producers(shapes.values())
+    ) or any(
+        any(x.reads_producer for table in each.exclude or () for x in table)
+        or {path for own in each.routes for path in index.overlapping(own)}.difference(each.routes)
+        for each in consumers
+    )
 
 
 def _edits_a_consumer(old: FileDigests, new: Configuration) -> bool:

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
-from itertools import product
+from collections import defaultdict
+from itertools import permutations
 from typing import TYPE_CHECKING, Final
+
+from crowd.config.credentials import producers_by_credential
+from crowd.ledger.producer_names import REVOKED, successors_by_name
+from crowd.model.message_filter import conditions_for_producer
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
+    from crowd.config.policy import AdmissionPolicy
     from crowd.config.settings import ConsumerSettings
     from crowd.model.message_filter import AnyOfConditionSets, MessageFilter
     from crowd.node.config_record import RouteShape
 
 ANONYMOUS: Final = {"": ""}
 """The producers of a route without authentication."""
-
-_SELECTORS: Final = {"producer", "header:crowd-producer"}
 
 
 def defined_producers(routes: Iterable[RouteShape]) -> set[str]:
@@ -24,20 +28,14 @@ def defined_producers(routes: Iterable[RouteShape]) -> set[str]:
 
 def named_producers(consumer: ConsumerSettings) -> set[str]:
     tables = *(consumer.filter or ()), *(consumer.exclude or ())
-    conditions = (x for table in tables for x in table if str(x.selector) in _SELECTORS)
+    conditions = (x for table in tables for x in table if x.reads_producer)
     return {name for each in conditions for name in each.exact}
 
 
 def possible_renames(old: Mapping[str, str], new: Mapping[str, str]) -> list[tuple[str, str]]:
-    """Return each old name with each that may replace it. The arguments have names by credential.
-
-    A producer that goes with its credential may be any that gains one. If none does, it was revoked.
-    """
-    old, new = old or ANONYMOUS, new or ANONYMOUS
-    renames = {(name, new[key]) for key, name in old.items() if key in new}
-    gone = {name for key, name in old.items() if key not in new}.difference(new.values())
-    renames.update(product(gone, {name for key, name in new.items() if key not in old}))
-    return sorted((x, y) for x, y in renames if x != y)
+    """Return each old name with each that may replace it. The arguments have names by credential."""
+    found = successors_by_name((old or ANONYMOUS).items(), (new or ANONYMOUS).items())
+    return sorted((name, each) for name, names in found.items() for each in names - {REVOKED})
 
 
 def keeps_selection(old: ConsumerSettings, new: ConsumerSettings, name: str, renamed: str) -> bool:
@@ -98,6 +96,21 @@ def admits_excluded_producer(
     )
 
 
+def unexcluded_second_name(
+    consumer: ConsumerSettings, policies: Iterable[AdmissionPolicy]
+) -> tuple[str, str] | None:
+    """Return an excluded producer, and another name under which its credential passes."""
+    tables, names = consumer.exclude or (), defaultdict[str, set[str]](set)
+    for policy in policies if any(x.reads_producer for each in tables for x in each) else ():
+        if policy.path in (consumer.routes or [policy.path]):
+            for credential, name in producers_by_credential(policy, policy.path).items():
+                names[credential].add(name)
+    pairs = (pair for each in names.values() for pair in permutations(sorted(each), 2))
+    return next(
+        ((x, y) for x, y in pairs if _for_producer(tables, x) - _for_producer(tables, y)), None
+    )
+
+
 def selects_alike(message_filter: MessageFilter, old: str, new: str) -> bool:
     """Return whether the producer `new` passes wherever `old` does, and is excluded alike."""
     return _for_producer(message_filter.only, old) <= _for_producer(message_filter.only, new) and (
@@ -106,10 +119,4 @@ def selects_alike(message_filter: MessageFilter, old: str, new: str) -> bool:
 
 
 def _for_producer(tables: AnyOfConditionSets, name: str) -> set[tuple[str, ...]]:
-    """Return the other conditions of each table that a message from this producer can match."""
-    remaining = set()
-    for table in tables:
-        own = [x for x in table if str(x.selector) in _SELECTORS]
-        if all(each.matches([name] if name else []) for each in own):
-            remaining.add(tuple(each.text for each in table if each not in own))
-    return remaining
+    return {tuple(x.text for x in each) for each in conditions_for_producer(tables, name)}

@@ -13,13 +13,21 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 from twisted.logger import Logger
 
+from crowd.config.credentials import credentials_of
 from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.filter_rollouts import takes_route
 from crowd.ledger.table_changes import changed_delivery_options, may_lose_messages
-from crowd.model.command import REVISIONS_SINCE, ProposeRevision, SessionId
+from crowd.model.command import (
+    CREDENTIALS_MAX,
+    PRODUCER_NAMES_SINCE,
+    REVISIONS_SINCE,
+    ProposeRevision,
+    ProposeRevisionWithProducers,
+    SessionId,
+)
 from crowd.model.units import format_utc_time
 from crowd.node.startup_refusals import RefusedConfigurationError, refusals_from_ledger
 from crowd.replica.revision_guard import PARTIAL_SHAPE
@@ -35,6 +43,7 @@ if TYPE_CHECKING:
 
 _PROPOSAL: Final = "revision"
 _ROLLBACK: Final = "revision of an unchanged file"
+_PRODUCERS: Final = "producers of an unchanged file"
 
 
 class RevisionProposer:
@@ -95,6 +104,9 @@ class RevisionProposer:
         )  # fmt: skip
         if self._reloaded_after is not None and self._reverts_missed_edit(command):
             command = replace(command, reloaded_after=None)
+        credentials = credentials_of(configuration.policies)[:CREDENTIALS_MAX]
+        if credentials and engine.ledger.format >= PRODUCER_NAMES_SINCE:
+            return ProposeRevisionWithProducers(**asdict(command), credentials=credentials)
         return command
 
     def _reverts_missed_edit(self, command: ProposeRevision) -> bool:
@@ -115,6 +127,7 @@ class RevisionProposer:
     def _set_configuration(self, configuration: Configuration) -> None:
         self._configuration = configuration
         self._variables = configuration.set_variables
+        self._has_producers = bool(credentials_of(configuration.policies))
         self._exceeds_limits: bool | None = None  # None until it is known
 
     @property
@@ -163,6 +176,18 @@ class RevisionProposer:
         if self._engine.ledger.members.keys() != self._checked_members and self._is_current:
             self._checked_members = set(self._engine.ledger.members)
             self._roll_back_abandoned_filters()
+        if self._has_producers and not self._are_producers_logged(self._engine.ledger):
+            self._engine.housekeeper.propose_until(
+                _PRODUCERS,
+                self._are_producers_logged,
+                lambda: self.build_command(self._configuration),
+            )
+
+    def _are_producers_logged(self, ledger: Ledger) -> bool:
+        """Return False only if the file was logged before the format could record them."""
+        has_record = ledger.producer_names.of_member(self._configuration.node.name)
+        is_missing = self._has_producers and not has_record
+        return not (is_missing and ledger.format >= PRODUCER_NAMES_SINCE and self._is_current)
 
     @property
     def _is_current(self) -> bool:

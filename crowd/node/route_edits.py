@@ -9,17 +9,16 @@ that it receives gets another route, or another value that its filter reads:
 
 from __future__ import annotations
 
-import hashlib
 from functools import cache, cached_property
 from itertools import product
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from crowd.config.credentials import producers_by_credential
 from crowd.config.policy import ANY_METHOD
 from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import PLACEHOLDER, most_specific_route, parse_route_pattern
 from crowd.node.config_record import MessageShape, RouteShape
 from crowd.node.producer_filters import named_producers, possible_renames, selects_alike
-from crowd.producers.admission.jwt import PRODUCER_NAME
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -69,24 +68,13 @@ def route_shapes(config: Configuration) -> dict[str, RouteShape]:
 
 
 def _message_shape(policy: AdmissionPolicy) -> MessageShape:
-    names = {digest: key.name for key in policy.keys for digest in key.sha256}
-    names |= {subject: each.name for each in policy.certificates for subject in each.names}
-    names |= {"signature": policy.signature.name} if policy.signature else {}
-    recorded = policy.producer_names
-    producers = {
-        hashlib.sha256(credential.encode()).hexdigest()[:16]: name
-        for credential, name in names.items()
-        if name in recorded
-    }
     values = dict.fromkeys(policy.key_selectors, "removed")
     values |= {_BODY: str(policy.many)} if policy.many else {}
     if jwt := policy.jwt:
-        if policy.require == "any" or not producers:
-            producers["token"] = PRODUCER_NAME
         values |= dict.fromkeys(("header:crowd-issuer", "header:crowd-subject"), str(jwt.issuer))
         values |= {f"header:{name.lower()}": claim for claim, name in jwt.claim_to_headers or ()}
         values |= {} if jwt.forward_token else {"header:authorization": "removed"}
-    return MessageShape(producers, values)
+    return MessageShape(producers_by_credential(policy), values)
 
 
 class RouteEdit:

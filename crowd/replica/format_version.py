@@ -26,6 +26,7 @@ from crowd.model.command import (
     FILTER_HISTORY_SINCE,
     FORMAT,
     PREVIOUS_FORMAT,
+    PRODUCER_NAMES_SINCE,
     REJECT_SINCE,
     RELOCATE_SINCE,
     REVISIONS_SINCE,
@@ -33,6 +34,7 @@ from crowd.model.command import (
     EraseMessages,
     IdempotentOperatorCommand,
     ProposeRevision,
+    ProposeRevisionWithProducers,
     RecordConsumerRejections,
     RelocateMessages,
     UpgradeLogFormat,
@@ -63,7 +65,8 @@ def required_log_format(command: Command) -> FormatRequirement:
     if isinstance(command, RelocateMessages):
         return RELOCATE_SINCE, "relocation of pending messages"
     if isinstance(command, ProposeRevision):
-        return REVISIONS_SINCE, "a configuration revision"
+        has_names = isinstance(command, ProposeRevisionWithProducers)
+        return PRODUCER_NAMES_SINCE if has_names else REVISIONS_SINCE, "a configuration revision"
     features = (
         _features_needing_log_format_above_1(command) if isinstance(command, ApplyConfig) else ()
     )

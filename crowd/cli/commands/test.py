@@ -18,6 +18,7 @@ from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.dry_run_report import build_report, format_report, has_failure
 from crowd.cli.output import CommandOutput, print_output
 from crowd.cli.terminal import ExitStatus, print_error
+from crowd.config.credentials import TOKEN_PRODUCER
 from crowd.config.loader import load_with_defaults_and_warnings, node_selections
 from crowd.config.shared_file import NodeSelection
 from crowd.model.errors import CrowdError, UsageError
@@ -34,7 +35,7 @@ from crowd.model.message import (
 from crowd.node.dry_run import DryRunRequest, dry_run_request, without_authentication
 from crowd.node.file_warnings import all_warnings
 from crowd.producers.admission.claims import encode_claim
-from crowd.producers.admission.jwt import PRODUCER_NAME, user_id
+from crowd.producers.admission.jwt import user_id
 from crowd.producers.shared_keys import kept_keys, producers_with_replaced_keys
 
 if TYPE_CHECKING:
@@ -189,7 +190,7 @@ def _run_as_producer(
         sender = user_id(jwt.issuer, os.fsdecode(subject))
         added += claim_headers(jwt)
         added += (ISSUER_HEADER, jwt.issuer.encode()), (SUBJECT_HEADER, subject)
-        producer = producer or PRODUCER_NAME
+        producer = producer or TOKEN_PRODUCER
     if producer:
         added.append((PRODUCER_HEADER, producer.encode()))
     if sender and has_idempotency_key(request.headers):

@@ -28,6 +28,7 @@ from joserfc.errors import ClaimError, ExpiredTokenError, JoseError, SecurityWar
 from joserfc.jwk import ECKey, OKPKey, RSAKey
 from joserfc.jwt import JWTClaimsRegistry
 
+from crowd.config.credentials import TOKEN_PRODUCER
 from crowd.config.options import CLAIMS_SINCE, USES_JWT
 from crowd.model.message import ISSUER_HEADER, SUBJECT_HEADER
 from crowd.producers.admission.claims import (
@@ -49,9 +50,6 @@ if TYPE_CHECKING:
     from crowd.producers.admission.verdict import RequestToCheck
 
 PublicKey: TypeAlias = RSAKey | ECKey | OKPKey
-
-PRODUCER_NAME: Final = "jwt"
-"""The producer of a request that has no other credential. Its subject tells users apart."""
 
 ALGORITHMS: Final = (
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512",
@@ -191,7 +189,7 @@ class JwtAuthenticator:
             each for each in request.headers if keeps_token or each[0].lower() != b"authorization"
         ]
         headers += *passed, (ISSUER_HEADER, issuer.encode()), (SUBJECT_HEADER, subject.encode())
-        return AuthenticatedProducer(PRODUCER_NAME, headers, user_id(issuer, subject))
+        return AuthenticatedProducer(TOKEN_PRODUCER, headers, user_id(issuer, subject))
 
     def _verify_token(
         self, token: bytes, request: RequestToCheck

@@ -250,3 +250,11 @@ def test_refusal_says_that_a_route_would_lose_its_last_key():
     assert "would accept every request" in objection(
         start(keys(a=1) + consumer), route("/k") + consumer
     )
+
+
+@pytest.mark.parametrize(("second", "is_reported"), [({"b": 1}, True), ({"a": 1, "b": 2}, False)])
+def test_second_name_of_an_excluded_key_is_reported(second, is_reported):
+    old = keys(a=1) + table('exclude.producer = "a"')
+    new = parse(keys(**second).replace('"/k"', '"/v2"') + old)
+    warnings = "".join(bypass_warnings(digest_tables(parse(old)), new))
+    assert ("the same credential is producer b" in warnings) == is_reported

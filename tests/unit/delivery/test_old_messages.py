@@ -1,0 +1,175 @@
+"""A stored message does not pass a selection that is written for later producers or routes."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.config.credentials import credentials_of
+from crowd.config.replays import build_replay_consumer
+from crowd.delivery.scheduling.outcome import ConsumerResponse
+from crowd.model.command import (
+    FORMAT,
+    NO_FILE_HASH,
+    ApplyConfig,
+    PauseOrResumeConsumer,
+    ProposeRevisionWithProducers,
+    UpgradeLogFormat,
+)
+from crowd.model.message import PRODUCER_HEADER
+from tests.unit.delivery.rig import OK, Cluster, stored
+from tests.unit.delivery.test_filters import Stage
+from tests.unit.node.configured_cluster import parse
+from tests.unit.node.test_diverted_routes import replay_all
+from tests.unit.node.test_former_filters import restored
+from tests.unit.node.test_route_edits import keys
+
+OLD, RENAMED, ROTATED = keys(hr=1, shop=2), keys(people=1, shop=2), keys(people=3, shop=2)
+WIDE = '[[route]]\npath = "/<path:rest>"\n'
+SPLIT = WIDE + '[[route]]\npath = "/hr"\n'
+each_state = pytest.mark.parametrize("state", ["pending", "dead", "delivered"])
+each_batch = pytest.mark.parametrize("batch", ["", 'batch.format = "ndjson"\n'])
+
+
+def crm(options="", host="crm", name="crm"):
+    head = f'[[consumer]]\nname = "{name}"\nurl = "http://{host}"\n'
+    return f"\n{head}on_status.dead_letter = [422]\n{options}\n"
+
+
+def without(producer, **fields):
+    return crm(f'exclude.producer = "{producer}"', **fields)
+
+
+def on_wide(host="crm", **fields):
+    return crm('routes = ["/<path:rest>"]', host, **fields)
+
+
+class Edited(Stage):
+    """A cluster in which `crm` has two messages in `state`: one of hr, and one of shop."""
+
+    def __init__(self, text, state):
+        self.cluster, self.state = Cluster(), state
+        self.ledger = self.cluster.ledger
+        self.cluster.append(UpgradeLogFormat(FORMAT))
+        self.load(text)
+        self.response = ConsumerResponse(422) if state == "dead" else OK
+        self.node = self.lead()
+        if state == "pending":
+            self.cluster.append(PauseOrResumeConsumer(1, "pause"))
+        self._route = self.ledger.route_id(parse(text).routes[0].path)
+        self.post("hr", "shop")
+        self.response = OK
+        self.node.attempts.clear()
+
+    def post(self, *names):
+        for each in map(str.encode, names):
+            message = stored(b'{"a": 1}', b"/" + each, ((PRODUCER_HEADER, each),))
+            self.accept(message, route=self._route)
+
+    def load(self, *texts):
+        for file in map(parse, texts):
+            self.cluster.append(ProposeRevisionWithProducers(
+                "a", file.file_hash, file.routes, file.consumers, session=self.cluster.session,
+                reloaded_after=self.ledger.revisions.last_number,
+                credentials=credentials_of(file.policies),
+            ))  # fmt: skip
+        return self
+
+    def send(self):
+        """Resume or replay the messages, and return the positions that arrive."""
+        if self.state == "delivered":
+            table = self.ledger.consumers[1].definition
+            replay = build_replay_consumer(table, "again", table.routes, "100/s", 1, 2)
+            self.cluster.append(ApplyConfig("a", NO_FILE_HASH, (), (replay,)))
+        self.cluster.append(PauseOrResumeConsumer(1, "resume"))
+        replay_all(self)
+        return self.received()
+
+    def received(self):
+        return sorted(self.positions() + self.positions("again"))
+
+    def assert_hr_needs_force(self):
+        assert self.send() == [2]
+        assert "left out 1 restricted" in replay_all(self)
+        assert (replay_all(self, force=True), self.received()) == ("", [1, 2])
+
+
+@each_state
+@each_batch
+@pytest.mark.parametrize(
+    "steps",
+    [[RENAMED], [ROTATED], [keys(staff=1, shop=2), RENAMED], [keys(people=1, shop=2, hr=4)]],
+    ids=["renamed", "with a new key", "twice", "name reused"],
+)
+def test_exclusion_of_a_later_name_keeps_a_stored_message(steps, batch, state):
+    stage = Edited(OLD + crm(batch), state).load(*(each + crm(batch) for each in steps))
+    stage.load(steps[-1] + without("peo*") + batch).assert_hr_needs_force()
+
+
+@each_state
+@pytest.mark.parametrize(
+    "text",
+    [
+        RENAMED + without("other"),
+        RENAMED + without("people") + 'exclude."json:/a" = 2',
+        keys(shop=2) + without("people"),
+        keys(hr=3, people=4, shop=2) + without("people"),
+    ],
+    ids=["another name", "another body", "revoked", "new key"],
+)
+def test_other_edits_of_the_producers_keep_nothing(text, state):
+    assert Edited(OLD + crm(), state).load(text).send() == [1, 2]
+
+
+def test_replay_omits_a_message_whose_exclusion_was_renamed():
+    stage = Edited(OLD + without("hr"), "delivered").load(RENAMED + without("people"))
+    assert (stage.send(), len(stage.ledger.dead_letters)) == ([2], 0)
+
+
+def test_replay_sends_a_message_whose_exclusion_was_lifted():
+    assert Edited(OLD + without("hr"), "delivered").load(RENAMED + crm()).send() == [1, 2]
+
+
+def test_exclusion_outlives_its_producer_in_a_replay():
+    Edited(OLD + without("hr"), "delivered").load(keys(shop=2) + crm()).assert_hr_needs_force()
+
+
+def test_exclusion_outlives_its_producer_for_a_dead_letter():
+    stage = Edited(OLD + crm(), "pending").load(OLD + without("hr"))
+    assert stage.send() == [2]
+    stage.load(keys(shop=2) + crm()).assert_hr_needs_force()
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "vendor"),
+    [(OLD, RENAMED, without("people", name="v")), (WIDE, SPLIT, on_wide(name="v"))],
+    ids=["producer", "route"],
+)
+def test_new_consumer_of_earlier_messages(old, new, vendor):
+    stage = Edited(old + crm(), "delivered").load(new + crm() + vendor + 'from = "earliest"')
+    stage.node.pass_s(5)
+    assert (stage.positions("v"), len(stage.ledger.dead_letters)) == ([2], 1)
+
+
+@each_state
+@each_batch
+def test_requests_of_a_more_specific_route_follow_no_later_destination(batch, state):
+    stage = Edited(WIDE + on_wide() + batch, state)
+    stage.load(SPLIT + on_wide() + batch, SPLIT + on_wide("vendor") + batch)
+    assert restored(stage.ledger).consumers[1].destination == stage.ledger.consumers[1].destination
+    stage.assert_hr_needs_force()
+
+
+@each_state
+@pytest.mark.parametrize(
+    "edits",
+    [
+        [SPLIT + on_wide()],
+        [WIDE + on_wide("vendor"), SPLIT + on_wide("vendor")],
+        [SPLIT + crm(host="vendor")],
+        [SPLIT + on_wide(), WIDE + on_wide("vendor")],
+        [SPLIT + 'methods = ["PUT"]' + on_wide("vendor")],
+    ],
+    ids=["same destination", "moved first", "subscribed", "rolled back", "other method"],
+)
+def test_other_edits_of_the_routes_keep_nothing(edits, state):
+    assert Edited(WIDE + on_wide(), state).load(*edits).send() == [1, 2]

@@ -27,7 +27,7 @@ from crowd.ledger.snapshot_header import (
 from crowd.model.command import PRODUCER_NAMES_SINCE
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterable
 
     from crowd.ledger.snapshot_header import RevisionsSnapshot
     from crowd.model.command import Credentials
@@ -49,9 +49,7 @@ def successors_by_name(
 
     A producer that goes with its credential is `REVOKED`, or else any that gains a credential.
     """
-    names_of: dict[str, set[str]] = defaultdict(set)
-    for credential, name in new:
-        names_of[credential].add(name)
+    names_of = _grouped(new)
     known, names = {credential for credential, _ in old}, {name for _, name in new}
     guesses = frozenset({REVOKED, *(name for credential, name in new if credential not in known)})
     found: dict[str, frozenset[str]] = {}
@@ -108,12 +106,17 @@ class ProducerNames:
         return tuple(sorted({x for each in self._by_member.values() for x in each}))
 
     def _record_change(self, old: Credentials, new: Credentials, now: tuple[int, int]) -> None:
-        kept = _names(new)
+        kept, names_of = _names(new), _grouped(new)
+        lost = _grouped((name, credential) for credential, name in {*old}.difference(new))
         for name, found in successors_by_name(old, new).items():
-            earlier = self.former.pop(name).successors if name in self.former else ()
-            merged = found.union(earlier) if len(found) <= SUCCESSORS_MAX else found
-            names = merged if len(merged) <= SUCCESSORS_MAX else {ANY_NAME, REVOKED}
-            self.former[name] = FormerName(tuple(sorted(names)), now if name in kept else None)
+            former = self.former.pop(name, FormerName((), None, ()))
+            former = replace(former, end=now if name in kept else None)
+            self.former[name] = _extended(former, found, lost[name])
+        for name, former in self.former.items():
+            if returned := {x for each in former.fingerprints for x in names_of.get(each, ())} - {
+                name
+            }:
+                self.former[name] = _extended(former, returned, ())
         self.former = dict([*self.former.items()][-FORMER_NAMES_MAX:])
         self._defined = _names(self._all_credentials())
 
@@ -133,3 +136,18 @@ class ProducerNames:
 
 def _names(credentials: Credentials) -> set[str]:
     return {name for _, name in credentials}
+
+
+def _grouped(pairs: Iterable[tuple[str, str]]) -> dict[str, set[str]]:
+    groups = defaultdict(set)
+    for key, value in pairs:
+        groups[key].add(value)
+    return dict(groups)
+
+
+def _extended(former: FormerName, names: Collection[str], lost: Iterable[str]) -> FormerName:
+    if len(names) <= SUCCESSORS_MAX:
+        names, lost = {*former.successors, *names}, {*former.fingerprints, *lost}
+        if max(len(names), len(lost)) <= SUCCESSORS_MAX:
+            return FormerName(tuple(sorted(names)), former.end, tuple(sorted(lost)))
+    return FormerName((ANY_NAME, REVOKED), former.end, ())

@@ -336,10 +336,12 @@ class FormerName(CborStruct, frozen=True):
     """The names that may have replaced a producer's.
 
     If the name is in use again, that holds only up to the position, or the log time, in ``end``.
+    ``fingerprints`` are those of its lost credentials, which may return under another name.
     """
 
     successors: Annotated[tuple[Name, ...], Meta(max_length=SUCCESSORS_MAX)]
     end: tuple[Amount, Amount] | None
+    fingerprints: Annotated[tuple[str, ...], Meta(max_length=SUCCESSORS_MAX)]
 
 
 _Rollouts = Annotated[tuple[FilterRollout, ...], Meta(max_length=EARLIER_FILTERS_MAX)]

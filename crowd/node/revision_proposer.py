@@ -127,7 +127,14 @@ class RevisionProposer:
     def _set_configuration(self, configuration: Configuration) -> None:
         self._configuration = configuration
         self._variables = configuration.set_variables
-        self._has_producers = bool(credentials_of(configuration.policies))
+        credential_count = len(credentials_of(configuration.policies))
+        self._has_producers = credential_count > 0
+        if credential_count > CREDENTIALS_MAX:
+            self._log.warn(
+                "the file has {count} credentials, and the cluster records only {limit}; "
+                "when you rename a producer, keep its old name in `exclude`",
+                count=credential_count, limit=CREDENTIALS_MAX,
+            )  # fmt: skip
         self._exceeds_limits: bool | None = None  # None until it is known
 
     @property

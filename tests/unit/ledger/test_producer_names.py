@@ -66,3 +66,7 @@ def test_members_log_their_producers_once_the_format_is_raised():
     assert cluster.run(5).ledger.revisions.last_number == 1
     roll_out(cluster, keys(people=1) + table(""), "a")
     assert cluster.ledger.producer_names.successors("hr", 1, 1) == {"people"}
+
+
+def test_key_that_returns_under_another_name_is_a_rename():
+    assert "people" in after([HR, SHOP], [SHOP], [PEOPLE, SHOP]).successors("hr", 1, 1)

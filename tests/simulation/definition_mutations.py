@@ -47,6 +47,21 @@ DEFINITIONS = (
         profile="files", seeds=300,
     ),
     Mutation(
+        "stored: an old name passes", "an exclusion covers a producer's former names",
+        "crowd/delivery/old_messages.py", "if names and self._excludes_any(names, message):", "if False:",
+        profile="files", seeds=300,
+    ),
+    Mutation(
+        "stored: an exclusion goes with its producer", "a removed producer's excluded messages are kept",
+        "crowd/delivery/old_messages.py", "if REVOKED in names and", "if False and",
+        test="tests/unit/delivery/test_old_messages.py::test_exclusion_outlives_its_producer_in_a_replay",
+    ),
+    Mutation(
+        "stored: split requests follow", "a more specific route's requests get no later destination",
+        "crowd/delivery/old_messages.py", "if position <= owner.destination.position:", "if False:",
+        test="tests/unit/delivery/test_old_messages.py::test_requests_of_a_more_specific_route_follow_no_later_destination",
+    ),
+    Mutation(
         "diverted: every replay confirms", "only --force replays a restricted dead letter",
         "crowd/admin/ops/dead_letter_jobs.py", "not self.force and is_restricted(letter)", "False",
         test="tests/unit/node/test_diverted_routes.py::test_only_a_forced_replay_sends_an_old_dead_letter_of_a_taken_route",

@@ -8,13 +8,14 @@ from crowd.ledger.revisions import route_label
 from crowd.model.command import (
     DIVERTED_ROUTES_SINCE,
     FORMER_FILTERS_SINCE,
+    PRODUCER_NAMES_SINCE,
     ApplyConfig,
     IdempotentOperatorCommand,
     ReplayDeadLetters,
 )
 from crowd.model.message import decode_message
 from tests.simulation.check import Check
-from tests.simulation.filters import verdict
+from tests.simulation.filters import excludes_sender, verdict
 
 
 class SelectedByOneTable(Check):
@@ -126,3 +127,30 @@ class TakenRoutesDoNotMove(Check):
             is_confirmed = metadata.replay and (table.name, metadata.position) in self._confirmed
             if path in lost and not is_confirmed:
                 self.fail(f"{table.url} got {metadata.position} of {path}, which it lost")
+
+
+class ExclusionsFollowRenames(Check):
+    """From log format 6, only a forced replay sends a message of an excluded key, whatever its name was."""
+
+    def __init__(self, checks):
+        super().__init__(checks)
+        self._unprotected_through = 0
+        self._forced = set()
+
+    def command_applied(self, command, ledger):
+        if ledger.format < PRODUCER_NAMES_SINCE:
+            self._unprotected_through = ledger.last_position
+        if isinstance(command, IdempotentOperatorCommand | ReplayDeadLetters):
+            letters = (ledger.dead_letters[each] for each in ledger.dead_letters)
+            self._forced |= {
+                x.position
+                for x in letters
+                if x.state == "replay" and "replay this only" in x.detail
+            }
+
+    def attempted(self, request):
+        for message, metadata in request.items:
+            position = metadata.position
+            is_protected = position > self._unprotected_through and position not in self._forced
+            if is_protected and excludes_sender(request.definition, message):
+                self.fail(f"{request.definition.name} got {position}, whose key it excludes")

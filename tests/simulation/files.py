@@ -7,6 +7,7 @@ Deployments miss machines, roll back, truncate files, and lose variables and dis
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import random
@@ -46,6 +47,7 @@ class Table(msgspec.Struct, frozen=True):
     concurrency: int = 4
     max_age_days: int = 30
     url_path: str = ""
+    excludes_hr: bool = False
 
 
 class Edition(msgspec.Struct, frozen=True):
@@ -54,9 +56,16 @@ class Edition(msgspec.Struct, frozen=True):
     stored: tuple[str, ...]
     passed_through: tuple[str, ...]
     consumers: dict[str, Table]
+    hr_name: str = ""
+    """The name of the producer with the key "hr"; empty if no route needs a key."""
 
     def text(self):
-        lines = [f'[[route]]\npath = "{path}"' for path in self.stored]
+        keys = "".join(
+            f'\n[[route.key]]\nname = "{name}"\nsha256 = "{hashlib.sha256(key).hexdigest()}"'
+            for key, name in ((b"hr", self.hr_name), (b"shop", "shop"))
+            if self.hr_name
+        )
+        lines = [f'[[route]]\npath = "{path}"{keys}' for path in self.stored]
         lines += [
             f'[[route]]\npath = "{path}"\nstore = false\nupstream = "http://api.example"'
             for path in self.passed_through
@@ -72,6 +81,8 @@ class Edition(msgspec.Struct, frozen=True):
             ]
             lines += [f"routes = {json.dumps(table.routes)}"] if table.routes else []
             lines += [f'filter = {{ "header:X-Key" = {table.keys} }}'] if table.keys else []
+            if table.excludes_hr and self.hr_name:
+                lines.append(f'exclude.producer = "{self.hr_name}"')
         return "\n".join(lines)
 
     def subscribers(self, path):
@@ -93,7 +104,7 @@ class Edition(msgspec.Struct, frozen=True):
 
         stored = replaced(self.stored)
         passed_through = tuple(each for each in self.passed_through if each != successor)
-        edition = Edition(stored, passed_through, self.consumers)
+        edition = Edition(stored, passed_through, self.consumers, self.hr_name)
         for name, table in self.consumers.items():
             if table.routes:
                 edition = edition.with_table(name, routes=replaced(table.routes) or stored[:1])
@@ -205,7 +216,9 @@ class Files:
             )
         if kind == "add" and absent:
             passed_through = tuple(each for each in edition.passed_through if each != absent[0])
-            return Edition((*edition.stored, absent[0]), passed_through, edition.consumers)
+            return Edition(
+                (*edition.stored, absent[0]), passed_through, edition.consumers, edition.hr_name
+            )
         if kind == "filter":
             return edition.with_table(name, keys=rng.choice(FILTERS))
         routes = rng.sample(edition.stored, rng.randrange(len(edition.stored) + 1))
@@ -355,6 +368,19 @@ class Files:
         for delay_s in (1.3, 1.7):
             world.after(delay_s, self._cluster.injector.operators.replay_letters, name, rng)
 
+    def _exclude_renamed_producer(self, fault, node, rng):
+        """Rename a producer. Then exclude its new name, and replay the messages with the old one."""
+        cluster, last, nodes = self._cluster, self.editions[-1], self._cluster.present()
+        if cluster.plan.keys or cluster.plan.relays:
+            return False  # their checks assume other credentials
+        name, number = rng.choice(list(last.consumers)), len(self.editions)
+        old, new = (msgspec.structs.replace(last, hr_name=f"{x}{number}") for x in ("hr", "people"))
+        self._load_on(nodes, old)
+        cluster.world.after(0.5, self._load_on, nodes, new)
+        cluster.world.after(0.7, self._load_on, nodes, new.with_table(name, excludes_hr=True))
+        cluster.world.after(0.9, cluster.injector.operators.replay_slowly, name)
+        return None
+
     def _rename_route_and_widen(self, fault, node, rng):
         """Roll out a filter on all routes. Then remove it on one machine, and rename a route there."""
         last = self.editions[-1]
@@ -499,6 +525,7 @@ FAULTS = {
     "file-destination": Files._roll_back_destination,
     "file-replay": Files._move_during_replay,
     "file-old-letters": Files._move_with_dead_letters,
+    "file-producer": Files._exclude_renamed_producer,
     "file-truncated": Files._truncate,
     "file-variable": Files._lose_variable,
     "file-new-image": Files._widen_on_new_disk,

@@ -74,6 +74,12 @@ def _options_except(definition, *names):
     return {name: text for name, text in definition.options if name not in names}
 
 
+def excludes_sender(definition, message):
+    """Return whether a table of the profile ``files`` excludes the message's key, under any name."""
+    is_from_hr = dict(message.headers).get(b"Crowd-Producer", b"").startswith((b"hr", b"people"))
+    return is_from_hr and "producer" in dict(definition.options).get("unless", "")
+
+
 def verdict(definition, message):
     """Return ``passes``, ``excluded`` or ``unreadable``."""
     options = dict(definition.options)
@@ -93,8 +99,8 @@ def _matches(table, message, text, for_foreign_array):
     """
     results = set()
     for selector, patterns in json.loads(table).items():
-        if selector == "header:X-Key":
-            values = [value.decode() for name, value in message.headers if name == b"X-Key"]
+        if header := {"header:X-Key": b"X-Key", "producer": b"Crowd-Producer"}.get(selector):
+            values = [value.decode() for name, value in message.headers if name == header]
         elif is_expensive(message):
             results.add(None)
             continue

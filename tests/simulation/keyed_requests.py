@@ -69,10 +69,10 @@ def route_options(path):
     )
 
 
-def admissions(wall_us, seconds):
+def admissions(wall_us, seconds, policies=POLICIES):
     """Return the admission checks of the keyed routes."""
     return AdmissionChecksByRoute(
-        {policy.path: RouteAdmissionChecker(policy) for policy in POLICIES}, wall_us, seconds
+        {policy.path: RouteAdmissionChecker(policy) for policy in policies}, wall_us, seconds
     )
 
 

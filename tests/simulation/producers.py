@@ -294,6 +294,8 @@ class Producers:
             headers.append((ATTEMPT_HEADER, attempt.token.encode()))
         else:
             uri = f"{spec.path}?{attempt.token}".encode()
+        if process.needs_key:
+            headers.append((b"Authorization", b"Bearer hr" if post.number % 2 else b"Bearer shop"))
         classified = classify_headers(headers)
         process.router.handle(
             Request(attempt, b"POST", uri, headers, classified, spec.body, 0, True)

@@ -27,6 +27,7 @@ from crowd.model.command import (
     MarkMessagesFilteredOut,
     PauseOrResumeConsumer,
     ProposeRevision,
+    ProposeRevisionWithProducers,
     PurgeDeadLetters,
     RecordConsumerRejections,
     RemoveConsumer,
@@ -438,6 +439,7 @@ class ReferenceModel:
 _HANDLERS = {
     ApplyConfig: ReferenceModel._define,
     ProposeRevision: ReferenceModel._follow_revisions,
+    ProposeRevisionWithProducers: ReferenceModel._follow_revisions,
     RemoveMember: ReferenceModel._follow_revisions,
     RemoveConsumer: ReferenceModel._remove_consumer,
     MarkMessagesDelivered: ReferenceModel._settle,

@@ -18,7 +18,12 @@ from tests.simulation import bugs
 from tests.simulation.check import Check
 from tests.simulation.consumer_settings import counts_every_response
 from tests.simulation.destinations import LOGIN_FAILURES, status_of
-from tests.simulation.filters import exceeds_work_limit_for_key, verdict, without_charset
+from tests.simulation.filters import (
+    exceeds_work_limit_for_key,
+    excludes_sender,
+    verdict,
+    without_charset,
+)
 from tests.simulation.rate_limit_checks import is_dead_letter_status, is_delivered, relays_responses
 from tests.simulation.waiting_clients import NOT_IDEMPOTENT
 
@@ -167,6 +172,8 @@ class RetriesBounded(Check):
             return True
         message = decode_message(self.truth.positions[letter.position][1])
         if any(exceeds_work_limit_for_key(each, message) for _, each in consumer.defined):
+            return True
+        if any(excludes_sender(each, message) for _, each in consumer.defined):
             return True
         found = {verdict(definition, message) for _, definition in consumer.defined}
         # The ledger does not record an earlier filter's character set.

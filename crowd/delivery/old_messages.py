@@ -109,7 +109,7 @@ class OldMessageGuard:
     def _route_that_took(self, position: Position, message: Message, owner: Consumer) -> str:
         if not (contested := self._contested_routes(owner)):
             return ""
-        routes, own = self._ledger.routes, owner.definition.routes
+        routes, own = self._ledger.routes, owner.settings.routes
         method = message.method.upper().decode("latin-1")
         allowing = [x for x in contested if x in routes and method in routes[x].definition.methods]
         path = decode_path(MessageView.from_message(message).path)
@@ -124,7 +124,7 @@ class OldMessageGuard:
 
     def _contested_routes(self, owner: Consumer) -> list[str]:
         """Return the routes that overlap the consumer's; none if it has them all."""
-        mask, own = owner.destination.routes, owner.definition.routes
+        mask, own = owner.destination.routes, owner.settings.routes
         if self._contested_for != (mask, own):
             index = OverlapIndex([x for x, y in self._ledger.routes.items() if mask >> y.id & 1])
             paths = {path for each in own for path in index.overlapping(each)}

@@ -83,7 +83,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "bypass: a new key hides a rename", "a filter keeps no old name of a producer",
-        "crowd/node/producer_filters.py", "product(gone, ", "product((), ",
+        "crowd/ledger/producer_names.py", "get(credential, guesses)", "get(credential, ())",
         test="tests/unit/node/test_stale_filters.py::test_edit_for_one_renamed_producer_does_not_confirm_another",
     ),
     Mutation(

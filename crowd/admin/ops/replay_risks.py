@@ -122,6 +122,6 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
         if self.once_filtered:
             found.append(
                 f"{consumer_name} filtered out up to {format_count(self.once_filtered, 'message')} of this period, and gets those "
-                "that it no longer excludes. {_OLD_NAMES}"
+                f"that it no longer excludes. {_OLD_NAMES}"
             )
         return found

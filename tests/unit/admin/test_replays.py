@@ -329,7 +329,9 @@ def test_preview_counts_the_filtered_messages_that_a_replay_may_send(replays):
     filtered = ledger.consumers[ledger.consumer_id(NAME)].filtered
     filtered.add_range(5, 7)
     filtered.count, filtered.horizon = 4, 2
-    assert "filtered out up to 5 messages" in "".join(preview(replays, request)["warnings"])
+    warnings = "".join(preview(replays, request)["warnings"])
+    assert "filtered out up to 5 messages" in warnings
+    assert "no longer excludes. Stored messages keep" in warnings
 
 
 def test_preview_warns_of_a_taken_route(replays):

@@ -35,7 +35,6 @@ from crowd.delivery.message_reader import (
 from crowd.delivery.old_messages import OldMessageGuard
 from crowd.delivery.progress_reporter import SETTLE_AT, SETTLE_EVERY_S, SETTLE_PROPOSED_MAX
 from crowd.delivery.restricted_letters import (
-    EXCLUDES,
     RESTRICTED,
     TAKEN_ROUTE,
     UndeliverableByFilterError,
@@ -354,6 +353,8 @@ class FilterScanner:
                 raise UndeliverableByFilterError(f"the filter {error}") from None
             if reason:
                 changed = "" if is_dead_letter else "changed after the message was accepted, and "
-                raise UndeliverableByFilterError(f"the filter {changed}{EXCLUDES}{reason}"[:1_000])
+                raise UndeliverableByFilterError(
+                    f"the filter {changed}excludes it: {reason}"[:1_000]
+                )
         if not is_confirmed and self._is_diverted(position, message):
             raise UndeliverableByFilterError(_DIVERTED)

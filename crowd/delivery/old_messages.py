@@ -4,22 +4,24 @@ A message keeps the route and the producer's name of its acceptance, but a consu
 for the current ones. So a message becomes a restricted dead letter instead of being sent if:
 
 - ``exclude`` matches a later name of its producer (`crowd.ledger.producer_names`).
-- the filter has excluded it before, and its producer has since been revoked. A filter that no longer
-  names that producer does not show that the consumer may get it.
+- its producer was revoked while the filter excluded it. A filter that no longer names that producer
+  does not show that the consumer may get its messages.
 - a more specific route, which the consumer lacks, had such requests when the consumer got its current
   destination (`crowd.ledger.diverted_routes.record_destination`).
 """
 
 from __future__ import annotations
 
+from functools import cache, reduce
+from operator import or_
 from typing import TYPE_CHECKING, Final
 
+from crowd.config.policy import ANY_METHOD
 from crowd.delivery.restricted_letters import (
     RESTRICTED,
     TAKEN_ROUTE,
     UndeliverableByFilterError,
     is_restricted,
-    was_excluded,
 )
 from crowd.ledger.producer_names import ANY_NAME, REVOKED
 from crowd.model.message import producer_name
@@ -27,7 +29,7 @@ from crowd.model.message_filter import MessageFilter, conditions_for_producer
 from crowd.model.message_view import MessageView
 from crowd.model.request_path import decode_path
 from crowd.model.route_overlap import OverlapIndex
-from crowd.model.route_pattern import most_specific_route
+from crowd.model.route_pattern import most_specific_route, parse_route_pattern
 from crowd.model.selector import UnreadableBodyError
 
 if TYPE_CHECKING:
@@ -37,12 +39,12 @@ if TYPE_CHECKING:
     from crowd.model.message import ConsumerId, Message, Position
 
 _RENAMED: Final = (
-    f"{RESTRICTED}: its producer {{}} may have been renamed, and `exclude` matches the later name"
+    f"{RESTRICTED}: its producer {{}} may have been renamed to one that `exclude` of {{}} matches"
 )
-_REVOKED: Final = f"{RESTRICTED}: the filter excluded it before, and its producer {{}} was removed"
+_REVOKED: Final = f"{RESTRICTED}: its producer {{}} was removed, and the filter of {{}} excluded it"
 _SPLIT: Final = (
-    f"{TAKEN_ROUTE}: such requests go to {{}}, and the consumer's destination, credentials or forwarded "
-    "values are newer than that route"
+    f"{TAKEN_ROUTE}: the destination, credentials or forwarded values of {{}} are newer than the route {{}}, "
+    "which takes such requests"
 )
 
 
@@ -53,8 +55,7 @@ class OldMessageGuard:
         self._consumer, self._ledger = consumer, ledger
         replayed = ledger.consumers[consumer].replay_of
         self._owner = (replayed and ledger.consumer_id(replayed)) or consumer
-        self._contested_for: object = None
-        self._contested: list[str] = []
+        self._routes: _RoutesAtDestination | None = None
 
     def raise_if_restricted(
         self, position: Position, message: Message, letter: DeadLetterEntry | None
@@ -65,15 +66,16 @@ class OldMessageGuard:
         if position <= owner.destination.position:
             is_confirmed = letter and is_forced and letter.number > owner.destination.letter
             if not is_confirmed and (route := self._route_that_took(position, message, owner)):
-                raise UndeliverableByFilterError(_SPLIT.format(route)[:1_000])
-        if is_forced or not self._ledger.producer_names.former:
+                raise UndeliverableByFilterError(_SPLIT.format(owner.settings.name, route)[:1_000])
+        known = self._ledger.producer_names
+        if is_forced or not (known.former or owner.settings.exclude):
             return
         name = producer_name(message)
-        names = self._ledger.producer_names.successors(name, position, message.received_us)
+        names = known.successors(name, position, message.received_us)
         if names and self._excludes_any(names, message):
-            raise UndeliverableByFilterError(_RENAMED.format(name))
-        if REVOKED in names and (was_excluded(letter) if letter else self._was_filtered(position)):
-            raise UndeliverableByFilterError(_REVOKED.format(name))
+            raise UndeliverableByFilterError(_RENAMED.format(name, owner.settings.name))
+        if REVOKED in names and any(known.has_kept_exclusion(owner, x) for x in (name, *names)):
+            raise UndeliverableByFilterError(_REVOKED.format(name, owner.settings.name))
 
     def stays_filtered(self, position: Position, message: Message) -> bool:
         """Return whether a replay can omit a message, because its exclusion has only been renamed."""
@@ -107,27 +109,48 @@ class OldMessageGuard:
             return if_unreadable
 
     def _route_that_took(self, position: Position, message: Message, owner: Consumer) -> str:
-        if not (contested := self._contested_routes(owner)):
+        ledger = self._ledger
+        if self._routes is None or self._routes.token is not ledger.subscriptions_token:
+            self._routes = _RoutesAtDestination(ledger, owner)
+        if not self._routes.lacking:
             return ""
-        routes, own = self._ledger.routes, owner.settings.routes
-        method = message.method.upper().decode("latin-1")
-        allowing = [x for x in contested if x in routes and method in routes[x].definition.methods]
         path = decode_path(MessageView.from_message(message).path)
-        route = most_specific_route(allowing, path)
-        if not route or route in own or not most_specific_route({*contested} & {*own}, path):
-            return ""
-        try:  # `crowd.ledger.diverted_routes` decides on the messages of that route itself
-            is_its_own = self._ledger.log_span_containing(position).route == routes[route].id
-        except LookupError:  # a dead letter outlives its log entry
-            is_its_own = False
-        return "" if is_its_own else route
+        try:
+            stored_on = [ledger.route_path(ledger.log_span_containing(position).route) or ""]
+        except LookupError:  # a dead letter outlives its log entry, and may have had any route
+            stored_on = [x for x in ledger.routes if most_specific_route([x], path)]
+        method = message.method.upper().decode("latin-1")
+        found = (self._routes.taking(each, method, path) for each in stored_on if each)
+        return next(filter(None, found), "")
 
-    def _contested_routes(self, owner: Consumer) -> list[str]:
-        """Return the routes that overlap the consumer's; none if it has them all."""
-        mask, own = owner.destination.routes, owner.settings.routes
-        if self._contested_for != (mask, own):
-            index = OverlapIndex([x for x, y in self._ledger.routes.items() if mask >> y.id & 1])
-            paths = {path for each in own for path in index.overlapping(each)}
-            self._contested_for = mask, own
-            self._contested = sorted(paths) if paths.difference(own) else []
-        return self._contested
+
+class _RoutesAtDestination:
+    """The routes that members had when a consumer got its destination, and still have."""
+
+    def __init__(self, ledger: LedgerQueries, consumer: Consumer) -> None:
+        self.token = ledger.subscriptions_token
+        files, change = ledger.promises.files.values(), consumer.destination
+        mask = change.routes & (reduce(or_, (each.stored for each in files)) if files else -1)
+        stored = {
+            x: route.definition.methods
+            for x, route in ledger.routes.items()
+            if mask >> route.id & 1
+        }
+        unstored = dict(ledger.unstored_routes.added_through(change.log_index))
+        self._methods = stored | unstored
+        self.lacking = self._methods.keys() - {*(consumer.settings.routes or stored)}
+        self._index = OverlapIndex(self._methods)
+        self._more_specific = cache(self._find_more_specific)
+
+    def taking(self, stored_on: str, method: str, path: str) -> str:
+        """Return the more specific route of a request, if the consumer lacks it."""
+        rivals = self._more_specific(stored_on)
+        allowing = (x for x in rivals if {method, ANY_METHOD}.intersection(self._methods[x]))
+        route = most_specific_route(allowing, path)
+        return route if route in self.lacking else ""
+
+    def _find_more_specific(self, route: str) -> list[str]:
+        rank = parse_route_pattern(route).specificity
+        return [
+            x for x in self._index.overlapping(route) if parse_route_pattern(x).specificity < rank
+        ]

@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 
 RESTRICTED: Final = "replay this only if the consumer may receive it"
 TAKEN_ROUTE: Final = f"{RESTRICTED}: an edit took its route from the consumer"
-EXCLUDES: Final = "excludes it: "
 
 
 class UndeliverableByFilterError(Exception):
@@ -26,8 +25,3 @@ class UndeliverableByFilterError(Exception):
 def is_restricted(letter: DeadLetterEntry, cause: str = RESTRICTED) -> bool:
     mark = dead_letter_error_text(AttemptFailure(FailureKind.UNDELIVERABLE, cause))
     return letter.reason == "undeliverable" and letter.detail.startswith(mark)
-
-
-def was_excluded(letter: DeadLetterEntry) -> bool:
-    """Return whether a filter made it a dead letter."""
-    return letter.reason == "undeliverable" and EXCLUDES in letter.detail

@@ -135,10 +135,11 @@ class _RouteSubscription(msgspec.Struct, frozen=True, gc=False):
 
 
 class DestinationChange(NamedTuple):
-    """The last message and dead letter before a consumer's destination, and the routes stored then."""
+    """The last message, dead letter and log entry when a consumer got its destination, and the stored routes."""
 
     position: int = 0
     letter: int = 0
+    log_index: int = 0
     routes: int = 0
 
 
@@ -171,7 +172,6 @@ class Consumer:
         self.diverted_after_letter = 0
         """Only the replay of a dead letter with a higher number overrides that."""
         self.destination = DestinationChange()
-        """Empty if the consumer had all of those routes."""
         self.from_position = from_position
         self.watermark = from_position
         self.settled = RangeSet()
@@ -582,9 +582,9 @@ class Consumer:
         restrictions = [
             [f"{diverted[0]:x}", diverted[1]],
             f"{self.taken_routes:x}",
-            [self.destination.position, self.destination.letter, f"{self.destination.routes:x}"],
+            [*self.destination[:-1], f"{self.destination.routes:x}"],
         ]
-        used = 3 if self.destination.routes else 2 if self.taken_routes else int(any(diverted))
+        used = 3 if any(self.destination) else 2 if self.taken_routes else int(any(diverted))
         optional += restrictions[:used]
         while optional and not optional[-1]:
             optional.pop()
@@ -621,12 +621,12 @@ class Consumer:
         mask, self.diverted_after_letter = snapshot.diverted
         self.diverted_routes = int(mask, 16)
         self.taken_routes = int(snapshot.taken, 16)
-        position, letter, mask = snapshot.destination
-        self.destination = DestinationChange(position, letter, int(mask, 16))
+        position, letter, index, mask = snapshot.destination
+        self.destination = DestinationChange(position, letter, index, int(mask, 16))
         masks = self.diverted_routes | self.taken_routes | self.destination.routes
         require_consistent_snapshot(
             masks >= 0,
-            not masks or header.format >= DIVERTED_ROUTES_SINCE,
+            not (masks or any(self.destination)) or header.format >= DIVERTED_ROUTES_SINCE,
             position <= last_position,
             part="diverted routes",
         )

@@ -29,6 +29,7 @@ from crowd.ledger.snapshot_header import (
     SnapshotFields,
     require_consistent_snapshot,
 )
+from crowd.ledger.unstored_routes import UnstoredRoutes
 from crowd.model.command import (
     FORMER_FILTERS_SINCE,
     NO_FILE_HASH,
@@ -87,6 +88,7 @@ class RoutesAndConsumers:
         self.revisions = RevisionTable(FilterRollouts(position_index))
         self.promises = PromiseTable()
         self.producer_names = ProducerNames()
+        self.unstored_routes = UnstoredRoutes()
         self.conflicts = ConflictTable(self.revisions)
         self._served_routes: dict[str, frozenset[RouteId]] = {}  # cache, by member
         self.subscriptions_token = object()
@@ -470,9 +472,9 @@ class RoutesAndConsumers:
         removed = [self.last_consumer, tombstones]
         revisions = [*self.revisions.snapshot_state(), *self.promises.snapshot_state()]
         revisions += self.conflicts.snapshot_state()
-        names = self.producer_names.snapshot_state()
-        revisions += self.revisions.rollouts.snapshot_state() or ([[]] if names else [])
-        revisions += names
+        rollouts = self.revisions.rollouts.snapshot_state()
+        details = [*self.producer_names.snapshot_state(), self.unstored_routes.snapshot_state()]
+        revisions += [*(rollouts or [[]]), *details] if any(details) else rollouts
         if self._route_mask_by_node or self._last_route != len(self.routes) or any(revisions):
             masks = [[node, f"{mask:x}"] for node, mask in sorted(self._route_mask_by_node.items())]
             removed.append([self._last_route, self._accepted_on_removed_routes, masks])
@@ -534,6 +536,7 @@ class RoutesAndConsumers:
             self.promises.restore(revisions)
             self.conflicts.restore(revisions)
             self.producer_names.restore(revisions, header.format)
+            self.unstored_routes.restore(revisions)
 
     def _restore_removed_consumers(self, header: SnapshotHeader) -> None:
         before = Index(0)

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.dead_letters import DeadLetterTable
     from crowd.ledger.promises import PromiseTable
-    from crowd.model.command import ApplyConfig
+    from crowd.model.command import ApplyConfig, Index
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
     from crowd.model.message import Position
 
@@ -43,6 +43,7 @@ class _Routes(Protocol):
 
 class _Log(_Routes, Protocol):
     format: int
+    applied_index: Index
     dead_letters: DeadLetterTable
 
     @property
@@ -117,19 +118,14 @@ def record_destination(
 
     Earlier messages may be stored on a less specific route (`crowd.delivery.old_messages`).
     """
-    if state.format < DIVERTED_ROUTES_SINCE:
+    if state.format < DIVERTED_ROUTES_SINCE or not state.last_position:
         return
     if old is None or _may_reveal_more(old, consumer.definition):
         is_command, files = source.file_hash == NO_FILE_HASH, state.promises.files
         seen = (file.stored for node, file in files.items() if is_command or node == source.node)
-        stored = reduce(or_, seen, 0)
-        consumer.destination = DestinationChange()
-        if state.last_position and stored & ~state.route_bitmask_for_paths(
-            consumer.definition.routes
-        ):
-            consumer.destination = DestinationChange(
-                state.last_position, state.dead_letters.last, stored
-            )
+        consumer.destination = DestinationChange(
+            state.last_position, state.dead_letters.last, state.applied_index, reduce(or_, seen, 0)
+        )
 
 
 def _may_reveal_more(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, TypeAlias, TypeVar
 
 import msgspec
 
+from crowd.config.codec import decode_consumer
 from crowd.config.placeholders import is_placeholder
 from crowd.ledger.command_effects import CommandEffects, effects_of_command
 from crowd.ledger.diverted_routes import (
@@ -32,6 +33,7 @@ from crowd.ledger.diverted_routes import (
     restrict_dead_letters,
     routes_diverted_by,
 )
+from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.members import MembershipChange
 from crowd.ledger.queries import LedgerQueries
 from crowd.ledger.relocations import Relocation
@@ -74,8 +76,8 @@ from crowd.model.command import (
     MarkMessagesFilteredOut,
     OpenProposalSession,
     PauseOrResumeConsumer,
+    ProposeDetailedRevision,
     ProposeRevision,
-    ProposeRevisionWithProducers,
     PurgeDeadLetters,
     RecordConsumerRejections,
     RelocateMessages,
@@ -228,9 +230,7 @@ class Ledger(LedgerQueries):
         for consumer, old in replaced:
             restrict_dead_letters(consumer, old, self.dead_letters)
         for each in self.non_replay_consumers():
-            record_destination(
-                self, each, before[each.id][0] if each.id in before else None, merged
-            )
+            self._protect_old_messages(each, before.get(each.id, [None])[0], merged)
         self.missed.on_config_applied(self, before)
         if merged.keys:
             self.idempotency.set_limits(merged.keys, self.log_time_us)
@@ -241,6 +241,13 @@ class Ledger(LedgerQueries):
                 consumer.settle(rejected)
                 self._skip_resent_messages(consumer)
                 self.relocations.rewind_to(consumer.watermark)
+
+    def _protect_old_messages(
+        self, consumer: Consumer, old: ConsumerDefinition | None, source: ApplyConfig
+    ) -> None:
+        record_destination(self, consumer, old, source)
+        if old and self.producer_names.former and changes_filter(old, consumer.definition):
+            self.producer_names.record_filter(consumer, decode_consumer(old), self.consumers)
 
     def _merge_all_tables(
         self, config: ApplyConfig, before: Mapping[ConsumerId, tuple[ConsumerDefinition, int]]
@@ -268,9 +275,13 @@ class Ledger(LedgerQueries):
             return None
         self.revisions.record(proposal, plan, self.log_time_us)
         self.revisions.record_rollouts(plan, self.config_hash_by_node, self.log_time_us)
-        if self.format >= PRODUCER_NAMES_SINCE:
-            logged = proposal.credentials if type(proposal) is ProposeRevisionWithProducers else ()
-            self.producer_names.record_file(node, logged, self.last_position, self.log_time_us)
+        if self.format >= PRODUCER_NAMES_SINCE and isinstance(proposal, ProposeDetailedRevision):
+            self.producer_names.record_file(
+                node, proposal.credentials, self.last_position, self.log_time_us
+            )
+            self.unstored_routes.record_file(
+                node, proposal.unstored, self.applied_index, self.members
+            )
         if self.format >= DIVERTED_ROUTES_SINCE:
             self._definitions.record_removed_routes(proposal, self.format)
             self._definitions.divert_returning_routes(proposal)
@@ -472,6 +483,8 @@ class Ledger(LedgerQueries):
     def _raise_format(self, version: int) -> None:
         if self.format < FORMER_FILTERS_SINCE <= version:
             self._definitions.record_first_former_filters()
+        if self.format < PRODUCER_NAMES_SINCE <= version:
+            self.producer_names.unrecorded_members = {*self.members}
         if self.format < DROPPED_MESSAGES_SINCE <= version:
             self._add_unrecorded_removals(version)
         self.format = max(self.format, version)

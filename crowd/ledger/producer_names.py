@@ -24,19 +24,23 @@ from crowd.ledger.snapshot_header import (
     SnapshotFields,
     require_consistent_snapshot,
 )
-from crowd.model.command import PRODUCER_NAMES_SINCE
+from crowd.model.command import CREDENTIALS_MAX, PRODUCER_NAMES_SINCE
+from crowd.model.message_filter import conditions_for_producer
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Collection, Container, Iterable
 
+    from crowd.config.settings import ConsumerSettings
+    from crowd.ledger.consumers import Consumer
     from crowd.ledger.snapshot_header import RevisionsSnapshot
     from crowd.model.command import Credentials
+    from crowd.model.message_filter import FilterCondition
 
 REVOKED: Final = " revoked"
 """Among a name's successors: its sender may have lost access. No producer's name has a space."""
 
 ANY_NAME: Final = " any"
-"""Stands for successors that exceeded a limit."""
+"""Stands for the successors of a name that exceeded a limit, or whose file was never logged."""
 
 _LAST_MEMBER: Final = ""
 """Has the credentials from a restore, which removes every member, until the next file is logged."""
@@ -49,7 +53,7 @@ def successors_by_name(
 
     A producer that goes with its credential is `REVOKED`, or else any that gains a credential.
     """
-    names_of = _grouped(new)
+    names_of = grouped(new)
     known, names = {credential for credential, _ in old}, {name for _, name in new}
     guesses = frozenset({REVOKED, *(name for credential, name in new if credential not in known)})
     found: dict[str, frozenset[str]] = {}
@@ -66,9 +70,12 @@ class ProducerNames:
         self._defined: set[str] = set()  # cache
         self.former: dict[str, FormerName] = {}
         """The names that a sender has lost, least recently changed first."""
+        self.unrecorded_members: set[str] = set()
+        """Those that have logged no file since the format was raised."""
+        self._unrecorded_through = 0  # the last position that they may have accepted
 
-    def of_member(self, node: str) -> Credentials:
-        return self._by_member.get(node, ())
+    def credentials_by_name(self) -> dict[str, set[str]]:
+        return grouped((name, credential) for credential, name in self._all_credentials())
 
     def successors(self, name: str, position: int, received_us: int) -> set[str]:
         """Return the other names that the sender of a stored message may have had since."""
@@ -76,15 +83,42 @@ class ProducerNames:
         while unvisited:
             each = unvisited.pop()
             if (former := self.former.get(each)) is None:
-                if len(self.former) == FORMER_NAMES_MAX and each not in self._defined:
+                if each not in self._defined and self._should_know(position):
                     found |= {ANY_NAME, REVOKED}
             elif former.end is None or position <= former.end[0] or received_us <= former.end[1]:
                 unvisited += {*former.successors} - found - {ANY_NAME, REVOKED}
                 found.update(former.successors)
         return found - {name}
 
+    def _should_know(self, position: int) -> bool:
+        is_cut = any(len(each) == CREDENTIALS_MAX for each in self._by_member.values())
+        return position > self._unrecorded_through and not (self.unrecorded_members or is_cut)
+
+    def record_filter(
+        self, consumer: Consumer, old: ConsumerSettings, existing: Container[int]
+    ) -> None:
+        """Keep the exclusions of revoked producers that a consumer's new filter lacks."""
+        for name, former in self.former.items() if _producer_conditions(old) else ():
+            is_revoked = former.end is None and REVOKED in former.successors
+            if is_revoked and _may_exclude(old, name) and _may_pass(consumer.settings, name):
+                ids = {consumer.id, *(x for x in former.excluded_by if x in existing)}
+                self.former[name] = replace(former, excluded_by=tuple(sorted(ids)))
+
+    def has_kept_exclusion(self, consumer: Consumer, name: str) -> bool:
+        """Return whether it stopped excluding a revoked producer, and its filter does not match the name."""
+        is_kept = name in self.former and consumer.id in self.former[name].excluded_by
+        return is_kept and not any(
+            x.matches([name]) for x in _producer_conditions(consumer.settings)
+        )
+
+    def _take_credentials(self, node: str, position: int) -> Credentials:
+        if node in self.unrecorded_members:
+            self.unrecorded_members.remove(node)
+            self._unrecorded_through = position
+        return self._by_member.pop(node, ())
+
     def record_file(self, node: str, new: Credentials, position: int, log_time_us: int) -> None:
-        old, now = self._by_member.pop(node, ()), (position, log_time_us)
+        old, now = self._take_credentials(node, position), (position, log_time_us)
         old = old or self._by_member.pop(_LAST_MEMBER, ())
         for name in _names(new) - _names(old):
             if name in self.former and self.former[name].end is None:
@@ -97,7 +131,7 @@ class ProducerNames:
         self._record_change(old, new, now)
 
     def forget_member(self, node: str, position: int, log_time_us: int) -> None:
-        old = self._by_member.pop(node, ())
+        old = self._take_credentials(node, position)
         if old and not self._by_member:
             self._by_member[_LAST_MEMBER] = old
         self._record_change(old, self._all_credentials(), (position, log_time_us))
@@ -106,29 +140,34 @@ class ProducerNames:
         return tuple(sorted({x for each in self._by_member.values() for x in each}))
 
     def _record_change(self, old: Credentials, new: Credentials, now: tuple[int, int]) -> None:
-        kept, names_of = _names(new), _grouped(new)
-        lost = _grouped((name, credential) for credential, name in {*old}.difference(new))
+        kept, names_of = _names(new), grouped(new)
+        lost = grouped((name, credential) for credential, name in {*old}.difference(new))
         for name, found in successors_by_name(old, new).items():
-            former = self.former.pop(name, FormerName((), None, ()))
-            former = replace(former, end=now if name in kept else None)
+            former = self.former.pop(name, FormerName(0))
+            former = replace(former, since_us=now[1], end=now if name in kept else None)
             self.former[name] = _extended(former, found, lost[name])
         for name, former in self.former.items():
             if returned := {x for each in former.fingerprints for x in names_of.get(each, ())} - {
                 name
             }:
                 self.former[name] = _extended(former, returned, ())
-        self.former = dict([*self.former.items()][-FORMER_NAMES_MAX:])
+        names_of = grouped(self._all_credentials())
+        remaining = [x for x in self.former.items() if not _is_rolled_back(*x, names_of)]
+        self.former = dict(remaining[-FORMER_NAMES_MAX:])
         self._defined = _names(self._all_credentials())
 
     def snapshot_state(self) -> SnapshotFields:
         state = [sorted(self._by_member.items()), [[x, astuple(y)] for x, y in self.former.items()]]
-        return state if any(state) else []
+        return [*state, sorted(self.unrecorded_members), self._unrecorded_through]
 
     def restore(self, snapshot: RevisionsSnapshot, log_format: int) -> None:
         self._by_member, self.former = dict(snapshot.credentials), dict(snapshot.former_names)
+        self.unrecorded_members = {*snapshot.unrecorded_members}
+        self._unrecorded_through = snapshot.unrecorded_through
         self._defined = _names(self._all_credentials())
         require_consistent_snapshot(
-            log_format >= PRODUCER_NAMES_SINCE or not (self._by_member or self.former),
+            log_format >= PRODUCER_NAMES_SINCE
+            or not (any(self.snapshot_state()) or snapshot.unstored),
             self._by_member.keys() <= {_LAST_MEMBER, *dict(snapshot.files)},
             part="producer names",
         )
@@ -138,7 +177,7 @@ def _names(credentials: Credentials) -> set[str]:
     return {name for _, name in credentials}
 
 
-def _grouped(pairs: Iterable[tuple[str, str]]) -> dict[str, set[str]]:
+def grouped(pairs: Iterable[tuple[str, str]]) -> dict[str, set[str]]:
     groups = defaultdict(set)
     for key, value in pairs:
         groups[key].add(value)
@@ -149,5 +188,31 @@ def _extended(former: FormerName, names: Collection[str], lost: Iterable[str]) -
     if len(names) <= SUCCESSORS_MAX:
         names, lost = {*former.successors, *names}, {*former.fingerprints, *lost}
         if max(len(names), len(lost)) <= SUCCESSORS_MAX:
-            return FormerName(tuple(sorted(names)), former.end, tuple(sorted(lost)))
-    return FormerName((ANY_NAME, REVOKED), former.end, ())
+            return replace(
+                former, successors=tuple(sorted(names)), fingerprints=tuple(sorted(lost))
+            )
+    return replace(former, successors=(ANY_NAME, REVOKED), fingerprints=())
+
+
+def _is_rolled_back(name: str, former: FormerName, names_of: dict[str, set[str]]) -> bool:
+    if former.end is None or former.excluded_by or ANY_NAME in former.successors:
+        return False
+    return all(names_of.get(each) == {name} for each in former.fingerprints)
+
+
+def _producer_conditions(consumer: ConsumerSettings) -> list[FilterCondition]:
+    tables = *(consumer.filter or ()), *(consumer.exclude or ())
+    return [each for table in tables for each in table if each.reads_producer]
+
+
+def _may_pass(consumer: ConsumerSettings, name: str) -> bool:
+    return not consumer.filter or bool(conditions_for_producer(consumer.filter, name))
+
+
+def _may_exclude(consumer: ConsumerSettings, name: str) -> bool:
+    """Return whether the filter passes less of this producer than it may of another."""
+    only = consumer.filter or ()
+    own = conditions_for_producer(only, name)
+    is_limited = () not in own and {*own} != {*conditions_for_producer(only, None)}
+    named = tuple(x for x in consumer.exclude or () if any(each.reads_producer for each in x))
+    return is_limited or bool(conditions_for_producer(named, name))

@@ -84,6 +84,7 @@ class LedgerQueries:
         self.revisions = self._definitions.revisions
         self.promises = self._definitions.promises
         self.producer_names = self._definitions.producer_names
+        self.unstored_routes = self._definitions.unstored_routes
         self.relocations = self.position_index.relocations
         self.dead_letters = DeadLetterTable()
         self._retry_states = RetryStateTable()

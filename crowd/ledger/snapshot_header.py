@@ -27,6 +27,7 @@ from crowd.model.command import (
     ClusterTag,
     Credentials,
     Index,
+    PathAndMethods,
     SessionId,
     Term,
     VariableNames,
@@ -261,7 +262,7 @@ class ConsumerSnapshot(CborStruct, frozen=True):
     ] = ()
     diverted: tuple[_Mask, Amount] = ("0", 0)
     taken: _Mask = "0"
-    destination: tuple[Amount, Amount, _Mask] = (0, 0, "0")
+    destination: tuple[Amount, Amount, Amount, _Mask] = (0, 0, 0, "0")
 
 
 class RemovedConsumer(CborStruct, frozen=True):
@@ -333,17 +334,22 @@ class FilterRollout(CborStruct, frozen=True):
 
 
 class FormerName(CborStruct, frozen=True):
-    """The names that may have replaced a producer's.
+    """What became of a producer's name, which a sender last lost at the log time ``since_us``.
 
-    If the name is in use again, that holds only up to the position, or the log time, in ``end``.
-    ``fingerprints`` are those of its lost credentials, which may return under another name.
+    - ``successors``: the names that may have replaced it.
+    - ``end``: if it is in use again, the position and log time up to which this record applies.
+    - ``fingerprints``: those of its lost credentials, which may return under another name.
+    - ``excluded_by``: the consumers that stopped excluding it once it was revoked.
     """
 
-    successors: Annotated[tuple[Name, ...], Meta(max_length=SUCCESSORS_MAX)]
-    end: tuple[Amount, Amount] | None
-    fingerprints: Annotated[tuple[str, ...], Meta(max_length=SUCCESSORS_MAX)]
+    since_us: Amount
+    successors: Annotated[tuple[Name, ...], Meta(max_length=SUCCESSORS_MAX)] = ()
+    end: tuple[Amount, Amount] | None = None
+    fingerprints: Annotated[tuple[str, ...], Meta(max_length=SUCCESSORS_MAX)] = ()
+    excluded_by: Annotated[tuple[_Id, ...], Meta(max_length=CONSUMERS_MAX)] = ()
 
 
+_Unstored = Annotated[tuple[tuple[PathAndMethods, _Index], ...], Meta(max_length=ROUTES_MAX)]
 _Rollouts = Annotated[tuple[FilterRollout, ...], Meta(max_length=EARLIER_FILTERS_MAX)]
 _MaskByConsumer = Annotated[tuple[tuple[Name, _SignedMask], ...], Meta(max_length=CONSUMERS_MAX)]
 _ConsumerNames = Annotated[tuple[Name, ...], Meta(max_length=CONSUMERS_MAX)]
@@ -352,7 +358,8 @@ _ConsumerNames = Annotated[tuple[Name, ...], Meta(max_length=CONSUMERS_MAX)]
 class RevisionsSnapshot(CborStruct, frozen=True):
     """Snapshot of `RevisionTable`, `PromiseTable` and `ConflictTable` (log format 5).
 
-    The last two fields are the state of `ProducerNames`, absent while that is empty (log format 6).
+    The fields after ``rollouts`` are the state of `ProducerNames` and `UnstoredRoutes`, absent while
+    both are empty (log format 6).
     """
 
     history: Annotated[tuple[Revision, ...], Meta(max_length=REVISIONS_MAX)]
@@ -371,6 +378,9 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     former_names: Annotated[
         tuple[tuple[Name, FormerName], ...], Meta(max_length=FORMER_NAMES_MAX)
     ] = ()
+    unrecorded_members: Annotated[tuple[Name, ...], Meta(max_length=MEMBERS_MAX)] = ()
+    unrecorded_through: _Position = Position(0)
+    unstored: Annotated[tuple[tuple[Name, _Unstored], ...], Meta(max_length=MEMBERS_MAX)] = ()
 
 
 class RemovedConsumersSnapshot(CborStruct, frozen=True):

@@ -26,6 +26,7 @@ from crowd.model.codec import pack, unpack
 from crowd.model.definition import (
     CONSUMERS_MAX,
     FORMAT_1_LIMITS,
+    LIST_ITEMS_MAX,
     ROUTES_MAX,
     ConsumerDefinition,
     IdempotencyKeyLimits,
@@ -44,6 +45,7 @@ from crowd.model.struct import (
     CborStruct,
     Counted,
     Name,
+    Text,
     struct_classes_by_type_tag,
 )
 
@@ -111,7 +113,7 @@ FORMER_FILTERS_SINCE: Final = 6
 """The format from which the ledger's state includes the filters of a consumer's former routes."""
 
 PRODUCER_NAMES_SINCE: Final = 6
-"""The format that introduced `ProposeRevisionWithProducers`."""
+"""The format that introduced `ProposeDetailedRevision`."""
 
 CREDENTIALS_MAX: Final = 16_384
 """Maximum credentials that are logged with a file: about 1 MiB with the longest names."""
@@ -323,10 +325,14 @@ Credentials = Annotated[
 """Sorted pairs of a credential's fingerprint and the name of its producer."""
 
 
-class ProposeRevisionWithProducers(ProposeRevision, frozen=True, tag=30):
-    """Log command with a file that authenticates producers; see `crowd.ledger.producer_names`."""
+PathAndMethods = tuple[Text, Annotated[tuple[Name, ...], Meta(max_length=LIST_ITEMS_MAX)]]
+
+
+class ProposeDetailedRevision(ProposeRevision, frozen=True, tag=30):
+    """Log command with a file's producers and unstored routes too. It replaces its base in format 6."""
 
     credentials: Credentials = ()
+    unstored: Annotated[tuple[PathAndMethods, ...], Meta(max_length=ROUTES_MAX)] = ()
 
 
 class PromoteLearner(CborStruct, frozen=True, tag=6):
@@ -603,7 +609,7 @@ Command: TypeAlias = (
     | RelocateMessages
     | MarkMessagesFilteredOut
     | ProposeRevision
-    | ProposeRevisionWithProducers
+    | ProposeDetailedRevision
     | AcceptBulkRequest
     | IdempotentOperatorCommand
 )

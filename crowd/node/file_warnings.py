@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.codec import decode_upstream
+from crowd.config.credentials import producers_by_credential
 from crowd.config.destinations import error_text_if_library_missing, sqs_over_http_warning
 from crowd.config.options import DEFAULT_CONCURRENCY, KEEPALIVE, THANKS
 from crowd.credentials.secrets import load_secret_key
@@ -32,7 +33,7 @@ from crowd.node.exposed_routes import exposure_notes
 from crowd.node.guard_notes import guard_notes
 from crowd.node.key_scope_warnings import first_claims_warnings, scope_change_warnings
 from crowd.node.key_warnings import key_change_warnings, shared_key_warnings, unreplaced_keys
-from crowd.node.producer_filters import defined_producers, named_producers
+from crowd.node.producer_filters import defined_producers, named_producers, possible_renames
 from crowd.node.record_warnings import lost_header_warnings
 from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import no_consumer_warning_text
@@ -122,6 +123,11 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
             "were excluded and their producer is removed, or if a more specific route took such requests before their "
             "consumer got its destination"
         )
+    if files and _renames_producer_with_ids(files[-1], configuration):
+        yield (
+            "a renamed producer's name keeps its provider IDs, so a node refuses to give it to another "
+            "credential until they expire; to rotate a key, list both hashes under one name"
+        )
     is_upgrade = bool(files and configuration.consumers and not files[-1].options)
     if is_upgrade or read_predecessor(DiskFileSystem(), configuration.node.directory):
         yield (
@@ -186,13 +192,27 @@ def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
 def _may_restrict_old_messages(previous: FileDigests, configuration: Configuration) -> bool:
     """Return whether `crowd.delivery.old_messages` may apply after this edit."""
     shapes, consumers = route_shapes(configuration), configuration.consumer_settings
-    index = OverlapIndex([each.path for each in configuration.routes])
+    index = OverlapIndex(shapes)
+    stored = [each.path for each in configuration.routes]
     return bool(
         defined_producers(previous.routes.values()) - defined_producers(shapes.values())
     ) or any(
         any(x.reads_producer for table in each.exclude or () for x in table)
-        or {path for own in each.routes for path in index.overlapping(own)}.difference(each.routes)
+        or {path for own in each.routes or stored for path in index.overlapping(own)}.difference(
+            each.routes or stored
+        )
         for each in consumers
+    )
+
+
+def _renames_producer_with_ids(previous: FileDigests, configuration: Configuration) -> bool:
+    return any(
+        possible_renames(old.message.producers, producers_by_credential(each))
+        for each in configuration.policies
+        if each.idempotency != "header"
+        and (old := previous.routes.get(each.path))
+        and old.message
+        and old.message.producers
     )
 
 

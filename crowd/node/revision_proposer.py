@@ -24,8 +24,8 @@ from crowd.model.command import (
     CREDENTIALS_MAX,
     PRODUCER_NAMES_SINCE,
     REVISIONS_SINCE,
+    ProposeDetailedRevision,
     ProposeRevision,
-    ProposeRevisionWithProducers,
     SessionId,
 )
 from crowd.model.units import format_utc_time
@@ -104,10 +104,13 @@ class RevisionProposer:
         )  # fmt: skip
         if self._reloaded_after is not None and self._reverts_missed_edit(command):
             command = replace(command, reloaded_after=None)
-        credentials = credentials_of(configuration.policies)[:CREDENTIALS_MAX]
-        if credentials and engine.ledger.format >= PRODUCER_NAMES_SINCE:
-            return ProposeRevisionWithProducers(**asdict(command), credentials=credentials)
-        return command
+        if engine.ledger.format < PRODUCER_NAMES_SINCE:
+            return command
+        return ProposeDetailedRevision(
+            **asdict(command),
+            credentials=credentials_of(configuration.policies)[:CREDENTIALS_MAX],
+            unstored=tuple((each.path, each.methods) for each in configuration.pass_through),
+        )
 
     def _reverts_missed_edit(self, command: ProposeRevision) -> bool:
         tables = {each.name: each for each in command.consumers}
@@ -128,7 +131,6 @@ class RevisionProposer:
         self._configuration = configuration
         self._variables = configuration.set_variables
         credential_count = len(credentials_of(configuration.policies))
-        self._has_producers = credential_count > 0
         if credential_count > CREDENTIALS_MAX:
             self._log.warn(
                 "the file has {count} credentials, and the cluster records only {limit}; "
@@ -183,7 +185,7 @@ class RevisionProposer:
         if self._engine.ledger.members.keys() != self._checked_members and self._is_current:
             self._checked_members = set(self._engine.ledger.members)
             self._roll_back_abandoned_filters()
-        if self._has_producers and not self._are_producers_logged(self._engine.ledger):
+        if not self._are_producers_logged(self._engine.ledger):
             self._engine.housekeeper.propose_until(
                 _PRODUCERS,
                 self._are_producers_logged,
@@ -192,9 +194,8 @@ class RevisionProposer:
 
     def _are_producers_logged(self, ledger: Ledger) -> bool:
         """Return False only if the file was logged before the format could record them."""
-        has_record = ledger.producer_names.of_member(self._configuration.node.name)
-        is_missing = self._has_producers and not has_record
-        return not (is_missing and ledger.format >= PRODUCER_NAMES_SINCE and self._is_current)
+        is_missing = self._configuration.node.name in ledger.producer_names.unrecorded_members
+        return not (is_missing and self._is_current)
 
     @property
     def _is_current(self) -> bool:

@@ -33,8 +33,8 @@ from crowd.model.command import (
     ApplyConfig,
     EraseMessages,
     IdempotentOperatorCommand,
+    ProposeDetailedRevision,
     ProposeRevision,
-    ProposeRevisionWithProducers,
     RecordConsumerRejections,
     RelocateMessages,
     UpgradeLogFormat,
@@ -65,7 +65,7 @@ def required_log_format(command: Command) -> FormatRequirement:
     if isinstance(command, RelocateMessages):
         return RELOCATE_SINCE, "relocation of pending messages"
     if isinstance(command, ProposeRevision):
-        has_names = isinstance(command, ProposeRevisionWithProducers)
+        has_names = isinstance(command, ProposeDetailedRevision)
         return PRODUCER_NAMES_SINCE if has_names else REVISIONS_SINCE, "a configuration revision"
     features = (
         _features_needing_log_format_above_1(command) if isinstance(command, ApplyConfig) else ()

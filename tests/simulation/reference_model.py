@@ -26,8 +26,8 @@ from crowd.model.command import (
     MarkMessagesDelivered,
     MarkMessagesFilteredOut,
     PauseOrResumeConsumer,
+    ProposeDetailedRevision,
     ProposeRevision,
-    ProposeRevisionWithProducers,
     PurgeDeadLetters,
     RecordConsumerRejections,
     RemoveConsumer,
@@ -439,7 +439,7 @@ class ReferenceModel:
 _HANDLERS = {
     ApplyConfig: ReferenceModel._define,
     ProposeRevision: ReferenceModel._follow_revisions,
-    ProposeRevisionWithProducers: ReferenceModel._follow_revisions,
+    ProposeDetailedRevision: ReferenceModel._follow_revisions,
     RemoveMember: ReferenceModel._follow_revisions,
     RemoveConsumer: ReferenceModel._remove_consumer,
     MarkMessagesDelivered: ReferenceModel._settle,

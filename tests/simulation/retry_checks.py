@@ -173,7 +173,11 @@ class RetriesBounded(Check):
         message = decode_message(self.truth.positions[letter.position][1])
         if any(exceeds_work_limit_for_key(each, message) for _, each in consumer.defined):
             return True
-        if any(excludes_sender(each, message) for _, each in consumer.defined):
+        owner = self.truth.model.consumers.get(
+            self.truth.model.names.get(consumer.replay_of), consumer
+        )
+        tables = (each for _, each in (*owner.defined, *owner.replaced))
+        if any(excludes_sender(each, message) for each in tables):
             return True
         found = {verdict(definition, message) for _, definition in consumer.defined}
         # The ledger does not record an earlier filter's character set.

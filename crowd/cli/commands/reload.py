@@ -30,6 +30,7 @@ from crowd.node.reload_result import (
     RELOADED,
     REMOVING_AUTH,
     REPLACING_API,
+    REUSING_NAME,
     STILL_WITHHELD,
     WITHHELD,
     WITHOUT_CONSUMER,
@@ -62,6 +63,10 @@ _WARNINGS: Final = {
     WITHOUT_CONSUMER: (
         "a route has no consumer, so its messages are not delivered; the node's log "
         "names it. Check that the file is complete"
+    ),
+    REUSING_NAME: (
+        "a new credential has a removed producer's name, so events that repeat one of that producer's IDs "
+        "are dropped as duplicates; the node's log names it. If it is another sender, give it another name"
     ),
     BYPASSING_CONSUMER: (
         "the edit may take messages from a consumer, or bypass its `exclude`; the "

@@ -12,7 +12,7 @@ from crowd.model.command import (
     NO_FILE_HASH,
     ApplyConfig,
     PauseOrResumeConsumer,
-    ProposeRevisionWithProducers,
+    ProposeDetailedRevision,
     UpgradeLogFormat,
 )
 from crowd.model.message import PRODUCER_HEADER
@@ -67,10 +67,11 @@ class Edited(Stage):
 
     def load(self, *texts):
         for file in map(parse, texts):
-            self.cluster.append(ProposeRevisionWithProducers(
+            self.cluster.append(ProposeDetailedRevision(
                 "a", file.file_hash, file.routes, file.consumers, session=self.cluster.session,
                 reloaded_after=self.ledger.revisions.last_number,
                 credentials=credentials_of(file.policies),
+                unstored=tuple((each.path, each.methods) for each in file.pass_through),
             ))  # fmt: skip
         return self
 
@@ -78,7 +79,9 @@ class Edited(Stage):
         """Resume or replay the messages, and return the positions that arrive."""
         if self.state == "delivered":
             table = self.ledger.consumers[1].definition
-            replay = build_replay_consumer(table, "again", table.routes, "100/s", 1, 2)
+            replay = build_replay_consumer(
+                table, "again", (self.ledger.route_path(self._route),), "100/s", 1, 2
+            )
             self.cluster.append(ApplyConfig("a", NO_FILE_HASH, (), (replay,)))
         self.cluster.append(PauseOrResumeConsumer(1, "resume"))
         replay_all(self)
@@ -133,10 +136,37 @@ def test_exclusion_outlives_its_producer_in_a_replay():
     Edited(OLD + without("hr"), "delivered").load(keys(shop=2) + crm()).assert_hr_needs_force()
 
 
-def test_exclusion_outlives_its_producer_for_a_dead_letter():
-    stage = Edited(OLD + crm(), "pending").load(OLD + without("hr"))
-    assert stage.send() == [2]
-    stage.load(keys(shop=2) + crm()).assert_hr_needs_force()
+@each_state
+@pytest.mark.parametrize("table", [without("hr"), crm('filter.producer = "shop"')])
+@pytest.mark.parametrize("routes", [OLD, keys(shop=2)], ids=["excluded first", "revoked first"])
+def test_exclusion_outlives_its_producer_for_earlier_messages(routes, table, state):
+    Edited(OLD + crm(), state).load(routes + table, keys(shop=2) + crm()).assert_hr_needs_force()
+
+
+def test_removed_producer_keeps_no_filter_of_the_body():
+    stage = Edited(OLD + crm('filter."json:/a" = 2'), "delivered")
+    assert stage.load(keys(shop=2) + crm()).send() == [1, 2]
+
+
+def test_name_of_an_unlogged_file_passes_no_exclusion():
+    Edited(RENAMED + without("people"), "pending").assert_hr_needs_force()
+
+
+@each_state
+@pytest.mark.parametrize(
+    "text",
+    [
+        SPLIT + 'store = false\nupstream = "http://api"' + crm(host="vendor"),
+        SPLIT.replace("<path:rest>", "shop") + crm('routes = ["/shop"]', "vendor"),
+    ],
+    ids=["not stored", "wide route replaced"],
+)
+def test_other_ways_to_split_a_route(text, state):
+    stage = Edited(WIDE + on_wide(), state).load(text.replace("vendor", "crm"), text)
+    assert restored(stage.ledger).unstored_routes.added_through(
+        99
+    ) == stage.ledger.unstored_routes.added_through(99)
+    stage.assert_hr_needs_force()
 
 
 @pytest.mark.parametrize(
@@ -168,8 +198,9 @@ def test_requests_of_a_more_specific_route_follow_no_later_destination(batch, st
         [SPLIT + crm(host="vendor")],
         [SPLIT + on_wide(), WIDE + on_wide("vendor")],
         [SPLIT + 'methods = ["PUT"]' + on_wide("vendor")],
+        [SPLIT + on_wide("vendor"), WIDE + on_wide("vendor")],
     ],
-    ids=["same destination", "moved first", "subscribed", "rolled back", "other method"],
+    ids=["same destination", "moved first", "subscribed", "rolled back", "other method", "removed"],
 )
 def test_other_edits_of_the_routes_keep_nothing(edits, state):
     assert Edited(WIDE + on_wide(), state).load(*edits).send() == [1, 2]

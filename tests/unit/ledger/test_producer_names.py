@@ -61,7 +61,7 @@ def test_rename_on_a_new_disk_is_in_the_checkpoint():
 
 def test_members_log_their_producers_once_the_format_is_raised():
     cluster = start(keys(hr=1) + table(""), first_format=REVISIONS_SINCE).run(5)
-    assert (cluster.ledger.format, cluster.ledger.producer_names.snapshot_state()) == (5, [])
+    assert (cluster.ledger.format, cluster.ledger.producer_names.credentials_by_name()) == (5, {})
     assert cluster.engines[cluster.leader].try_propose(UpgradeLogFormat(FORMAT))
     assert cluster.run(5).ledger.revisions.last_number == 1
     roll_out(cluster, keys(people=1) + table(""), "a")
@@ -70,3 +70,22 @@ def test_members_log_their_producers_once_the_format_is_raised():
 
 def test_key_that_returns_under_another_name_is_a_rename():
     assert "people" in after([HR, SHOP], [SHOP], [PEOPLE, SHOP]).successors("hr", 1, 1)
+
+
+def test_rollback_ends_a_rename():
+    assert not after([HR], [PEOPLE], [HR]).successors("hr", 1, 1)
+
+
+def test_unknown_name_may_be_any_other_unless_it_precedes_the_record():
+    names = ProducerNames()
+    names.unrecorded_members = {"a"}
+    assert not names.successors("hr", 11, 1)
+    names.record_file("a", (SHOP,), 10, 10)
+    assert [ANY_NAME in names.successors("hr", x, 1) for x in (10, 11)] == [False, True]
+
+
+def test_exclusion_is_kept_through_a_rollout_and_an_outdated_disk():
+    old, new = keys(hr=1, shop=2) + table('exclude.producer = "hr"'), keys(shop=2) + table("")
+    cluster = replace_disk(roll_out(start(old), new), "c", old).run(5)
+    ledger = restored(roll_out(cluster, new, "c").ledger)
+    assert ledger.producer_names.has_kept_exclusion(ledger.consumers[1], "hr")

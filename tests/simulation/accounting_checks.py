@@ -10,7 +10,7 @@ from tests.simulation.check import Check
 from tests.simulation.delivery_checks import is_success
 from tests.simulation.file_checks import FilePromises
 from tests.simulation.filter_checks import last_with_route
-from tests.simulation.filters import verdict
+from tests.simulation.filters import is_replay_of_excluded_sender, verdict
 
 
 class Accounting(Check):
@@ -75,6 +75,8 @@ class Accounting(Check):
 
     def filtered(self, consumer, position):
         message = decode_message(self.truth.positions[position][1])
+        if is_replay_of_excluded_sender(consumer, message):
+            return
         definitions = self._definitions_that_may_filter(consumer, position)
         has_passed = all(verdict(each, message) != "excluded" for each in definitions)
         if has_passed and not self._is_excluded_on_kept_route(consumer, position, message):

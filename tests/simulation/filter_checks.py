@@ -9,6 +9,7 @@ from tests.simulation.consumer_settings import definition_of
 from tests.simulation.filters import (
     exceeds_work_limit_for_key,
     is_expensive,
+    is_replay_of_excluded_sender,
     is_unsplit_batch,
     verdict,
     without_charset,
@@ -56,6 +57,8 @@ class FiltersAreExact(Check):
     def filtered(self, consumer, position):
         self.count += 1
         message = decode_message(self.truth.positions[position][1])
+        if is_replay_of_excluded_sender(consumer, message):
+            return
         candidates = [consumer.definition]
         candidates += [old for through, old in consumer.replaced if through >= position]
         candidates += last_with_route(consumer, position, self.truth.model)

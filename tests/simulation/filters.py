@@ -80,6 +80,10 @@ def excludes_sender(definition, message):
     return is_from_hr and "producer" in dict(definition.options).get("unless", "")
 
 
+def is_replay_of_excluded_sender(consumer, message):
+    return consumer.replay_of and any(excludes_sender(x, message) for _, x in consumer.defined)
+
+
 def verdict(definition, message):
     """Return ``passes``, ``excluded`` or ``unreadable``."""
     options = dict(definition.options)

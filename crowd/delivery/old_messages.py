@@ -24,6 +24,7 @@ from crowd.delivery.restricted_letters import (
     is_restricted,
 )
 from crowd.ledger.producer_names import ANY_NAME, REVOKED
+from crowd.model.command import PRODUCER_NAMES_SINCE
 from crowd.model.message import producer_name
 from crowd.model.message_filter import MessageFilter, conditions_for_producer
 from crowd.model.message_view import MessageView
@@ -68,7 +69,8 @@ class OldMessageGuard:
             if not is_confirmed and (route := self._route_that_took(position, message, owner)):
                 raise UndeliverableByFilterError(_SPLIT.format(owner.settings.name, route)[:1_000])
         known = self._ledger.producer_names
-        if is_forced or not (known.former or owner.settings.exclude):
+        has_record = self._ledger.format >= PRODUCER_NAMES_SINCE
+        if is_forced or not (has_record and (known.former or owner.settings.exclude)):
             return
         name = producer_name(message)
         names = known.successors(name, position, message.received_us)

@@ -477,6 +477,11 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         number = None if numbers is None else numbers.end_of_last_range_below(self.last + 1)
         return None if number is None else self[number]
 
+    @property
+    def has_queued_replay(self) -> bool:
+        groups = (x for each in self._by_consumer.values() for x in each.numbers_by_state.items())
+        return any(state == "replay" and numbers for (state, _), numbers in groups)
+
     def counts_by_state(self, consumer: ConsumerId) -> dict[State, int]:
         counts: dict[State, int] = {"dead": 0, "parked": 0, "replay": 0}
         table = self._by_consumer.get(consumer, _NO_DEAD_LETTERS)

@@ -106,7 +106,7 @@ def restrict_dead_letters(
             drained = sum(each for each in routes if not consumer.end_of_backlog_on(each))
             is_listed = consumer.definition.routes and not consumer.replay_of
             consumer.diverted_routes |= drained & ~(consumer.route_mask if is_listed else 0)
-        consumer.diverted_after_letter = letters.last  # a queued replay was meant for `old`
+        consumer.diverted_after_letter = _last_void_letter(letters)
     if not consumer.diverted_routes:
         consumer.diverted_after_letter = 0
 
@@ -120,12 +120,26 @@ def record_destination(
     """
     if state.format < DIVERTED_ROUTES_SINCE or not state.last_position:
         return
-    if old is None or _may_reveal_more(old, consumer.definition):
+    new = consumer.definition
+    if old is None or _may_reveal_more(old, new) or _gains_wide_route(old, new):
         is_command, files = source.file_hash == NO_FILE_HASH, state.promises.files
         seen = (file.stored for node, file in files.items() if is_command or node == source.node)
         consumer.destination = DestinationChange(
-            state.last_position, state.dead_letters.last, state.applied_index, reduce(or_, seen, 0)
+            state.last_position,
+            _last_void_letter(state.dead_letters),
+            state.applied_index,
+            reduce(or_, seen, 0),
         )
+
+
+def _last_void_letter(letters: DeadLetterTable) -> int:
+    """Return the last one whose replay may be meant for the old destination, being queued already."""
+    return letters.last if letters.has_queued_replay else 0
+
+
+def _gains_wide_route(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
+    gained = {*new.routes} - {*old.routes}
+    return bool(old.routes) and (not new.routes or any("<" in each for each in gained))
 
 
 def _may_reveal_more(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:

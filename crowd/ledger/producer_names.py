@@ -141,8 +141,15 @@ class ProducerNames:
 
     def _record_change(self, old: Credentials, new: Credentials, now: tuple[int, int]) -> None:
         kept, names_of = _names(new), grouped(new)
-        lost = grouped((name, credential) for credential, name in {*old}.difference(new))
-        for name, found in successors_by_name(old, new).items():
+        # A credential that gains a second name may have lost the first on one route.
+        added = grouped({*new}.difference(old))
+        unchanged = {each for each in {*old}.intersection(new) if each[0] not in added}
+        lost = grouped((name, credential) for credential, name in {*old} - unchanged)
+        changes = successors_by_name(old, new)
+        for credential, name in old:
+            if credential in added:
+                changes[name] = changes.get(name, frozenset()) | added[credential]
+        for name, found in changes.items():
             former = self.former.pop(name, FormerName(0))
             former = replace(former, since_us=now[1], end=now if name in kept else None)
             self.former[name] = _extended(former, found, lost[name])

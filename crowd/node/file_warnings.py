@@ -125,8 +125,8 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         )
     if files and _renames_producer_with_ids(files[-1], configuration):
         yield (
-            "a renamed producer's name keeps its provider IDs, so a node refuses to give it to another "
-            "credential until they expire; to rotate a key, list both hashes under one name"
+            "a producer's name keeps its provider IDs, so a node refuses to give it to another "
+            "sender until they expire; for one sender, revoke the other name first, and then list both hashes under one name"
         )
     is_upgrade = bool(files and configuration.consumers and not files[-1].options)
     if is_upgrade or read_predecessor(DiskFileSystem(), configuration.node.directory):

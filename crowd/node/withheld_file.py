@@ -108,14 +108,14 @@ def find_objections(
     for name, sender in find_changed_senders(config, ledger, record.files):
         yield _sender_objection(name, sender)
     yield from map(_other_name_objection, find_early_names(config, ledger, record.files))
-    yield from (_reuse_objection(x) for x in find_reused_names(config, ledger) if x.renamed_to)
+    yield from (_reuse_objection(x) for x in find_reused_names(config, ledger) if x.other)
 
 
 def _reuse_objection(name: ReusedName) -> Objection:
     return Objection(
-        f"{name}, which is now {name.renamed_to}",
-        "give it another name until `limits.idempotency_window` has passed since the rename. "
-        "To rotate a key, list both hashes under one name",
+        f"{name}. One of the two is also known as {name.other}",
+        "give each sender a name that no other has had within `limits.idempotency_window`. "
+        "If they are one sender, revoke the other name first, and then list both hashes under this one",
         frozenset({name.path}),
     )
 

@@ -10,6 +10,7 @@ from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.model.command import (
     FORMAT,
     NO_FILE_HASH,
+    REVISIONS_SINCE,
     ApplyConfig,
     PauseOrResumeConsumer,
     ProposeDetailedRevision,
@@ -46,10 +47,10 @@ def on_wide(host="crm", **fields):
 class Edited(Stage):
     """A cluster in which `crm` has two messages in `state`: one of hr, and one of shop."""
 
-    def __init__(self, text, state):
+    def __init__(self, text, state, log_format=FORMAT):
         self.cluster, self.state = Cluster(), state
         self.ledger = self.cluster.ledger
-        self.cluster.append(UpgradeLogFormat(FORMAT))
+        self.cluster.append(UpgradeLogFormat(log_format))
         self.load(text)
         self.response = ConsumerResponse(422) if state == "dead" else OK
         self.node = self.lead()
@@ -204,3 +205,32 @@ def test_requests_of_a_more_specific_route_follow_no_later_destination(batch, st
 )
 def test_other_edits_of_the_routes_keep_nothing(edits, state):
     assert Edited(WIDE + on_wide(), state).load(*edits).send() == [1, 2]
+
+
+@pytest.mark.parametrize("log_format", [REVISIONS_SINCE, FORMAT])
+def test_names_from_before_the_record_are_not_unknown(log_format):
+    stage = Edited(OLD + without("test"), "pending", REVISIONS_SINCE)
+    stage.cluster.append(UpgradeLogFormat(log_format))
+    assert stage.load(keys(shop=2) + without("test")).send() == [1, 2]
+
+
+@each_state
+def test_rename_on_one_of_two_routes(state):
+    second = OLD.replace('"/k"', '"/second"')
+    stage = Edited(OLD + second + crm(), state)
+    stage.load(RENAMED + second + without("people")).assert_hr_needs_force()
+
+
+def test_consumer_that_gains_the_wide_route():
+    other = '[[route]]\npath = "/o"\n' + crm('routes = ["/o"]')
+    Edited(WIDE + other, "delivered").load(SPLIT + other, SPLIT + on_wide()).assert_hr_needs_force()
+
+
+@pytest.mark.parametrize(("is_queued", "received"), [(False, [1, 2]), (True, [2])])
+def test_force_confirms_the_destination_of_its_time(is_queued, received):
+    stage = Edited(WIDE + on_wide(), "pending").load(SPLIT + on_wide("vendor"))
+    assert stage.send() == [2]
+    stage.cluster.append(PauseOrResumeConsumer(1, "pause"))
+    replay_all(stage, force=is_queued)
+    replay_all(stage.load(SPLIT + on_wide("third")), force=not is_queued)
+    assert stage.send() == received

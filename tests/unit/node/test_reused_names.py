@@ -18,7 +18,7 @@ def hooks(**names):
 @pytest.mark.parametrize("first", [{"shop": 1}, {"legacy": 1}], ids=["one edit", "two edits"])
 def test_name_of_a_renamed_producer_is_refused(first):
     cluster = roll_out(start(hooks(shop=1)), hooks(**first))
-    assert "which is now legacy" in objection(cluster, hooks(legacy=1, shop=2))
+    assert "also known as legacy" in objection(cluster, hooks(legacy=1, shop=2))
     assert not objection(cluster, keys(legacy=1, shop=2) + table(""))
     assert not objection(cluster, hooks(shop=1, other=2))
 
@@ -35,3 +35,9 @@ def test_replacing_a_key_is_never_refused_and_warns_after_a_revocation():
     roll_out(cluster, hooks(other=3))
     assert not objection(cluster, replaced)
     assert "give it another name" in reused_name_warnings(parse(replaced), cluster.ledger)[0]
+
+
+def test_key_moves_to_another_name_only_after_its_revocation():
+    cluster = start(hooks(shop=1, hr=2))
+    assert "also known as hr" in objection(cluster, hooks(shop=2))
+    assert not objection(roll_out(cluster, hooks(shop=1)), hooks(shop=2))

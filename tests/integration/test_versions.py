@@ -171,7 +171,7 @@ class Mixed(Nodes):
     def crowd(self, name, *arguments, status=0):
         """Run a command of the new version against one node and return its output."""
         where = ["--admin", self.nodes[name].admin]
-        if arguments[0] != "status" and arguments[1] != "list":
+        if arguments[0] != "status" and (arguments[0] == "dlq" or arguments[1] != "list"):
             where += ["--token-file", str(self.directory / "nodes" / name / "token")]
         done = subprocess.run(
             [sys.executable, "-m", "crowd.cli", *arguments, *where],

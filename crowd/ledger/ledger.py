@@ -235,12 +235,19 @@ class Ledger(LedgerQueries):
         if merged.keys:
             self.idempotency.set_limits(merged.keys, self.log_time_us)
         for consumer in self.consumers.values():  # a new consumer may start before erased messages
-            consumer.skip_ranges(self.erasures.positions)
+            self._skip_erased_messages(consumer)
             if consumer.id > last_consumer:
                 rejected = self._rejections.rejected_ranges_after(consumer.watermark)
                 consumer.settle(rejected)
                 self._skip_resent_messages(consumer)
                 self.relocations.rewind_to(consumer.watermark)
+
+    def _skip_erased_messages(self, consumer: Consumer) -> None:
+        erased = self.erasures.positions
+        if erased and not consumer.replay_of:
+            pending = consumer.pending_ranges_within(erased)
+            self.dropped.add(self.format, ((consumer.id, *each) for each in pending))
+        consumer.skip_ranges(erased)
 
     def _protect_old_messages(
         self, consumer: Consumer, old: ConsumerDefinition | None, source: ApplyConfig

@@ -12,6 +12,7 @@ from crowd.model.command import (
     NO_FILE_HASH,
     REVISIONS_SINCE,
     ApplyConfig,
+    EraseMessages,
     PauseOrResumeConsumer,
     ProposeDetailedRevision,
     UpgradeLogFormat,
@@ -234,3 +235,10 @@ def test_force_confirms_the_destination_of_its_time(is_queued, received):
     replay_all(stage, force=is_queued)
     replay_all(stage.load(SPLIT + on_wide("third")), force=not is_queued)
     assert stage.send() == received
+
+
+def test_new_consumer_records_an_erased_message_as_dropped():
+    stage = Edited(OLD + crm(), "delivered")
+    stage.cluster.append(EraseMessages((1,)))
+    dropped = restored(stage.load(OLD + crm() + crm('from = "earliest"', name="v")).ledger).dropped
+    assert [dropped.has(*each) for each in ((2, 1), (2, 2), (1, 1))] == [True, False, False]

@@ -133,7 +133,7 @@ def record_destination(
 
 
 def _last_void_letter(letters: DeadLetterTable) -> int:
-    """Return the last one whose replay may be meant for the old destination, being queued already."""
+    """Return the highest dead letter that may be queued for the old destination, or 0."""
     return letters.last if letters.has_queued_replay else 0
 
 

@@ -235,19 +235,14 @@ class Ledger(LedgerQueries):
         if merged.keys:
             self.idempotency.set_limits(merged.keys, self.log_time_us)
         for consumer in self.consumers.values():  # a new consumer may start before erased messages
-            self._skip_erased_messages(consumer)
+            if consumer.id > last_consumer:
+                self._record_erased_backlog(consumer)
+            consumer.skip_ranges(self.erasures.positions)
             if consumer.id > last_consumer:
                 rejected = self._rejections.rejected_ranges_after(consumer.watermark)
                 consumer.settle(rejected)
                 self._skip_resent_messages(consumer)
                 self.relocations.rewind_to(consumer.watermark)
-
-    def _skip_erased_messages(self, consumer: Consumer) -> None:
-        erased = self.erasures.positions
-        if erased and not consumer.replay_of:
-            pending = consumer.pending_ranges_within(erased)
-            self.dropped.add(self.format, ((consumer.id, *each) for each in pending))
-        consumer.skip_ranges(erased)
 
     def _protect_old_messages(
         self, consumer: Consumer, old: ConsumerDefinition | None, source: ApplyConfig
@@ -378,6 +373,11 @@ class Ledger(LedgerQueries):
     def _record_dropped_backlog(self, consumer: Consumer, through: Position) -> None:
         ranges = () if consumer.replay_of else consumer.unsettled_ranges(1, through)
         self.dropped.add(self.format, ((consumer.id, *each) for each in ranges))
+
+    def _record_erased_backlog(self, consumer: Consumer) -> None:
+        if self.erasures.positions and not consumer.replay_of:
+            ranges = consumer.pending_ranges_within(self.erasures.positions)
+            self.dropped.add(self.format, ((consumer.id, *each) for each in ranges))
 
     def _record_dropped_letters(self, deleted: Iterable[DeadLetterEntry]) -> None:
         undelivered = (each for each in deleted if each.state != "unconfirmed")

@@ -4,8 +4,9 @@
     2. An edit renames hr to people.
     3. A later one excludes people from `partner`. The message still has the name hr.
 
-Invariant: from log format 6 on, the ledger knows every name that a stored message's sender may have had
-since, whichever disks were lost. Delivery keeps the message in step 3 (`crowd.delivery.old_messages`).
+From log format 6 on, the ledger records such renames, so that no lost disk hides one, and delivery keeps
+the message in step 3 (`crowd.delivery.old_messages`). A new name with a new credential counts as a rename
+only if the same edit removes the old name.
 
 These rules are part of the log format.
 """
@@ -83,14 +84,14 @@ class ProducerNames:
         while unvisited:
             each = unvisited.pop()
             if (former := self.former.get(each)) is None:
-                if each not in self._defined and self._should_know(position):
+                if each not in self._defined and self._is_record_complete_at(position):
                     found |= {ANY_NAME, REVOKED}
             elif former.end is None or position <= former.end[0] or received_us <= former.end[1]:
                 unvisited += {*former.successors} - found - {ANY_NAME, REVOKED}
                 found.update(former.successors)
         return found - {name}
 
-    def _should_know(self, position: int) -> bool:
+    def _is_record_complete_at(self, position: int) -> bool:
         is_cut = any(len(each) == CREDENTIALS_MAX for each in self._by_member.values())
         return position > self._unrecorded_through and not (self.unrecorded_members or is_cut)
 
@@ -98,7 +99,7 @@ class ProducerNames:
         self, consumer: Consumer, old: ConsumerSettings, existing: Container[int]
     ) -> None:
         """Keep the exclusions of revoked producers that a consumer's new filter lacks."""
-        for name, former in self.former.items() if _producer_conditions(old) else ():
+        for name, former in self.former.items() if producer_conditions(old) else ():
             is_revoked = former.end is None and REVOKED in former.successors
             if is_revoked and _may_exclude(old, name) and _may_pass(consumer.settings, name):
                 ids = {consumer.id, *(x for x in former.excluded_by if x in existing)}
@@ -108,7 +109,7 @@ class ProducerNames:
         """Return whether it stopped excluding a revoked producer, and its filter does not match the name."""
         is_kept = name in self.former and consumer.id in self.former[name].excluded_by
         return is_kept and not any(
-            x.matches([name]) for x in _producer_conditions(consumer.settings)
+            x.matches([name]) for x in producer_conditions(consumer.settings)
         )
 
     def _take_credentials(self, node: str, position: int) -> Credentials:
@@ -154,9 +155,8 @@ class ProducerNames:
             former = replace(former, since_us=now[1], end=now if name in kept else None)
             self.former[name] = _extended(former, found, lost[name])
         for name, former in self.former.items():
-            if returned := {x for each in former.fingerprints for x in names_of.get(each, ())} - {
-                name
-            }:
+            current = {x for each in former.fingerprints for x in names_of.get(each, ())}
+            if returned := current - {name}:
                 self.former[name] = _extended(former, returned, ())
         names_of = grouped(self._all_credentials())
         remaining = [x for x in self.former.items() if not _is_rolled_back(*x, names_of)]
@@ -207,7 +207,7 @@ def _is_rolled_back(name: str, former: FormerName, names_of: dict[str, set[str]]
     return all(names_of.get(each) == {name} for each in former.fingerprints)
 
 
-def _producer_conditions(consumer: ConsumerSettings) -> list[FilterCondition]:
+def producer_conditions(consumer: ConsumerSettings) -> list[FilterCondition]:
     tables = *(consumer.filter or ()), *(consumer.exclude or ())
     return [each for table in tables for each in table if each.reads_producer]
 

@@ -192,17 +192,13 @@ def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
 def _may_restrict_old_messages(previous: FileDigests, configuration: Configuration) -> bool:
     """Return whether `crowd.delivery.old_messages` may apply after this edit."""
     shapes, consumers = route_shapes(configuration), configuration.consumer_settings
-    index = OverlapIndex(shapes)
-    stored = [each.path for each in configuration.routes]
-    return bool(
-        defined_producers(previous.routes.values()) - defined_producers(shapes.values())
-    ) or any(
-        any(x.reads_producer for table in each.exclude or () for x in table)
-        or {path for own in each.routes or stored for path in index.overlapping(own)}.difference(
-            each.routes or stored
-        )
-        for each in consumers
-    )
+    if defined_producers(previous.routes.values()) - defined_producers(shapes.values()):
+        return True
+    if any(x.reads_producer for each in consumers for table in each.exclude or () for x in table):
+        return True
+    index, stored = OverlapIndex(shapes), frozenset(each.path for each in configuration.routes)
+    subscriptions = {frozenset(each.routes) or stored for each in consumers}
+    return any(not own.issuperset(index.overlapping(x)) for own in subscriptions for x in own)
 
 
 def _renames_producer_with_ids(previous: FileDigests, configuration: Configuration) -> bool:

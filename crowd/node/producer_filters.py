@@ -7,7 +7,7 @@ from itertools import permutations
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.credentials import producers_by_credential
-from crowd.ledger.producer_names import REVOKED, successors_by_name
+from crowd.ledger.producer_names import REVOKED, producer_conditions, successors_by_name
 from crowd.model.message_filter import conditions_for_producer
 
 if TYPE_CHECKING:
@@ -27,9 +27,7 @@ def defined_producers(routes: Iterable[RouteShape]) -> set[str]:
 
 
 def named_producers(consumer: ConsumerSettings) -> set[str]:
-    tables = *(consumer.filter or ()), *(consumer.exclude or ())
-    conditions = (x for table in tables for x in table if x.reads_producer)
-    return {name for each in conditions for name in each.exact}
+    return {name for each in producer_conditions(consumer) for name in each.exact}
 
 
 def possible_renames(old: Mapping[str, str], new: Mapping[str, str]) -> list[tuple[str, str]]:

@@ -4,8 +4,8 @@
     2. Another sender gets the name shop. IDs are scoped to the name, so its event 7 would be dropped.
 
 `crowd.node.withheld_file` refuses step 2 until those IDs have expired, also if that sender had another
-name before. If the old credential is revoked
-instead, step 2 looks like replacing a leaked key, which nothing may delay. A reload then only warns.
+name before. If the old credential is revoked instead, step 2 looks like replacing a leaked key, which
+nothing may delay. A reload then only warns.
 """
 
 from __future__ import annotations

@@ -106,9 +106,11 @@ class RevisionProposer:
             command = replace(command, reloaded_after=None)
         if engine.ledger.format < PRODUCER_NAMES_SINCE:
             return command
+        is_own = configuration is self._configuration
+        credentials = self._credentials if is_own else credentials_of(configuration.policies)
         return ProposeDetailedRevision(
             **asdict(command),
-            credentials=credentials_of(configuration.policies)[:CREDENTIALS_MAX],
+            credentials=credentials[:CREDENTIALS_MAX],
             unstored=tuple((each.path, each.methods) for each in configuration.pass_through),
         )
 
@@ -130,12 +132,12 @@ class RevisionProposer:
     def _set_configuration(self, configuration: Configuration) -> None:
         self._configuration = configuration
         self._variables = configuration.set_variables
-        credential_count = len(credentials_of(configuration.policies))
-        if credential_count > CREDENTIALS_MAX:
+        self._credentials = credentials_of(configuration.policies)
+        if len(self._credentials) > CREDENTIALS_MAX:
             self._log.warn(
                 "the file has {count} credentials, and the cluster records only {limit}; "
                 "when you rename a producer, keep its old name in `exclude`",
-                count=credential_count, limit=CREDENTIALS_MAX,
+                count=len(self._credentials), limit=CREDENTIALS_MAX,
             )  # fmt: skip
         self._exceeds_limits: bool | None = None  # None until it is known
 

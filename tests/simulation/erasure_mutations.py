@@ -52,7 +52,7 @@ ERASED = (
     Mutation(
         "a new consumer gets erased messages", "erased messages are settled for new consumers",
         "crowd/ledger/ledger.py",
-        "            self._skip_erased_messages(consumer)\n", "            pass\n",
+        "            consumer.skip_ranges(self.erasures.positions)\n", "            pass\n",
         profile="erased", seeds=300,
     ),
     Mutation(

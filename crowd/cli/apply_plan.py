@@ -65,6 +65,12 @@ def require_no_unintended_drop(
                 _FINISH_ROLLOUT,
             )
         is_foreign = others and routes_digest not in {None, *each.routes_digests.values()}
+        if each.depends_on_routes and (each.do_routes_differ or (has_routes and is_foreign)):
+            raise _refusal(
+                f"the filter of consumer {name} may miss or expose messages: it reads their sender, body or "
+                "path, and the members' routes or producers differ from each other, or from those in this file",
+                "Give every member the same routes first, or add the table to a member's file and reload",
+            )
         if each.sends_more and has_routes and is_foreign:
             raise _refusal(
                 f"consumer {name} may get messages that this file does not accept: this command does "

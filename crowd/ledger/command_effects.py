@@ -25,6 +25,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     - ``sends_more``: ``routes``, the filter or an exclusion goes, or a table without ``routes`` gets another destination.
     - ``undefined_producers``: names that replace a producer in the filter, and that the responding
       node's file lacks. The ledger cannot know them.
+    - ``depends_on_routes``: it is new or gains a route, and its filter reads the sender, the body or a path variable.
     - ``in_rollout``: an earlier filter still applies, because a member lacks an edit.
     - ``is_outvoted``: a member's file has this table, and most have another.
     - ``routes_digests``: by member with a revision, the `StoredRoutes.digest` of its file.
@@ -36,6 +37,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     unsafe_options: tuple[str, ...] = ()
     sends_more: bool = False
     undefined_producers: tuple[str, ...] = ()
+    depends_on_routes: bool = False
     in_rollout: bool = False
     is_outvoted: bool = False
     routes_digests: dict[str, str] = {}
@@ -72,6 +74,7 @@ def effects_of_command(
         unsafe_options=tuple(unsafe_options(old, new)),
         sends_more=_opens_filter(old, new)
         or (not new.routes and (bool(old.routes) or adds_destination(old, new))),
+        depends_on_routes=bool(defined & ~current) and _reads_stored_value(new),
         in_rollout=bool(earlier),
         is_outvoted=bool((old != new or lost) and has_majority and revisions.files_with(new)),
         routes_digests=digests,
@@ -84,6 +87,12 @@ def _opens_filter(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
     return loses_filter or lifts_exclusion(old, new)
 
 
+def _reads_stored_value(new: ConsumerDefinition) -> bool:
+    parsed = FilterText.of(new).parse()
+    selectors = (each.selector for table in (*parsed.only, *parsed.unless) for each in table)
+    return any(x.reads_sender or x.reads_body or x.source == "path" for x in selectors)
+
+
 def _effects_of_creation(state: RoutesAndConsumers, new: ConsumerDefinition) -> CommandEffects:
     """Return what a new consumer takes from the members' tables for a removed one of that name."""
     revisions = state.revisions
@@ -92,6 +101,7 @@ def _effects_of_creation(state: RoutesAndConsumers, new: ConsumerDefinition) -> 
     return CommandEffects(
         lost_routes=_paths(state, lost),
         narrows_filter=has_other_table and FilterText.of(new) != NO_FILTER,
+        depends_on_routes=_reads_stored_value(new),
         routes_digests=revisions.routes_digests(),
     )
 

@@ -210,3 +210,16 @@ def test_wider_filter_gets_no_producer_that_its_file_lacks():
 def test_table_that_loses_its_routes_gets_none_that_its_file_lacks():
     with pytest.raises(CrowdError, match="does not accept"):
         plan(start(UNSUBSCRIBED), shop(["/a"], []))
+
+
+@pytest.mark.parametrize("option", ["filter", "exclude"])
+def test_new_consumer_waits_for_the_names_that_it_reads(option):
+    head = '[[consumer]]\nname = "new"\nurl = "http://new"\n'
+    text = f'{keys(people=1)}{head}{option}.producer = "people"'
+    cluster = start(keys(hr=1))
+    with pytest.raises(CrowdError, match="may miss or expose"):
+        plan(cluster, text)
+    with pytest.raises(CrowdError, match="may miss or expose"):
+        plan(roll_out(cluster, keys(people=1), "ab"), text, has_routes=False)
+    assert plan(cluster, f'{keys(people=1)}{head}{option}."query:a" = "b"') == [["new"]]
+    assert plan(roll_out(cluster, keys(people=1)), text) == [["new"]]

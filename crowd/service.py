@@ -67,7 +67,6 @@ from crowd.node.plugin_options import PluginOptions
 from crowd.node.readiness import ReadinessReporter
 from crowd.node.reload import ConfigReloader
 from crowd.node.reopen_signal import install_reopen_handler
-from crowd.node.reused_names import reused_name_warnings
 from crowd.node.stale_files import PidFile, remove_stale_socket
 from crowd.node.startup_refusals import require_safe_start
 from crowd.node.systemd import SystemdNotifier
@@ -509,7 +508,6 @@ class Node(Service):
             self._reactor, path, checked, self._apply_configuration,
             self._reload_files, self._run_in_thread,
             self._config.is_file_applied, self._config_monitor.warnings,
-            reused_names=lambda file: reused_name_warnings(file, self.engine.ledger),
             prevents_downgrade=self._config.prevents_downgrade,
             load=lambda file: load_with_defaults_and_warnings(file, self._selection, secret_warning),
         )  # fmt: skip

@@ -514,7 +514,8 @@ ADMISSION.add_field("keep_idempotency_keys", policy_types.PRODUCER_NAMES, None, 
     [replaced](../deliver/http-consumers.md#idempotency-keys-of-several-clients); `[]` replaces all. If not set, keys are replaced while several producers reach the same API.""")
 COMPARE_USERS: Final = ADMISSION.add_option("compare_users", FLAG, True, """
     Whether a request that repeats an `Idempotency-Key` gets 422 if it [may come from another user](http-api.md#duplicates-from-another-user).
-    Set it to `false` only if no two users choose the same key. Duplicates that wait for your API are always compared.""")
+    It also keeps apart the [provider IDs](http-api.md#provider-ids) of a producer's credentials.
+    Set it to `false` only if no two users choose the same key or ID. Duplicates that wait for your API are always compared.""")
 SCRIPT_NAMES: Final = ADMISSION.add_option("script_names", policy_types.SCRIPT_NAMES, None, """
     Exact values of the header [`SCRIPT_NAME`](http-api.md#apis-under-a-prefix) that a trusted proxy may send on this route. Others get 400.
     `"*"` forwards any value unchecked. If not set, it is `[]` where another route has a guard that this one lacks, and otherwise `"*"`.""")

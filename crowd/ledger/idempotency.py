@@ -48,15 +48,18 @@ from crowd.model.definition import IdempotencyKeyLimits
 from crowd.model.idempotency import (
     DIGEST_BYTES,
     DIGESTS_BYTES,
-    EVENT_REQUEST_DIGEST,
     KEY_ID_BYTES,
     KEY_RECORD_BYTES,
     MISMATCH,
     PRODUCER_TAGS_SINCE,
+    SENDER_BINDING_SINCE,
     USER_BINDING_SINCE,
     PackedDuplicateRanges,
     PackedIdempotencyKeys,
+    credential_key,
     differ_only_in_binding,
+    is_event_id,
+    may_be_another_event,
     pack_duplicate_message_ranges,
     unpack_idempotency_keys,
 )
@@ -163,8 +166,8 @@ class IdempotencyTable:
         self._drop_budget = DROP_BUDGET_KEYS + len(idempotency_keys) // KEY_RECORD_BYTES
         duplicates: list[tuple[int, int, int]] = []
         omitted = mismatches = 0
-        for offset, count, key, request in unpack_idempotency_keys(idempotency_keys):
-            record = self._index.find_record(key[:KEY_ID_BYTES])
+        for offset, count, proposed, request in unpack_idempotency_keys(idempotency_keys):
+            key, record = self.find_key(proposed, request, log_format)
             if record is None:
                 self._insert_key(key, request, first_position + offset - omitted, log_time_us)
                 continue
@@ -183,6 +186,17 @@ class IdempotencyTable:
         )
         return pack_duplicate_message_ranges(duplicates)
 
+    def find_key(
+        self, key: bytes, request: bytes, log_format: int
+    ) -> tuple[bytes, bytes | bytearray | None]:
+        """Return the key digest that applies to a request, and its record if it is stored."""
+        record = self._index.find_record(key[:KEY_ID_BYTES])
+        if log_format < SENDER_BINDING_SINCE or (own := credential_key(key, request)) == key:
+            return key, record
+        own_record = self._index.find_record(own[:KEY_ID_BYTES])  # it may outlast `record`
+        is_taken = record and may_be_another_event(record[DIGEST_BYTES:DIGESTS_BYTES], request)
+        return (own, own_record) if own_record or is_taken else (key, record)
+
     def delete_idempotency_key_of(self, position: int) -> None:
         """Make the key of the message at `position` usable again, if it has one."""
         for partition in self._partitions.values():
@@ -194,7 +208,7 @@ class IdempotencyTable:
 
     def has_event_id(self, position: int) -> bool:
         """Return whether the message at `position` has a key that is an event id."""
-        return self._record_of(position)[DIGEST_BYTES:DIGESTS_BYTES] == EVENT_REQUEST_DIGEST
+        return is_event_id(self._record_of(position)[:DIGESTS_BYTES])
 
     def position_of(self, key_digest: bytes) -> int | None:
         """Return the position of the message that is stored under a key, if there is one."""
@@ -220,7 +234,7 @@ class IdempotencyTable:
         )
         spans: list[tuple[int, int, int]] = []
         for offset, count, key, request in unpack_idempotency_keys(idempotency_keys):
-            record = self._index.find_record(key[:KEY_ID_BYTES]) if self.limits.count_max else None
+            record = self.find_key(key, request, log_format)[1] if self.limits.count_max else None
             if record is None or message_position_of_key_record(record) <= expired_through:
                 return b""
             spans.append(
@@ -415,5 +429,7 @@ def _original_position_if_same_request(
         return message_position_of_key_record(key_record)
     stored = key_record[DIGEST_BYTES:DIGESTS_BYTES]
     if log_format >= USER_BINDING_SINCE and differ_only_in_binding(stored, request_digest):
+        return message_position_of_key_record(key_record)
+    if log_format >= SENDER_BINDING_SINCE and is_event_id(stored) and is_event_id(request_digest):
         return message_position_of_key_record(key_record)
     return MISMATCH

@@ -26,11 +26,12 @@ from hashlib import sha256
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
+from crowd.ledger.idempotency_partition import message_position_of_key_record
 from crowd.ledger.missed_messages import LedgerView, MissedMessageTracker
 from crowd.model.idempotency import (
-    EVENT_REQUEST_DIGEST,
     KEY_ID_BYTES,
     MISMATCH,
+    is_event_id,
     pack_idempotency_key,
     unpack_idempotency_keys,
 )
@@ -83,19 +84,21 @@ def replace_abandoned_keys(
     return b"".join(
         pack_idempotency_key(offset, current + request, count)
         for offset, count, key, request in unpack_idempotency_keys(keys)
-        if (current := current_key(ledger, route, key) if request == EVENT_REQUEST_DIGEST else key)
+        if (current := current_key(ledger, route, key, request) if is_event_id(request) else key)
     )
 
 
-def current_key(ledger: DeliveryHistory, route: RouteId, key: bytes) -> bytes:
+def current_key(ledger: DeliveryHistory, route: RouteId, key: bytes, request: bytes) -> bytes:
     """Return the key digest under which to propose an event; empty to propose it without a key."""
     table = ledger.idempotency
     for _ in range(SUCCESSORS_MAX):
-        position = table.position_of(key)
-        if position is None:
+        # Never propose a credential key: whether it applies may change before the commit.
+        stored_key, record = table.find_key(key, request, ledger.format)
+        if record is None:
             return key
+        position = message_position_of_key_record(record)
         # The end of a key identifies the producer.
-        successor = _successor_id(key, position) + key[KEY_ID_BYTES:]
+        successor = _successor_id(stored_key, position) + key[KEY_ID_BYTES:]
         # A stored successor decides, even if this node does not remember why it was needed.
         if table.position_of(successor) is None and not is_abandoned(ledger, route, position):
             return key

@@ -15,6 +15,11 @@ From log format 5 on, a request digest may be *bound* to a user: the lowest bit 
 is inverted, and eight bytes of a hash of the user's headers follow. Two bound digests match only if
 they are equal. A bound digest also matches the unbound digest of its request, so a retry is still a
 duplicate if only one attempt was bound, as happens during an upgrade.
+
+An event id's request digest is zero, and matches any request. From log format 6 on, it may be bound to
+its sender: five bytes of a hash of the credential, five of the content, and six zeros. If two events
+with one key differ in both hashes, they may come from two senders that share a producer's name. The
+second is then stored under its *credential key*: the key, with the credential's hash at the end of its id.
 """
 
 from __future__ import annotations
@@ -52,13 +57,18 @@ PRODUCER_TAGS_SINCE: Final = 2
 USER_BINDING_SINCE: Final = 5
 """The first log format in which a request digest may be bound to a user."""
 
+SENDER_BINDING_SINCE: Final = 6
+"""The first log format in which an event's request digest may be bound to its sender."""
+
 _REQUEST_ID_BYTES: Final = 8
+_EVENT_HASH_BYTES: Final = 5
+_EVENT_SUFFIX: Final = bytes(DIGEST_BYTES - 2 * _EVENT_HASH_BYTES)
 
 DIGESTS_BYTES: Final = 2 * DIGEST_BYTES
 """Length of a key digest followed by a request digest."""
 
 EVENT_REQUEST_DIGEST: Final = bytes(DIGEST_BYTES)
-"""The request digest of an event id, which matches whatever the request contains."""
+"""The unbound request digest of an event id, which matches whatever the request contains."""
 
 NO_KEY: Final = b""
 """The digests of a message that has no key."""
@@ -116,6 +126,40 @@ def differ_only_in_binding(first: bytes | bytearray, second: bytes) -> bool:
 
 def _invert_binding_bit(request_digest: bytes) -> bytes:
     return (int.from_bytes(request_digest[:_REQUEST_ID_BYTES]) ^ 1).to_bytes(_REQUEST_ID_BYTES)
+
+
+def bind_to_sender(credential_hash: bytes, content_hash: bytes) -> bytes:
+    return credential_hash[:_EVENT_HASH_BYTES] + content_hash[:_EVENT_HASH_BYTES] + _EVENT_SUFFIX
+
+
+def is_event_id(digests: bytes | bytearray) -> bool:
+    """Return whether `digests` end in the request digest of an event id."""
+    return digests.endswith(_EVENT_SUFFIX)
+
+
+def credential_key(key: bytes, request: bytes) -> bytes:
+    """Return an event's credential key; `key` itself if the request is not bound to a sender."""
+    if not is_event_id(request) or request == EVENT_REQUEST_DIGEST:
+        return key
+    return (
+        key[: KEY_ID_BYTES - _EVENT_HASH_BYTES] + request[:_EVENT_HASH_BYTES] + key[KEY_ID_BYTES:]
+    )
+
+
+def may_be_another_event(stored: bytes | bytearray, request: bytes) -> bool:
+    """Return whether a stored request digest differs from a bound one in credential and content."""
+    return stored != EVENT_REQUEST_DIGEST and not (
+        stored.startswith(request[:_EVENT_HASH_BYTES])
+        or stored.endswith(request[_EVENT_HASH_BYTES:])
+    )
+
+
+def possible_key_ids(packed: PackedIdempotencyKeys) -> Iterator[bytes]:
+    """Yield every id under which the ledger may store one of these keys."""
+    for _, _, key, request in _KEY_RECORD.iter_unpack(packed):
+        yield key[:KEY_ID_BYTES]
+        if (own := credential_key(key, request)) != key:
+            yield own[:KEY_ID_BYTES]
 
 
 def pack_idempotency_key(

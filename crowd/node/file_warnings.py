@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.codec import decode_upstream
-from crowd.config.credentials import producers_by_credential
 from crowd.config.destinations import error_text_if_library_missing, sqs_over_http_warning
 from crowd.config.options import DEFAULT_CONCURRENCY, KEEPALIVE, THANKS
 from crowd.credentials.secrets import load_secret_key
@@ -33,7 +32,7 @@ from crowd.node.exposed_routes import exposure_notes
 from crowd.node.guard_notes import guard_notes
 from crowd.node.key_scope_warnings import first_claims_warnings, scope_change_warnings
 from crowd.node.key_warnings import key_change_warnings, shared_key_warnings, unreplaced_keys
-from crowd.node.producer_filters import defined_producers, named_producers, possible_renames
+from crowd.node.producer_filters import defined_producers, named_producers
 from crowd.node.record_warnings import lost_header_warnings
 from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import no_consumer_warning_text
@@ -112,21 +111,16 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         and configuration.cluster
         and any(consumer_label(x.name) not in files[-1].tables for x in configuration.consumers)
     ):
-        yield "this file adds a consumer; if members have different routes or producers, reload the one with the revision in force first; if it has an `exclude` or selects a renamed producer, give every member its routes in an earlier edit"
+        yield "this file adds a consumer; if members have different routes or producers, reload the one with the revision in force first; if it has an `exclude` or selects a renamed producer, give every member its routes in an earlier edit. Until then, `crowd consumer apply` may need --force"
     if (
         files
         and files[-1].file_hash != configuration.file_hash
         and _may_restrict_old_messages(files[-1], configuration)
     ):
         yield (
-            "stored messages need `crowd dlq replay --force` if `exclude` has a later name of their producer, if they "
+            "stored messages need `crowd dlq replay --force` if `exclude` has a later name of their producer or reads a value that `bulk` or a claim's header has changed, if they "
             "were excluded and their producer is removed, or if a more specific route took such requests before their "
             "consumer got its destination"
-        )
-    if files and _renames_producer_with_ids(files[-1], configuration):
-        yield (
-            "a producer's name keeps its provider IDs, so a node refuses to give it to another "
-            "sender until they expire; for one sender, revoke the other name first, and then list both hashes under one name"
         )
     is_upgrade = bool(files and configuration.consumers and not files[-1].options)
     if is_upgrade or read_predecessor(DiskFileSystem(), configuration.node.directory):
@@ -143,6 +137,11 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         yield (
             "if a command takes a route from its first consumer, and several may replace that, waiting "
             "clients get 503; to use the next consumer, as 0.5.0 did, list it first and reload"
+        )
+    if files and _compares_event_senders(files[-1], configuration, is_upgrade=is_upgrade):
+        yield (
+            "an event with a known ID is stored if both its credential and its content differ, so a changed retry "
+            "can arrive twice while you rotate a key or secret; to discard it, as 0.5.0 did, set compare_users = false on its route"
         )
     if is_upgrade and upstream_paths(configuration):
         yield (
@@ -194,22 +193,18 @@ def _may_restrict_old_messages(previous: FileDigests, configuration: Configurati
     shapes, consumers = route_shapes(configuration), configuration.consumer_settings
     if defined_producers(previous.routes.values()) - defined_producers(shapes.values()):
         return True
-    if any(x.reads_producer for each in consumers for table in each.exclude or () for x in table):
+    excluded = (x.selector for each in consumers for table in each.exclude or () for x in table)
+    if any(each.reads_sender or each.reads_body for each in excluded):
         return True
     index, stored = OverlapIndex(shapes), frozenset(each.path for each in configuration.routes)
     subscriptions = {frozenset(each.routes) or stored for each in consumers}
     return any(not own.issuperset(index.overlapping(x)) for own in subscriptions for x in own)
 
 
-def _renames_producer_with_ids(previous: FileDigests, configuration: Configuration) -> bool:
-    return any(
-        possible_renames(old.message.producers, producers_by_credential(each))
-        for each in configuration.policies
-        if each.idempotency != "header"
-        and (old := previous.routes.get(each.path))
-        and old.message
-        and old.message.producers
-    )
+def _compares_event_senders(old: FileDigests, new: Configuration, *, is_upgrade: bool) -> bool:
+    with_ids = {x.path for x in new.policies if x.idempotency != "header" and x.producer_names}
+    is_news = is_upgrade or old.message_shape != new.message_shape
+    return is_news and bool(with_ids & routes_that_compare_users(new))
 
 
 def _edits_a_consumer(old: FileDigests, new: Configuration) -> bool:

@@ -43,7 +43,6 @@ from crowd.node.reload_result import (
     RELOADED,
     REMOVING_AUTH,
     REPLACING_API,
-    REUSING_NAME,
     STILL_WITHHELD,
     WITHHELD,
     WITHOUT_CONSUMER,
@@ -104,8 +103,6 @@ class ConfigReloader:
     """Loads the file as at startup, with the node's command-line flags."""
     prevents_downgrade: Callable[[Configuration], bool] = lambda _: False
     """Whether applying a configuration would raise the log format beyond the previous release's."""
-    reused_names: Callable[[Configuration], list[str]] = lambda _: []
-    """Warns of a configuration that is not logged yet (`crowd.node.reused_names`)."""
 
     def __post_init__(self) -> None:
         self._reload_lock = DeferredLock()
@@ -172,7 +169,6 @@ class ConfigReloader:
                 read, **{section: getattr(old, section) for section in RESTART_ONLY_SECTIONS}
             )
             effective = inherit_kept_keys(old, effective)
-            reused = self.reused_names(effective)
             raises_format = self.prevents_downgrade(effective)
             # Secrets are in separate files, which can change while the configuration does not.
             if read.file_hash != old.file_hash or _routes_have_secrets(read):
@@ -194,7 +190,7 @@ class ConfigReloader:
             self._log.warn("configuration warning: {warning}", warning=warning)
         lost_auth = list(lost_auth_warnings(required_auth(old), read))
         replaced_apis = list(replaced_api_warnings(listed_apis(old), read))
-        for warning in (*lost_auth, *bypasses, *replaced_apis, *reused):
+        for warning in (*lost_auth, *bypasses, *replaced_apis):
             self._log.warn("configuration reloaded: {warning}", warning=warning)
         self._log_changes(old, read)
         result += RAISING_FORMAT if raises_format else b""
@@ -203,7 +199,6 @@ class ConfigReloader:
         if any(changed_keys_needing_restart(old, read)):
             result += NEEDING_RESTART
         result += BYPASSING_CONSUMER if bypasses else b""
-        result += REUSING_NAME if reused else b""
         result += REPLACING_API if replaced_apis else b""
         result += await self._report_effect_on_cluster()
         return result + REMOVING_AUTH if lost_auth else result

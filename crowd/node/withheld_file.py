@@ -18,7 +18,6 @@ from crowd.node.missed_routes import (
     find_missed_routes,
 )
 from crowd.node.renamed_senders import Sender, find_changed_senders
-from crowd.node.reused_names import ReusedName, find_reused_names
 from crowd.node.route_edits import PRODUCER, UNKNOWN_VALUE
 from crowd.node.route_warnings import abbreviate_names
 from crowd.node.stale_filters import StaleName, find_stale_filters, find_stale_names
@@ -108,16 +107,6 @@ def find_objections(
     for name, sender in find_changed_senders(config, ledger, record.files):
         yield _sender_objection(name, sender)
     yield from map(_other_name_objection, find_early_names(config, ledger, record.files))
-    yield from (_reuse_objection(x) for x in find_reused_names(config, ledger) if x.other)
-
-
-def _reuse_objection(name: ReusedName) -> Objection:
-    return Objection(
-        f"{name}. One of the two is also known as {name.other}",
-        "give each sender a name that no other has had within `limits.idempotency_window`. "
-        "If they are one sender, revoke the other name first, and then list both hashes under this one",
-        frozenset({name.path}),
-    )
 
 
 def _other_name_objection(sender: OtherName) -> Objection:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import gzip
 from dataclasses import dataclass
 from functools import partial
+from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
@@ -35,6 +36,7 @@ from crowd.model.errors import RouteNotReplicatedError
 from crowd.model.idempotency import (
     NO_KEY,
     PRODUCER_TAGS_SINCE,
+    SENDER_BINDING_SINCE,
     USER_BINDING_SINCE,
     DuplicateOfStoredMessage,
     pack_idempotency_key,
@@ -60,6 +62,7 @@ from crowd.producers.bulk_request import (
 )
 from crowd.producers.forwarded_headers import UntrustedProxyHeaderFilter
 from crowd.producers.idempotency import (
+    EventSender,
     idempotency_sender_hash,
     is_random_key,
     pack_event_id_digests,
@@ -499,6 +502,8 @@ class _IngestRequestHandler:
         keys = pack_event_idempotency_keys(
             self.path, key_namespace, admitted.event_ids, sender_hash
         )
+        if keys and (sender := self._event_sender(admitted, unsplit_message.target)):
+            keys = sender.bind_each(keys, admitted.elements.bodies)
         if idempotency_key:
             digests = pack_key_and_request_digests(
                 self.path, key_namespace, idempotency_key, unsplit_message.method,
@@ -539,7 +544,17 @@ class _IngestRequestHandler:
         source, event_id = admitted.event_ids[0]
         if not event_id:
             return NO_KEY
-        return pack_event_id_digests(self.path, key_namespace, source, event_id, sender_hash)
+        digests = pack_event_id_digests(self.path, key_namespace, source, event_id, sender_hash)
+        sender = self._event_sender(admitted, request.uri)
+        return sender.bind(digests, body) if sender else digests
+
+    def _event_sender(self, admitted: AdmittedRequest, target: bytes) -> EventSender | None:
+        """Return what sets apart the senders of one producer; None if they are not compared."""
+        is_supported = self.message_log.log_format_version >= SENDER_BINDING_SINCE
+        if not (is_supported and self.compares_users and admitted.credential):
+            return None
+        head = hash_user(admitted.headers, self.node_hosts) + target
+        return EventSender(admitted.credential, sha256(head).digest())
 
     def _user_hash(self, headers: Sequence[Header], idempotency_key: bytes) -> bytes:
         """Return the hash that a duplicate's user must share; empty if users are not compared."""

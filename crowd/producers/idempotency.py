@@ -14,8 +14,8 @@ producer, or else the client's address. They do not affect matching, so the same
 address is still a duplicate.
 
 A CloudEvent that serves as its own key is hashed as the array of path, namespace, source and id,
-whose length sets it apart from other keys. Its request digest is zero, because the event is a
-duplicate whatever its content. A provider's id is hashed in the same way
+whose length sets it apart from other keys. It is a duplicate whatever its content, unless its
+credential differs too (``crowd.model.idempotency``). A provider's id is hashed in the same way
 (``crowd.producers.admission.provider_ids``).
 """
 
@@ -24,15 +24,27 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 from hashlib import sha256
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.options import COMPARE_USERS
 from crowd.config.value_types import split_address
 from crowd.model.codec import cbor_byte_string_header, pack
-from crowd.model.idempotency import DIGEST_BYTES, EVENT_REQUEST_DIGEST, KEY_ID_BYTES, bind_to_user
+from crowd.model.idempotency import (
+    DIGEST_BYTES,
+    EVENT_REQUEST_DIGEST,
+    KEY_ID_BYTES,
+    bind_to_sender,
+    bind_to_user,
+    pack_idempotency_key,
+    unpack_idempotency_keys,
+)
 from crowd.producers.admission.rate_limit import ipv4_or_ipv6_64_prefix
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from msgspec import Raw
+
     from crowd.config.loader import Configuration
 
 _RANDOM_UUID: Final = re.compile(
@@ -128,3 +140,25 @@ def pack_event_id_digests(
     """
     key_digest = sha256(pack((route_path, key_namespace, event_source, event_id))).digest()
     return _replace_suffix_with_sender_hash(key_digest, sender_hash) + EVENT_REQUEST_DIGEST
+
+
+class EventSender(NamedTuple):
+    """A request's credential, and a hash of its target and of the headers that a retry keeps."""
+
+    credential: bytes
+    head_hash: bytes
+
+    def bind(self, digests: bytes, body: bytes | Raw) -> bytes:
+        """Bind the result of `pack_event_id_digests`. The key salts both hashes, which are short."""
+        salt = digests[:KEY_ID_BYTES]
+        content = sha256(salt + self.head_hash)
+        content.update(body)
+        request = bind_to_sender(sha256(salt + self.credential).digest(), content.digest())
+        return digests[:DIGEST_BYTES] + request
+
+    def bind_each(self, keys: bytes, bodies: Sequence[bytes | Raw]) -> bytes:
+        """Bind the packed keys of a bulk request's events."""
+        return b"".join(
+            pack_idempotency_key(offset, self.bind(key, bodies[offset]))
+            for offset, _, key, _ in unpack_idempotency_keys(keys)
+        )

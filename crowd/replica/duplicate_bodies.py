@@ -1,7 +1,7 @@
 """Comparison of each deduplicated event with its original, to expose ids that are not unique.
 
 An event id matches whatever the body contains, so a selector for the wrong value, such as the
-order's id, makes different events look like retries. The ledger has no hash of the body, so every
+order's id, makes different events look like retries. The ledger has no hash of the body alone, so every
 node reads the original from its own log. That costs nothing until there is a duplicate.
 
 The counts are not replicated, and start at zero with the process.
@@ -16,8 +16,8 @@ from twisted.logger import Logger
 
 from crowd.model.errors import CorruptEntryError, MalformedMessageError
 from crowd.model.idempotency import (
-    EVENT_REQUEST_DIGEST,
     MISMATCH,
+    is_event_id,
     unpack_duplicate_message_ranges,
     unpack_idempotency_keys,
 )
@@ -77,7 +77,7 @@ class DuplicateBodyComparer:
         with_event_id = {
             offset
             for offset, _, _, request in unpack_idempotency_keys(batch.keys)
-            if request == EVENT_REQUEST_DIGEST
+            if is_event_id(request)
         }
         events = [
             (offset, position)

@@ -52,9 +52,9 @@ from crowd.model.errors import (
 )
 from crowd.model.histogram import LatencyHistogram
 from crowd.model.idempotency import (
-    EVENT_REQUEST_DIGEST,
     MISMATCH,
     NO_KEY,
+    is_event_id,
     pack_idempotency_key,
     shift_keys_within_batch,
     unpack_duplicate_message_ranges,
@@ -531,8 +531,8 @@ class Proposer:
                 continue
             if count:
                 self._queued_bulk_bytes -= request.size_bytes
-            # Event ids end in zeros. This test spares other keys the lookup.
-            if key and key.endswith(EVENT_REQUEST_DIGEST) and self._ledger is not None:
+            # This test spares other keys the lookup.
+            if is_event_id(key) and self._ledger is not None:
                 request.key_records = self._ledger.keys_to_propose(
                     request.route, request.key_records
                 )

@@ -36,7 +36,7 @@ from crowd.model.command import (
     encode_command,
     encode_entry_timestamp,
 )
-from crowd.model.idempotency import KEY_ID_BYTES, unpack_idempotency_keys
+from crowd.model.idempotency import possible_key_ids
 from crowd.model.message import ConsumerId
 from crowd.raft.interfaces import REGULAR
 
@@ -138,8 +138,7 @@ class RecentRejections:
         The leader must have applied the entries of earlier terms, which may include rejections.
         """
         if self._proposed and any(
-            sender_index < self._proposed.get(key[:KEY_ID_BYTES], 0)
-            for _, _, key, _ in unpack_idempotency_keys(keys)
+            sender_index < self._proposed.get(key, 0) for key in possible_key_ids(keys)
         ):
             return False
         return not self.was_rejected_after(keys, sender_index)
@@ -147,10 +146,7 @@ class RecentRejections:
     # --- Internals ---
 
     def _applied_rejections(self, keys: PackedIdempotencyKeys) -> list[_Rejection]:
-        return [
-            self._applied.get(key[:KEY_ID_BYTES], self._horizon)
-            for _, _, key, _ in unpack_idempotency_keys(keys)
-        ]
+        return [self._applied.get(key, self._horizon) for key in possible_key_ids(keys)]
 
     def _key_ids(self, command: RecordConsumerRejections) -> list[bytes]:
         return list(filter(None, map(self._ledger.idempotency.key_id_of, command.positions)))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import json
 from concurrent.futures import ThreadPoolExecutor
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -12,9 +13,11 @@ import requests
 
 from tests.integration.cluster import Nodes, eventually, free_ports
 
+HASHES = [sha256(each).hexdigest() for each in (b"first", b"second")]
 ROUTES = [
     {"path": "/shops/<shop>", "idempotency": ["json:/id", "header:X-Topic"]},
     {"path": "/orders", "idempotency": "json:/id", "answer": "upstream", "wait": "1 min"},
+    {"path": "/keyed", "idempotency": "json:/id", "key": [{"name": "shop", "sha256": HASHES}]},
 ]
 
 
@@ -73,3 +76,22 @@ def test_retries_are_stored_once_across_nodes_sizes_and_a_failover(nodes):
     eventually("exactly the new messages", lambda: delivered() == expected)
     eventually("the worker's count", lambda: "\ncrowd_idempotency_missing_total 2.0\n" in metrics())
     assert nodes.log(survivor).count("route /shops/<shop> lacks the value") == 1
+
+
+def test_two_senders_under_one_name_keep_their_events(nodes):
+    def post(name, key, total):
+        body = json.dumps({"id": 1, "total": total}).encode()
+        status, response, _ = nodes.post(name, body, "/keyed", {"Authorization": f"Bearer {key}"})
+        assert status == 200
+        return response["Crowd-Message-Id"]
+
+    first = post("a", "first", 1)
+    assert post("b", "second", 1) == first  # a retry after a rotation
+    second = post("c", "second", 2)
+    assert second != first
+    leader = nodes.leader()
+    survivor = next(name for name in nodes.nodes if name != leader)
+    nodes.kill(leader)
+    assert [post(survivor, key, 3) for key in ("first", "second")] == [first, second]
+    for each in (first, second):
+        eventually("delivery", lambda each=each: each in Path(nodes.sinks[0]).read_text("utf-8"))

@@ -290,7 +290,7 @@ class Cluster:
             world.after(0.2 * rng.random(), node.start)
         times = sorted(rng.uniform(0.5, plans.FAULTS_S) for _ in range(plan.messages))
         # Only the newest format compares users.
-        users = plan.profile == "keys" and not (self.versions.is_upgraded or plan.mixed)
+        users = plan.profile in {"keys", "ids"} and not (self.versions.is_upgraded or plan.mixed)
         self.producers.plan(_in_bursts(times, rng), self._plain_paths, plan.body_bytes, users=users)
         for fault in plan.faults:
             world.after(fault.at_s, self.injector.inject, fault)

@@ -41,7 +41,8 @@ EVENT_AGAIN = 0.3
 ATTEMPT_HEADER = b"X-Try"
 
 API_KEYS = tuple(
-    ApiKeyPolicy(name, (hashlib.sha256(name.encode()).hexdigest(),)) for name in CREDENTIALS
+    ApiKeyPolicy(name, tuple(hashlib.sha256(x.encode()).hexdigest() for x in (name, f"{name}-2")))
+    for name in CREDENTIALS
 )
 POLICIES = (
     AdmissionPolicy(SHOP, methods=("POST",), keys=API_KEYS, key_from=("bearer",), many=True),
@@ -213,6 +214,8 @@ class RequestGenerator:
         else:
             route, path = BY_BODY, f"/hooks/{rng.choice('ab')}"
             credential = rng.choice(CREDENTIALS)
+            if self._users and number % 3 == 0:
+                credential += "-2"  # another sender under the same name
             names = [None if each is None else (path, credential, each) for each in ids]
             headers.append((b"Authorization", b"Bearer " + credential.encode()))
         if None not in names and rng.random() < 0.3:

@@ -30,7 +30,6 @@ from crowd.node.reload_result import (
     RELOADED,
     REMOVING_AUTH,
     REPLACING_API,
-    REUSING_NAME,
     STILL_WITHHELD,
     WITHHELD,
     WITHOUT_CONSUMER,
@@ -63,10 +62,6 @@ _WARNINGS: Final = {
     WITHOUT_CONSUMER: (
         "a route has no consumer, so its messages are not delivered; the node's log "
         "names it. Check that the file is complete"
-    ),
-    REUSING_NAME: (
-        "a new credential has a removed producer's name, so events that repeat one of that producer's IDs "
-        "are dropped as duplicates; the node's log names it. If it is another sender, give it another name"
     ),
     BYPASSING_CONSUMER: (
         "the edit may take messages from a consumer, or bypass its `exclude`; the "
@@ -176,7 +171,7 @@ def _reload(pid: int) -> None:
     if result == WITHHELD:
         raise CrowdError(
             "the node rejected the file, and keeps its previous configuration: the edit would expose or misread "
-            "a route, change what a filter reads, reuse a producer's name, or conflict with a newer file or with the definition "
+            "a route, change what a filter reads, or conflict with a newer file or with the definition "
             "in `crowd consumer show NAME`. The node's log names the consumer and the steps"
         )
     if not result.startswith(RELOADED):

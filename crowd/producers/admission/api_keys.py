@@ -119,12 +119,13 @@ class ApiKeyAuthenticator:
         if len(presented) != 1:
             return self._several if presented else self._missing
         header, (user, key) = presented[0]
-        name = self._producer_by_digest.get(sha256(key).digest()) if key else None
+        digest = sha256(key).digest() if key else b""
+        name = self._producer_by_digest.get(digest)
         if name is None or user not in (None, name):
             return self._unknown
         forwarded = headers.copy()
         forwarded.remove(header)
-        return AuthenticatedProducer(name, forwarded)
+        return AuthenticatedProducer(name, forwarded, credential=digest)
 
     def _verify_query_or_body_key(
         self, request: RequestToCheck
@@ -154,10 +155,11 @@ class ApiKeyAuthenticator:
                 reasons[str(error)] = None
                 continue
             if key:
-                name = self._producer_by_digest.get(sha256(key.encode()).digest())
+                digest = sha256(key.encode()).digest()
+                name = self._producer_by_digest.get(digest)
                 if name is None:
                     return self._unknown
-                return AuthenticatedProducer(name, request.headers)
+                return AuthenticatedProducer(name, request.headers, credential=digest)
         return self._unreadable_key_rejection(" and ".join(reasons)) if reasons else self._missing
 
     def _read_key(self, view: MessageView, selector: MessageFieldSelector) -> str | None:

@@ -37,5 +37,5 @@ class CertificateAuthenticator:
         for name in names:
             producer = self._producers.get(name)
             if producer is not None:
-                return AuthenticatedProducer(producer, request.headers)
+                return AuthenticatedProducer(producer, request.headers, credential=name.encode())
         return _UNKNOWN

@@ -137,7 +137,7 @@ class RouteAdmissionChecker:
         identity = None if self._only_keys is None else self._only_keys.verify_header_key(headers)
         if isinstance(identity, AuthenticatedProducer):
             headers = identity.headers_to_forward(self._replaces_keys_of)
-            return AdmittedRequest(identity.name, headers)
+            return AdmittedRequest(identity.name, headers, credential=identity.credential)
         return None
 
     def check_message_status_query(self, request: RequestToCheck) -> AdmissionResult:
@@ -166,7 +166,12 @@ class RouteAdmissionChecker:
         headers = producer.headers_to_forward(self._replaces_keys_of)
         log_format_min = self._jwt.log_format_min if self._jwt and producer.user else 0
         return rejection or AdmittedRequest(
-            producer.name, headers, cors_headers, user=producer.user, log_format_min=log_format_min
+            producer.name,
+            headers,
+            cors_headers,
+            user=producer.user,
+            log_format_min=log_format_min,
+            credential=producer.credential,
         )
 
     def preflight_headers(self, headers: Sequence[Header]) -> tuple[Header, ...] | RequestRejection:
@@ -273,7 +278,9 @@ class RouteAdmissionChecker:
             if isinstance(identity, RequestRejection):
                 return identity
             # API keys come first, so the forwarded headers are those with the key removed.
-            found = found or identity
+            if found is not None:
+                identity = replace(found, credential=found.credential + identity.credential)
+            found = identity
         return found or AuthenticatedProducer("", request.headers)
 
     def _authenticate_any(
@@ -286,7 +293,7 @@ class RouteAdmissionChecker:
                 if self._keys is None or each is self._keys:
                     return identity
                 headers = self._keys.strip_api_keys(identity.headers)
-                return AuthenticatedProducer(identity.name, headers)
+                return replace(identity, headers=headers)
             rejections.append(identity)
         # Prefer a temporary failure to check, because a retry may succeed. Next prefer a wrong
         # credential, which is more informative than a missing one.

@@ -22,6 +22,7 @@ import re
 from base64 import b64decode, b64encode
 from contextlib import suppress
 from functools import partial
+from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -71,6 +72,9 @@ class SharedSecret(msgspec.Struct, frozen=True):
 
     secret: Secret
 
+    def fingerprint(self) -> bytes:
+        return sha256(b"credential\n" + self.secret.reveal()).digest()
+
     def has_valid_signature(
         self, scheme: SignatureScheme, signed_payload: bytes, signatures: Sequence[bytes]
     ) -> bool:
@@ -90,6 +94,9 @@ class PublicKey(msgspec.Struct, frozen=True):
     """Ed25519 verifier for a provider's public key (``v1a`` of Standard Webhooks)."""
 
     key: Ed25519PublicKey
+
+    def fingerprint(self) -> bytes:
+        return self.key.public_bytes_raw()
 
     def has_valid_signature(
         self, _scheme: SignatureScheme, signed_payload: bytes, signatures: Sequence[bytes]
@@ -175,20 +182,22 @@ class SignatureAuthenticator:
             detail = "The signing secrets cannot be read; retry later"
             return RequestRejection(RejectionReason.UNCHECKED, detail, retry_after_s=5)
         contents = self._content.possible_signed_payloads(request, timestamp, presented.webhook_id)
+        valid = (
+            each
+            for content in contents
+            for each in secrets
+            if each.has_valid_signature(self._scheme, content, presented.signatures)
+        )
         try:
-            is_valid = any(
-                each.has_valid_signature(self._scheme, content, presented.signatures)
-                for content in contents
-                for each in secrets
-            )
+            verifier = next(valid, None)
         except ValueError as error:
             return self._reject(str(error))
-        if not is_valid:
+        if verifier is None:
             return self._mismatch
         age_s = request.wall_s - int(timestamp) / self._ticks_per_s if timestamp else None
         if age_s is not None and abs(age_s) > self._tolerance_s:
             return self._expired
-        return AuthenticatedProducer(self._name, request.headers)
+        return AuthenticatedProducer(self._name, request.headers, credential=verifier.fingerprint())
 
     def _parse_signature_headers(
         self, request: RequestToCheck

@@ -93,11 +93,13 @@ class AuthenticatedProducer(msgspec.Struct, frozen=True, gc=False):
     """An authenticated producer's `name`, and the request's `headers` without its credential.
 
     `user` identifies the subject of a verified token among all issuers, and is otherwise empty.
+    `credential` identifies the API key, certificate name or signing secret, and reveals no secret.
     """
 
     name: str
     headers: list[Header]
     user: str = ""
+    credential: bytes = b""
 
     def headers_to_forward(self, replaces_keys_of: Container[str]) -> list[Header]:
         """Return `headers` plus ``Crowd-Producer``, which names the producer, unless anonymous.
@@ -127,7 +129,7 @@ class AdmittedRequest(msgspec.Struct, frozen=True, gc=False):
     - `cors_headers`: the CORS headers for any response to the request.
     - `elements`: the messages of a bulk request.
     - `event_ids`: one per message, if the route deduplicates by CloudEvent or webhook event id.
-    - `user`: as in `AuthenticatedProducer`.
+    - `user`, `credential`: as in `AuthenticatedProducer`.
     - `log_format_min`: the log format from which every leader delivers the user and its claims.
     """
 
@@ -138,6 +140,7 @@ class AdmittedRequest(msgspec.Struct, frozen=True, gc=False):
     event_ids: Sequence[EventId] = ()
     user: str = ""
     log_format_min: int = 0
+    credential: bytes = b""
 
 
 AdmissionResult = AdmittedRequest | RequestRejection

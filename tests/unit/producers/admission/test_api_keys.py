@@ -23,7 +23,6 @@ from crowd.producers.admission.api_keys import ApiKeyAuthenticator
 from crowd.producers.admission.checks import EARLY_BYTES, RouteAdmissionChecker
 from crowd.producers.admission.verdict import (
     AdmittedRequest,
-    AuthenticatedProducer,
     RejectionReason,
     RequestRejection,
     RequestToCheck,
@@ -69,7 +68,8 @@ def known(*headers, places=EVERYWHERE):
 )
 def test_api_key_identifies_producer_and_is_removed(field, name):
     found = known(field, (b"X-After", b"1"))
-    assert found == AuthenticatedProducer(name, [(b"Host", b"h"), (b"X-After", b"1")])
+    assert (found.name, found.headers) == (name, [(b"Host", b"h"), (b"X-After", b"1")])
+    assert (found.user, len(found.credential)) == ("", 32)
 
 
 @pytest.mark.parametrize(

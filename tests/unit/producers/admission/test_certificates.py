@@ -36,7 +36,8 @@ def test_certificate_name_and_type_identify_producer(names, producer):
     if producer is None:
         assert found.reason is RejectionReason.CERTIFICATE
     else:
-        assert found == AuthenticatedProducer(producer, [])
+        assert found == AuthenticatedProducer(producer, [], credential=found.credential)
+        assert found.credential.decode() in names
 
 
 def test_missing_client_certificate_is_reported():

@@ -133,9 +133,15 @@ def refused(found, words):
 def test_valid_signature_is_accepted_and_forwarded(form):
     """I9: the signature headers are kept so that the consumer can verify them too."""
     secret, body, wall_s, headers = GOOD[form]
-    assert admission(form, secret).check_request(
-        request_for(body, headers, wall_s)
-    ) == AdmittedRequest("shop", [*headers, (b"Crowd-Producer", b"shop")])
+    found = admission(form, secret).check_request(request_for(body, headers, wall_s))
+    assert without_credential(found) == AdmittedRequest(
+        "shop", [*headers, (b"Crowd-Producer", b"shop")]
+    )
+
+
+def without_credential(admitted):
+    assert admitted.credential
+    return msgspec.structs.replace(admitted, credential=b"")
 
 
 @pytest.mark.parametrize("form", GOOD)
@@ -443,9 +449,9 @@ def test_all_credentials_are_required_unless_require_is_any():
     some = RouteAdmissionChecker(
         msgspec.structs.replace(policy, require="any"), Secrets("github", secret)
     )
-    assert every.check_request(request_for(body, both, wall_s)) == AdmittedRequest(
-        "shop-a", [*headers, named]
-    )
+    assert without_credential(
+        every.check_request(request_for(body, both, wall_s))
+    ) == AdmittedRequest("shop-a", [*headers, named])
     assert (
         every.check_request(request_for(body, signed, wall_s)).reason
         is RejectionReason.NO_CREDENTIAL
@@ -453,9 +459,9 @@ def test_all_credentials_are_required_unless_require_is_any():
     assert every.check_request(request_for(body, keyed, wall_s)).reason is RejectionReason.SIGNATURE
     assert some.check_request(request_for(body, both, wall_s)).producer_name == "shop-a"
     assert some.check_request(request_for(body, signed, wall_s)).producer_name == "github"
-    assert some.check_request(request_for(body, keyed, wall_s)) == AdmittedRequest(
-        "shop-a", [named]
-    )
+    assert without_credential(
+        some.check_request(request_for(body, keyed, wall_s))
+    ) == AdmittedRequest("shop-a", [named])
     assert some.check_request(request_for(body, [], wall_s)).reason is RejectionReason.NO_CREDENTIAL
     assert (
         some.check_before_body(request_for(b"", [], wall_s), 10**6, expects_continue=False) is None
@@ -507,7 +513,9 @@ def test_key_headers_are_removed_when_signature_admits_request():
     bearer, field = (b"Authorization", b"Bearer " + KEY), (b"X-Api-Key", KEY)
     for shown in ([bearer, field], [(b"authorization", b"bearer old")], [(b"x-api-key", b"")]):
         found = some.check_request(request_for(body, [*shown, *headers], wall_s))
-        assert found == AdmittedRequest("github", [*headers, (b"Crowd-Producer", b"github")])
+        assert without_credential(found) == AdmittedRequest(
+            "github", [*headers, (b"Crowd-Producer", b"github")]
+        )
     others = (b"Authorization", b"Digest a")  # not a key scheme, so it is forwarded
     assert some.check_request(request_for(body, [others, *headers], wall_s)).headers[:-1] == [
         others,

@@ -1,0 +1,126 @@
+"""Two senders under one producer's name keep their events, and a rotation duplicates no retry."""
+
+from __future__ import annotations
+
+import hmac
+from hashlib import sha256
+
+import pytest
+
+from crowd.cli import main
+from crowd.config.loader import from_text
+from crowd.credentials.secrets import SecretKeyring
+from crowd.model.command import FORMAT, AcceptMessages, EraseMessages, UpgradeLogFormat
+from crowd.model.idempotency import pack_idempotency_key, possible_key_ids
+from crowd.producers.admission.checks import RouteAdmissionChecker
+from crowd.producers.admission.signatures import secret_parser_for_scheme
+from crowd.producers.admission.verdict import RequestToCheck
+from tests.unit.ledger.test_resends import Events
+from tests.unit.node.test_kept_keys import check
+from tests.unit.producers.access_control import Node
+from tests.unit.producers.conftest import Producer
+
+BY_ID = "bulk = true\nidempotency = 'json:/id'\n"
+ROUTE = "[[route]]\npath = '/x'\n" + BY_ID
+HASHES = [sha256(each).hexdigest() for each in (b"a", b"b", b"c")]
+KEYS = f"[[route.key]]\nname = 'shop'\nsha256 = {HASHES}\n"
+
+
+@pytest.fixture(params=[b"application/json", b"application/x-ndjson"])
+def event(tmp_path, post, request):
+    """Return a function that posts event 7 with an API key, and returns the proposed digests."""
+
+    def digests(key, content, *headers, log_format=FORMAT, query=b"", option=""):
+        node = Node(tmp_path, option + BY_ID + KEYS)
+        log = node.log
+        log.log_format_version = log_format
+        headers += (b"Authorization: Bearer " + key, b"Content-Type: " + request.param)
+        sent = post(b"/leads" + query, b'{"id": 7, "n": %d}' % content, *headers)
+        Producer(node.server.buildProtocol(None)).send(sent)
+        node.reactor.advance(0)
+        return (log.keys or log.digests)[0][-32:]
+
+    return digests
+
+
+@pytest.fixture
+def events(event):
+    return Events(log_format=FORMAT, key=event(b"a", 1))
+
+
+def test_each_sender_keeps_its_event_once(event, events):
+    assert [events.is_stored(event(key, 2)) for key in (b"a", b"b", b"c")] == [False, True, True]
+    events.compact_and_restart()
+    assert not any(events.is_stored(event(key, 3)) for key in (b"a", b"b", b"c"))
+
+
+def test_unchanged_retry_with_a_new_key_is_a_duplicate(event, events):
+    varying = b"Stripe-Signature: t=2", b"X-Hub-Signature-256: 2", b"Webhook-Timestamp: 2"
+    assert not events.is_stored(event(b"b", 1, b"X-Request-Id: 2", *varying))
+
+
+def test_senders_may_differ_only_outside_the_body(event, events):
+    assert events.is_stored(event(b"b", 1, b"X-Branch: north"))
+    assert events.is_stored(event(b"c", 1, query=b"?total=5"))
+
+
+def test_node_that_lags_needs_no_knowledge_of_the_first_event(event, events):
+    keys = b"".join(pack_idempotency_key(n, event(b"b", 2 + n)) for n in range(2))
+    assert not events.ledger.find_duplicates(keys, 2)
+    events.apply(AcceptMessages(events.session, 2, 2, (1, 1), (b"m", b"m"), keys))
+    assert events.ledger.last_position == 2
+    assert events.ledger.find_duplicates(keys, 2)
+    assert events.ledger.idempotency.key_id_of(2) in possible_key_ids(keys)
+
+
+def test_second_senders_id_outlasts_the_first(event, events):
+    assert events.is_stored(event(b"b", 2))
+    events.ledger.idempotency.delete_idempotency_key_of(1)
+    assert not events.is_stored(event(b"b", 3))
+
+
+def test_resend_and_erasure_concern_one_sender(event, events):
+    assert events.is_stored(event(b"b", 2))
+    events.filter(2)
+    assert [events.is_stored(event(key, 2)) for key in (b"a", b"b", b"b")] == [False, True, False]
+    events.apply(EraseMessages((3,)))
+    assert not events.is_stored(event(b"b", 2))
+
+
+def test_retry_is_a_duplicate_across_an_upgrade(event, events):
+    old = event(b"a", 2, log_format=5)
+    assert old.endswith(bytes(16))
+    assert not events.is_stored(old)
+    upgraded = Events(log_format=5, key=old)
+    upgraded.apply(UpgradeLogFormat(FORMAT))
+    assert not upgraded.is_stored(event(b"a", 1))
+    assert upgraded.ledger.idempotency.counters.mismatches == 0
+
+
+@pytest.mark.parametrize(("require", "key"), [("any", b"wrong"), ("all", b"a")])
+def test_signing_secret_is_a_credential(require, key):
+    text = (
+        f"require = '{require}'\nsignature = {{ type = 'github', secrets = ['env:A', 'env:B'] }}\n"
+    )
+    (policy,) = from_text(ROUTE + text + KEYS, "a").policies
+    secrets = SecretKeyring(["env:A", "env:B"], float, str, secret_parser_for_scheme("github"))
+
+    def credential(secret):
+        signature = b"sha256=" + hmac.digest(secret, b"{}", "sha256").hex().encode()
+        headers = [(b"X-Hub-Signature-256", signature), (b"Authorization", b"Bearer " + key)]
+        request = RequestToCheck(b"POST", headers, b"{}", b"", 0.0, 0.0)
+        return RouteAdmissionChecker(policy, secrets).check_request(request).credential
+
+    assert credential(b"A") == credential(b"A") != credential(b"B")
+
+
+def test_comparison_can_be_disabled(event, events):
+    assert not events.is_stored(event(b"b", 2, option="compare_users = false\n"))
+
+
+@pytest.mark.parametrize("option", ["", "compare_users = false\n"])
+def test_check_notes_the_change_before_an_upgrade(tmp_path, capsys, option):
+    text = ROUTE + option + KEYS + '[[consumer]]\nname = "crm"\nurl = "http://crm"\n'
+    check(tmp_path, text, text, options={})
+    main(["check", str(tmp_path / "node.toml")])
+    assert ("can arrive twice" in capsys.readouterr().err) == (not option)

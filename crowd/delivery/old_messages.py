@@ -6,6 +6,7 @@ for the current ones. So a message becomes a restricted dead letter instead of b
 - ``exclude`` matches a later name of its producer (`crowd.ledger.producer_names`).
 - its producer was revoked while the filter excluded it. A filter that no longer names that producer
   does not show that the consumer may get its messages.
+- ``exclude`` reads a value that its route now stores differently (`crowd.delivery.old_layouts`).
 - a more specific route, which the consumer lacks, had such requests when the consumer got its current
   destination (`crowd.ledger.diverted_routes.record_destination`).
 """
@@ -17,6 +18,7 @@ from operator import or_
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.policy import ANY_METHOD
+from crowd.delivery.old_layouts import LayoutGuard, may_match, possible_routes
 from crowd.delivery.restricted_letters import (
     RESTRICTED,
     TAKEN_ROUTE,
@@ -26,12 +28,11 @@ from crowd.delivery.restricted_letters import (
 from crowd.ledger.producer_names import ANY_NAME, REVOKED
 from crowd.model.command import PRODUCER_NAMES_SINCE
 from crowd.model.message import producer_name
-from crowd.model.message_filter import MessageFilter, conditions_for_producer
+from crowd.model.message_filter import conditions_for_producer
 from crowd.model.message_view import MessageView
 from crowd.model.request_path import decode_path
 from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import most_specific_route, parse_route_pattern
-from crowd.model.selector import UnreadableBodyError
 
 if TYPE_CHECKING:
     from crowd.ledger.consumers import Consumer
@@ -43,6 +44,10 @@ _RENAMED: Final = (
     f"{RESTRICTED}: its producer {{}} may have been renamed to one that `exclude` of {{}} matches"
 )
 _REVOKED: Final = f"{RESTRICTED}: its producer {{}} was removed, and the filter of {{}} excluded it"
+_MISREAD: Final = (
+    f"{RESTRICTED}: `exclude` of {{}} reads {{}}, but the message may have been stored with other `bulk` "
+    "or authentication settings. To select among such messages, first add a condition for their old form"
+)
 _SPLIT: Final = (
     f"{TAKEN_ROUTE}: the destination, credentials or forwarded values of {{}} are newer than the route {{}}, "
     "which takes such requests"
@@ -57,6 +62,7 @@ class OldMessageGuard:
         replayed = ledger.consumers[consumer].replay_of
         self._owner = (replayed and ledger.consumer_id(replayed)) or consumer
         self._routes: _RoutesAtDestination | None = None
+        self._layouts: LayoutGuard | None = None
 
     def raise_if_restricted(
         self, position: Position, message: Message, letter: DeadLetterEntry | None
@@ -78,23 +84,28 @@ class OldMessageGuard:
             raise UndeliverableByFilterError(_RENAMED.format(name, owner.settings.name))
         if REVOKED in names and any(known.has_kept_exclusion(owner, x) for x in (name, *names)):
             raise UndeliverableByFilterError(_REVOKED.format(name, owner.settings.name))
+        guard = self._layout_guard()
+        if selector := guard.misread_selector(
+            owner, position, message, is_dead_letter=bool(letter)
+        ):
+            raise UndeliverableByFilterError(_MISREAD.format(owner.settings.name, selector)[:1_000])
+
+    def _layout_guard(self) -> LayoutGuard:
+        guard, ledger = self._layouts, self._ledger
+        exclude = ledger.consumers[self._consumer].settings.exclude or ()
+        if not (guard and guard.uses is ledger.route_layouts.uses and guard.exclude is exclude):
+            guard = self._layouts = LayoutGuard(ledger, exclude)
+        return guard
 
     def stays_filtered(self, position: Position, message: Message) -> bool:
         """Return whether a replay can omit a message, because its exclusion has only been renamed."""
-        if not self._was_filtered(position):
+        filtered = self._ledger.consumers[self._owner].filtered
+        if self._owner == self._consumer or not filtered.may_lack(position):
             return False
         former = self._ledger.producer_names.former.get(producer_name(message))
         if former is None or former.end or len(former.successors) > 1:
             return False
         return self._excludes_any({*former.successors}, message, if_unreadable=False)
-
-    def _was_filtered(self, position: Position) -> bool:
-        if self._owner == self._consumer:
-            return False
-        filtered = self._ledger.consumers[self._owner].filtered
-        return (
-            position <= filtered.horizon or position in filtered
-        ) and position not in filtered.replayed
 
     def _excludes_any(
         self, names: set[str], message: Message, *, if_unreadable: bool = True
@@ -102,13 +113,8 @@ class OldMessageGuard:
         exclude = self._ledger.consumers[self._consumer].settings.exclude or ()
         tables = tuple(table for table in exclude if any(x.reads_producer for x in table))
         known = (None if each == ANY_NAME else each for each in sorted(names - {REVOKED}))
-        if not (rest := tuple(x for each in known for x in conditions_for_producer(tables, each))):
-            return False
-        try:
-            view = MessageView.from_message(message)
-            return MessageFilter(unless=rest).excluding_conditions(view) is not None
-        except UnreadableBodyError:
-            return if_unreadable
+        rest = tuple(x for each in known for x in conditions_for_producer(tables, each))
+        return may_match(rest, message, if_unreadable=if_unreadable)
 
     def _route_that_took(self, position: Position, message: Message, owner: Consumer) -> str:
         ledger = self._ledger
@@ -117,12 +123,9 @@ class OldMessageGuard:
         if not self._routes.lacking:
             return ""
         path = decode_path(MessageView.from_message(message).path)
-        try:
-            stored_on = [ledger.route_path(ledger.log_span_containing(position).route) or ""]
-        except LookupError:  # a dead letter outlives its log entry, and may have had any route
-            stored_on = [x for x in ledger.routes if most_specific_route([x], path)]
+        stored_on = possible_routes(ledger, position, path, ledger.routes)
         method = message.method.upper().decode("latin-1")
-        found = (self._routes.taking(each, method, path) for each in stored_on if each)
+        found = (self._routes.taking(each, method, path) for each in stored_on)
         return next(filter(None, found), "")
 
 

@@ -100,6 +100,10 @@ class FilteredOutMessages:
             _, self.horizon = next(islice(self._positions, FILTERED_RANGES_MAX // 8, None))
             self._positions.discard_through(self.horizon)
 
+    def may_lack(self, position: int) -> bool:
+        """Return whether a message may have been filtered out, and no replay has delivered it."""
+        return (position <= self.horizon or position in self) and position not in self.replayed
+
     def mark_replayed(self, ranges: Iterable[tuple[int, int]]) -> None:
         """Record that a replay delivered these messages, if any of them were filtered out."""
         for first, last in ranges:

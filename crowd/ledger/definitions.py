@@ -24,6 +24,7 @@ from crowd.ledger.producer_names import ProducerNames
 from crowd.ledger.promises import FilePromises, PromiseTable
 from crowd.ledger.replay_updates import follow_consumer
 from crowd.ledger.revisions import RevisionTable, consumer_label
+from crowd.ledger.route_layouts import RouteLayouts
 from crowd.ledger.snapshot_header import (
     RemovedConsumer,
     SnapshotFields,
@@ -88,6 +89,7 @@ class RoutesAndConsumers:
         self.revisions = RevisionTable(FilterRollouts(position_index))
         self.promises = PromiseTable()
         self.producer_names = ProducerNames()
+        self.route_layouts = RouteLayouts()
         self.unstored_routes = UnstoredRoutes()
         self.conflicts = ConflictTable(self.revisions)
         self._served_routes: dict[str, frozenset[RouteId]] = {}  # cache, by member
@@ -474,6 +476,7 @@ class RoutesAndConsumers:
         revisions += self.conflicts.snapshot_state()
         rollouts = self.revisions.rollouts.snapshot_state()
         details = [*self.producer_names.snapshot_state(), self.unstored_routes.snapshot_state()]
+        details += self.route_layouts.snapshot_state()
         revisions += [*(rollouts or [[]]), *details] if any(details) else rollouts
         if self._route_mask_by_node or self._last_route != len(self.routes) or any(revisions):
             masks = [[node, f"{mask:x}"] for node, mask in sorted(self._route_mask_by_node.items())]
@@ -537,6 +540,7 @@ class RoutesAndConsumers:
             self.conflicts.restore(revisions)
             self.producer_names.restore(revisions, header.format)
             self.unstored_routes.restore(revisions)
+            self.route_layouts.restore(revisions)
 
     def _restore_removed_consumers(self, header: SnapshotHeader) -> None:
         before = Index(0)

@@ -278,9 +278,9 @@ class Ledger(LedgerQueries):
         self.revisions.record(proposal, plan, self.log_time_us)
         self.revisions.record_rollouts(plan, self.config_hash_by_node, self.log_time_us)
         if self.format >= PRODUCER_NAMES_SINCE and isinstance(proposal, ProposeDetailedRevision):
-            self.producer_names.record_file(
-                node, proposal.credentials, self.last_position, self.log_time_us
-            )
+            now = self.last_position, self.log_time_us
+            self.producer_names.record_file(node, proposal.credentials, *now)
+            self.route_layouts.record_file(proposal, self.members, self.applied_index, now)
             self.unstored_routes.record_file(
                 node, proposal.unstored, self.applied_index, self.members
             )

@@ -54,7 +54,7 @@ def successors_by_name(
 
     A producer that goes with its credential is `REVOKED`, or else any that gains a credential.
     """
-    names_of = grouped(new)
+    names_of = _grouped(new)
     known, names = {credential for credential, _ in old}, {name for _, name in new}
     guesses = frozenset({REVOKED, *(name for credential, name in new if credential not in known)})
     found: dict[str, frozenset[str]] = {}
@@ -74,9 +74,6 @@ class ProducerNames:
         self.unrecorded_members: set[str] = set()
         """Those that have logged no file since the format was raised."""
         self._unrecorded_through = 0  # the last position that they may have accepted
-
-    def credentials_by_name(self) -> dict[str, set[str]]:
-        return grouped((name, credential) for credential, name in self._all_credentials())
 
     def successors(self, name: str, position: int, received_us: int) -> set[str]:
         """Return the other names that the sender of a stored message may have had since."""
@@ -141,24 +138,24 @@ class ProducerNames:
         return tuple(sorted({x for each in self._by_member.values() for x in each}))
 
     def _record_change(self, old: Credentials, new: Credentials, now: tuple[int, int]) -> None:
-        kept, names_of = _names(new), grouped(new)
+        kept, names_of = _names(new), _grouped(new)
         # A credential that gains a second name may have lost the first on one route.
-        added = grouped({*new}.difference(old))
+        added = _grouped({*new}.difference(old))
         unchanged = {each for each in {*old}.intersection(new) if each[0] not in added}
-        lost = grouped((name, credential) for credential, name in {*old} - unchanged)
+        lost = _grouped((name, credential) for credential, name in {*old} - unchanged)
         changes = successors_by_name(old, new)
         for credential, name in old:
             if credential in added:
                 changes[name] = changes.get(name, frozenset()) | added[credential]
         for name, found in changes.items():
-            former = self.former.pop(name, FormerName(0))
-            former = replace(former, since_us=now[1], end=now if name in kept else None)
+            former = self.former.pop(name, FormerName())
+            former = replace(former, end=now if name in kept else None)
             self.former[name] = _extended(former, found, lost[name])
         for name, former in self.former.items():
             current = {x for each in former.fingerprints for x in names_of.get(each, ())}
             if returned := current - {name}:
                 self.former[name] = _extended(former, returned, ())
-        names_of = grouped(self._all_credentials())
+        names_of = _grouped(self._all_credentials())
         remaining = [x for x in self.former.items() if not _is_rolled_back(*x, names_of)]
         self.former = dict(remaining[-FORMER_NAMES_MAX:])
         self._defined = _names(self._all_credentials())
@@ -174,7 +171,7 @@ class ProducerNames:
         self._defined = _names(self._all_credentials())
         require_consistent_snapshot(
             log_format >= PRODUCER_NAMES_SINCE
-            or not (any(self.snapshot_state()) or snapshot.unstored),
+            or not (any(self.snapshot_state()) or snapshot.unstored or snapshot.layouts),
             self._by_member.keys() <= {_LAST_MEMBER, *dict(snapshot.files)},
             part="producer names",
         )
@@ -184,7 +181,7 @@ def _names(credentials: Credentials) -> set[str]:
     return {name for _, name in credentials}
 
 
-def grouped(pairs: Iterable[tuple[str, str]]) -> dict[str, set[str]]:
+def _grouped(pairs: Iterable[tuple[str, str]]) -> dict[str, set[str]]:
     groups = defaultdict(set)
     for key, value in pairs:
         groups[key].add(value)

@@ -27,6 +27,7 @@ from crowd.model.command import (
     ClusterTag,
     Credentials,
     Index,
+    Layout,
     PathAndMethods,
     SessionId,
     Term,
@@ -334,7 +335,7 @@ class FilterRollout(CborStruct, frozen=True):
 
 
 class FormerName(CborStruct, frozen=True):
-    """What became of a producer's name, which a sender last lost at the log time ``since_us``.
+    """What became of a producer's name that a sender has lost.
 
     - ``successors``: the names that may have replaced it.
     - ``end``: if it is in use again, the position and log time up to which this record applies.
@@ -342,13 +343,31 @@ class FormerName(CborStruct, frozen=True):
     - ``excluded_by``: the consumers that stopped excluding it once it was revoked.
     """
 
-    since_us: Amount
     successors: Annotated[tuple[Name, ...], Meta(max_length=SUCCESSORS_MAX)] = ()
     end: tuple[Amount, Amount] | None = None
     fingerprints: Annotated[tuple[str, ...], Meta(max_length=SUCCESSORS_MAX)] = ()
     excluded_by: Annotated[tuple[_Id, ...], Meta(max_length=CONSUMERS_MAX)] = ()
 
 
+FORMER_LAYOUTS_MAX: Final = 4_096
+
+
+class LayoutUse(CborStruct, frozen=True):
+    """A layout of the route at ``path``, which ``members`` have used from the log index ``since``.
+
+    Without members, only the messages up to the position or the time in ``end`` may have it.
+    """
+
+    path: str
+    layout: Layout
+    since: Amount
+    members: Annotated[tuple[Name, ...], Meta(max_length=MEMBERS_MAX)] = ()
+    end: tuple[Amount, Amount] = (0, 0)
+
+
+_Layouts = Annotated[
+    tuple[LayoutUse, ...], Meta(max_length=MEMBERS_MAX * ROUTES_MAX + FORMER_LAYOUTS_MAX)
+]
 _Unstored = Annotated[tuple[tuple[PathAndMethods, _Index], ...], Meta(max_length=ROUTES_MAX)]
 _Rollouts = Annotated[tuple[FilterRollout, ...], Meta(max_length=EARLIER_FILTERS_MAX)]
 _MaskByConsumer = Annotated[tuple[tuple[Name, _SignedMask], ...], Meta(max_length=CONSUMERS_MAX)]
@@ -358,8 +377,8 @@ _ConsumerNames = Annotated[tuple[Name, ...], Meta(max_length=CONSUMERS_MAX)]
 class RevisionsSnapshot(CborStruct, frozen=True):
     """Snapshot of `RevisionTable`, `PromiseTable` and `ConflictTable` (log format 5).
 
-    The fields after ``rollouts`` are the state of `ProducerNames` and `UnstoredRoutes`, absent while
-    both are empty (log format 6).
+    The fields after ``rollouts`` are the state of `ProducerNames`, `UnstoredRoutes` and `RouteLayouts`,
+    absent while all are empty (log format 6).
     """
 
     history: Annotated[tuple[Revision, ...], Meta(max_length=REVISIONS_MAX)]
@@ -381,6 +400,8 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     unrecorded_members: Annotated[tuple[Name, ...], Meta(max_length=MEMBERS_MAX)] = ()
     unrecorded_through: _Position = Position(0)
     unstored: Annotated[tuple[tuple[Name, _Unstored], ...], Meta(max_length=MEMBERS_MAX)] = ()
+    layouts: _Layouts = ()
+    layouts_forgotten_through: _Position = Position(0)
 
 
 class RemovedConsumersSnapshot(CborStruct, frozen=True):

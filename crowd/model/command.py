@@ -327,12 +327,20 @@ Credentials = Annotated[
 
 PathAndMethods = tuple[Text, Annotated[tuple[Name, ...], Meta(max_length=LIST_ITEMS_MAX)]]
 
+VALUE_DIGEST_BYTES: Final = 6
+_ValueDigest = Annotated[bytes, Meta(max_length=VALUE_DIGEST_BYTES)]
+Layout = Annotated[
+    tuple[tuple[_ValueDigest, _ValueDigest], ...], Meta(max_length=3 * LIST_ITEMS_MAX)
+]
+"""Sorted digests of each value that a route changes, and of its setting (`crowd.config.stored_values`)."""
+
 
 class ProposeDetailedRevision(ProposeRevision, frozen=True, tag=30):
-    """Log command with a file's producers and unstored routes too. It replaces its base in format 6."""
+    """Log command with a file's producers, unstored routes and layouts too. It replaces its base in format 6."""
 
     credentials: Credentials = ()
     unstored: Annotated[tuple[PathAndMethods, ...], Meta(max_length=ROUTES_MAX)] = ()
+    layouts: Annotated[tuple[tuple[Text, Layout], ...], Meta(max_length=ROUTES_MAX)] = ()
 
 
 class PromoteLearner(CborStruct, frozen=True, tag=6):

@@ -17,6 +17,7 @@ from msgspec.structs import asdict, replace
 from twisted.logger import Logger
 
 from crowd.config.credentials import credentials_of
+from crowd.config.stored_values import layouts_of
 from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.filter_rollouts import takes_route
 from crowd.ledger.table_changes import changed_delivery_options, may_lose_messages
@@ -112,6 +113,7 @@ class RevisionProposer:
             **asdict(command),
             credentials=credentials[:CREDENTIALS_MAX],
             unstored=tuple((each.path, each.methods) for each in configuration.pass_through),
+            layouts=layouts_of(configuration.policies),
         )
 
     def _reverts_missed_edit(self, command: ProposeRevision) -> bool:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.credentials import producers_by_credential
 from crowd.config.policy import ANY_METHOD
+from crowd.config.stored_values import settings_by_value, value_read_by
 from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import PLACEHOLDER, most_specific_route, parse_route_pattern
 from crowd.node.config_record import MessageShape, RouteShape
@@ -31,8 +32,6 @@ if TYPE_CHECKING:
 PRODUCER: Final = "the producer"
 UNKNOWN_VALUE: Final = "a value"
 """What may have changed if only the digest of a file is left."""
-
-_BODY: Final = "the body"
 
 _POSSIBLE_NAMES_MAX: Final = 8
 """Added routes that a removed one is compared with, once a consumer has been reported with all."""
@@ -68,13 +67,7 @@ def route_shapes(config: Configuration) -> dict[str, RouteShape]:
 
 
 def _message_shape(policy: AdmissionPolicy) -> MessageShape:
-    values = dict.fromkeys(policy.key_selectors, "removed")
-    values |= {_BODY: str(policy.many)} if policy.many else {}
-    if jwt := policy.jwt:
-        values |= dict.fromkeys(("header:crowd-issuer", "header:crowd-subject"), str(jwt.issuer))
-        values |= {f"header:{name.lower()}": claim for claim, name in jwt.claim_to_headers or ()}
-        values |= {} if jwt.forward_token else {"header:authorization": "removed"}
-    return MessageShape(producers_by_credential(policy), values)
+    return MessageShape(producers_by_credential(policy), settings_by_value(policy))
 
 
 class RouteEdit:
@@ -196,7 +189,7 @@ def _changed_value(
     if not all(selects_alike(message_filter, *each) for each in renames):
         return PRODUCER
     for table in (*message_filter.only, *message_filter.unless):
-        for value in (_BODY if x.selector.reads_body else str(x.selector) for x in table):
+        for value in (value_read_by(x.selector) for x in table):
             if old.values.get(value) != new.values.get(value):
                 return value
     return ""

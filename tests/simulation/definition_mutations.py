@@ -57,6 +57,11 @@ DEFINITIONS = (
         test="tests/unit/delivery/test_old_messages.py::test_exclusion_outlives_its_producer_in_a_replay",
     ),
     Mutation(
+        "stored: an old layout passes", "an exclusion judges only the layout that it is written for",
+        "crowd/delivery/old_layouts.py", "if unknown and may_match(", "if False and may_match(",
+        test="tests/unit/delivery/test_old_layouts.py::test_replay_repeats_only_what_the_consumer_has_received",
+    ),
+    Mutation(
         "stored: split requests follow", "a more specific route's requests get no later destination",
         "crowd/delivery/old_messages.py", "if position <= owner.destination.position:", "if False:",
         test="tests/unit/delivery/test_old_messages.py::test_requests_of_a_more_specific_route_follow_no_later_destination",

@@ -7,7 +7,7 @@ import msgspec
 from crowd.model.units import format_count
 from crowd.node.route_warnings import abbreviate_names
 
-_OLD_NAMES = "Stored messages keep a renamed producer's old name, their claim headers, and a body that `bulk` did not split, so check that `filter` and `exclude` cover those."
+_OLD_NAMES = "Stored messages keep a renamed producer's old name, their claim headers, and a body that `bulk` did not split, so check that `filter` and `exclude` cover those. Those that `exclude` cannot judge may become dead letters."
 
 
 def former_routes_warning(consumer_name: str, paths: list[str]) -> str:

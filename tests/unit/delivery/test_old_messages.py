@@ -6,6 +6,7 @@ import pytest
 
 from crowd.config.credentials import credentials_of
 from crowd.config.replays import build_replay_consumer
+from crowd.config.stored_values import layouts_of
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.model.command import (
     FORMAT,
@@ -72,7 +73,7 @@ class Edited(Stage):
             self.cluster.append(ProposeDetailedRevision(
                 "a", file.file_hash, file.routes, file.consumers, session=self.cluster.session,
                 reloaded_after=self.ledger.revisions.last_number,
-                credentials=credentials_of(file.policies),
+                credentials=credentials_of(file.policies), layouts=layouts_of(file.policies),
                 unstored=tuple((each.path, each.methods) for each in file.pass_through),
             ))  # fmt: skip
         return self

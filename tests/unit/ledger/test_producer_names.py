@@ -61,7 +61,10 @@ def test_rename_on_a_new_disk_is_in_the_checkpoint():
 
 def test_members_log_their_producers_once_the_format_is_raised():
     cluster = start(keys(hr=1) + table(""), first_format=REVISIONS_SINCE).run(5)
-    assert (cluster.ledger.format, cluster.ledger.producer_names.credentials_by_name()) == (5, {})
+    assert (cluster.ledger.format, any(cluster.ledger.producer_names.snapshot_state())) == (
+        5,
+        False,
+    )
     assert cluster.engines[cluster.leader].try_propose(UpgradeLogFormat(FORMAT))
     assert cluster.run(5).ledger.revisions.last_number == 1
     roll_out(cluster, keys(people=1) + table(""), "a")

@@ -1,0 +1,104 @@
+"""A stored message does not pass an `exclude` that is written for another layout of its route."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.cli import main
+from crowd.ledger import route_layouts
+from crowd.model.command import PauseOrResumeConsumer
+from tests.unit.delivery.rig import stored
+from tests.unit.delivery.test_old_messages import Edited, crm
+from tests.unit.node.test_diverted_routes import replay_all
+from tests.unit.node.test_former_filters import restored
+from tests.unit.node.test_kept_keys import check
+
+PLAIN = '[[route]]\npath = "/in"\n'
+BULK = PLAIN + 'bulk = "json:/e"\n'
+CLAIM = PLAIN + (
+    'jwt.jwks_url = "https://id.example/keys"\njwt.issuer = "i"\njwt.audience = "a"\n'
+    'jwt.claim_to_headers.org = "Crowd-Claim-Org"\n'
+)
+WHOLE, SPLIT = 'exclude."json:/e/*/org" = "hr"', 'exclude."json:/org" = "hr"'
+ORG = 'exclude."header:Crowd-Claim-Org" = "hr"'
+each_edit = pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (PLAIN + crm(WHOLE), BULK + crm(SPLIT)),
+        (CLAIM + crm(ORG), (CLAIM + crm(ORG)).replace("-Org", "-Tenant")),
+        (PLAIN + crm(WHOLE), BULK.replace("/in", "/v2") + crm(SPLIT)),
+        (PLAIN.replace("in", "<x>") + crm(WHOLE), PLAIN.replace("in", "<x>") + BULK + crm(SPLIT)),
+    ],
+    ids=["bulk", "claim", "renamed route", "more specific route"],
+)
+
+
+class Stored(Edited):
+    def post(self, *names):
+        for each in map(str.encode, names):
+            message = stored(
+                b'{"e": [{"org": "%b"}]}' % each, b"/in", ((b"Crowd-Claim-Org", each),)
+            )
+            self.accept(message, route=self._route)
+
+
+@each_edit
+def test_replay_repeats_only_what_the_consumer_has_received(old, new):
+    Stored(old, "delivered").load(new).assert_hr_needs_force()
+
+
+@each_edit
+def test_backlog_that_passed_its_own_exclusion_is_delivered(old, new):
+    assert Stored(old, "pending").load(new).send() == [2]
+
+
+@each_edit
+def test_new_consumer_gets_no_old_message_unasked(old, new):
+    table = new[new.index("[[consumer]]") :].replace("crm", "new") + 'from = "earliest"\n'
+    stage = Stored(old, "pending").load(new, new + table)
+    stage.send()
+    assert stage.positions("new") == []
+    assert stage.ledger.dead_letters.counts_by_state(2)["dead"] == 2
+
+
+@pytest.mark.parametrize("state", ["pending", "dead"])
+def test_first_exclusion_cannot_judge_earlier_messages(state):
+    stage = Stored(PLAIN + crm(), state).load(BULK + crm(), BULK + crm(SPLIT))
+    assert stage.send() == []
+    assert (replay_all(stage, force=True), stage.received()) == ("", [1, 2])
+
+
+@pytest.mark.parametrize("state", ["pending", "dead", "delivered"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        BULK + crm('exclude."header:X-Other" = "hr"'),
+        BULK + crm(SPLIT + '\nexclude."query:a" = "b"'),
+        PLAIN + BULK.replace("/in", "/other") + crm(SPLIT),
+        CLAIM + crm(SPLIT),
+    ],
+    ids=["another value", "another condition fails", "another route", "another setting"],
+)
+def test_other_edits_keep_nothing(text, state):
+    assert Stored(PLAIN + crm(), state).load(text).send() == [1, 2]
+
+
+def test_later_messages_are_delivered():
+    stage = Stored(PLAIN + crm(), "pending").load(BULK + crm(SPLIT))
+    stage.cluster.append(PauseOrResumeConsumer(1, "resume"))
+    stage.post("shop")
+    assert stage.send() == [3]
+
+
+def test_forgotten_layout_may_differ_in_any_value(monkeypatch):
+    monkeypatch.setattr(route_layouts, "FORMER_LAYOUTS_MAX", 1)
+    stage = Stored(PLAIN + crm(), "pending").load(BULK + crm(), CLAIM + crm())
+    layouts = restored(stage.ledger).route_layouts
+    assert (len(layouts.uses), layouts.forgotten_through) == (2, 2)
+    assert stage.load(CLAIM + crm('exclude."header:X-Other" = "hr"')).send() == []
+
+
+def test_check_notes_the_restriction(tmp_path, capsys):
+    check(tmp_path, PLAIN + crm(WHOLE), BULK + crm(SPLIT))
+    main(["check", str(tmp_path / "node.toml")])
+    assert "stored messages need `crowd dlq replay --force`" in capsys.readouterr().err

@@ -9,7 +9,6 @@ from __future__ import annotations
 import gzip
 from dataclasses import dataclass
 from functools import partial
-from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
@@ -502,8 +501,10 @@ class _IngestRequestHandler:
         keys = pack_event_idempotency_keys(
             self.path, key_namespace, admitted.event_ids, sender_hash
         )
-        if keys and (sender := self._event_sender(admitted, unsplit_message.target)):
-            keys = sender.bind_each(keys, admitted.elements.bodies)
+        if keys and (
+            sender := self._event_sender(admitted, unsplit_message.target, unsplit_message.body)
+        ):
+            keys = sender.bind_each(keys)
         if idempotency_key:
             digests = pack_key_and_request_digests(
                 self.path, key_namespace, idempotency_key, unsplit_message.method,
@@ -545,16 +546,18 @@ class _IngestRequestHandler:
         if not event_id:
             return NO_KEY
         digests = pack_event_id_digests(self.path, key_namespace, source, event_id, sender_hash)
-        sender = self._event_sender(admitted, request.uri)
-        return sender.bind(digests, body) if sender else digests
+        sender = self._event_sender(admitted, request.uri, body)
+        return sender.bind(digests) if sender else digests
 
-    def _event_sender(self, admitted: AdmittedRequest, target: bytes) -> EventSender | None:
+    def _event_sender(
+        self, admitted: AdmittedRequest, target: bytes, body: bytes
+    ) -> EventSender | None:
         """Return what sets apart the senders of one producer; None if they are not compared."""
         is_supported = self.message_log.log_format_version >= SENDER_BINDING_SINCE
-        if not (is_supported and self.compares_users and admitted.credential):
+        if not (is_supported and self.compares_users and self.admission):
             return None
-        head = hash_user(admitted.headers, self.node_hosts) + target
-        return EventSender(admitted.credential, sha256(head).digest())
+        array = self.admission.bulk_selector
+        return EventSender.of(admitted, target, body, array, self.node_hosts)
 
     def _user_hash(self, headers: Sequence[Header], idempotency_key: bytes) -> bytes:
         """Return the hash that a duplicate's user must share; empty if users are not compared."""

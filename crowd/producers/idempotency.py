@@ -28,7 +28,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.options import COMPARE_USERS
 from crowd.config.value_types import split_address
+from crowd.model.client_identity import hash_client_credentials, hash_tenant, hash_user
 from crowd.model.codec import cbor_byte_string_header, pack
+from crowd.model.header_classes import is_in_key_namespace
 from crowd.model.idempotency import (
     DIGEST_BYTES,
     EVENT_REQUEST_DIGEST,
@@ -41,11 +43,10 @@ from crowd.model.idempotency import (
 from crowd.producers.admission.rate_limit import ipv4_or_ipv6_64_prefix
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from msgspec import Raw
+    from collections.abc import Container
 
     from crowd.config.loader import Configuration
+    from crowd.producers.admission.verdict import AdmittedRequest
 
 _RANDOM_UUID: Final = re.compile(
     rb"[0-9a-f]{8}-[0-9a-f]{4}-[47][0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}", re.IGNORECASE
@@ -143,22 +144,40 @@ def pack_event_id_digests(
 
 
 class EventSender(NamedTuple):
-    """A request's credential, and a hash of its target and of the headers that a retry keeps."""
+    """Hashes of who sent a request with event ids, and of its content."""
 
-    credential: bytes
-    head_hash: bytes
+    credential_hash: bytes
+    content_hash: bytes
 
-    def bind(self, digests: bytes, body: bytes | Raw) -> bytes:
-        """Bind the result of `pack_event_id_digests`. The key salts both hashes, which are short."""
-        salt = digests[:KEY_ID_BYTES]
-        content = sha256(salt + self.head_hash)
+    @classmethod
+    def of(
+        cls,
+        admitted: AdmittedRequest,
+        target: bytes,
+        body: bytes,
+        array: str,
+        node_hosts: Container[bytes],
+    ) -> EventSender:
+        """Credentials for the consumer count too, because a gateway may have one key for many senders.
+
+        So does `array`, the selector in ``bulk``: an item's id is unrelated to that of an earlier, unsplit batch.
+        """
+        headers = admitted.headers
+        passed = b"" if admitted.user else hash_client_credentials(headers, with_cookies=False)
+        credential = admitted.credential, passed, hash_tenant(headers), array
+        others = [x for x in headers if not is_in_key_namespace(x[0], with_cookies=False)]
+        content = sha256(pack((hash_user(others, node_hosts), target, array)))
         content.update(body)
-        request = bind_to_sender(sha256(salt + self.credential).digest(), content.digest())
-        return digests[:DIGEST_BYTES] + request
+        return cls(sha256(pack(credential)).digest(), content.digest())
 
-    def bind_each(self, keys: bytes, bodies: Sequence[bytes | Raw]) -> bytes:
+    def bind(self, digests: bytes) -> bytes:
+        """Bind the result of `pack_event_id_digests`. The key salts the credential's short hash."""
+        salted = sha256(digests[:KEY_ID_BYTES] + self.credential_hash).digest()
+        return digests[:DIGEST_BYTES] + bind_to_sender(salted, self.content_hash)
+
+    def bind_each(self, keys: bytes) -> bytes:
         """Bind the packed keys of a bulk request's events."""
+        records = unpack_idempotency_keys(keys)
         return b"".join(
-            pack_idempotency_key(offset, self.bind(key, bodies[offset]))
-            for offset, _, key, _ in unpack_idempotency_keys(keys)
+            pack_idempotency_key(offset, self.bind(key)) for offset, _, key, _ in records
         )

@@ -93,12 +93,12 @@ KEYED = (
     ),
     Mutation(
         "provider id ignores the credential", "two senders under one name may use the same id", NAMED,
-        "sha256(salt + self.credential)", "sha256(salt)",
+        "admitted.credential, passed", "passed",
         profile="ids",
     ),
     Mutation(
         "a new credential forgets provider ids", "an unchanged retry is a duplicate after a rotation", NAMED,
-        "sha256(salt + self.head_hash)", "sha256(salt + self.head_hash + self.credential)",
+        "content.update(body)", "content.update(body + admitted.credential)",
         test="tests/unit/producers/test_event_senders.py::test_unchanged_retry_with_a_new_key_is_a_duplicate",
     ),
     Mutation(

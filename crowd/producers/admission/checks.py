@@ -112,7 +112,9 @@ class RouteAdmissionChecker:
             each for each in self._authenticators if each is not signatures
         ]
         others = (self._cors, self._content, self._rate, certificates, signatures, self._jwt)
-        checks_body = policy.many or policy.idempotency != "header"
+        self.bulk_selector = policy.many if isinstance(policy.many, str) else ""
+        self._has_event_ids = policy.idempotency != "header"
+        checks_body = policy.many or self._has_event_ids
         has_other_checks = checks_body or any(each is not None for each in others)
         self.requires_auth = policy.requires_auth
         self.has_cors = self._cors is not None
@@ -164,6 +166,12 @@ class RouteAdmissionChecker:
         if self._rate is not None and not self._rate.by_address:
             rejection = self._rate.check_rate(producer.user or producer.name, request.now_s)
         headers = producer.headers_to_forward(self._replaces_keys_of)
+        credential = producer.credential
+        if self._requires_any and self._has_event_ids:  # a spare credential may identify the sender
+            found = (each.authenticate(request) for each in authenticators)
+            credential = b"".join(
+                x.credential for x in found if isinstance(x, AuthenticatedProducer)
+            )
         log_format_min = self._jwt.log_format_min if self._jwt and producer.user else 0
         return rejection or AdmittedRequest(
             producer.name,
@@ -171,7 +179,7 @@ class RouteAdmissionChecker:
             cors_headers,
             user=producer.user,
             log_format_min=log_format_min,
-            credential=producer.credential,
+            credential=credential,
         )
 
     def preflight_headers(self, headers: Sequence[Header]) -> tuple[Header, ...] | RequestRejection:

@@ -26,19 +26,22 @@ HASHES = [sha256(each).hexdigest() for each in (b"a", b"b", b"c")]
 KEYS = f"[[route.key]]\nname = 'shop'\nsha256 = {HASHES}\n"
 
 
+def proposed(tmp_path, settings, sent, log_format=FORMAT):
+    node = Node(tmp_path, settings)
+    node.log.log_format_version = log_format
+    Producer(node.server.buildProtocol(None)).send(sent)
+    node.reactor.advance(0)
+    return (node.log.keys or node.log.digests)[0][-32:]
+
+
 @pytest.fixture(params=[b"application/json", b"application/x-ndjson"])
 def event(tmp_path, post, request):
     """Return a function that posts event 7 with an API key, and returns the proposed digests."""
 
     def digests(key, content, *headers, log_format=FORMAT, query=b"", option=""):
-        node = Node(tmp_path, option + BY_ID + KEYS)
-        log = node.log
-        log.log_format_version = log_format
         headers += (b"Authorization: Bearer " + key, b"Content-Type: " + request.param)
         sent = post(b"/leads" + query, b'{"id": 7, "n": %d}' % content, *headers)
-        Producer(node.server.buildProtocol(None)).send(sent)
-        node.reactor.advance(0)
-        return (log.keys or log.digests)[0][-32:]
+        return proposed(tmp_path, option + BY_ID + KEYS, sent, log_format)
 
     return digests
 
@@ -97,7 +100,7 @@ def test_retry_is_a_duplicate_across_an_upgrade(event, events):
     assert upgraded.ledger.idempotency.counters.mismatches == 0
 
 
-@pytest.mark.parametrize(("require", "key"), [("any", b"wrong"), ("all", b"a")])
+@pytest.mark.parametrize(("require", "key"), [("any", b"wrong"), ("any", b"a"), ("all", b"a")])
 def test_signing_secret_is_a_credential(require, key):
     text = (
         f"require = '{require}'\nsignature = {{ type = 'github', secrets = ['env:A', 'env:B'] }}\n"
@@ -124,3 +127,29 @@ def test_check_notes_the_change_before_an_upgrade(tmp_path, capsys, option):
     check(tmp_path, text, text, options={})
     main(["check", str(tmp_path / "node.toml")])
     assert ("can arrive twice" in capsys.readouterr().err) == (not option)
+
+
+@pytest.mark.parametrize("header", [b"X-Api-Key: %d", b"X-Tenant: %d"])
+def test_senders_behind_one_key_keep_their_events(event, header):
+    gate = "key_from = 'bearer'\n"
+    events = Events(log_format=FORMAT, key=event(b"a", 1, header % 1, option=gate))
+    assert [events.is_stored(event(b"a", 2, header % n, option=gate)) for n in (1, 2)] == [
+        False,
+        True,
+    ]
+
+
+def test_unchanged_retry_may_have_a_new_token_for_the_consumer(event):
+    first, retry = (
+        event(b"a", 1, b"X-Api-Key: %d" % n, option="key_from = 'bearer'\n") for n in (1, 2)
+    )
+    assert not Events(log_format=FORMAT, key=first).is_stored(retry)
+
+
+def test_item_is_no_duplicate_of_an_unsplit_batch(tmp_path, post):
+    body = b'{"id": 7, "batch": [{"id": 7}]}'
+    sent = post(b"/leads", body, b"Content-Type: application/json")
+    whole, item = (
+        proposed(tmp_path, BY_ID.replace("true", x), sent) for x in ("false", "'json:/batch'")
+    )
+    assert Events(log_format=FORMAT, key=whole).is_stored(item)

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from crowd.model.selector import MessageFieldSelector
 
 _BODY: Final = "the body"
+_NAMED: Final = "whether it has a producer"
 
 
 def settings_by_value(policy: AdmissionPolicy) -> dict[str, str]:
@@ -34,12 +35,17 @@ def value_read_by(selector: MessageFieldSelector) -> str:
 def layouts_of(policies: Iterable[AdmissionPolicy]) -> tuple[tuple[str, Layout], ...]:
     """Return the path and layout of each route that has such a value."""
     return tuple(
-        (each.path, tuple(sorted((digest_value(x), digest_value(y)) for x, y in values.items())))
+        (each.path, tuple(sorted((_digest(x), _digest(y)) for x, y in values.items())))
         for each in policies
-        if (values := settings_by_value(each))
+        if (values := settings_by_value(each) | ({_NAMED: ""} if each.requires_auth else {}))
     )
 
 
-def digest_value(text: str) -> bytes:
+def layout_value(selector: MessageFieldSelector) -> bytes:
+    """Return the value that a selector reads, as it appears in a layout."""
+    return _digest(_NAMED if selector.reads_producer else value_read_by(selector))
+
+
+def _digest(text: str) -> bytes:
     """Return the form that is logged. The texts of this module must never change."""
     return hashlib.sha256(text.encode()).digest()[:VALUE_DIGEST_BYTES]

@@ -1,4 +1,4 @@
-"""Detects an ``exclude`` that cannot judge a message, because its route now stores requests differently. No I/O.
+"""Detects an ``exclude`` or ``transform`` that is written for another layout than a message's. No I/O.
 
     1. The route stores the claim "org" in ``Crowd-Claim-Org``, and `partner` excludes one value of it.
     2. An edit renames that header, in the route and in ``exclude``.
@@ -6,30 +6,38 @@
 
 Invariant: such a message is sent only if the consumer's destination has already received it, or it is
 pending and has passed an ``exclude`` that was written for its layout (`crowd.ledger.route_layouts`).
+Nor is it sent if a ``transform`` that is as new as the layout finds no value in it.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from functools import cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
-from crowd.config.stored_values import digest_value, value_read_by
+from crowd.config.selector_uses import consumer_selectors
+from crowd.config.stored_values import layout_value
 from crowd.ledger.filter_history import FilterText
+from crowd.ledger.route_layouts import differing_values
+from crowd.model.message import producer_name
 from crowd.model.message_filter import MessageFilter
 from crowd.model.message_view import MessageView
 from crowd.model.request_path import decode_path
+from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import most_specific_route
-from crowd.model.selector import UnreadableBodyError
+from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable
 
+    from crowd.config.settings import ConsumerSettings
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.queries import LedgerQueries
     from crowd.ledger.snapshot_header import LayoutUse
     from crowd.model.message import Message, Position
     from crowd.model.message_filter import AnyOfConditionSets, FilterCondition
+
+_PRODUCER: Final = layout_value(MessageFieldSelector.parse("producer"))
 
 
 def possible_routes(
@@ -54,17 +62,38 @@ def may_match(exclude: AnyOfConditionSets, message: Message, *, if_unreadable: b
 
 
 class LayoutGuard:
-    """Checks one ``exclude``, for as long as the ledger's layouts are `uses`."""
+    """Checks one consumer's `settings`, for as long as the ledger's layouts are `uses`."""
 
-    def __init__(self, ledger: LedgerQueries, exclude: AnyOfConditionSets) -> None:
-        self._ledger, self.exclude, self.uses = ledger, exclude, ledger.route_layouts.uses
+    def __init__(self, ledger: LedgerQueries, settings: ConsumerSettings) -> None:
+        self._ledger, self.settings, self.uses = ledger, settings, ledger.route_layouts.uses
         self._by_route = defaultdict[str, list["LayoutUse"]](list)
         for each in self.uses:
             self._by_route[each.path].append(each)
-        self._current = {each.path for each in self.uses if each.members}
-        self._read = {_value(x) for table in exclude for x in table if not x.reads_producer}
-        self._may_differ = bool(self._read & _differences(self.uses))
+        self._members = {name for each in self.uses for name in each.members}
+        self._overlapping = cache(
+            OverlapIndex({x.path for x in self.uses if x.members}).overlapping
+        )
+        selectors, differing = list(consumer_selectors(settings)), differing_values(self.uses)
+        self._read = {layout_value(x) for key, x in selectors if key == "exclude"}
+        self._may_differ = bool(self._read & differing)
+        was_edited = len({each.since for each in self.uses}) > 1
+        transformed = (x for key, x in selectors if key == "transform" and not x.reads_producer)
+        self._transformed = [x for x in transformed if was_edited and layout_value(x) in differing]
         self._parse: Callable[[FilterText], MessageFilter] = cache(FilterText.parse)
+
+    def missing_selector(self, owner: Consumer, position: Position, message: Message) -> str:
+        """Return a selector of ``transform`` whose value the message may have elsewhere, or ""."""
+        if not self._transformed:
+            return ""
+        uses = self._compared_uses(owner, position, message)
+        if len({x.since for x in uses if x.since <= owner.destination.log_index}) < 2:
+            return ""  # the transform precedes every change
+        changed, view = differing_values(uses), MessageView.from_message(message)
+        affected = (each for each in self._transformed if layout_value(each) in changed)
+        try:
+            return next((str(each) for each in affected if view.select_json(each) is None), "")
+        except UnreadableBodyError:
+            return ""  # the conversion reports that
 
     def misread_selector(
         self, owner: Consumer, position: Position, message: Message, *, is_dead_letter: bool
@@ -81,11 +110,17 @@ class LayoutGuard:
         earlier = owner.filter_history.at(position) if is_pending else None
         if (earlier is None) if is_pending else (is_own and self._has_received(owner, position)):
             return ""
-        changed = self._read if is_forgotten else self._changed_values(owner, position, message)
+        changed = (
+            self._read
+            if is_forgotten
+            else differing_values(self._compared_uses(owner, position, message))
+        )
+        if producer_name(message):
+            changed = changed - {_PRODUCER}
         adapted = self._parse(earlier).unless if earlier else ()
         if any(_reading(each, changed) for each in adapted) and not may_match(adapted, message):
             return ""
-        for table in self.exclude:
+        for table in self.settings.exclude or ():
             unknown = _reading(table, changed)
             # The producer may have been renamed too.
             rest = tuple(x for x in table if x not in unknown and not x.reads_producer)
@@ -111,7 +146,10 @@ class LayoutGuard:
             or self._ledger.dropped.has(owner.id, position)
         )
 
-    def _changed_values(self, owner: Consumer, position: Position, message: Message) -> set[bytes]:
+    def _compared_uses(
+        self, owner: Consumer, position: Position, message: Message
+    ) -> list[LayoutUse]:
+        """Return the layouts that a message may have, and those that its request may get today."""
         path = decode_path(MessageView.from_message(message).path)
         routes = possible_routes(self._ledger, position, path, self._by_route)
         stored = [
@@ -120,24 +158,15 @@ class LayoutGuard:
             for use in self._by_route.get(route, ())
             if use.members or position <= use.end[0] or message.received_us <= use.end[1]
         ]
-        current = list(self._by_route.get(most_specific_route(self._current, path), ()))
-        if self._current.isdisjoint(routes):  # any route that was added since may have replaced it
+        rivals = {each for route in routes for each in self._overlapping(route)}
+        current = list(self._by_route.get(most_specific_route(sorted(rivals), path), ()))
+        # On a member that lacks the route, any later one may have replaced it.
+        if lacking := self._members.difference(*(each.members for each in stored)):
             since, own = min((x.since for x in stored), default=0), owner.settings.routes
-            current += (
-                x for x in self.uses if x.since > since and x.path in (own or self._current)
-            )
-        return _differences([*stored, *(each for each in current if each.members)])
-
-
-def _value(condition: FilterCondition) -> bytes:
-    return digest_value(value_read_by(condition.selector))
+            later = (x for x in self.uses if x.since > since and lacking.intersection(x.members))
+            current += (each for each in later if not own or each.path in own)
+        return [*stored, *(each for each in current if each.members)]
 
 
 def _reading(table: Iterable[FilterCondition], values: Container[bytes]) -> list[FilterCondition]:
-    return [each for each in table if _value(each) in values]
-
-
-def _differences(uses: Iterable[LayoutUse]) -> set[bytes]:
-    """Return the values whose setting is not the same in all of `uses`."""
-    first, *others = {each.layout for each in uses} or [()]
-    return {value for each in others for value, _ in {*first} ^ {*each}}
+    return [each for each in table if layout_value(each.selector) in values]

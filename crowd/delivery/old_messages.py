@@ -6,7 +6,7 @@ for the current ones. So a message becomes a restricted dead letter instead of b
 - ``exclude`` matches a later name of its producer (`crowd.ledger.producer_names`).
 - its producer was revoked while the filter excluded it. A filter that no longer names that producer
   does not show that the consumer may get its messages.
-- ``exclude`` reads a value that its route now stores differently (`crowd.delivery.old_layouts`).
+- ``exclude`` or ``transform`` reads a value that its route now stores differently (`crowd.delivery.old_layouts`).
 - a more specific route, which the consumer lacks, had such requests when the consumer got its current
   destination (`crowd.ledger.diverted_routes.record_destination`).
 """
@@ -48,6 +48,10 @@ _MISREAD: Final = (
     f"{RESTRICTED}: `exclude` of {{}} reads {{}}, but the message may have been stored with other `bulk` "
     "or authentication settings. To select among such messages, first add a condition for their old form"
 )
+_INCOMPLETE: Final = (
+    f"{RESTRICTED}: `transform` of {{}} finds no {{}}, and the message may have been stored with other "
+    "`bulk` or authentication settings. If it has that value elsewhere, first add a selector for it"
+)
 _SPLIT: Final = (
     f"{TAKEN_ROUTE}: the destination, credentials or forwarded values of {{}} are newer than the route {{}}, "
     "which takes such requests"
@@ -75,27 +79,33 @@ class OldMessageGuard:
             if not is_confirmed and (route := self._route_that_took(position, message, owner)):
                 raise UndeliverableByFilterError(_SPLIT.format(owner.settings.name, route)[:1_000])
         known = self._ledger.producer_names
-        has_record = self._ledger.format >= PRODUCER_NAMES_SINCE
-        if is_forced or not (has_record and (known.former or owner.settings.exclude)):
+        if is_forced or self._ledger.format < PRODUCER_NAMES_SINCE:
             return
+        if known.former or owner.settings.exclude:
+            self._check_producer(owner, position, message)
+        if owner.settings.exclude or not isinstance(owner.settings.transform, str):
+            self._check_layout(owner, position, message, is_dead_letter=bool(letter))
+
+    def _check_producer(self, owner: Consumer, position: Position, message: Message) -> None:
+        known = self._ledger.producer_names
         name = producer_name(message)
         names = known.successors(name, position, message.received_us)
         if names and self._excludes_any(names, message):
             raise UndeliverableByFilterError(_RENAMED.format(name, owner.settings.name))
         if REVOKED in names and any(known.has_kept_exclusion(owner, x) for x in (name, *names)):
             raise UndeliverableByFilterError(_REVOKED.format(name, owner.settings.name))
-        guard = self._layout_guard()
-        if selector := guard.misread_selector(
-            owner, position, message, is_dead_letter=bool(letter)
-        ):
-            raise UndeliverableByFilterError(_MISREAD.format(owner.settings.name, selector)[:1_000])
 
-    def _layout_guard(self) -> LayoutGuard:
-        guard, ledger = self._layouts, self._ledger
-        exclude = ledger.consumers[self._consumer].settings.exclude or ()
-        if not (guard and guard.uses is ledger.route_layouts.uses and guard.exclude is exclude):
-            guard = self._layouts = LayoutGuard(ledger, exclude)
-        return guard
+    def _check_layout(
+        self, owner: Consumer, position: Position, message: Message, *, is_dead_letter: bool
+    ) -> None:
+        guard, ledger, name = self._layouts, self._ledger, owner.settings.name
+        settings = ledger.consumers[self._consumer].settings
+        if not (guard and guard.uses is ledger.route_layouts.uses and guard.settings is settings):
+            guard = self._layouts = LayoutGuard(ledger, settings)
+        if found := guard.misread_selector(owner, position, message, is_dead_letter=is_dead_letter):
+            raise UndeliverableByFilterError(_MISREAD.format(name, found)[:1_000])
+        if found := guard.missing_selector(owner, position, message):
+            raise UndeliverableByFilterError(_INCOMPLETE.format(name, found)[:1_000])
 
     def stays_filtered(self, position: Position, message: Message) -> bool:
         """Return whether a replay can omit a message, because its exclusion has only been renamed."""

@@ -1,7 +1,7 @@
 """The layouts with which members store, or have stored, the messages of each route (log format 6).
 
-A *layout* is a route's settings that change what a filter finds: ``bulk``, the claims in headers, and
-the credentials that it removes. A message does not record its layout, so it may have any that was
+A *layout* is a route's settings that change what a filter finds: ``bulk``, the claims in headers, the
+credentials that it removes, and whether it names a producer. A message may have any layout that was
 still in use, or was used later: a member can store messages before its file is logged.
 """
 
@@ -15,10 +15,16 @@ from crowd.ledger.filter_rollouts import CLOCK_SKEW_US
 from crowd.ledger.snapshot_header import FORMER_LAYOUTS_MAX, LayoutUse
 
 if TYPE_CHECKING:
-    from collections.abc import Container
+    from collections.abc import Container, Iterable
 
     from crowd.ledger.snapshot_header import RevisionsSnapshot, SnapshotFields
     from crowd.model.command import ProposeDetailedRevision
+
+
+def differing_values(uses: Iterable[LayoutUse]) -> set[bytes]:
+    """Return the values whose setting is not the same in all of `uses`."""
+    first, *others = {each.layout for each in uses} or [()]
+    return {value for each in others for value, _ in {*first} ^ {*each}}
 
 
 class RouteLayouts:

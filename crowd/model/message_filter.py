@@ -101,7 +101,7 @@ class FilterCondition(msgspec.Struct, frozen=True):
 
     @property
     def reads_producer(self) -> bool:
-        return str(self.selector) in {"producer", "header:crowd-producer"}
+        return self.selector.reads_producer
 
     def matches(self, texts: Sequence[str]) -> bool:
         for text in texts:

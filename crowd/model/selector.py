@@ -59,6 +59,10 @@ class MessageFieldSelector(msgspec.Struct, frozen=True):
         return self.reads_json or self.source == "form"
 
     @property
+    def reads_producer(self) -> bool:
+        return str(self) in {"producer", "header:crowd-producer"}
+
+    @property
     def reads_sender(self) -> bool:
         """Whether a route's authentication supplies the value."""
         return self.source == "producer" or str(self).startswith("header:crowd-")

@@ -62,6 +62,11 @@ DEFINITIONS = (
         test="tests/unit/delivery/test_old_layouts.py::test_replay_repeats_only_what_the_consumer_has_received",
     ),
     Mutation(
+        "stored: a transform omits a batch", "an adapted transform loses no value of an old layout",
+        "crowd/delivery/old_layouts.py", "if not self._transformed:", "if True:",
+        test="tests/unit/delivery/test_old_layouts.py::test_transform_for_items_omits_nothing_of_a_batch",
+    ),
+    Mutation(
         "stored: split requests follow", "a more specific route's requests get no later destination",
         "crowd/delivery/old_messages.py", "if position <= owner.destination.position:", "if False:",
         test="tests/unit/delivery/test_old_messages.py::test_requests_of_a_more_specific_route_follow_no_later_destination",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from crowd.cli import main
 from crowd.ledger import route_layouts
@@ -12,6 +13,7 @@ from tests.unit.delivery.test_old_messages import Edited, crm
 from tests.unit.node.test_diverted_routes import replay_all
 from tests.unit.node.test_former_filters import restored
 from tests.unit.node.test_kept_keys import check
+from tests.unit.node.test_route_edits import keys
 
 PLAIN = '[[route]]\npath = "/in"\n'
 BULK = PLAIN + 'bulk = "json:/e"\n'
@@ -102,3 +104,37 @@ def test_check_notes_the_restriction(tmp_path, capsys):
     check(tmp_path, PLAIN + crm(WHOLE), BULK + crm(SPLIT))
     main(["check", str(tmp_path / "node.toml")])
     assert "stored messages need `crowd dlq replay --force`" in capsys.readouterr().err
+
+
+def test_anonymous_message_may_be_an_excluded_producers():
+    stage = Stored(PLAIN + crm(ORG), "delivered")
+    stage.load(
+        keys(hr=1).replace("/k", "/in") + crm('exclude.producer = "hr"')
+    ).assert_hr_needs_force()
+
+
+def test_route_counts_as_replaced_while_another_member_has_it():
+    stage = Stored(PLAIN + crm(), "pending")
+    layouts = stage.ledger.route_layouts
+    stage.load(BULK.replace("/in", "/v2") + crm(SPLIT))
+    layouts.uses = (replace(layouts.uses[0], members=("b",)), *layouts.uses[1:])
+    assert stage.send() == []
+
+
+ADAPTED = 'transform = { org = "json:/org", rest = "json:/e" }'
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ('transform.org = "json:/e/*/org"', ADAPTED, []),
+        ("", ADAPTED, []),
+        (ADAPTED, ADAPTED, [1, 2]),
+        ("", 'transform.rest = "json:/e"', [1, 2]),
+    ],
+    ids=["adapted", "added", "unchanged", "finds every value"],
+)
+def test_transform_for_items_omits_nothing_of_a_batch(old, new, expected):
+    stage = Stored(PLAIN + crm(old), "pending").load(BULK + crm(new))
+    assert stage.send() == expected
+    assert (replay_all(stage, force=True), stage.received()) == ("", [1, 2])

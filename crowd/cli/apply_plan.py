@@ -65,18 +65,35 @@ def require_no_unintended_drop(
                 _FINISH_ROLLOUT,
             )
         is_foreign = others and routes_digest not in {None, *each.routes_digests.values()}
-        if each.depends_on_routes and (each.do_routes_differ or (has_routes and is_foreign)):
-            raise _refusal(
-                f"the filter of consumer {name} may miss or expose messages: it reads their sender, body or "
-                "path, and the members' routes or producers differ from each other, or from those in this file",
-                "Give every member the same routes first, or add the table to a member's file and reload",
-            )
-        if each.sends_more and has_routes and is_foreign:
-            raise _refusal(
-                f"consumer {name} may get messages that this file does not accept: this command does "
-                f"not apply its routes and producers, which differ from those of {others}",
-                "Reload the nodes with the file instead",
-            )
+        _require_no_exposure(name, each, others if has_routes and is_foreign else "")
+
+
+def _require_no_exposure(name: str, each: CommandEffects, foreign_to: str) -> None:
+    """`foreign_to` names the members if the file has routes, and no member has the same."""
+    if each.depends_on_routes and (each.do_routes_differ or foreign_to):
+        raise _refusal(
+            f"the filter of consumer {name} may miss or expose messages: it reads their sender, body or "
+            "path, and the members' routes or producers differ from each other, or from those in this file",
+            "Give every member the same routes first, or add the table to a member's file and reload",
+        )
+    if each.sends_more and foreign_to:
+        raise _refusal(
+            f"consumer {name} may get messages that this file does not accept: this command does "
+            f"not apply its routes and producers, which differ from those of {foreign_to}",
+            "Reload the nodes with the file instead",
+        )
+    if each.opens_filter and each.do_routes_differ:
+        raise _refusal(
+            f"consumer {name} may get messages that a member's file excludes: the table lacks an "
+            "exclusion or filter, and the members have different routes or producers",
+            "Reload every node with one file instead, or apply a table with both the old and the new `exclude`",
+        )
+    if each.may_be_stale:
+        raise _refusal(
+            f"`exclude` of consumer {name} may be written for earlier `bulk` or authentication settings: "
+            "it lacks a selector of the one in force",
+            f"Compare it with `crowd consumer show {name}`, or reload the nodes with a file that has this table",
+        )
 
 
 def steps_without_gap(

@@ -6,8 +6,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from crowd.config.stored_values import layout_value
 from crowd.ledger.diverted_routes import adds_destination, routes_diverted_by
 from crowd.ledger.filter_history import NO_FILTER, FilterText, lifts_exclusion, may_exclude_more
+from crowd.ledger.route_layouts import differing_values
 from crowd.ledger.table_changes import unsafe_options
 
 if TYPE_CHECKING:
@@ -26,6 +28,8 @@ class CommandEffects(msgspec.Struct, frozen=True):
     - ``undefined_producers``: names that replace a producer in the filter, and that the responding
       node's file lacks. The ledger cannot know them.
     - ``depends_on_routes``: it is new or gains a route, and its filter reads the sender, the body or a path variable.
+    - ``opens_filter``: the filter, or an exclusion that still applies to a member's messages, goes.
+    - ``may_be_stale``: ``exclude`` stops reading a value whose layout has changed, but is not removed.
     - ``in_rollout``: an earlier filter still applies, because a member lacks an edit.
     - ``is_outvoted``: a member's file has this table, and most have another.
     - ``routes_digests``: by member with a revision, the `StoredRoutes.digest` of its file.
@@ -38,6 +42,8 @@ class CommandEffects(msgspec.Struct, frozen=True):
     sends_more: bool = False
     undefined_producers: tuple[str, ...] = ()
     depends_on_routes: bool = False
+    opens_filter: bool = False
+    may_be_stale: bool = False
     in_rollout: bool = False
     is_outvoted: bool = False
     routes_digests: dict[str, str] = {}
@@ -64,7 +70,9 @@ def effects_of_command(
     before = state.route_bitmask_for_paths(old.routes)
     lost = current & state.promises.ended_by_command(before, current, defined)
     earlier = revisions.rollouts.open_filters(new.name)
-    narrows = may_exclude_more(old, new) and not revisions.members_awaited_after_command(old, new)
+    begins_rollout = bool(revisions.members_awaited_after_command(old, new))
+    narrows = may_exclude_more(old, new) and not begins_rollout
+    opens = _opens_filter(old, new) and not begins_rollout
     others = [node for node in digests if revisions.differing_tables(node, [new])]
     has_majority = 2 * len(others) > len(digests)
     return CommandEffects(
@@ -75,6 +83,9 @@ def effects_of_command(
         sends_more=_opens_filter(old, new)
         or (not new.routes and (bool(old.routes) or adds_destination(old, new))),
         depends_on_routes=bool(defined & ~current) and _reads_stored_value(new),
+        opens_filter=opens
+        or any(each.has_exclusion_beyond(FilterText.of(new)) for each in earlier),
+        may_be_stale=opens and _stops_reading_changed_value(state, old, new),
         in_rollout=bool(earlier),
         is_outvoted=bool((old != new or lost) and has_majority and revisions.files_with(new)),
         routes_digests=digests,
@@ -85,6 +96,19 @@ def _opens_filter(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
     """Return whether `new` may pass more messages than those that its ``filter`` adds."""
     loses_filter = bool(FilterText.of(old).only) and not FilterText.of(new).only
     return loses_filter or lifts_exclusion(old, new)
+
+
+def _stops_reading_changed_value(
+    state: RoutesAndConsumers, old: ConsumerDefinition, new: ConsumerDefinition
+) -> bool:
+    before, after = (
+        {x.selector for table in FilterText.of(each).parse().unless for x in table}
+        for each in (old, new)
+    )
+    uses = state.route_layouts.uses
+    if not after or all(each.members for each in uses):
+        return False
+    return not differing_values(uses).isdisjoint(map(layout_value, before - after))
 
 
 def _reads_stored_value(new: ConsumerDefinition) -> bool:

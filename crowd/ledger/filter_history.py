@@ -51,6 +51,10 @@ class FilterText(NamedTuple):
         except ValueError:
             return False
 
+    def has_exclusion_beyond(self, other: FilterText) -> bool:
+        before, after = FilterText(unless=self.unless), FilterText(unless=other.unless)
+        return before != after and not before.passes_all_of(after)
+
 
 NO_FILTER: Final = FilterText()
 
@@ -66,8 +70,7 @@ def may_exclude_more(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
 
 def lifts_exclusion(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
     """Return whether only the ``exclude`` of `old` may match a message."""
-    before, after = (FilterText(unless=FilterText.of(each).unless) for each in (old, new))
-    return before != after and not before.passes_all_of(after)
+    return FilterText.of(old).has_exclusion_beyond(FilterText.of(new))
 
 
 def changes_filter(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:

@@ -223,3 +223,33 @@ def test_new_consumer_waits_for_the_names_that_it_reads(option):
         plan(roll_out(cluster, keys(people=1), "ab"), text, has_routes=False)
     assert plan(cluster, f'{keys(people=1)}{head}{option}."query:a" = "b"') == [["new"]]
     assert plan(roll_out(cluster, keys(people=1)), text) == [["new"]]
+
+
+def excluding(*names):
+    head = '[[consumer]]\nname = "shop"\nurl = "http://shop"\n'
+    return head + (f"exclude.producer = {list(names)}\n" if names else "")
+
+
+@pytest.mark.parametrize(
+    ("edit", "table"),
+    [
+        (keys(people=1, a=2) + excluding("hr", "people"), excluding("hr")),
+        (keys(a=2) + excluding(), excluding()),
+    ],
+    ids=["rollback", "end of a rollout"],
+)
+def test_exclusion_stays_while_a_member_needs_it(edit, table):
+    cluster = roll_out(start(keys(hr=1, a=2) + excluding("hr")), edit, "a")
+    with pytest.raises(CrowdError, match="that a member's file excludes"):
+        plan(cluster, keys(a=2) + table, has_routes=False)
+    assert plan(roll_out(cluster, edit), edit) == [["shop"]]
+
+
+def test_exclusion_for_an_earlier_layout_is_refused():
+    route, head = '[[route]]\npath = "/a"\n', excluding()
+    old, new = f'{head}exclude."json:/e/*/a" = 1', f'{head}exclude."json:/a" = 1'
+    bulk = route + 'bulk = "json:/e"\n'
+    cluster = roll_out(start(route + old), bulk + new)
+    with pytest.raises(CrowdError, match="earlier `bulk`"):
+        plan(cluster, route + old, has_routes=False)
+    assert plan(cluster, bulk + new + "2") == plan(start(bulk + new), bulk + old) == [["shop"]]

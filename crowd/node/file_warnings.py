@@ -36,6 +36,7 @@ from crowd.node.producer_filters import defined_producers, named_producers
 from crowd.node.record_warnings import lost_header_warnings
 from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import no_consumer_warning_text
+from crowd.node.selector_edits import changed_selector_warnings
 from crowd.node.selector_warnings import selector_warnings
 from crowd.node.startup_refusals import refusals_from_record
 from crowd.producers.idempotency import routes_that_compare_users
@@ -120,7 +121,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         yield (
             "stored messages need `crowd dlq replay --force` if `exclude` has a later name of their producer or reads a value that `bulk` or a claim's header has changed, if they "
             "were excluded and their producer is removed, or if a more specific route took such requests before their "
-            "consumer got its destination"
+            "consumer got its destination. So do those in which a `transform` that was edited with these settings lacks a value"
         )
     is_upgrade = bool(files and configuration.consumers and not files[-1].options)
     if is_upgrade or read_predecessor(DiskFileSystem(), configuration.node.directory):
@@ -174,6 +175,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
 
 def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
     yield from bypass_warnings(old, new)
+    yield from changed_selector_warnings(old, new)
     yield from replaced_api_warnings(old.apis, new)
     yield from exposure_notes(old, new)
     yield from renamed_variable_notes(old.routes, new)
@@ -193,6 +195,10 @@ def _may_restrict_old_messages(previous: FileDigests, configuration: Configurati
     shapes, consumers = route_shapes(configuration), configuration.consumer_settings
     if defined_producers(previous.routes.values()) - defined_producers(shapes.values()):
         return True
+    if previous.message_shape != configuration.message_shape and any(
+        x.transform != "original" for x in consumers
+    ):
+        return True
     excluded = (x.selector for each in consumers for table in each.exclude or () for x in table)
     if any(each.reads_sender or each.reads_body for each in excluded):
         return True
@@ -202,7 +208,7 @@ def _may_restrict_old_messages(previous: FileDigests, configuration: Configurati
 
 
 def _compares_event_senders(old: FileDigests, new: Configuration, *, is_upgrade: bool) -> bool:
-    with_ids = {x.path for x in new.policies if x.idempotency != "header" and x.producer_names}
+    with_ids = {x.path for x in new.policies if x.idempotency != "header"}
     is_news = is_upgrade or old.message_shape != new.message_shape
     return is_news and bool(with_ids & routes_that_compare_users(new))
 

@@ -30,6 +30,7 @@ from crowd.node.key_warnings import key_change_warnings
 from crowd.node.reload_result import (
     BYPASSING_CONSUMER,
     CHANGING_KEYS,
+    CHANGING_SELECTOR,
     DELIVERING_TWICE,
     DIVERTING_ROUTE,
     KEEPING_CREDENTIAL,
@@ -48,6 +49,7 @@ from crowd.node.reload_result import (
     WITHOUT_CONSUMER,
     send_reload_result,
 )
+from crowd.node.selector_edits import changed_selector_warnings
 from crowd.producers.shared_keys import inherit_kept_keys, kept_keys
 
 if TYPE_CHECKING:
@@ -162,7 +164,9 @@ class ConfigReloader:
             return result
         old = self.loaded.configuration
         try:
-            checked, bypasses = await self.run_in_thread(self._load_and_compare, self.path)
+            checked, bypasses, selectors = await self.run_in_thread(
+                self._load_and_compare, self.path
+            )
             require_essential_parts(self.path, self.loaded, checked)
             read = checked.configuration
             effective = msgspec.structs.replace(
@@ -190,7 +194,7 @@ class ConfigReloader:
             self._log.warn("configuration warning: {warning}", warning=warning)
         lost_auth = list(lost_auth_warnings(required_auth(old), read))
         replaced_apis = list(replaced_api_warnings(listed_apis(old), read))
-        for warning in (*lost_auth, *bypasses, *replaced_apis):
+        for warning in (*lost_auth, *bypasses, *selectors, *replaced_apis):
             self._log.warn("configuration reloaded: {warning}", warning=warning)
         self._log_changes(old, read)
         result += RAISING_FORMAT if raises_format else b""
@@ -199,6 +203,7 @@ class ConfigReloader:
         if any(changed_keys_needing_restart(old, read)):
             result += NEEDING_RESTART
         result += BYPASSING_CONSUMER if bypasses else b""
+        result += CHANGING_SELECTOR if selectors else b""
         result += REPLACING_API if replaced_apis else b""
         result += await self._report_effect_on_cluster()
         return result + REMOVING_AUTH if lost_auth else result
@@ -222,10 +227,11 @@ class ConfigReloader:
             self._log.warn("configuration reloaded: {words}", words=each.one_line_text)
         return b"".join(sorted({_RESULT_BY_KIND[each.kind] for each in warnings}))
 
-    def _load_and_compare(self, path: Path) -> tuple[CheckedConfiguration, list[str]]:
-        """Return the file, and the warnings about the consumers that it bypasses. Runs in a thread."""
+    def _load_and_compare(self, path: Path) -> tuple[CheckedConfiguration, list[str], list[str]]:
+        """Return the file, and the warnings about bypassed consumers and changed selectors. Runs in a thread."""
         checked, previous = self.load(path), digest_tables(self.loaded.configuration)
-        return checked, list(bypass_warnings(previous, checked.configuration))
+        edit = previous, checked.configuration
+        return checked, list(bypass_warnings(*edit)), list(changed_selector_warnings(*edit))
 
     def _warn_of_key_changes(self, old: Configuration, effective: Configuration) -> bool:
         """Log the changes of idempotency keys, and return whether there are any."""

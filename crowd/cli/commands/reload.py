@@ -18,6 +18,7 @@ from crowd.model.errors import CrowdError, UsageError
 from crowd.node.reload_result import (
     BYPASSING_CONSUMER,
     CHANGING_KEYS,
+    CHANGING_SELECTOR,
     DELIVERING_TWICE,
     DIVERTING_ROUTE,
     KEEPING_CREDENTIAL,
@@ -73,6 +74,8 @@ _WARNINGS: Final = {
         "this file changes how an Idempotency-Key is matched, so a retry can run twice; "
         "the node's log names the routes and the remedy"
     ),
+    CHANGING_SELECTOR: "this edit may change what `idempotency` or `order` reads, so events can be "
+    "discarded as duplicates, or reordered; the node's log names the routes and the remedy",
     REMOVING_AUTH: "this change removes authentication; the node's log names the routes",
     REPLACING_API: "a route's clients now get another consumer's response; the node's log names both",
     DIVERTING_ROUTE: "a consumer lost a route and changed its destination, so that route's last messages "

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from crowd.ledger.command_effects import CommandEffects
 
 _FINISH_ROLLOUT: Final = (
-    "Reload every node with the new file instead, and remove lost members. While you replace "
+    "Reload every node with the intended file instead, and remove lost members. While you replace "
     "machines, apply a table that lists both the old and the new routes and filters"
 )
 
@@ -82,11 +82,11 @@ def _require_no_exposure(name: str, each: CommandEffects, foreign_to: str) -> No
             f"not apply its routes and producers, which differ from those of {foreign_to}",
             "Reload the nodes with the file instead",
         )
-    if each.opens_filter and each.do_routes_differ:
+    if each.opens_filter and (each.do_routes_differ or each.in_rollout):
         raise _refusal(
             f"consumer {name} may get messages that a member's file excludes: the table lacks an "
-            "exclusion or filter, and the members have different routes or producers",
-            "Reload every node with one file instead, or apply a table with both the old and the new `exclude`",
+            "exclusion, a filter or `routes`, and the members have different routes or producers",
+            "Reload every node with one file instead, or apply a table that keeps both files' limits",
         )
     if each.may_be_stale:
         raise _refusal(

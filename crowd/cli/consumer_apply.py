@@ -82,7 +82,7 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
                     "requests that some of them accept. `crowd status` shows each member's revision"
                 )
             if effects[name].opens_filter:
-                print_error(f"WARNING: consumer {name} now gets messages that its filter excluded")
+                print_error(f"WARNING: consumer {name} may now get messages that it excluded")
             if keys := ", ".join(effects[name].unsafe_options):
                 poller.print_progress(f"the change of {keys} also applies to stored messages")
             if paths := ", ".join(effects[name].diverted_routes):

@@ -28,7 +28,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     - ``undefined_producers``: names that replace a producer in the filter, and that the responding
       node's file lacks. The ledger cannot know them.
     - ``depends_on_routes``: it is new or gains a route, and its filter reads the sender, the body or a path variable.
-    - ``opens_filter``: the filter, or an exclusion that still applies to a member's messages, goes.
+    - ``opens_filter``: ``routes``, the filter, or an exclusion that still applies to a member's messages, goes.
     - ``may_be_stale``: ``exclude`` stops reading a value whose layout has changed, but is not removed.
     - ``in_rollout``: an earlier filter still applies, because a member lacks an edit.
     - ``is_outvoted``: a member's file has this table, and most have another.
@@ -84,6 +84,7 @@ def effects_of_command(
         or (not new.routes and (bool(old.routes) or adds_destination(old, new))),
         depends_on_routes=bool(defined & ~current) and _reads_stored_value(new),
         opens_filter=opens
+        or bool(old.routes and not new.routes)
         or any(each.has_exclusion_beyond(FilterText.of(new)) for each in earlier),
         may_be_stale=opens and _stops_reading_changed_value(state, old, new),
         in_rollout=bool(earlier),

@@ -253,3 +253,9 @@ def test_exclusion_for_an_earlier_layout_is_refused():
     with pytest.raises(CrowdError, match="earlier `bulk`"):
         plan(cluster, route + old, has_routes=False)
     assert plan(cluster, bulk + new + "2") == plan(start(bulk + new), bulk + old) == [["shop"]]
+
+
+def test_rollback_does_not_subscribe_to_a_members_new_route():
+    old = shop(["/a"], [])
+    with pytest.raises(CrowdError, match="that a member's file excludes"):
+        plan(roll_out(start(old), shop(["/a", "/b"], ["/a"]), "a"), old)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 from typing import TYPE_CHECKING, Final
 
 from crowd.model.command import VALUE_DIGEST_BYTES
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
 
 _BODY: Final = "the body"
 _NAMED: Final = "whether it has a producer"
+_ADMITTED: Final = "whether it is admitted"
 
 
 def settings_by_value(policy: AdmissionPolicy) -> dict[str, str]:
@@ -37,8 +39,21 @@ def layouts_of(policies: Iterable[AdmissionPolicy]) -> tuple[tuple[str, Layout],
     return tuple(
         (each.path, tuple(sorted((_digest(x), _digest(y)) for x, y in values.items())))
         for each in policies
-        if (values := settings_by_value(each) | ({_NAMED: ""} if each.requires_auth else {}))
+        if (values := settings_by_value(each) | _admission_settings(each))
     )
+
+
+def _admission_settings(policy: AdmissionPolicy) -> dict[str, str]:
+    """Return what a filter may rely on, such as a required claim that replaces an exclusion."""
+    jwt, content = policy.jwt, policy.content
+    rules = (
+        jwt and (jwt.audience, jwt.allowed_clients, jwt.scopes, jwt.claims),
+        content and (content.types, content.json, content.schema_text),
+        policy.cors and policy.cors.origins,
+        policy.allow_from,
+    )
+    named = {_NAMED: ""} if policy.requires_auth else {}
+    return named | ({_ADMITTED: json.dumps(rules)} if any(rules) else {})
 
 
 def layout_value(selector: MessageFieldSelector) -> bytes:

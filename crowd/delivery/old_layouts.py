@@ -6,11 +6,13 @@
 
 Invariant: such a message is sent only if the consumer's destination has already received it, or it is
 pending and has passed an ``exclude`` that was written for its layout (`crowd.ledger.route_layouts`).
-Nor is it sent if a ``transform`` that is as new as the layout finds no value in it.
+Nor is it sent with a ``transform`` that was edited together with the layout, and so may omit or reveal
+any field, or with a later one that finds no value in it.
 """
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from functools import cache
 from typing import TYPE_CHECKING, Final
@@ -18,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 from crowd.config.selector_uses import consumer_selectors
 from crowd.config.stored_values import layout_value
 from crowd.ledger.filter_history import FilterText
-from crowd.ledger.route_layouts import differing_values
+from crowd.ledger.route_layouts import differing_values, transform_selectors
 from crowd.model.message import producer_name
 from crowd.model.message_filter import MessageFilter
 from crowd.model.message_view import MessageView
@@ -76,24 +78,32 @@ class LayoutGuard:
         selectors, differing = list(consumer_selectors(settings)), differing_values(self.uses)
         self._read = {layout_value(x) for key, x in selectors if key == "exclude"}
         self._may_differ = bool(self._read & differing)
-        was_edited = len({each.since for each in self.uses}) > 1
-        transformed = (x for key, x in selectors if key == "transform" and not x.reads_producer)
-        self._transformed = [x for x in transformed if was_edited and layout_value(x) in differing]
+        self._first_edit = min(sorted({each.since for each in self.uses})[1:], default=math.inf)
+        self._transformed = [
+            x for x in transform_selectors(settings) if layout_value(x) in differing
+        ]
         self._parse: Callable[[FilterText], MessageFilter] = cache(FilterText.parse)
 
-    def missing_selector(self, owner: Consumer, position: Position, message: Message) -> str:
-        """Return a selector of ``transform`` whose value the message may have elsewhere, or ""."""
-        if not self._transformed:
-            return ""
+    def has_foreign_transform(self, owner: Consumer, position: Position, message: Message) -> bool:
+        edit = self._ledger.route_layouts.transforms.get(owner.id)
+        if not edit or edit.index < self._first_edit or not (edit.adapted or self._transformed):
+            return False
         uses = self._compared_uses(owner, position, message)
-        if len({x.since for x in uses if x.since <= owner.destination.log_index}) < 2:
-            return ""  # the transform precedes every change
-        changed, view = differing_values(uses), MessageView.from_message(message)
-        affected = (each for each in self._transformed if layout_value(each) in changed)
+        if differing_values(x for x in uses if x.since <= edit.adapted_at).intersection(
+            edit.adapted
+        ):
+            return True
+        changed = differing_values(each for each in uses if each.since <= edit.index)
+        # A header that is the only change is new, so the message cannot have its value elsewhere.
+        affected = (
+            x
+            for x in self._transformed
+            if layout_value(x) in changed and (x.reads_body or len(changed) > 1)
+        )
         try:
-            return next((str(each) for each in affected if view.select_json(each) is None), "")
+            return None in map(MessageView.from_message(message).select_json, affected)
         except UnreadableBodyError:
-            return ""  # the conversion reports that
+            return False  # the conversion reports that
 
     def misread_selector(
         self, owner: Consumer, position: Position, message: Message, *, is_dead_letter: bool

@@ -48,9 +48,9 @@ _MISREAD: Final = (
     f"{RESTRICTED}: `exclude` of {{}} reads {{}}, but the message may have been stored with other `bulk` "
     "or authentication settings. To select among such messages, first add a condition for their old form"
 )
-_INCOMPLETE: Final = (
-    f"{RESTRICTED}: `transform` of {{}} finds no {{}}, and the message may have been stored with other "
-    "`bulk` or authentication settings. If it has that value elsewhere, first add a selector for it"
+_FOREIGN_TRANSFORM: Final = (
+    f"{RESTRICTED}: the message may have been stored with other `bulk` or authentication settings than "
+    "`transform` of {} is written for, which could then omit or reveal fields. First check that it fits"
 )
 _SPLIT: Final = (
     f"{TAKEN_ROUTE}: the destination, credentials or forwarded values of {{}} are newer than the route {{}}, "
@@ -83,7 +83,7 @@ class OldMessageGuard:
             return
         if known.former or owner.settings.exclude:
             self._check_producer(owner, position, message)
-        if owner.settings.exclude or not isinstance(owner.settings.transform, str):
+        if owner.settings.exclude or owner.id in self._ledger.route_layouts.transforms:
             self._check_layout(owner, position, message, is_dead_letter=bool(letter))
 
     def _check_producer(self, owner: Consumer, position: Position, message: Message) -> None:
@@ -104,8 +104,8 @@ class OldMessageGuard:
             guard = self._layouts = LayoutGuard(ledger, settings)
         if found := guard.misread_selector(owner, position, message, is_dead_letter=is_dead_letter):
             raise UndeliverableByFilterError(_MISREAD.format(name, found)[:1_000])
-        if found := guard.missing_selector(owner, position, message):
-            raise UndeliverableByFilterError(_INCOMPLETE.format(name, found)[:1_000])
+        if guard.has_foreign_transform(owner, position, message):
+            raise UndeliverableByFilterError(_FOREIGN_TRANSFORM.format(name))
 
     def stays_filtered(self, position: Position, message: Message) -> bool:
         """Return whether a replay can omit a message, because its exclusion has only been renamed."""

@@ -118,15 +118,10 @@ def record_destination(
 
     Earlier messages may be stored on a less specific route (`crowd.delivery.old_messages`).
     """
-    if state.format < DIVERTED_ROUTES_SINCE or not (old or state.last_position):
+    if state.format < DIVERTED_ROUTES_SINCE or not state.last_position:
         return
     new = consumer.definition
-    if (
-        old is None
-        or _may_reveal_more(old, new)
-        or _gains_wide_route(old, new)
-        or stored_json(old, "transform") != stored_json(new, "transform")
-    ):
+    if old is None or _may_reveal_more(old, new) or _gains_wide_route(old, new):
         is_command, files = source.file_hash == NO_FILE_HASH, state.promises.files
         seen = (file.stored for node, file in files.items() if is_command or node == source.node)
         consumer.destination = DestinationChange(

@@ -248,6 +248,8 @@ class Ledger(LedgerQueries):
         self, consumer: Consumer, old: ConsumerDefinition | None, source: ApplyConfig
     ) -> None:
         record_destination(self, consumer, old, source)
+        if self.route_layouts.uses:
+            self.route_layouts.record_transform(consumer, old, self.applied_index, self.consumers)
         if old and self.producer_names.former and changes_filter(old, consumer.definition):
             self.producer_names.record_filter(consumer, decode_consumer(old), self.consumers)
 
@@ -313,7 +315,10 @@ class Ledger(LedgerQueries):
         if self.format < FORMER_FILTERS_SINCE:
             return plan
         return self.revisions.with_outgoing_exclusions(
-            plan, proposal.message_shape, in_force.consumers
+            plan,
+            proposal.message_shape,
+            in_force.consumers,
+            has_other_layout=self.route_layouts.differ_from(proposal),
         )
 
     def effects_of_command(self, definition: ConsumerDefinition) -> CommandEffects:

@@ -221,15 +221,28 @@ class RevisionTable:
         )  # fmt: skip
 
     def with_outgoing_exclusions(
-        self, plan: RevisionPlan, message_shape: bytes, in_force: Iterable[ConsumerDefinition]
+        self,
+        plan: RevisionPlan,
+        message_shape: bytes,
+        in_force: Iterable[ConsumerDefinition],
+        *,
+        has_other_layout: bool,
     ) -> RevisionPlan:
         """Also begin a rollout for an exclusion that may go with its producer or route (format 6).
 
         The other members then respond 503, but that does not stop their batches in flight.
+        Any edited filter may rely on another layout, of which `message_shape` shows only a part.
         """
         own, tables = StoredRoutes.of(plan.digests, message_shape), plan.changes.consumers
         new = {each.name: each for each in tables}
         replaced = (x for x in in_force if x.name in new and x not in plan.outgoing)
+        if has_other_layout:
+            edited = (
+                x
+                for x in replaced
+                if lifts_exclusion(x, new[x.name]) or may_exclude_more(x, new[x.name])
+            )
+            return plan._replace(outgoing=[*plan.outgoing, *edited])
         lifted = [each for each in replaced if lifts_exclusion(each, new[each.name])]
         if not lifted or not any(own.alters(_stored_routes(x)) for x in self.files.values()):
             return plan

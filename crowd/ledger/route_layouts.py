@@ -1,24 +1,35 @@
 """The layouts with which members store, or have stored, the messages of each route (log format 6).
 
 A *layout* is a route's settings that change what a filter finds: ``bulk``, the claims in headers, the
-credentials that it removes, and whether it names a producer. A message may have any layout that was
-still in use, or was used later: a member can store messages before its file is logged.
+credentials that it removes, whether it names a producer, and its rules for tokens, content and clients.
+A message may have any layout that was still in use, or was used later: a member can store messages
+before its file is logged.
 """
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from msgspec.structs import astuple, replace
 
+from crowd.config.codec import decode_consumer, stored_json
+from crowd.config.selector_uses import consumer_selectors
+from crowd.config.stored_values import layout_value
 from crowd.ledger.filter_rollouts import CLOCK_SKEW_US
-from crowd.ledger.snapshot_header import FORMER_LAYOUTS_MAX, LayoutUse
+from crowd.ledger.snapshot_header import FORMER_LAYOUTS_MAX, LayoutUse, TransformEdit
+from crowd.model.command import ProposeDetailedRevision
+from crowd.model.definition import LIST_ITEMS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable
 
+    from crowd.config.settings import ConsumerSettings
+    from crowd.ledger.consumers import Consumer
     from crowd.ledger.snapshot_header import RevisionsSnapshot, SnapshotFields
-    from crowd.model.command import ProposeDetailedRevision
+    from crowd.model.command import Layout, ProposeRevision
+    from crowd.model.definition import ConsumerDefinition
+    from crowd.model.selector import MessageFieldSelector
 
 
 def differing_values(uses: Iterable[LayoutUse]) -> set[bytes]:
@@ -27,12 +38,68 @@ def differing_values(uses: Iterable[LayoutUse]) -> set[bytes]:
     return {value for each in others for value, _ in {*first} ^ {*each}}
 
 
+def _changed_values(old: Iterable[LayoutUse], new: Iterable[LayoutUse]) -> set[bytes]:
+    """Return the values that one file may store differently from another."""
+    before, after = ({(x.path, *pair) for x in each for pair in x.layout} for each in (old, new))
+    return {value for _, value, _ in before ^ after}
+
+
+def transform_selectors(settings: ConsumerSettings) -> list[MessageFieldSelector]:
+    """Return those whose value may depend on the layout. A producer's name has no other place."""
+    return [
+        x for key, x in consumer_selectors(settings) if key == "transform" and not x.reads_producer
+    ]
+
+
 class RouteLayouts:
     def __init__(self) -> None:
         self.uses: tuple[LayoutUse, ...] = ()
         """Replaced by every change, so that readers can cache what they derive from it."""
         self.forgotten_through = 0
         """The last position that may have a layout which exceeded the limit."""
+        self.transforms: dict[int, TransformEdit] = {}
+        """By consumer, the last edit of its ``transform``."""
+        self._last_edit = (
+            0,
+            set[bytes](),
+        )  # a log index and its changed values; read only within that entry
+
+    def differ_from(self, file: ProposeRevision) -> bool:
+        """Return whether a member has another layout for one of the file's routes."""
+        if not isinstance(file, ProposeDetailedRevision):
+            return False
+        own: dict[str, Layout] = {each.path: () for each in file.routes}
+        own.update(file.layouts)
+        return any(x.members and own.get(x.path, x.layout) != x.layout for x in self.uses)
+
+    def values_that_members_differ_in(self) -> set[bytes]:
+        members = sorted({name for each in self.uses for name in each.members})
+        own = ([x for x in self.uses if name in x.members] for name in members)
+        return {value for pair in pairwise(own) for value in _changed_values(*pair)}
+
+    def record_transform(
+        self,
+        consumer: Consumer,
+        old: ConsumerDefinition | None,
+        index: int,
+        existing: Container[int],
+    ) -> None:
+        """Record an edit of a consumer's ``transform``. It must follow the entry's `record_file`."""
+        if (stored_json(old, "transform") if old else "") == stored_json(
+            consumer.definition, "transform"
+        ):
+            return
+        read = [x for x in transform_selectors(consumer.settings) if x.reads_body]
+        read += transform_selectors(decode_consumer(old)) if old else []
+        changed = self._last_edit[1] if old and self._last_edit[0] == index else set()
+        adapted = changed.intersection(map(layout_value, read))
+        if earlier := self.transforms.get(consumer.id):
+            adapted.update(earlier.adapted)
+        self.transforms = {x: each for x, each in self.transforms.items() if x in existing}
+        adapted_at = index if changed else earlier.adapted_at if earlier else 0
+        self.transforms[consumer.id] = TransformEdit(
+            index, adapted_at, tuple(sorted(adapted))[:LIST_ITEMS_MAX]
+        )
 
     def record_file(
         self,
@@ -45,6 +112,8 @@ class RouteLayouts:
         layouts, end = dict(file.layouts), (now[0], now[1] + CLOCK_SKEW_US)
         own = {(each.path, layouts.get(each.path, ())) for each in file.routes}
         uses = {x: LayoutUse(*x, index) for x in own} | {(x.path, x.layout): x for x in self.uses}
+        before = [each for each in self.uses if file.node in each.members]
+        self._last_edit = index, _changed_values(before, [uses[each] for each in own])
         for key, use in uses.items():
             nodes = {x for x in use.members if x in members and x != file.node}
             nodes |= {file.node} if key in own else set()
@@ -58,7 +127,9 @@ class RouteLayouts:
         self.uses = tuple(uses[each] for each in sorted(uses))
 
     def snapshot_state(self) -> SnapshotFields:
-        return [[astuple(each) for each in self.uses], self.forgotten_through]
+        transforms = [[each, astuple(self.transforms[each])] for each in sorted(self.transforms)]
+        return [[astuple(each) for each in self.uses], self.forgotten_through, transforms]
 
     def restore(self, snapshot: RevisionsSnapshot) -> None:
         self.uses, self.forgotten_through = snapshot.layouts, snapshot.layouts_forgotten_through
+        self.transforms = dict(snapshot.transforms)

@@ -35,6 +35,7 @@ from crowd.model.command import (
 )
 from crowd.model.definition import (
     CONSUMERS_MAX,
+    LIST_ITEMS_MAX,
     ROUTE_IDS_MAX,
     ROUTES_MAX,
     ConsumerDefinition,
@@ -365,6 +366,17 @@ class LayoutUse(CborStruct, frozen=True):
     end: tuple[Amount, Amount] = (0, 0)
 
 
+class TransformEdit(CborStruct, frozen=True):
+    """The log index at which a consumer's ``transform`` last changed.
+
+    Up to the index ``adapted_at``, it was edited together with the layout of the values in ``adapted``.
+    """
+
+    index: Amount
+    adapted_at: Amount
+    adapted: Annotated[tuple[bytes, ...], Meta(max_length=LIST_ITEMS_MAX)]
+
+
 _Layouts = Annotated[
     tuple[LayoutUse, ...], Meta(max_length=MEMBERS_MAX * ROUTES_MAX + FORMER_LAYOUTS_MAX)
 ]
@@ -402,6 +414,9 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     unstored: Annotated[tuple[tuple[Name, _Unstored], ...], Meta(max_length=MEMBERS_MAX)] = ()
     layouts: _Layouts = ()
     layouts_forgotten_through: _Position = Position(0)
+    transforms: Annotated[
+        tuple[tuple[_Id, TransformEdit], ...], Meta(max_length=CONSUMERS_MAX)
+    ] = ()
 
 
 class RemovedConsumersSnapshot(CborStruct, frozen=True):

@@ -236,6 +236,7 @@ def is_in_key_namespace(name: bytes, *, with_cookies: bool) -> bool:
     return lowered.endswith(_KEY_NAMESPACE_SUFFIXES) or (with_cookies and lowered == b"cookie")
 
 
+@lru_cache(maxsize=128)  # asked of every header of a request with a key or an event id
 def identifies_user(name: bytes) -> bool:
     """Return whether an API may tell users or tenants apart by the header, secret or not.
 

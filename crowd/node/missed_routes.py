@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from crowd.config.codec import decode_consumer
 from crowd.config.selector_uses import consumer_selectors
+from crowd.config.stored_values import layout_value
 from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.model.route_overlap import OverlapIndex
@@ -60,7 +61,7 @@ def find_missed_routes(
         is_same = current and current.routes == table.routes and not changes_filter(current, table)
         if is_same or revisions.was_in_force(table):
             continue
-        if bypass := next(_bypasses(edit, settings), None):
+        if bypass := next(_bypasses(edit, settings, ledger), None):
             yield member, bypass
 
 
@@ -80,7 +81,7 @@ def find_early_exclusions(
             ):
                 continue
             exclusion = replace(settings, filter=None)
-            for each in _bypasses(_edit_to(file, config, ledger), exclusion):
+            for each in _bypasses(_edit_to(file, config, ledger), exclusion, ledger):
                 if each.filtered_value and (each.path in gained or table.name not in in_force):
                     yield member, each
                     return
@@ -144,7 +145,8 @@ def _edit_to(file: FileDigests, config: Configuration, ledger: Ledger) -> RouteE
     return RouteEdit(own, {path: each for path, each in theirs.items() if index.overlapping(path)})
 
 
-def _bypasses(edit: RouteEdit, settings: ConsumerSettings) -> Iterator[Bypass]:
+def _bypasses(edit: RouteEdit, settings: ConsumerSettings, ledger: Ledger) -> Iterator[Bypass]:
     selectors = (x for key, x in consumer_selectors(settings) if key in {"filter", "exclude"})
-    reads_sender = any(each.reads_sender for each in selectors)
-    return (x for x in edit.bypasses(settings) if reads_sender or x.filtered_value != UNKNOWN_VALUE)
+    differing = ledger.route_layouts.values_that_members_differ_in()
+    may_differ = any(each.reads_sender or layout_value(each) in differing for each in selectors)
+    return (x for x in edit.bypasses(settings) if may_differ or x.filtered_value != UNKNOWN_VALUE)

@@ -63,8 +63,13 @@ DEFINITIONS = (
     ),
     Mutation(
         "stored: a transform omits a batch", "an adapted transform loses no value of an old layout",
-        "crowd/delivery/old_layouts.py", "if not self._transformed:", "if True:",
+        "crowd/delivery/old_layouts.py", "transforms.get(owner.id)", "transforms.get(0)",
         test="tests/unit/delivery/test_old_layouts.py::test_transform_for_items_omits_nothing_of_a_batch",
+    ),
+    Mutation(
+        "rollout: a requirement is ignored", "a filter does not rely on one member's requirement",
+        "crowd/ledger/revisions.py", "if has_other_layout:", "if False:",
+        test="tests/unit/node/test_route_layouts.py::test_old_filter_applies_until_every_member_has_the_requirement",
     ),
     Mutation(
         "stored: split requests follow", "a more specific route's requests get no later destination",

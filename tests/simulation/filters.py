@@ -80,6 +80,13 @@ def excludes_sender(definition, message):
     return is_from_hr and "producer" in dict(definition.options).get("unless", "")
 
 
+def may_exclude_sender(definition, message):
+    """Like `excludes_sender`. A message from before the route had keys may be any sender's."""
+    if b"Crowd-Producer" in dict(message.headers):
+        return excludes_sender(definition, message)
+    return "producer" in dict(definition.options).get("unless", "")
+
+
 def is_replay_of_excluded_sender(consumer, message):
     return consumer.replay_of and any(excludes_sender(x, message) for _, x in consumer.defined)
 

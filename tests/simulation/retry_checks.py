@@ -20,7 +20,7 @@ from tests.simulation.consumer_settings import counts_every_response
 from tests.simulation.destinations import LOGIN_FAILURES, status_of
 from tests.simulation.filters import (
     exceeds_work_limit_for_key,
-    excludes_sender,
+    may_exclude_sender,
     verdict,
     without_charset,
 )
@@ -177,7 +177,7 @@ class RetriesBounded(Check):
             self.truth.model.names.get(consumer.replay_of), consumer
         )
         tables = (each for _, each in (*owner.defined, *owner.replaced))
-        if any(excludes_sender(each, message) for each in tables):
+        if any(may_exclude_sender(each, message) for each in tables):
             return True
         found = {verdict(definition, message) for _, definition in consumer.defined}
         # The ledger does not record an earlier filter's character set.

@@ -130,11 +130,31 @@ ADAPTED = 'transform = { org = "json:/org", rest = "json:/e" }'
         ('transform.org = "json:/e/*/org"', ADAPTED, []),
         ("", ADAPTED, []),
         (ADAPTED, ADAPTED, [1, 2]),
-        ("", 'transform.rest = "json:/e"', [1, 2]),
+        ('transform.rest = "json:/e"', "", []),
     ],
-    ids=["adapted", "added", "unchanged", "finds every value"],
+    ids=["adapted", "added", "unchanged", "removed"],
 )
 def test_transform_for_items_omits_nothing_of_a_batch(old, new, expected):
     stage = Stored(PLAIN + crm(old), "pending").load(BULK + crm(new))
     assert stage.send() == expected
     assert (replay_all(stage, force=True), stage.received()) == ("", [1, 2])
+
+
+@pytest.mark.parametrize(("new", "expected"), [(ADAPTED, []), ('transform.e = "json:/e"', [1, 2])])
+def test_later_transform_needs_every_value(new, expected):
+    stage = Stored(PLAIN + crm(), "pending").load(BULK + crm(), BULK + crm(new))
+    assert restored(stage.ledger).route_layouts.transforms == stage.ledger.route_layouts.transforms
+    assert stage.send() == expected
+
+
+def test_later_destination_keeps_an_unchanged_transform():
+    stage = Stored(PLAIN + crm(ADAPTED), "pending")
+    assert stage.load(BULK + crm(ADAPTED), BULK + crm(ADAPTED, "other")).send() == [1, 2]
+
+
+def test_transform_may_gain_a_claim_but_not_follow_its_header():
+    old = CLAIM + crm('transform.org = "header:Crowd-Claim-Org"')
+    more = old.replace(CLAIM, CLAIM + 'jwt.claim_to_headers.plan = "Crowd-Claim-Plan"\n')
+    more += 'transform.plan = "header:Crowd-Claim-Plan"'
+    assert Stored(old, "pending").load(more).send() == [1, 2]
+    assert Stored(old, "pending").load(old.replace("-Org", "-Tenant")).send() == []

@@ -41,7 +41,8 @@ def require_no_unintended_drop(
     for name, each in effects.items():
         messages, keys = describe_drop(each), ", ".join(each.unsafe_options)
         drop = f"consumer {name} would drop {messages}"
-        others = ", ".join(x for x, own in each.routes_digests.items() if own != routes_digest)
+        differing = each.members_without(routes_digest or "")
+        others = ", ".join(differing)
         if has_routes and others and messages:
             relation = "differ" if routes_digest else "are invalid in this shell, and so may differ"
             cause = f"this command does not apply the file's routes, which {relation} from those of {others}"
@@ -64,7 +65,7 @@ def require_no_unintended_drop(
                 f"{', '.join(each.undefined_producers)}, which no member defines",
                 _FINISH_ROLLOUT,
             )
-        is_foreign = others and routes_digest not in {None, *each.routes_digests.values()}
+        is_foreign = routes_digest and len(differing) == len(each.routes_digests)
         _require_no_exposure(name, each, others if has_routes and is_foreign else "")
 
 

@@ -25,6 +25,7 @@ from crowd.config.codec import decode_consumer
 from crowd.config.definition_json import definition_to_json
 from crowd.config.files import read_toml_file
 from crowd.config.loader import read_consumer, read_consumer_tables, read_definitions
+from crowd.config.stored_values import digest_layouts, layouts_of
 from crowd.ledger.command_effects import CommandEffects
 from crowd.ledger.filter_rollouts import StoredRoutes
 from crowd.ledger.revisions import digest_routes
@@ -135,7 +136,8 @@ def routes_digest_of(content: JsonObject, file: Path) -> str | None:
         parsed = read_definitions(content, file)
     except ConfigurationError:
         return None
-    return StoredRoutes(digest_routes(parsed.routes), parsed.message_shape).digest
+    routes = StoredRoutes(digest_routes(parsed.routes), parsed.message_shape)
+    return routes.digest + digest_layouts(layouts_of(parsed))
 
 
 def _check_tables(

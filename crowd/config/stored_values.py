@@ -6,13 +6,16 @@ import hashlib
 import json
 from typing import TYPE_CHECKING, Final
 
+from crowd.config.policy import AdmissionPolicy
+from crowd.model.codec import pack
 from crowd.model.command import VALUE_DIGEST_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from crowd.config.policy import AdmissionPolicy
+    from crowd.config.loader import Configuration
     from crowd.model.command import Layout
+    from crowd.model.definition import RouteDefinition
     from crowd.model.selector import MessageFieldSelector
 
 _BODY: Final = "the body"
@@ -34,16 +37,28 @@ def value_read_by(selector: MessageFieldSelector) -> str:
     return _BODY if selector.reads_body else str(selector)
 
 
-def layouts_of(policies: Iterable[AdmissionPolicy]) -> tuple[tuple[str, Layout], ...]:
-    """Return the path and layout of each route that has such a value."""
-    return tuple(
-        (each.path, tuple(sorted((_digest(x), _digest(y)) for x, y in values.items())))
-        for each in policies
-        if (values := settings_by_value(each) | _admission_settings(each))
-    )
+def layouts_of(config: Configuration) -> tuple[tuple[str, Layout], ...]:
+    """Return the path and layout of each stored route."""
+    policies = {each.path: each for each in config.policies}
+
+    def layout(route: RouteDefinition) -> Layout:
+        policy = policies.get(route.path) or AdmissionPolicy(route.path)
+        values = settings_by_value(policy) | _admission_settings(policy, route.methods)
+        return tuple(sorted((_digest(value), _digest(each)) for value, each in values.items()))
+
+    return tuple((each.path, layout(each)) for each in config.routes)
 
 
-def _admission_settings(policy: AdmissionPolicy) -> dict[str, str]:
+def digest_layouts(layouts: Iterable[tuple[str, Layout]]) -> str:
+    return hashlib.sha256(pack(sorted(layouts))).hexdigest()
+
+
+def requirements_of(layout: Layout) -> bytes:
+    """Return the digest of a route's methods, and of its rules for tokens, content and clients."""
+    return dict(layout).get(_digest(_ADMITTED), b"")
+
+
+def _admission_settings(policy: AdmissionPolicy, methods: Iterable[str]) -> dict[str, str]:
     """Return what a filter may rely on, such as a required claim that replaces an exclusion."""
     jwt, content = policy.jwt, policy.content
     rules = (
@@ -51,9 +66,10 @@ def _admission_settings(policy: AdmissionPolicy) -> dict[str, str]:
         content and (content.types, content.json, content.schema_text),
         policy.cors and policy.cors.origins,
         policy.allow_from,
+        sorted(methods),
     )
     named = {_NAMED: ""} if policy.requires_auth else {}
-    return named | ({_ADMITTED: json.dumps(rules)} if any(rules) else {})
+    return named | {_ADMITTED: json.dumps(rules)}
 
 
 def layout_value(selector: MessageFieldSelector) -> bytes:

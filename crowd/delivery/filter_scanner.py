@@ -13,7 +13,7 @@ acceptance exclude it. If only the current one does, or a filter cannot be evalu
 passes the message, and `raise_if_blocked` turns it into a dead letter when it is due.
 Until then it stays pending, so correcting a filter in time leaves the backlog as it was.
 During a rollout, a replaced filter may have to exclude it too (`crowd.ledger.filter_rollouts`).
-A message that only that filter's ``exclude`` matches becomes a dead letter as well.
+A message that only that filter's ``exclude``, or a condition that was removed, excludes becomes a dead letter as well.
 On a route that an edit took, a message must also pass the former filter (`crowd.ledger.former_filters`).
 It becomes a dead letter if that edit changed the destination (`crowd.ledger.diverted_routes`).
 """
@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections import deque
 from contextlib import suppress
+from functools import cache
 from typing import TYPE_CHECKING, Final
 
 from crowd.delivery.message_reader import (
@@ -41,9 +42,9 @@ from crowd.delivery.restricted_letters import (
     is_restricted,
 )
 from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
-from crowd.ledger.filter_history import NO_FILTER
+from crowd.ledger.filter_history import NO_FILTER, FilterText
 from crowd.ledger.former_filters import FORGOTTEN
-from crowd.model.command import MarkMessagesFilteredOut
+from crowd.model.command import FORMER_FILTERS_SINCE, MarkMessagesFilteredOut
 from crowd.model.message_filter import MessageFilter
 from crowd.model.message_view import MessageView
 from crowd.model.request_path import decode_path
@@ -54,7 +55,6 @@ if TYPE_CHECKING:
     from crowd.delivery.message_reader import MessageReader
     from crowd.delivery.waiting_hooks import PipelineWaits
     from crowd.ledger.dead_letters import DeadLetterEntry
-    from crowd.ledger.filter_history import FilterText
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.message import ConsumerId, Message, Position, RouteId
 
@@ -70,8 +70,8 @@ _DIVERTED: Final = (
 )
 _KEPT_EXCLUSION: Final = f"{RESTRICTED}: it was kept because of an edit, but the filter excludes it"
 _OLD_EXCLUSION: Final = (
-    f"{RESTRICTED}: the filter's previous `exclude` matches it, and the new one may be written for "
-    "other routes or producers"
+    f"{RESTRICTED}: the filter's previous `exclude` matches it, or it fails a removed condition, and the new one may be written for "
+    "other routes, producers or requirements"
 )
 
 
@@ -93,6 +93,7 @@ class FilterScanner:
         self._queued_through = self._cursor  # the queue needs no position up to here
         self._recheck_through = 0  # the last position that was queued without passing the filter
         self._earlier_filters: dict[FilterText, MessageFilter] = {}
+        self._has_condition_beyond = cache(FilterText.has_condition_beyond)
         self._has_more = True
         self._scan_bytes = 0  # the work of the current scan, towards `READ_BYTES_MAX`
         self._scan_from_s = start_s
@@ -259,9 +260,23 @@ class FilterScanner:
         if not (old := self._old_filters(position, message)):
             return False
         accepted = self._ledger.consumers[self._consumer].filter_history.at(position)
+        if self._fails_lifted_condition(old, accepted, view):
+            return True
         texts = {*old, accepted or NO_FILTER}
         exclusions = (MessageFilter(unless=self._parsed(each).unless) for each in sorted(texts))
         return any(each.excluding_conditions(view) is not None for each in exclusions)
+
+    def _fails_lifted_condition(
+        self, old: list[FilterText], accepted: FilterText | None, view: MessageView
+    ) -> bool:
+        """Return whether a message passes only because a rollout removes a condition of ``filter``."""
+        if self._ledger.format < FORMER_FILTERS_SINCE:
+            return False
+        if accepted is None or accepted in old:
+            accepted = FilterText.of(self._ledger.consumers[self._consumer].definition)
+        return any(self._has_condition_beyond(each, accepted) for each in old) and all(
+            self._parsed(each).excluding_conditions(view) is not None for each in old
+        )
 
     def _is_kept_despite_exclusion(
         self, position: Position, message: Message, view: MessageView

@@ -130,6 +130,9 @@ class LayoutGuard:
         adapted = self._parse(earlier).unless if earlier else ()
         if any(_reading(each, changed) for each in adapted) and not may_match(adapted, message):
             return ""
+        return self._unreadable_exclusion(changed, message)
+
+    def _unreadable_exclusion(self, changed: set[bytes], message: Message) -> str:
         for table in self.settings.exclude or ():
             unknown = _reading(table, changed)
             # The producer may have been renamed too.

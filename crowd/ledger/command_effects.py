@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from crowd.config.stored_values import layout_value
+from crowd.config.stored_values import digest_layouts, layout_value
 from crowd.ledger.diverted_routes import adds_destination, routes_diverted_by
-from crowd.ledger.filter_history import NO_FILTER, FilterText, lifts_exclusion, may_exclude_more
+from crowd.ledger.filter_history import NO_FILTER, FilterText, lifts_condition, may_exclude_more
 from crowd.ledger.route_layouts import differing_values
 from crowd.ledger.table_changes import unsafe_options
 
@@ -32,7 +32,8 @@ class CommandEffects(msgspec.Struct, frozen=True):
     - ``may_be_stale``: ``exclude`` stops reading a value whose layout has changed, but is not removed.
     - ``in_rollout``: an earlier filter still applies, because a member lacks an edit.
     - ``is_outvoted``: a member's file has this table, and most have another.
-    - ``routes_digests``: by member with a revision, the `StoredRoutes.digest` of its file.
+    - ``routes_digests``: by member with a revision, the `StoredRoutes.digest` of its file, followed by
+      the digest of its layouts if it has logged any.
     """
 
     lost_routes: tuple[str, ...] = ()
@@ -53,6 +54,9 @@ class CommandEffects(msgspec.Struct, frozen=True):
         """Whether members may store the same request in different ways."""
         return len({*self.routes_digests.values()}) > 1
 
+    def members_without(self, file_digest: str) -> list[str]:
+        return [x for x, own in self.routes_digests.items() if not file_digest.startswith(own)]
+
     @property
     def drops_more(self) -> bool:
         return bool(self.lost_routes) or self.narrows_filter
@@ -62,7 +66,7 @@ def effects_of_command(
     state: RoutesAndConsumers, new: ConsumerDefinition, log_format: int
 ) -> CommandEffects:
     revisions, defined = state.revisions, state.route_bitmask_for_paths(new.routes)
-    digests = revisions.routes_digests()
+    digests = _routes_digests(state)
     if new.name not in state.consumer_ids:
         return _effects_of_creation(state, new)
     consumer = state.consumers[state.consumer_ids[new.name]]
@@ -72,7 +76,7 @@ def effects_of_command(
     earlier = revisions.rollouts.open_filters(new.name)
     begins_rollout = bool(revisions.members_awaited_after_command(old, new))
     narrows = may_exclude_more(old, new) and not begins_rollout
-    opens = _opens_filter(old, new) and not begins_rollout
+    opens = lifts_condition(old, new) and not begins_rollout
     others = [node for node in digests if revisions.differing_tables(node, [new])]
     has_majority = 2 * len(others) > len(digests)
     return CommandEffects(
@@ -80,12 +84,12 @@ def effects_of_command(
         diverted_routes=_paths(state, routes_diverted_by(state, consumer, new, log_format)),
         narrows_filter=narrows or not all(map(FilterText.of(new).passes_all_of, earlier)),
         unsafe_options=tuple(unsafe_options(old, new)),
-        sends_more=_opens_filter(old, new)
+        sends_more=lifts_condition(old, new)
         or (not new.routes and (bool(old.routes) or adds_destination(old, new))),
         depends_on_routes=bool(defined & ~current) and _reads_stored_value(new),
         opens_filter=opens
         or bool(old.routes and not new.routes)
-        or any(each.has_exclusion_beyond(FilterText.of(new)) for each in earlier),
+        or any(each.limits_more_than(FilterText.of(new)) for each in earlier),
         may_be_stale=opens and _stops_reading_changed_value(state, old, new),
         in_rollout=bool(earlier),
         is_outvoted=bool((old != new or lost) and has_majority and revisions.files_with(new)),
@@ -93,10 +97,12 @@ def effects_of_command(
     )
 
 
-def _opens_filter(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
-    """Return whether `new` may pass more messages than those that its ``filter`` adds."""
-    loses_filter = bool(FilterText.of(old).only) and not FilterText.of(new).only
-    return loses_filter or lifts_exclusion(old, new)
+def _routes_digests(state: RoutesAndConsumers) -> dict[str, str]:
+    digests = state.revisions.routes_digests()
+    for node in digests:
+        if layouts := state.route_layouts.of_member(node):
+            digests[node] += digest_layouts(layouts)
+    return digests
 
 
 def _stops_reading_changed_value(
@@ -127,7 +133,7 @@ def _effects_of_creation(state: RoutesAndConsumers, new: ConsumerDefinition) -> 
         lost_routes=_paths(state, lost),
         narrows_filter=has_other_table and FilterText.of(new) != NO_FILTER,
         depends_on_routes=_reads_stored_value(new),
-        routes_digests=revisions.routes_digests(),
+        routes_digests=_routes_digests(state),
     )
 
 

@@ -311,13 +311,18 @@ class RoutesAndConsumers:
         """
         own, missed = self.promises.files[node], 0
         for other, file in self.promises.files.items():
-            if removed in file.by_consumer or self.revisions.covers(other, node):
+            if removed in file.by_consumer or self._covers(other, node):
                 continue
             for name in self.consumer_ids.keys() & file.by_consumer.keys() - own.by_consumer.keys():
                 successor = self.consumers[self.consumer_ids[name]]
                 missed |= ~successor.route_mask if file.by_consumer[name] & ~own.stored else 0
                 missed |= successor.route_mask if successor.settings.message_filter else 0
         return missed
+
+    def _covers(self, node: str, other: str) -> bool:
+        layouts = self.route_layouts
+        differing = layouts.routes_with_other_requirements(layouts.of_member(node), [other])
+        return not differing and self.revisions.covers(node, other)
 
     def routes_in_use(self) -> int:
         """Return the mask of the routes that a consumer receives, or that every member stores.

@@ -51,6 +51,18 @@ class FilterText(NamedTuple):
         except ValueError:
             return False
 
+    def has_condition_beyond(self, other: FilterText) -> bool:
+        """Return whether the ``filter`` of `other` is wider, and no longer reads one of these values."""
+        try:
+            old, new = (FilterText(each.only).parse() for each in (self, other))
+        except ValueError:
+            return False
+        before, after = ({x.selector for table in each.only for x in table} for each in (old, new))
+        return not before <= after and new.passes_all_of(old)
+
+    def limits_more_than(self, other: FilterText) -> bool:
+        return self.has_exclusion_beyond(other) or self.has_condition_beyond(other)
+
     def has_exclusion_beyond(self, other: FilterText) -> bool:
         before, after = FilterText(unless=self.unless), FilterText(unless=other.unless)
         return before != after and not before.passes_all_of(after)
@@ -68,9 +80,18 @@ def may_exclude_more(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
     return not FilterText.of(new).passes_all_of(FilterText.of(old))
 
 
-def lifts_exclusion(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
-    """Return whether only the ``exclude`` of `old` may match a message."""
-    return FilterText.of(old).has_exclusion_beyond(FilterText.of(new))
+def lifts_condition(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
+    """Return whether `new` may pass more messages than those whose values its ``filter`` adds."""
+    return FilterText.of(old).limits_more_than(FilterText.of(new))
+
+
+def may_rely_on_requirements(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
+    """Return whether `new` may be right only for the requests that its own file admits.
+
+    Another exclusion or accepted value means the same on every member.
+    """
+    before, after = (FilterText(FilterText.of(each).only) for each in (old, new))
+    return lifts_condition(old, new) or (before != after and not after.passes_all_of(before))
 
 
 def changes_filter(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:

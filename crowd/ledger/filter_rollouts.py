@@ -108,8 +108,8 @@ class FilterRollouts:
         rollouts = self._by_consumer.get(consumer, ())
         return [FilterText(each.only, each.unless) for each in rollouts if each.members]
 
-    def has_exclusion(self, consumer: str) -> bool:
-        return any(each.unless for each in self._by_consumer.get(consumer, ()))
+    def has_filter(self, consumer: str) -> bool:
+        return any(each.only or each.unless for each in self._by_consumer.get(consumer, ()))
 
     def awaits(self, consumer: str, member: str) -> bool:
         return any(member in each.members for each in self._by_consumer.get(consumer, ()))

@@ -314,11 +314,10 @@ class Ledger(LedgerQueries):
         plan = self.revisions.plan(proposal, in_force, len(self.members))
         if self.format < FORMER_FILTERS_SINCE:
             return plan
+        layouts = proposal.layouts if isinstance(proposal, ProposeDetailedRevision) else ()
+        paths = self.route_layouts.routes_with_other_requirements(layouts, self.members)
         return self.revisions.with_outgoing_exclusions(
-            plan,
-            proposal.message_shape,
-            in_force.consumers,
-            has_other_layout=self.route_layouts.differ_from(proposal),
+            plan, proposal.message_shape, in_force.consumers, paths
         )
 
     def effects_of_command(self, definition: ConsumerDefinition) -> CommandEffects:

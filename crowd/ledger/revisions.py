@@ -38,7 +38,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from crowd.config.codec import decode_consumer
-from crowd.ledger.filter_history import lifts_exclusion, may_exclude_more
+from crowd.ledger.filter_history import (
+    lifts_condition,
+    may_exclude_more,
+    may_rely_on_requirements,
+)
 from crowd.ledger.filter_rollouts import FilterRollouts, StoredRoutes, may_depend_on_new_file
 from crowd.ledger.snapshot_header import (
     REVISIONS_MAX,
@@ -225,28 +229,25 @@ class RevisionTable:
         plan: RevisionPlan,
         message_shape: bytes,
         in_force: Iterable[ConsumerDefinition],
-        *,
-        has_other_layout: bool,
+        with_other_requirements: set[str],
     ) -> RevisionPlan:
         """Also begin a rollout for an exclusion that may go with its producer or route (format 6).
 
         The other members then respond 503, but that does not stop their batches in flight.
-        Any edited filter may rely on another layout, of which `message_shape` shows only a part.
+        A filter may also rely on its routes' requirements, which `message_shape` omits.
         """
         own, tables = StoredRoutes.of(plan.digests, message_shape), plan.changes.consumers
         new = {each.name: each for each in tables}
-        replaced = (x for x in in_force if x.name in new and x not in plan.outgoing)
-        if has_other_layout:
-            edited = (
-                x
-                for x in replaced
-                if lifts_exclusion(x, new[x.name]) or may_exclude_more(x, new[x.name])
-            )
-            return plan._replace(outgoing=[*plan.outgoing, *edited])
-        lifted = [each for each in replaced if lifts_exclusion(each, new[each.name])]
-        if not lifted or not any(own.alters(_stored_routes(x)) for x in self.files.values()):
-            return plan
-        return plan._replace(outgoing=[*plan.outgoing, *lifted])
+        replaced = (x for x in in_force if new.get(x.name, x) != x and x not in plan.outgoing)
+        edited = [each for each in replaced if may_rely_on_requirements(each, new[each.name])]
+        alters = bool(edited) and any(own.alters(_stored_routes(x)) for x in self.files.values())
+        outgoing = (
+            each
+            for each in edited
+            if with_other_requirements.intersection(each.routes or with_other_requirements)
+            or (alters and lifts_condition(each, new[each.name]))
+        )
+        return plan._replace(outgoing=[*plan.outgoing, *outgoing])
 
     def covers(self, node: str, other: str) -> bool:
         """Return whether `node` would store each message of the member `other` in the same way."""

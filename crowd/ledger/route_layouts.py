@@ -1,7 +1,7 @@
 """The layouts with which members store, or have stored, the messages of each route (log format 6).
 
 A *layout* is a route's settings that change what a filter finds: ``bulk``, the claims in headers, the
-credentials that it removes, whether it names a producer, and its rules for tokens, content and clients.
+credentials that it removes, whether it names a producer, its methods, and its rules for tokens, content and clients.
 A message may have any layout that was still in use, or was used later: a member can store messages
 before its file is logged.
 """
@@ -15,10 +15,9 @@ from msgspec.structs import astuple, replace
 
 from crowd.config.codec import decode_consumer, stored_json
 from crowd.config.selector_uses import consumer_selectors
-from crowd.config.stored_values import layout_value
+from crowd.config.stored_values import layout_value, requirements_of
 from crowd.ledger.filter_rollouts import CLOCK_SKEW_US
 from crowd.ledger.snapshot_header import FORMER_LAYOUTS_MAX, LayoutUse, TransformEdit
-from crowd.model.command import ProposeDetailedRevision
 from crowd.model.definition import LIST_ITEMS_MAX
 
 if TYPE_CHECKING:
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.snapshot_header import RevisionsSnapshot, SnapshotFields
-    from crowd.model.command import Layout, ProposeRevision
+    from crowd.model.command import Layout, ProposeDetailedRevision
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.selector import MessageFieldSelector
 
@@ -64,13 +63,21 @@ class RouteLayouts:
             set[bytes](),
         )  # a log index and its changed values; read only within that entry
 
-    def differ_from(self, file: ProposeRevision) -> bool:
-        """Return whether a member has another layout for one of the file's routes."""
-        if not isinstance(file, ProposeDetailedRevision):
-            return False
-        own: dict[str, Layout] = {each.path: () for each in file.routes}
-        own.update(file.layouts)
-        return any(x.members and own.get(x.path, x.layout) != x.layout for x in self.uses)
+    def of_member(self, node: str) -> list[tuple[str, Layout]]:
+        return [(each.path, each.layout) for each in self.uses if node in each.members]
+
+    def routes_with_other_requirements(
+        self, layouts: Iterable[tuple[str, Layout]], members: Iterable[str]
+    ) -> set[str]:
+        """Return the paths of `layouts` on which one of `members` admits other requests."""
+        own, names = dict(layouts), {*members}
+        others = (x for x in self.uses if own.get(x.path, x.layout) != x.layout)
+        return {
+            each.path
+            for each in others
+            if names.intersection(each.members)
+            and requirements_of(each.layout) != requirements_of(own[each.path])
+        }
 
     def values_that_members_differ_in(self) -> set[bytes]:
         members = sorted({name for each in self.uses for name in each.members})
@@ -109,8 +116,7 @@ class RouteLayouts:
         now: tuple[int, int],
     ) -> None:
         """`now` is the last position and the log time. This also forgets the members that were removed."""
-        layouts, end = dict(file.layouts), (now[0], now[1] + CLOCK_SKEW_US)
-        own = {(each.path, layouts.get(each.path, ())) for each in file.routes}
+        own, end = {*file.layouts}, (now[0], now[1] + CLOCK_SKEW_US)
         uses = {x: LayoutUse(*x, index) for x in own} | {(x.path, x.layout): x for x in self.uses}
         before = [each for each in self.uses if file.node in each.members]
         self._last_edit = index, _changed_values(before, [uses[each] for each in own])

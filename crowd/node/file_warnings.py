@@ -104,7 +104,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
             "a command or an edit that it missed, or exposes or misreads a route that the consumer still gets, and may respond 503 if it missed an edit. `crowd consumer apply --force` applies it, but can "
             "drop messages that a reload would keep. A route that the edit takes from the consumer keeps its "
             "old filter; `crowd replay --filtered --route` delivers what only the new one passes. Dead letters of a "
-            "taken route need `crowd dlq replay --force` once the destination or the forwarded values change, and so do those that an `exclude` matches during the rollout. "
+            "taken route need `crowd dlq replay --force` once the destination or the forwarded values change, and so do those that an `exclude` or a removed condition excludes during the rollout. "
             "Rename a producer in another edit than one that selects it differently"
         )
     if (

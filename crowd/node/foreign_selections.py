@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from crowd.config.codec import decode_consumer
 from crowd.ledger.conflicts import drops_promised_messages
-from crowd.ledger.filter_history import FilterText, may_exclude_more
+from crowd.ledger.filter_history import FilterText, may_exclude_more, may_rely_on_requirements
 from crowd.ledger.filter_rollouts import may_include
 from crowd.ledger.revisions import route_label
 from crowd.node.config_edits import consumers_in_force
@@ -42,6 +42,7 @@ def routes_with_foreign_selections(
         if (current := in_force.get(table.name, table)) != table:
             paths |= _dropping_routes(table, current, config, ledger)
             paths |= _exposing_routes(table, current, config, shapes, ledger)
+            paths |= _routes_with_other_requirements(table, current, config, ledger)
         # This also concerns the table in force, while its file is withheld.
         paths |= _routes_with_narrower_former_filter(table, current, config, ledger)
         paths |= _diverted_routes(table, config, ledger)
@@ -65,6 +66,20 @@ def _dropping_routes(
     if ledger.conflicts.has_foreign_filter(config.node.name, current, config.message_shape):
         return promised
     return _unseen(promised, current, ledger) if _is_edit(table, current, ledger) else set()
+
+
+def _routes_with_other_requirements(
+    table: ConsumerDefinition, current: ConsumerDefinition, config: Configuration, ledger: Ledger
+) -> set[str]:
+    if _is_kept(table, ledger) or not (
+        may_rely_on_requirements(table, current) and _is_edit(table, current, ledger)
+    ):
+        return set()
+    layouts, files = ledger.route_layouts, ledger.revisions.files_with(current)
+    own = layouts.of_member(config.node.name)
+    authors = (node for node, each in ledger.revisions.files.items() if each in files)
+    differing = [layouts.routes_with_other_requirements(own, [node]) for node in authors]
+    return _subscribed(table, config).intersection(*differing) if differing else set()
 
 
 def _is_kept(table: ConsumerDefinition, ledger: Ledger) -> bool:

@@ -113,7 +113,7 @@ class RevisionProposer:
             **asdict(command),
             credentials=credentials[:CREDENTIALS_MAX],
             unstored=tuple((each.path, each.methods) for each in configuration.pass_through),
-            layouts=layouts_of(configuration.policies),
+            layouts=self._layouts if is_own else layouts_of(configuration),
         )
 
     def _reverts_missed_edit(self, command: ProposeRevision) -> bool:
@@ -134,6 +134,7 @@ class RevisionProposer:
     def _set_configuration(self, configuration: Configuration) -> None:
         self._configuration = configuration
         self._variables = configuration.set_variables
+        self._layouts = layouts_of(configuration)
         self._credentials = credentials_of(configuration.policies)
         if len(self._credentials) > CREDENTIALS_MAX:
             self._log.warn(

@@ -68,7 +68,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "rollout: a requirement is ignored", "a filter does not rely on one member's requirement",
-        "crowd/ledger/revisions.py", "if has_other_layout:", "if False:",
+        "crowd/ledger/revisions.py", "if with_other_requirements.intersection(", "if set().intersection(",
         test="tests/unit/node/test_route_layouts.py::test_old_filter_applies_until_every_member_has_the_requirement",
     ),
     Mutation(
@@ -113,7 +113,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "former: an exclusion ends at once", "a batch in flight passes no exclusion of its file",
-        REVISIONS, "[*plan.outgoing, *lifted]", "plan.outgoing",
+        REVISIONS, "[*plan.outgoing, *outgoing]", "plan.outgoing",
         test="tests/unit/node/test_filter_rollouts.py::test_exclusion_that_goes_with_its_producer_covers_batches_in_flight",
     ),
     Mutation(

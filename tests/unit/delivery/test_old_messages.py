@@ -73,7 +73,7 @@ class Edited(Stage):
             self.cluster.append(ProposeDetailedRevision(
                 "a", file.file_hash, file.routes, file.consumers, session=self.cluster.session,
                 reloaded_after=self.ledger.revisions.last_number,
-                credentials=credentials_of(file.policies), layouts=layouts_of(file.policies),
+                credentials=credentials_of(file.policies), layouts=layouts_of(file),
                 unstored=tuple((each.path, each.methods) for each in file.pass_through),
             ))  # fmt: skip
         return self

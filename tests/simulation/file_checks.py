@@ -7,6 +7,10 @@ from crowd.model.command import NO_FILE_HASH, ApplyConfig, ProposeRevision
 from tests.simulation.files import COMMANDED_AGE_US, COMMANDED_KEYS
 
 
+def _filter_of(table):
+    return [dict(table.options).get(each) for each in ("only", "unless")]
+
+
 def _has_filter(table):
     return "only" in dict(table.options)
 
@@ -175,7 +179,7 @@ class FilePromises:
             old, self._in_force[new.name] = self._in_force.get(new.name), new
             if old == new:
                 continue
-            if old is None or dict(old.options).get("only") != dict(new.options).get("only"):
+            if old is None or _filter_of(old) != _filter_of(new):
                 for node in self._logged:
                     self._binding_tables.pop((node, new.name), None)
                 self._keep_old_table(old, command, ledger)

@@ -11,7 +11,8 @@ So the leader corrects four of its results, with entries that the format already
   therefore looks superseded forever. If a member goes from the definition in force to that edit, it
   has missed nothing, and the leader defines the consumer.
 - **A table that returns.** It is ignored while any member, even an absent one, has a later version.
-  Once a majority has it in a new file, the leader defines the consumer, unless that can lose messages.
+  Once a majority has it in a new file, or reloads an earlier one in place of the one in force, the
+  leader defines the consumer, unless that can lose messages.
 - **A rollback that nobody requested.** Undoing a lost member's filter restores a whole table, which
   may delete dead letters. The leader defines that table with the longer retention instead.
 
@@ -108,7 +109,14 @@ def _returning_tables(
     ):
         return ()
     holders = 1 + sum(each.file_hash == known.file_hash for each in revisions.files.values())
-    if known.number <= revisions.in_force.number or 2 * holders <= len(ledger.members):
+    is_reload = proposal.reloaded_after == revisions.last_number
+    is_rollback = is_reload and revisions.in_force.file_hash in {
+        previous.file_hash,
+        known.file_hash,
+    }
+    if not (known.number > revisions.in_force.number or is_rollback) or 2 * holders <= len(
+        ledger.members
+    ):
         return ()
     decided = {*dict(previous.tables), *plan.applied_labels, *plan.agreeing_labels}
     returning = (x for x in proposal.consumers if consumer_label(x.name) not in decided)

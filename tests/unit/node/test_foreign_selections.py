@@ -82,9 +82,10 @@ def test_outdated_majority_does_not_take_another_operators_value(key, is_new):
     assert is_in_force(roll_out(cluster, listing(1, 2, 3), "abc"), listing(1, 2, 3))
 
 
-def test_majority_restores_a_deleted_table_while_a_member_has_a_later_one():
+@pytest.mark.parametrize("route", ['[[route]]\npath = "/c"\n', ""], ids=["new file", "rollback"])
+def test_majority_restores_a_deleted_table_while_a_member_has_a_later_one(route):
     cluster = roll_out(roll_out(start(BOTH), UNSUBSCRIBED), WITHOUT_SHOP, "ab")
-    restored = '[[route]]\npath = "/c"\n' + BOTH
+    restored = route + BOTH
     assert is_in_force(roll_out(cluster, restored, "a"), UNSUBSCRIBED)
     assert is_in_force(roll_out(cluster, restored, "b"), restored)
     assert not any(refused(cluster, name) for name in "abc")

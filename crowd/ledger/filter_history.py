@@ -81,7 +81,7 @@ def may_exclude_more(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
 
 
 def lifts_condition(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
-    """Return whether `new` may pass more messages than those whose values its ``filter`` adds."""
+    """Return whether `new` lacks an exclusion of `old`, or a condition of its ``filter``."""
     return FilterText.of(old).limits_more_than(FilterText.of(new))
 
 

@@ -58,10 +58,8 @@ class RouteLayouts:
         """The last position that may have a layout which exceeded the limit."""
         self.transforms: dict[int, TransformEdit] = {}
         """By consumer, the last edit of its ``transform``."""
-        self._last_edit = (
-            0,
-            set[bytes](),
-        )  # a log index and its changed values; read only within that entry
+        # A log index and its changed values. Only that entry reads them, so no snapshot has them.
+        self._last_edit = 0, set[bytes]()
 
     def of_member(self, node: str) -> list[tuple[str, Layout]]:
         return [(each.path, each.layout) for each in self.uses if node in each.members]

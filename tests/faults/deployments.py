@@ -94,12 +94,21 @@ def random_edit(rng: random.Random, history: Sequence[Deployment]) -> tuple[str,
 def with_bypassed_consumers(
     file: Deployment, history: Sequence[Deployment], loaded: Iterable[Deployment]
 ) -> Deployment:
-    """Add a table for each deleted consumer whose route `file` may rename, as the manual requires."""
-    renamed = {x for old in loaded if file.stored - old.stored for x in old.stored - file.stored}
+    """Subscribe each deleted consumer whose route `file` may rename, as the manual requires.
+
+    That includes one whose table returns with the new name, while a node's file lacks the table.
+    """
     latest = {name: each for old in history for name, each in old.consumers.items()}
-    for name, each in latest.items():
-        if name not in file.consumers and each.routes & renamed:
-            file = file.with_consumer(name, replace(each, routes=frozenset()))
+    for old in (each for each in loaded if file.stored - each.stored):
+        added, renamed = file.stored - old.stored, old.stored - file.stored
+        for name, each in latest.items():
+            if (table := file.consumers.get(name)) is None:
+                is_bypassed = each.routes & renamed
+            else:
+                is_moved = table.routes & added and any(map(each.has_route, renamed))
+                is_bypassed = is_moved and name not in old.consumers
+            if is_bypassed:
+                file = file.with_consumer(name, replace(each, routes=frozenset()))
     return file
 
 

@@ -251,7 +251,10 @@ class ClusterOverview:
             letters = ledger.dead_letters.counts_by_state(consumer.id)
             progress, oldest_s = by_consumer[consumer.id], ages_s.get(name)
             alerts += consumer_alerts(
-                progress, dead_letter_count=letters["dead"], backlog_age_s=oldest_s or 0.0
+                progress,
+                dead_letter_count=letters["dead"],
+                backlog_age_s=oldest_s or 0.0,
+                dead_letters_block=consumer.settings.on_dead_letter == "block",
             )
             alerts += new_redirect_alerts(ledger, consumer, ledger.log_time_us)
             in_per_s, out_per_s = in_and_out_per_s.get(consumer.id, (0.0, 0.0))

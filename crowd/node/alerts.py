@@ -246,7 +246,11 @@ _BREAKER_TITLES: Final = {
 
 
 def consumer_alerts(
-    report: DeliveryProgress, *, dead_letter_count: int, backlog_age_s: float
+    report: DeliveryProgress,
+    *,
+    dead_letter_count: int,
+    backlog_age_s: float,
+    dead_letters_block: bool = False,
 ) -> list[Alert]:
     """Return a consumer's alerts. `backlog_age_s` is the age of its oldest undelivered message."""
     name, found = report.name, []
@@ -276,6 +280,7 @@ def consumer_alerts(
         found.append(
             Alert("CrowdConsumerFull", name, title, why, do, f"crowd consumer pending {name}")
         )
+    is_blocked = dead_letters_block and bool(dead_letter_count and report.in_line)
     if not (found or report.paused) and backlog_age_s > OLD_BACKLOG_S:
         title = f"{name} is falling behind: its oldest pending message is {format_duration(backlog_age_s, coarse=True)} old"
         why = f"The consumer has {format_count(report.backlog, 'pending message')}, and is receiving {report.per_s:,g} per second"
@@ -286,9 +291,12 @@ def consumer_alerts(
             why = f"Retrying {format_count(report.waiting, 'message')} after failed deliveries"
             do = "List these messages with the following command, then run `crowd why ID` to see the errors"
             show = f"crowd consumer pending {name}"
+        elif is_blocked:
+            do, show = f"Replay or purge its dead letters. {do}", dead_list
         found.append(Alert("CrowdMessagesWait", name, title, why, do, show))
     if dead_letter_count:
         title = f"{name} has {format_count(dead_letter_count, 'dead letter')}"
+        title += ', and on_dead_letter = "block" stops later messages' if is_blocked else ""
         why = report.troubles.get("refuses") or (
             "Delivery is no longer retried. The following command lists the reason for each"
         )

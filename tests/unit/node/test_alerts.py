@@ -54,3 +54,11 @@ def test_alert_suggests_concurrency_only_if_retries_are_not_the_cause(
     )
     assert alert.title == "shop is falling behind: its oldest pending message is 60 minutes old"
     assert text in alert.do
+
+
+@pytest.mark.parametrize("blocks", [False, True])
+def test_alerts_name_a_dead_letter_that_blocks(blocks):
+    behind, dead = consumer_alerts(
+        progress(9, 0, 9), dead_letter_count=1, backlog_age_s=3600.0, dead_letters_block=blocks
+    )
+    assert ("dead letters" in behind.do, "on_dead_letter" in dead.title) == (blocks, blocks)

@@ -86,6 +86,8 @@ class LayoutGuard:
 
     def has_foreign_transform(self, owner: Consumer, position: Position, message: Message) -> bool:
         edit = self._ledger.route_layouts.transforms.get(owner.id)
+        if edit and edit.adapted and position <= self._ledger.route_layouts.forgotten_through:
+            return True
         if not edit or edit.index < self._first_edit or not (edit.adapted or self._transformed):
             return False
         uses = self._compared_uses(owner, position, message)

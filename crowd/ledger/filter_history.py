@@ -56,7 +56,7 @@ class FilterText(NamedTuple):
         try:
             old, new = (FilterText(each.only).parse() for each in (self, other))
         except ValueError:
-            return False
+            return True
         before, after = ({x.selector for table in each.only for x in table} for each in (old, new))
         return not before <= after and new.passes_all_of(old)
 

@@ -14,6 +14,7 @@ passes the message, and `raise_if_blocked` turns it into a dead letter when it i
 Until then it stays pending, so correcting a filter in time leaves the backlog as it was.
 During a rollout, a replaced filter may have to exclude it too (`crowd.ledger.filter_rollouts`).
 A message that only that filter's ``exclude``, or a condition that was removed, excludes becomes a dead letter as well.
+Neither applies to a message whose own file had the current filter (`crowd.config.selection_marks`).
 On a route that an edit took, a message must also pass the former filter (`crowd.ledger.former_filters`).
 It becomes a dead letter if that edit changed the destination (`crowd.ledger.diverted_routes`).
 """
@@ -25,6 +26,7 @@ from contextlib import suppress
 from functools import cache
 from typing import TYPE_CHECKING, Final
 
+from crowd.config.selection_marks import is_stored_for
 from crowd.delivery.message_reader import (
     LONG_WORK_S,
     READ_BYTES_MAX,
@@ -199,8 +201,7 @@ class FilterScanner:
                         return None
                 elif self._was_excluded_at_acceptance(position, view) and all(
                     self._is_excluded_by(each, view)
-                    for each in (former, *self._old_filters(position, message))
-                    if each is not None
+                    for each in self._other_filters(position, message, former)
                 ):
                     return message
             finally:
@@ -252,12 +253,24 @@ class FilterScanner:
         name = self._ledger.consumers[self._consumer].settings.name
         return self._ledger.revisions.rollouts.old_filters(name, position, message.received_us)
 
+    def _is_stored_for_filter(self, message: Message) -> bool:
+        return is_stored_for(message, self._ledger.consumers[self._consumer].definition)
+
+    def _other_filters(
+        self, position: Position, message: Message, former: FilterText | None
+    ) -> list[FilterText]:
+        """Return those that must also exclude a message. `former` is set if the current one does not."""
+        old = self._old_filters(position, message)
+        if former is not None:
+            return [former, *old]
+        return [] if old and self._is_stored_for_filter(message) else old
+
     def _has_old_exclusion(self, position: Position, message: Message, view: MessageView) -> bool:
         """Return whether a rollout's old ``exclude`` matches, which the new file may not need.
 
         The one at acceptance counts too: without the rollout, it would have dropped the message.
         """
-        if not (old := self._old_filters(position, message)):
+        if not (old := self._old_filters(position, message)) or self._is_stored_for_filter(message):
             return False
         accepted = self._ledger.consumers[self._consumer].filter_history.at(position)
         if self._fails_lifted_condition(old, accepted, view):

@@ -18,6 +18,7 @@ from operator import or_
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.policy import ANY_METHOD
+from crowd.config.selection_marks import is_stored_for
 from crowd.delivery.old_layouts import LayoutGuard, may_match, possible_routes
 from crowd.delivery.restricted_letters import (
     RESTRICTED,
@@ -98,6 +99,8 @@ class OldMessageGuard:
     def _check_layout(
         self, owner: Consumer, position: Position, message: Message, *, is_dead_letter: bool
     ) -> None:
+        if is_stored_for(message, owner.definition):
+            return
         guard, ledger, name = self._layouts, self._ledger, owner.settings.name
         settings = ledger.consumers[self._consumer].settings
         if not (guard and guard.uses is ledger.route_layouts.uses and guard.settings is settings):

@@ -63,8 +63,14 @@ KEY_SCOPE_HEADER: Final = b"Crowd-Key-Scope"
 Versions up to 0.3.0 deliver it as an ordinary header, with the client's key.
 """
 
+SELECTION_HEADER: Final = b"Crowd-Selection"
+"""Internal header: the filters and transforms of the admitting file (`crowd.config.selection_marks`)."""
+
+SELECTION_MARKS_SINCE: Final = 6
+"""The first log format in which no member delivers `SELECTION_HEADER`."""
+
 INTERNAL_HEADER_NAMES: Final = frozenset(
-    {WAIT_HEADER, VERSION_HEADER, EVENT_MARK[0], KEY_SCOPE_HEADER}
+    {WAIT_HEADER, VERSION_HEADER, EVENT_MARK[0], KEY_SCOPE_HEADER, SELECTION_HEADER}
 )
 """Names of the internal headers. Producers cannot set them, and consumers never receive them."""
 

@@ -43,6 +43,8 @@ from crowd.model.idempotency import (
 from crowd.model.key_scope import key_owner, parse_idempotency_key
 from crowd.model.message import (
     EVENT_MARK,
+    SELECTION_HEADER,
+    SELECTION_MARKS_SINCE,
     Message,
     MessageIdCodec,
     Position,
@@ -192,6 +194,7 @@ class ProducerAPI:
         handshakes: Mapping[str, WebhookChallengeResponder] | None = None,
         compared_routes: Container[str] = (),
         node_hosts: Container[bytes] = (),
+        selection_marks: Mapping[str, bytes] | None = None,
     ) -> None:
         """Register the handlers of `routes`. Raises ValueError for an invalid upstream.
 
@@ -213,6 +216,7 @@ class ProducerAPI:
                 route.path, message_log, wall_us, admissions, admissions.by_route.get(route.path),
                 header_filter, (replies or {}).get(route.path, DEFAULT_REPLIES), response_relay,
                 compares_users=route.path in compared_routes, node_hosts=node_hosts,
+                selection_mark=(selection_marks or {}).get(route.path, b""),
             )  # fmt: skip
             proxy = None
             if upstreams is not None and route.reads == "proxy":
@@ -300,6 +304,7 @@ class _IngestRequestHandler:
     response_relay: RouteWaits | None
     compares_users: bool
     node_hosts: Container[bytes]
+    selection_mark: bytes
     _has_logged_large_bulk: bool = False
 
     def intercept_webhook_challenges(
@@ -383,15 +388,12 @@ class _IngestRequestHandler:
         self, route: RouteId, request: Request, body: bytes, client_ip: bytes, scheme: bytes,
         verdict: AdmittedRequest, received_s: float,
     ) -> None:  # fmt: skip
-        fields, admission, headers = request.fields, self.admission, verdict.headers
+        fields, admission = request.fields, self.admission
         request.producer = verdict.producer_name
         if verdict.user and self.message_log.log_format_version < verdict.log_format_min:
             # An older leader would omit the user or claims from records, or deliver forged ones.
             raise RouteNotReplicatedError(_JWT_NOT_ENABLED.format(verdict.log_format_min))
-        if fields.has_proxy_only or request.is_http_10:
-            headers = self.header_filter.filter_headers(request, headers)
-        if fields.event:
-            headers = [*headers, EVENT_MARK]
+        headers = self._headers_to_store(request, verdict.headers)
         if verdict.event_ids and admission and admission.body_check.settings.id_selectors:
             verdict = self._drop_event_ids_if_old_format(verdict)
         key = b""
@@ -430,6 +432,15 @@ class _IngestRequestHandler:
             stored.addCallbacks(responder.acknowledge_message, responder.send_error)
         else:
             stored.addCallbacks(responder.await_consumer_response, responder.send_error, (wait,))
+
+    def _headers_to_store(self, request: Request, headers: list[Header]) -> list[Header]:
+        if request.fields.has_proxy_only or request.is_http_10:
+            headers = self.header_filter.filter_headers(request, headers)
+        if request.fields.event:
+            headers = [*headers, EVENT_MARK]
+        if self.selection_mark and self.message_log.log_format_version >= SELECTION_MARKS_SINCE:
+            headers = [*headers, (SELECTION_HEADER, self.selection_mark)]
+        return headers
 
     def _drop_event_ids_if_old_format(self, admitted: AdmittedRequest) -> AdmittedRequest:
         """Disable deduplication by webhook event id while the Raft log format is too old for it.
@@ -552,12 +563,13 @@ class _IngestRequestHandler:
     def _event_sender(
         self, admitted: AdmittedRequest, target: bytes, body: bytes
     ) -> EventSender | None:
-        """Return what sets apart the senders of one producer; None if they are not compared."""
+        """Return what sets apart two events with one id; None if the log format is too old."""
         is_supported = self.message_log.log_format_version >= SENDER_BINDING_SINCE
-        if not (is_supported and self.compares_users and self.admission):
+        if not (is_supported and self.admission):
             return None
         array = self.admission.bulk_selector
-        return EventSender.of(admitted, target, body, array, self.node_hosts)
+        sender = EventSender.of(admitted, target, body, array, self.node_hosts)
+        return sender if self.compares_users else sender._replace(credential_hash=array.encode())
 
     def _user_hash(self, headers: Sequence[Header], idempotency_key: bytes) -> bytes:
         """Return the hash that a duplicate's user must share; empty if users are not compared."""

@@ -13,6 +13,7 @@ from twisted.application.service import Service
 from twisted.logger import Logger
 
 from crowd.config import options
+from crowd.config.selection_marks import selection_marks
 from crowd.config.value_types import parse_listener
 from crowd.credentials.secrets import SecretKeyring
 from crowd.http.client.request import parse_destination
@@ -265,7 +266,7 @@ class RouterBuilder:
             api = ProducerAPI(
                 message_log, routes, wall_us, self._upstreams, admissions, relay, status_api,
                 replies, handshakes, routes_that_compare_users(configuration),
-                node_hosts(configuration),
+                node_hosts(configuration), selection_marks(configuration),
             )  # fmt: skip
             for route, policy in _pass_through_routes_and_policies(configuration):
                 proxy = PassThroughRoute(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from crowd.model.command import DROPPED_MESSAGES_SINCE, FILTER_HISTORY_SINCE, UNCONFIRMED_REASON
-from crowd.model.message import WAIT_HEADER, decode_message
+from crowd.model.message import SELECTION_MARKS_SINCE, WAIT_HEADER, decode_message
 from tests.simulation.check import Check
 from tests.simulation.delivery_checks import is_success
 from tests.simulation.file_checks import FilePromises
@@ -36,15 +36,33 @@ class Accounting(Check):
         """By consumer id: how often it had been redefined when the log reached format 4."""
         self._restored_position = 0
         """The last position in any checkpoint that a process has loaded."""
+        self._unmarked = set()
+        """Tokens, and then positions, from nodes whose log format had no selection marks."""
         self._files = FilePromises(checks.cluster) if checks.cluster.plan.has_files else None
 
     def request_received(self, process, attempt):
         if self._files is not None:
             self._files.request_received(process, attempt)
+            if process.engine.ledger.format < SELECTION_MARKS_SINCE:
+                self._unmarked.update(attempt.tokens)
 
     def accepted(self, token, position):
         if self._files is not None:
             self._files.accepted(token, position)
+            if token in self._unmarked:
+                self._unmarked.add(position)
+
+    def letter_created(self, letter, letter_payload, older):
+        """A needless dead letter can block its ordering key."""
+        del letter_payload
+        position, consumer = letter.position, self.truth.model.consumers.get(letter.consumer)
+        if self._files is None or older or consumer is None or position in self._unmarked:
+            return
+        is_edited = any(through >= position for through, _ in consumer.replaced)
+        is_own = {*self._files.served_tables(position, consumer.name)} == {consumer.definition}
+        message = decode_message(self.truth.positions[position][1])
+        if is_own and not is_edited and verdict(consumer.definition, message) == "excluded":
+            self.fail(f"{position} is kept for {consumer.name}, but its node's file excludes it")
 
     def command_applied(self, command, ledger):
         if self._files is not None:

@@ -32,6 +32,16 @@ DEFINITIONS = (
         profile="files", seeds=40,
     ),
     Mutation(
+        "mark: none is stored", "a rollout keeps no message that its own file excludes",
+        "crowd/producers/api.py", "if self.selection_mark and ", "if False and ",
+        profile="files", seeds=300,
+    ),
+    Mutation(
+        "mark: any file's counts", "a new filter drops no message of an old file",
+        "crowd/config/selection_marks.py", "return _digest(consumer) in value", "return bool(value)",
+        test="tests/unit/delivery/test_selection_marks.py::test_rollout_keeps_only_the_messages_of_another_or_unknown_file",
+    ),
+    Mutation(
         "diverted: the route is sent", "a rollback sends no route to a destination that lacks it",
         "crowd/delivery/filter_scanner.py", "if not is_confirmed and self._is_diverted(position, message):", "if False:",
         profile="files",
@@ -283,7 +293,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a new filter judges old files", "a renamed producer's messages are not dropped",
-        "crowd/delivery/filter_scanner.py", "*self._old_filters(position, message)", "",
+        "crowd/delivery/filter_scanner.py", "old and self._is_stored_for_filter(message)", "old",
         test="tests/unit/node/test_filter_rollouts.py::test_message_with_the_old_name_of_its_producer_becomes_a_dead_letter",
     ),
     Mutation(

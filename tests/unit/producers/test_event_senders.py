@@ -118,7 +118,10 @@ def test_signing_secret_is_a_credential(require, key):
 
 
 def test_comparison_can_be_disabled(event, events):
-    assert not events.is_stored(event(b"b", 2, option="compare_users = false\n"))
+    option = "compare_users = false\n"
+    assert not events.is_stored(event(b"b", 1, option=option))
+    events = Events(log_format=FORMAT, key=event(b"a", 1, option=option))
+    assert not events.is_stored(event(b"b", 2, option=option))
 
 
 @pytest.mark.parametrize("option", ["", "compare_users = false\n"])
@@ -146,10 +149,12 @@ def test_unchanged_retry_may_have_a_new_token_for_the_consumer(event):
     assert not Events(log_format=FORMAT, key=first).is_stored(retry)
 
 
-def test_item_is_no_duplicate_of_an_unsplit_batch(tmp_path, post):
+@pytest.mark.parametrize("option", ["", "compare_users = false\n"])
+def test_item_is_no_duplicate_of_an_unsplit_batch(tmp_path, post, option):
     body = b'{"id": 7, "batch": [{"id": 7}]}'
     sent = post(b"/leads", body, b"Content-Type: application/json")
     whole, item = (
-        proposed(tmp_path, BY_ID.replace("true", x), sent) for x in ("false", "'json:/batch'")
+        proposed(tmp_path, option + BY_ID.replace("true", x), sent)
+        for x in ("false", "'json:/batch'")
     )
     assert Events(log_format=FORMAT, key=whole).is_stored(item)

@@ -1,0 +1,61 @@
+"""The mark that records for which filters and transforms a message was stored (log format 6). No I/O.
+
+A consumer has one definition, but each member stores requests as its own file says. So a message lists
+a digest of each ``filter``, ``exclude`` and ``transform`` that this file has for its route. While those
+are in force, their result is final, whatever other members have.
+
+A missing digest proves nothing. Delivery then assumes that the message may be from any member's file
+(`crowd.ledger.filter_rollouts`, `crowd.ledger.route_layouts`), and keeps it if that matters.
+"""
+
+from __future__ import annotations
+
+from base64 import urlsafe_b64encode
+from functools import lru_cache
+from hashlib import sha256
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from crowd.config.codec import stored_json
+from crowd.model.codec import pack
+from crowd.model.definition import CONSUMERS_MAX
+from crowd.model.message import SELECTION_HEADER
+
+if TYPE_CHECKING:
+    from crowd.config.loader import Configuration
+    from crowd.model.definition import ConsumerDefinition
+    from crowd.model.message import Message
+
+MARKED_CONSUMERS_MAX: Final = 32
+"""Each adds eight bytes to every message of its routes."""
+
+_OPTIONS: Final = ("filter", "exclude", "transform", "default_charset")
+
+
+def selection_marks(config: Configuration) -> dict[str, bytes]:
+    """Return the value of `SELECTION_HEADER` by route; empty if no consumer needs it."""
+    selecting = [
+        ({*table.routes}, _digest(table))
+        for table, settings in zip(config.consumers, config.consumer_settings, strict=True)
+        if settings.message_filter or isinstance(settings.transform, dict)
+    ]
+
+    def mark(path: str) -> bytes:
+        digests = (digest for routes, digest in selecting if not routes or path in routes)
+        return b"".join(islice(digests, MARKED_CONSUMERS_MAX))
+
+    return {each.path: mark(each.path) for each in config.routes}
+
+
+def is_stored_for(message: Message, consumer: ConsumerDefinition) -> bool:
+    """Return whether the file that admitted `message` is known to have had this filter and transform."""
+    for name, value in reversed(message.headers):
+        if name == SELECTION_HEADER:
+            return _digest(consumer) in value
+    return False
+
+
+@lru_cache(CONSUMERS_MAX)
+def _digest(table: ConsumerDefinition) -> bytes:
+    values = table.name, *(stored_json(table, each) for each in _OPTIONS)
+    return urlsafe_b64encode(sha256(pack(values)).digest()[:6])

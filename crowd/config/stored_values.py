@@ -11,7 +11,7 @@ from crowd.model.codec import pack
 from crowd.model.command import VALUE_DIGEST_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from crowd.config.loader import Configuration
     from crowd.model.command import Layout
@@ -20,7 +20,21 @@ if TYPE_CHECKING:
 
 _BODY: Final = "the body"
 _NAMED: Final = "whether it has a producer"
-_ADMITTED: Final = "whether it is admitted"
+_METHODS: Final = "methods"
+SCHEMA: Final = "content.schema"
+
+_RESTRICTIONS: Final[dict[str, Callable[[AdmissionPolicy], object]]] = {
+    "jwt.audience": lambda x: x.jwt and x.jwt.audience,
+    "jwt.allowed_clients": lambda x: x.jwt and x.jwt.allowed_clients,
+    "jwt.scopes": lambda x: x.jwt and x.jwt.scopes,
+    "jwt.claims": lambda x: x.jwt and x.jwt.claims,
+    "content.types": lambda x: x.content and x.content.types,
+    "content.json": lambda x: x.content and x.content.json,
+    SCHEMA: lambda x: x.content and x.content.schema_text,
+    "cors.origins": lambda x: x.cors and x.cors.origins,
+    "allow_from": lambda x: x.allow_from,
+}
+"""The requirements of a route, except for its methods. It admits more without each."""
 
 
 def settings_by_value(policy: AdmissionPolicy) -> dict[str, str]:
@@ -53,23 +67,36 @@ def digest_layouts(layouts: Iterable[tuple[str, Layout]]) -> str:
     return hashlib.sha256(pack(sorted(layouts))).hexdigest()
 
 
-def requirements_of(layout: Layout) -> bytes:
-    """Return the digest of a route's methods, and of its rules for tokens, content and clients."""
-    return dict(layout).get(_digest(_ADMITTED), b"")
+def requirements_of(layout: Layout) -> dict[str, bytes]:
+    """Return the digests of a route's methods and restrictions, by option."""
+    settings = dict(layout)
+    return {x: found for x in (_METHODS, *_RESTRICTIONS) if (found := settings.get(_digest(x)))}
+
+
+def unshared_restrictions(own: Layout, other: Layout) -> list[str]:
+    """Return the options by which `own` may reject a request that `other` admits."""
+    differing = requirements_of(own).items() - requirements_of(other).items()
+    return sorted(option for option, _ in differing if option != _METHODS)
+
+
+def has_producers(layout: Layout) -> bool:
+    return _digest(_NAMED) in dict(layout)
+
+
+def replaces_value(selector: MessageFieldSelector, old: Layout, new: Layout) -> bool:
+    """Return whether a selector may find another value in a request.
+
+    ``bulk = true`` does not count: it splits only bodies that are not one JSON object.
+    """
+    settings = {dict(each).get(layout_value(selector)) for each in (old, new)}
+    return len(settings) > 1 and settings != {None, _digest(str(True))}
 
 
 def _admission_settings(policy: AdmissionPolicy, methods: Iterable[str]) -> dict[str, str]:
     """Return what a filter may rely on, such as a required claim that replaces an exclusion."""
-    jwt, content = policy.jwt, policy.content
-    rules = (
-        jwt and (jwt.audience, jwt.allowed_clients, jwt.scopes, jwt.claims),
-        content and (content.types, content.json, content.schema_text),
-        policy.cors and policy.cors.origins,
-        policy.allow_from,
-        sorted(methods),
-    )
+    rules = {x: read(policy) for x, read in _RESTRICTIONS.items()} | {_METHODS: sorted(methods)}
     named = {_NAMED: ""} if policy.requires_auth else {}
-    return named | {_ADMITTED: json.dumps(rules)}
+    return named | {option: json.dumps(value) for option, value in rules.items() if value}
 
 
 def layout_value(selector: MessageFieldSelector) -> bytes:

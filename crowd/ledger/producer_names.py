@@ -75,6 +75,9 @@ class ProducerNames:
         """Those that have logged no file since the format was raised."""
         self._unrecorded_through = 0  # the last position that they may have accepted
 
+    def of_member(self, node: str) -> Credentials:
+        return self._by_member.get(node, ())
+
     def successors(self, name: str, position: int, received_us: int) -> set[str]:
         """Return the other names that the sender of a stored message may have had since."""
         found, unvisited = {name}, [name] if name else []

@@ -39,6 +39,12 @@ def logged_file(node: str, ledger: Ledger, recorded: Sequence[FileDigests]) -> F
     return FileDigests(file.file_hash, dict(file.tables), message_shape=file.message_shape)
 
 
+def is_accepted_file(config: Configuration, ledger: Ledger) -> bool:
+    """Return whether a member has logged this file, so that it has passed the checks of an edit."""
+    accepted = {*ledger.revisions.history, *ledger.config_hash_by_node.values()}
+    return not accepted.isdisjoint({config.file_hash, config.legacy_file_hash})
+
+
 def current_member(ledger: Ledger) -> str:
     """Return a member with the revision in force, or else the newest one; "" if none has any."""
     revisions = ledger.revisions

@@ -1,12 +1,11 @@
 """Warnings about an edit of the routes that changes what ``idempotency`` or ``order`` reads. No I/O.
 
-Unlike a filter (`crowd.node.stale_filters`), these options are usually right without an edit, and have
-no way to confirm one.
+They need no cluster, so `crowd check` has them too. `crowd.node.stale_selectors` decides which edits a node refuses.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from crowd.config.selector_uses import consumer_selectors, route_selectors
 from crowd.config.stored_values import value_read_by
@@ -19,6 +18,15 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
     from crowd.model.selector import MessageFieldSelector
     from crowd.node.config_record import FileDigests, MessageShape
+
+ID_REMEDY: Final = (
+    "give `idempotency` selectors that are unique to each stored message, among all senders. If the current "
+    "ones are, remove that option in this edit, and restore it in the next"
+)
+ORDER_REMEDY: Final = (
+    'set its order = "all" in this edit, and restore it once every member has the edit and the '
+    "earlier messages are delivered"
+)
 
 
 def changed_selector_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
@@ -35,19 +43,19 @@ def changed_selector_warnings(previous: FileDigests, config: Configuration) -> I
         if path in with_ids and old.producers and not new.producers:
             yield (
                 f"the senders of route {path} may now share its provider IDs, and an event that repeats "
-                "another sender's ID is discarded; add a selector for the sender to `idempotency`"
+                f"another sender's ID is discarded. A node may refuse the edit; {ID_REMEDY}"
             )
         for each in route_selectors(route):
             if not each.reads_producer and _may_change(each, old, new):
                 yield (
-                    f"route {path} deduplicates by {each}, which may now be another value; unless it "
-                    "is unique to each stored message, events are discarded"
+                    f"route {path} deduplicates by {each}, which may now be another value, so events "
+                    f"could be discarded. A node may refuse the edit; {ID_REMEDY}"
                 )
         for consumer, each in orders:
             if path in (consumer.routes or [path]) and _may_change(each, old, new):
                 yield (
                     f"consumer {consumer.name} is ordered by {each}, which may change on {path}, so new messages "
-                    'can overtake its backlog; set order = "all" until the earlier ones are delivered'
+                    f"can overtake its backlog. A node may refuse the edit; {ORDER_REMEDY}"
                 )
 
 

@@ -19,7 +19,12 @@ from msgspec.structs import replace
 from crowd.config.codec import decode_consumer
 from crowd.ledger.revisions import consumer_label
 from crowd.node.config_edits import consumers_in_force, digest_options
-from crowd.node.previous_file import knows_message_shape, logged_file, replaced_shapes
+from crowd.node.previous_file import (
+    is_accepted_file,
+    knows_message_shape,
+    logged_file,
+    replaced_shapes,
+)
 from crowd.node.producer_filters import (
     defined_producers,
     named_producers,
@@ -53,9 +58,8 @@ def file_to_compare(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> FileDigests | None:
     """Return the previous file; None if `config` has no filter, or a member has accepted it."""
-    accepted = {*ledger.revisions.history, *ledger.config_hash_by_node.values()}
     has_filter = any(each.message_filter for each in config.consumer_settings)
-    if not has_filter or accepted & {config.file_hash, config.legacy_file_hash}:
+    if not has_filter or is_accepted_file(config, ledger):
         return None
     return logged_file(config.node.name, ledger, recorded)
 

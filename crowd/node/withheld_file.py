@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
+from crowd.node.early_subscriptions import EarlySubscription, find_early_subscriptions
 from crowd.node.exposed_routes import Exposure, find_exposures
 from crowd.node.missed_routes import (
     OtherName,
@@ -20,7 +21,9 @@ from crowd.node.missed_routes import (
 from crowd.node.renamed_senders import Sender, find_changed_senders
 from crowd.node.route_edits import PRODUCER, UNKNOWN_VALUE
 from crowd.node.route_warnings import abbreviate_names
+from crowd.node.selector_edits import ID_REMEDY, ORDER_REMEDY
 from crowd.node.stale_filters import StaleName, find_stale_filters, find_stale_names
+from crowd.node.stale_selectors import StaleSelector, find_stale_selectors
 from crowd.node.undone_commands import extended_subscriptions, undone_options
 from crowd.node.variable_edits import MisreadRoute, find_misread_routes
 
@@ -107,6 +110,29 @@ def find_objections(
     for name, sender in find_changed_senders(config, ledger, record.files):
         yield _sender_objection(name, sender)
     yield from map(_other_name_objection, find_early_names(config, ledger, record.files))
+    yield from map(_selector_objection, find_stale_selectors(config, ledger))
+    yield from map(_subscription_objection, find_early_subscriptions(config, ledger))
+
+
+def _selector_objection(stale: StaleSelector) -> Objection:
+    path, selector, consumer = stale
+    if consumer:
+        cause = f"consumer {consumer} is ordered by {selector}, which this file changes on {path}, so messages could be reordered"
+        return Objection(cause, ORDER_REMEDY, frozenset({path}))
+    cause = (
+        f"route {path} deduplicates by {selector}, and with this file's `bulk` or authentication, "
+        "different events could have the same ID and be discarded"
+    )
+    return Objection(cause, ID_REMEDY, frozenset({path}))
+
+
+def _subscription_objection(early: EarlySubscription) -> Objection:
+    return Objection(
+        f"consumer {early.consumer} would get requests or fields that member {early.member} admits on "
+        f"{early.path} without this file's `{early.option}`",
+        "first give every member that setting, and change the consumer once the earlier messages are "
+        "delivered. If it may get them, first run `crowd consumer apply --force` with its table",
+    )
 
 
 def _other_name_objection(sender: OtherName) -> Objection:

@@ -1,0 +1,76 @@
+"""Detects an edit of the routes that changes what an unedited ``idempotency`` or ``order`` reads. No I/O.
+
+    1. A route deduplicates by ``json:/id``, the ID of a batch.
+    2. An edit splits batches with ``bulk``. In an item, ``/id`` is the customer.
+
+Only one event per customer would be stored, so `crowd.node.withheld_file` refuses the file. This compares
+with the ledger, which needs log format 6, and no local record. `crowd.node.selector_edits` warns in any format.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from crowd.config.credentials import credentials_of
+from crowd.config.selector_uses import consumer_selectors, route_selectors
+from crowd.config.stored_values import has_producers, layouts_of, replaces_value
+from crowd.node.previous_file import current_member, is_accepted_file
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from crowd.config.loader import Configuration
+    from crowd.ledger import Ledger
+    from crowd.model.command import Credentials, Layout
+    from crowd.model.selector import MessageFieldSelector
+
+
+class StaleSelector(NamedTuple):
+    path: str
+    selector: str
+    consumer: str = ""
+    """The consumer that is ordered by it; empty for the route's ``idempotency``."""
+
+
+def find_stale_selectors(config: Configuration, ledger: Ledger) -> Iterator[StaleSelector]:
+    if is_accepted_file(config, ledger):
+        return
+    node = config.node.name
+    member = node if node in ledger.revisions.files else current_member(ledger)
+    before, after = dict(ledger.route_layouts.of_member(member)), dict(layouts_of(config))
+    renaming = _routes_that_rename(config, ledger.producer_names.of_member(member))
+    orders = list(_unedited_orders(config, ledger))
+    for route in (each for each in config.routes if each.path in before):
+        path, selectors = route.path, route_selectors(route)
+        old, new = before[path], after[path]
+        if {*selectors} == {*route_selectors(ledger.routes[path].definition)}:
+            yield from [StaleSelector(path, str(x)) for x in selectors if _merges(x, old, new)][:1]
+        for name, routes, each in orders if old != new or path in renaming else ():
+            is_renamed = each.reads_producer and path in renaming
+            if path in (routes or [path]) and (is_renamed or replaces_value(each, old, new)):
+                yield StaleSelector(path, str(each), name)
+
+
+def _merges(selector: MessageFieldSelector, old: Layout, new: Layout) -> bool:
+    """Return whether two events that had different provider IDs may now have the same."""
+    if has_producers(old) and not has_producers(new):
+        return True
+    return not selector.reads_producer and replaces_value(selector, old, new)
+
+
+def _routes_that_rename(config: Configuration, previous: Credentials) -> set[str]:
+    """Ignore a new name with a new credential, because it may replace a revoked producer."""
+    old, new = {*previous}, {*credentials_of(config.policies)}
+    changed = {credential for credential, _ in old - new}
+    renamed = {each for each in new - old if each[0] in changed}
+    return {x.path for x in config.policies if renamed and renamed & {*credentials_of([x])}}
+
+
+def _unedited_orders(
+    config: Configuration, ledger: Ledger
+) -> Iterator[tuple[str, tuple[str, ...], MessageFieldSelector]]:
+    tables = {each.name: each for each in config.consumer_settings}
+    for current in (each.settings for each in ledger.non_replay_consumers()):
+        if tables.get(current.name, current).order == current.order:
+            selectors = (x for key, x in consumer_selectors(current) if key == "order")
+            yield from ((current.name, current.routes, each) for each in selectors)

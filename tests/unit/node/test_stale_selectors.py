@@ -1,0 +1,56 @@
+"""An edit of the routes cannot silently merge provider IDs, or split an ordering key."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.delivery.test_old_messages import crm
+from tests.unit.node.test_conflicts import refused
+from tests.unit.node.test_exposed_routes import objection
+from tests.unit.node.test_revisions import replace_disk, roll_out, start
+from tests.unit.node.test_route_edits import keys
+from tests.unit.node.test_selector_edits import BULK, BY_BODY, BY_HEADER, ORDERED, ROUTE
+
+SERIAL, BY_USER = crm('order = "all"'), crm('order = "json:/user"')
+WITH_KEYS = keys(a=1, b=2).replace(ROUTE, BY_BODY)
+each_edit = pytest.mark.parametrize(
+    ("old", "step", "new"),
+    [
+        (BY_BODY + crm(), ROUTE + BULK + crm(), BY_BODY + BULK + crm()),
+        (BY_BODY + BULK + crm(), ROUTE + crm(), BY_BODY + crm()),
+        (WITH_KEYS + crm(), ROUTE + crm(), BY_BODY + crm()),
+        (keys(hr=1) + ORDERED, keys(people=1) + SERIAL, keys(people=1) + ORDERED),
+        (ROUTE + BY_USER, ROUTE + BULK + SERIAL, ROUTE + BULK + BY_USER),
+    ],
+    ids=["bulk", "no bulk", "no keys", "renamed producer", "ordered items"],
+)
+
+
+@each_edit
+def test_edit_takes_two_steps(old, step, new):
+    cluster = start(old)
+    assert "restore it" in objection(cluster, new)
+    assert not objection(cluster, step)
+    assert not objection(roll_out(cluster, step), new)
+    assert not objection(roll_out(cluster, new), old)
+
+
+@each_edit
+def test_new_disk_refuses_the_route(old, step, new):
+    del step
+    assert refused(replace_disk(start(old), "c", new).run(5), "c") == ["/k"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (BY_BODY + BY_USER, BY_BODY + "bulk = true" + BY_USER),
+        (BY_BODY + crm(), BY_BODY.replace("/id", "/event") + BULK + crm()),
+        (BY_HEADER + ORDERED, BY_HEADER + BULK + ORDERED),
+        (BY_BODY + crm(), WITH_KEYS + crm()),
+        (keys(hr=1, old=4) + ORDERED, keys(hr=2, shop=3) + ORDERED),
+    ],
+    ids=["arrays", "adapted", "header", "first keys", "rotation and revocation"],
+)
+def test_other_edits_take_one(old, new):
+    assert not objection(start(old), new)

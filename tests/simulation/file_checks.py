@@ -8,7 +8,7 @@ from tests.simulation.files import COMMANDED_AGE_US, COMMANDED_KEYS
 
 
 def _filter_of(table):
-    return [dict(table.options).get(each) for each in ("only", "unless")]
+    return tuple(map(dict(table.options).get, ("only", "unless")))
 
 
 def _has_filter(table):
@@ -84,7 +84,10 @@ class FilePromises:
         }
         for (node, name), table in self._binding_tables.items():
             if node == attempt.process.name and name in self.recipients[position]:
-                self.tables[position, name] = table
+                # The process may already serve the filter in force, in a file that it withholds.
+                served = {*map(_filter_of, self.served_tables(position, name))}
+                if served != {_filter_of(self._in_force[name])}:
+                    self.tables[position, name] = table
         for (_, name), (process, table) in self._refusing.items():
             is_promised = process is attempt.process and name in self.recipients[position]
             # The process may serve a later file, which it withholds from the log.

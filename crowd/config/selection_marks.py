@@ -33,15 +33,28 @@ _OPTIONS: Final = ("filter", "exclude", "transform", "default_charset")
 
 
 def selection_marks(config: Configuration) -> dict[str, bytes]:
-    """Return the value of `SELECTION_HEADER` by route; empty if no consumer needs it."""
-    selecting = [
-        ({*table.routes}, _digest(table))
-        for table, settings in zip(config.consumers, config.consumer_settings, strict=True)
-        if settings.message_filter or isinstance(settings.transform, dict)
-    ]
+    """Return the value of `SELECTION_HEADER` by route.
+
+    A consumer without a filter or transform is listed only where the route's checks may have replaced
+    those, so that a plain route stores no mark.
+    """
+    checked = {each.path for each in config.policies if not each.admits_every_request}
+    tables = sorted(
+        (
+            not (x.message_filter or isinstance(x.transform, dict)),
+            n,
+            {*x.routes},
+            _digest(config.consumers[n]),
+        )
+        for n, x in enumerate(config.consumer_settings)
+    )
 
     def mark(path: str) -> bytes:
-        digests = (digest for routes, digest in selecting if not routes or path in routes)
+        digests = (
+            digest
+            for is_plain, _, routes, digest in tables
+            if (not routes or path in routes) and (path in checked or not is_plain)
+        )
         return b"".join(islice(digests, MARKED_CONSUMERS_MAX))
 
     return {each.path: mark(each.path) for each in config.routes}

@@ -27,6 +27,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.selection_marks import is_stored_for
+from crowd.config.stored_values import layout_value
 from crowd.delivery.message_reader import (
     LONG_WORK_S,
     READ_BYTES_MAX,
@@ -46,6 +47,7 @@ from crowd.delivery.restricted_letters import (
 from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
 from crowd.ledger.filter_history import NO_FILTER, FilterText
 from crowd.ledger.former_filters import FORGOTTEN
+from crowd.ledger.route_layouts import differing_values
 from crowd.model.command import FORMER_FILTERS_SINCE, MarkMessagesFilteredOut
 from crowd.model.message_filter import MessageFilter
 from crowd.model.message_view import MessageView
@@ -86,6 +88,7 @@ class FilterScanner:
         self._filter = message_filter or MessageFilter()
         selectors = {each.selector for table in self._filter.only for each in table}
         self._path_selectors = [each for each in selectors if each.source == "path"]
+        self._values = {layout_value(each) for each in selectors if not each.reads_producer}
         self._ledger = ledger
         self._leadership = leadership
         self._reader = reader
@@ -275,9 +278,21 @@ class FilterScanner:
         accepted = self._ledger.consumers[self._consumer].filter_history.at(position)
         if self._fails_lifted_condition(old, accepted, view):
             return True
+        if self._may_misread(position, message) and all(
+            self._parsed(x).excluding_conditions(view) is not None for x in old
+        ):
+            return True
         texts = {*old, accepted or NO_FILTER}
         exclusions = (MessageFilter(unless=self._parsed(each).unless) for each in sorted(texts))
         return any(each.excluding_conditions(view) is not None for each in exclusions)
+
+    def _may_misread(self, position: Position, message: Message) -> bool:
+        """Return whether ``filter`` reads a value that the message's route has stored in several ways."""
+        route = self._route_of(position, message) if self._values else None
+        if route is None:
+            return False
+        path, uses = self._ledger.route_path(route), self._ledger.route_layouts.uses
+        return bool(self._values & differing_values(x for x in uses if x.path == path))
 
     def _fails_lifted_condition(
         self, old: list[FilterText], accepted: FilterText | None, view: MessageView

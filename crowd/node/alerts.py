@@ -304,6 +304,11 @@ def consumer_alerts(
             "Inspect the dead letters' errors and fix the cause, then replay the dead letters or purge them. "
             "If one failed with a timeout, a broken connection, a redirect or a 5xx, first check whether the consumer processed it"
         )
+        do += (
+            '. To deliver the later messages first, set on_dead_letter = "continue"'
+            if is_blocked
+            else ""
+        )
         found.append(Alert("CrowdDeadLetters", name, title, why, do, dead_list))
     return found
 

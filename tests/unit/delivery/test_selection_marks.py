@@ -40,8 +40,22 @@ def outcome(old, new, message):
             BULK + crm('transform.x = "json:/org"'),
             "delivered",
         ),
+        (PLAIN + crm('transform.x = "json:/e"'), BULK + crm(), "delivered"),
+        (PLAIN + crm(QA), PLAIN + "content.json = true" + crm(), "delivered"),
+        (
+            PLAIN + OTHER + crm('filter."json:/to" = "qa"'),
+            BULK + crm('filter."json:/org" = "qa"'),
+            "delivered",
+        ),
     ],
-    ids=["new exclusion", "replaced exclusion", "transform"],
+    ids=[
+        "new exclusion",
+        "replaced exclusion",
+        "transform",
+        "no transform",
+        "no exclusion",
+        "filter",
+    ],
 )
 def test_rollout_keeps_only_the_messages_of_another_or_unknown_file(old, new, expected):
     assert outcome(old, new, admitted_by(new)) == expected

@@ -9,13 +9,16 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.config.selector_uses import consumer_selectors, route_selectors
 from crowd.config.stored_values import value_read_by
+from crowd.model.route_overlap import OverlapIndex
+from crowd.model.route_pattern import parse_route_pattern
 from crowd.node.producer_filters import possible_renames
 from crowd.node.route_edits import route_shapes
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Collection, Iterator
 
     from crowd.config.loader import Configuration
+    from crowd.model.definition import RouteDefinition
     from crowd.model.selector import MessageFieldSelector
     from crowd.node.config_record import FileDigests, MessageShape
 
@@ -25,8 +28,20 @@ ID_REMEDY: Final = (
 )
 ORDER_REMEDY: Final = (
     'set its order = "all" in this edit, and restore it once every member has the edit and the '
-    "earlier messages are delivered"
+    "earlier messages and dead letters are delivered"
 )
+
+
+def routes_and_predecessors(
+    config: Configuration, old_paths: Collection[str]
+) -> Iterator[tuple[RouteDefinition, str]]:
+    """Yield each stored route with its path or, if it is new, with each that may have had its requests."""
+    index, kept = OverlapIndex(old_paths), {each.path for each in config.routes}
+    for route in config.routes:
+        rank = parse_route_pattern(route.path).specificity
+        for old in [route.path] if route.path in old_paths else index.overlapping(route.path):
+            if old not in kept or rank <= parse_route_pattern(old).specificity:
+                yield route, old
 
 
 def changed_selector_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
@@ -35,9 +50,9 @@ def changed_selector_warnings(previous: FileDigests, config: Configuration) -> I
         (each, x) for each in consumers for key, x in consumer_selectors(each) if key == "order"
     ]
     with_ids = {each.path for each in config.policies if each.idempotency != "header"}
-    for route in config.routes:
+    for route, old_path in routes_and_predecessors(config, previous.routes):
         path = route.path
-        old, new = previous.routes.get(path, shapes[path]).message, shapes[path].message
+        old, new = previous.routes[old_path].message, shapes[path].message
         if old is None or new is None or old == new:
             continue
         if path in with_ids and old.producers and not new.producers:

@@ -1,4 +1,4 @@
-"""Detects an edit of the routes that changes what an unedited ``idempotency`` or ``order`` reads. No I/O.
+"""Detects an edit of the routes that changes what ``order`` or an unedited ``idempotency`` reads. No I/O.
 
     1. A route deduplicates by ``json:/id``, the ID of a batch.
     2. An edit splits batches with ``bulk``. In an item, ``/id`` is the customer.
@@ -15,11 +15,13 @@ from crowd.config.credentials import credentials_of
 from crowd.config.selector_uses import consumer_selectors, route_selectors
 from crowd.config.stored_values import has_producers, layouts_of, replaces_value
 from crowd.node.previous_file import current_member, is_accepted_file
+from crowd.node.selector_edits import routes_and_predecessors
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from crowd.config.loader import Configuration
+    from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.model.command import Credentials, Layout
     from crowd.model.selector import MessageFieldSelector
@@ -39,16 +41,17 @@ def find_stale_selectors(config: Configuration, ledger: Ledger) -> Iterator[Stal
     member = node if node in ledger.revisions.files else current_member(ledger)
     before, after = dict(ledger.route_layouts.of_member(member)), dict(layouts_of(config))
     renaming = _routes_that_rename(config, ledger.producer_names.of_member(member))
-    orders = list(_unedited_orders(config, ledger))
-    for route in (each for each in config.routes if each.path in before):
+    orders = list(_orders(config, ledger))
+    for route, old_path in routes_and_predecessors(config, before):
         path, selectors = route.path, route_selectors(route)
-        old, new = before[path], after[path]
-        if {*selectors} == {*route_selectors(ledger.routes[path].definition)}:
+        old, new = before[old_path], after[path]
+        if {*selectors} == {*route_selectors(ledger.routes[old_path].definition)}:
             yield from [StaleSelector(path, str(x)) for x in selectors if _merges(x, old, new)][:1]
-        for name, routes, each in orders if old != new or path in renaming else ():
+        for current, table, each in orders if old != new or path in renaming else ():
+            gets_both = old_path in (current.routes or before) and path in (table.routes or after)
             is_renamed = each.reads_producer and path in renaming
-            if path in (routes or [path]) and (is_renamed or replaces_value(each, old, new)):
-                yield StaleSelector(path, str(each), name)
+            if gets_both and (is_renamed or replaces_value(each, old, new)):
+                yield StaleSelector(path, str(each), table.name)
 
 
 def _merges(selector: MessageFieldSelector, old: Layout, new: Layout) -> bool:
@@ -66,11 +69,13 @@ def _routes_that_rename(config: Configuration, previous: Credentials) -> set[str
     return {x.path for x in config.policies if renamed and renamed & {*credentials_of([x])}}
 
 
-def _unedited_orders(
+def _orders(
     config: Configuration, ledger: Ledger
-) -> Iterator[tuple[str, tuple[str, ...], MessageFieldSelector]]:
+) -> Iterator[tuple[ConsumerSettings, ConsumerSettings, MessageFieldSelector]]:
+    """Yield each ordered consumer, its new table, and that table's key, which applies to the backlog too."""
     tables = {each.name: each for each in config.consumer_settings}
-    for current in (each.settings for each in ledger.non_replay_consumers()):
-        if tables.get(current.name, current).order == current.order:
-            selectors = (x for key, x in consumer_selectors(current) if key == "order")
-            yield from ((current.name, current.routes, each) for each in selectors)
+    for current in (
+        x.settings for x in ledger.non_replay_consumers() if x.settings.order != "none"
+    ):
+        table = tables.get(current.name, current)
+        yield from ((current, table, x) for key, x in consumer_selectors(table) if key == "order")

@@ -21,8 +21,9 @@ each_edit = pytest.mark.parametrize(
         (WITH_KEYS + crm(), ROUTE + crm(), BY_BODY + crm()),
         (keys(hr=1) + ORDERED, keys(people=1) + SERIAL, keys(people=1) + ORDERED),
         (ROUTE + BY_USER, ROUTE + BULK + SERIAL, ROUTE + BULK + BY_USER),
+        (ROUTE + crm('order = "json:/id"'), ROUTE + BULK + SERIAL, ROUTE + BULK + BY_USER),
     ],
-    ids=["bulk", "no bulk", "no keys", "renamed producer", "ordered items"],
+    ids=["bulk", "no bulk", "no keys", "renamed producer", "ordered items", "adapted order"],
 )
 
 
@@ -54,3 +55,10 @@ def test_new_disk_refuses_the_route(old, step, new):
 )
 def test_other_edits_take_one(old, new):
     assert not objection(start(old), new)
+
+
+@pytest.mark.parametrize("keeps_old", [False, True])
+def test_route_that_takes_requests_is_compared_with_their_old_one(keeps_old):
+    wide, split = BY_BODY.replace("/k", "/<any>"), BY_BODY + BULK + crm()
+    assert "deduplicates" in objection(start(wide + crm()), wide * keeps_old + split)
+    assert not objection(start(split), wide + split)

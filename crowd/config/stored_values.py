@@ -7,11 +7,12 @@ import json
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.policy import AdmissionPolicy
+from crowd.config.restrictions import route_requirements
 from crowd.model.codec import pack
 from crowd.model.command import VALUE_DIGEST_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Iterable
 
     from crowd.config.loader import Configuration
     from crowd.model.command import Layout
@@ -20,21 +21,7 @@ if TYPE_CHECKING:
 
 _BODY: Final = "the body"
 _NAMED: Final = "whether it has a producer"
-_METHODS: Final = "methods"
-SCHEMA: Final = "content.schema"
-
-_RESTRICTIONS: Final[dict[str, Callable[[AdmissionPolicy], object]]] = {
-    "jwt.audience": lambda x: x.jwt and x.jwt.audience,
-    "jwt.allowed_clients": lambda x: x.jwt and x.jwt.allowed_clients,
-    "jwt.scopes": lambda x: x.jwt and x.jwt.scopes,
-    "jwt.claims": lambda x: x.jwt and x.jwt.claims,
-    "content.types": lambda x: x.content and x.content.types,
-    "content.json": lambda x: x.content and x.content.json,
-    SCHEMA: lambda x: x.content and x.content.schema_text,
-    "cors.origins": lambda x: x.cors and x.cors.origins,
-    "allow_from": lambda x: x.allow_from,
-}
-"""The requirements of a route, except for its methods. It admits more without each."""
+_ADMITTED: Final = "whether it is admitted"
 
 
 def settings_by_value(policy: AdmissionPolicy) -> dict[str, str]:
@@ -67,16 +54,9 @@ def digest_layouts(layouts: Iterable[tuple[str, Layout]]) -> str:
     return hashlib.sha256(pack(sorted(layouts))).hexdigest()
 
 
-def requirements_of(layout: Layout) -> dict[str, bytes]:
-    """Return the digests of a route's methods and restrictions, by option."""
-    settings = dict(layout)
-    return {x: found for x in (_METHODS, *_RESTRICTIONS) if (found := settings.get(_digest(x)))}
-
-
-def unshared_restrictions(own: Layout, other: Layout) -> list[str]:
-    """Return the options by which `own` may reject a request that `other` admits."""
-    differing = requirements_of(own).items() - requirements_of(other).items()
-    return sorted(option for option, _ in differing if option != _METHODS)
+def requirements_of(layout: Layout) -> bytes:
+    """Return the digest of a route's `route_requirements`."""
+    return dict(layout).get(_digest(_ADMITTED), b"")
 
 
 def has_producers(layout: Layout) -> bool:
@@ -94,9 +74,8 @@ def replaces_value(selector: MessageFieldSelector, old: Layout, new: Layout) -> 
 
 def _admission_settings(policy: AdmissionPolicy, methods: Iterable[str]) -> dict[str, str]:
     """Return what a filter may rely on, such as a required claim that replaces an exclusion."""
-    rules = {x: read(policy) for x, read in _RESTRICTIONS.items()} | {_METHODS: sorted(methods)}
     named = {_NAMED: ""} if policy.requires_auth else {}
-    return named | {option: json.dumps(value) for option, value in rules.items() if value}
+    return named | {_ADMITTED: json.dumps(route_requirements(policy, methods), sort_keys=True)}
 
 
 def layout_value(selector: MessageFieldSelector) -> bytes:

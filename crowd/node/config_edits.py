@@ -28,6 +28,7 @@ import msgspec
 from crowd.config.codec import decode_consumer, with_legacy_key_quoting
 from crowd.config.consumer_table import toml_values
 from crowd.config.placeholders import is_placeholder
+from crowd.config.restrictions import restrictions_by_route
 from crowd.ledger.filter_rollouts import StoredRoutes, may_depend_on_new_file
 from crowd.model.command import ApplyConfig
 from crowd.model.definition import CONSUMERS_MAX, LIST_ITEMS_MAX
@@ -87,7 +88,7 @@ def digest_tables(config: Configuration, earlier: Sequence[FileDigests] = ()) ->
         config.has_routes, config.set_variables, kept_keys(config), key_scopes(config),
         config.node.admin, config.message_shape,
         {f"consumer {each.name}": digest_options(each) for each in config.consumers},
-        route_shapes(config), listed_apis(config),
+        route_shapes(config), listed_apis(config), restrictions_by_route(config),
     )  # fmt: skip
 
 

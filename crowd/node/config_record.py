@@ -96,6 +96,8 @@ class FileDigests(msgspec.Struct, frozen=True):
     routes: dict[str, RouteShape] = {}
     apis: dict[str, str] = {}
     """As in `crowd.node.api_warnings`."""
+    restrictions: dict[str, dict[str, tuple[str, ...]]] = {}
+    """By stored route, as in `crowd.config.restrictions`."""
 
 
 class _Contents(msgspec.Struct, frozen=True):

@@ -36,6 +36,8 @@ from crowd.node.definition_log import DefinitionChangeLogger
 from crowd.node.file_warnings import warnings_since
 from crowd.node.foreign_selections import routes_with_foreign_selections
 from crowd.node.lasting_conflicts import find_conflicts
+from crowd.node.previous_file import logged_file
+from crowd.node.restricting_edits import restricting_edit_errors, restricting_edit_warnings
 from crowd.node.revision_proposer import RevisionProposer
 from crowd.node.route_gate import (
     BrokenPromises,
@@ -108,6 +110,7 @@ class ConfigFileProposer:
                 *warnings_since(last, own),
                 *bypass_warnings(last, own),
                 *changed_selector_warnings(last, own),
+                *restricting_edit_warnings(last, own),
                 *replaced_api_warnings(last.apis, own),
             ):
                 self._log.warn("configuration warning: {warning}", warning=warning)
@@ -128,11 +131,18 @@ class ConfigFileProposer:
         self._revisions.start()
 
     def require_no_objection(self, configuration: Configuration) -> None:
-        """Raise WithheldFileError if an edited `configuration` would be withheld."""
+        """Raise WithheldFileError if an edited `configuration` would be withheld, or needs two edits."""
         if configuration.file_hash != self.configuration.file_hash and self._is_caught_up:
-            found = self._find_objections(configuration)
+            found, ledger = (
+                tuple(map(str, self._find_objections(configuration))),
+                self._engine.ledger,
+            )
+            if not found and (
+                previous := logged_file(configuration.node.name, ledger, self._record.files)
+            ):
+                found = tuple(restricting_edit_errors(previous, configuration, ledger))
             if found:
-                raise WithheldFileError(tuple(map(str, found)))
+                raise WithheldFileError(found)
 
     def objections(self) -> list[Objection]:
         """Return the reasons why this node withholds its file, and log them when they change."""

@@ -34,6 +34,7 @@ from crowd.node.key_scope_warnings import first_claims_warnings, scope_change_wa
 from crowd.node.key_warnings import key_change_warnings, shared_key_warnings, unreplaced_keys
 from crowd.node.producer_filters import defined_producers, named_producers
 from crowd.node.record_warnings import lost_header_warnings
+from crowd.node.restricting_edits import restricting_edit_warnings
 from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import no_consumer_warning_text
 from crowd.node.selector_edits import changed_selector_warnings
@@ -105,15 +106,14 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
             "drop messages that a reload would keep. A route that the edit takes from the consumer keeps its "
             "old filter; `crowd replay --filtered --route` delivers what only the new one passes. Dead letters of a "
             "taken route need `crowd dlq replay --force` once the destination or the forwarded values change, and so do those that an `exclude` or a removed condition excludes during the rollout. "
-            "Rename a producer in another edit than one that selects it differently. "
-            "Roll out a route's requirements before you subscribe a consumer to it, or remove its `transform`"
+            "Rename a producer in another edit than one that selects it differently"
         )
     if (
         files
         and configuration.cluster
         and any(consumer_label(x.name) not in files[-1].tables for x in configuration.consumers)
     ):
-        yield "this file adds a consumer; if members have different routes or producers, reload the one with the revision in force first; if it has an `exclude`, selects a renamed producer, or its routes get new requirements, give every member its routes in an earlier edit. Until then, `crowd consumer apply` may need --force"
+        yield "this file adds a consumer; if members have different routes or producers, reload the one with the revision in force first; if it has an `exclude` or selects a renamed producer, give every member its routes in an earlier edit. Until then, `crowd consumer apply` may need --force"
     if (
         files
         and files[-1].file_hash != configuration.file_hash
@@ -177,6 +177,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
 def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
     yield from bypass_warnings(old, new)
     yield from changed_selector_warnings(old, new)
+    yield from restricting_edit_warnings(old, new)
     yield from replaced_api_warnings(old.apis, new)
     yield from exposure_notes(old, new)
     yield from renamed_variable_notes(old.routes, new)

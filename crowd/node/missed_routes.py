@@ -56,7 +56,7 @@ def find_missed_routes(
     if file is None or node not in digests or digests[node] == digests[member]:
         return
     edit, in_force = _edit_to(file, config, ledger), consumers_in_force(ledger)
-    for table, settings in tables_edited_since_logged(config, ledger):
+    for table, settings in _edited_tables(config, ledger):
         current = in_force.get(table.name)
         is_same = current and current.routes == table.routes and not changes_filter(current, table)
         if is_same or revisions.was_in_force(table):
@@ -72,7 +72,7 @@ def find_early_exclusions(
     hashes, in_force = ledger.config_hash_by_node, consumers_in_force(ledger)
     others = sorted(hashes.keys() - {config.node.name}) if config.node.name in hashes else []
     stored = [each.path for each in config.routes]
-    for table, settings in tables_edited_since_logged(config, ledger):
+    for table, settings in _edited_tables(config, ledger):
         received = in_force[table.name].routes or stored if table.name in in_force else ()
         gained = tuple(sorted({*(table.routes or stored)} - {*received}))
         for member in others if gained and settings.exclude else ():
@@ -97,7 +97,7 @@ def find_early_names(
         if (file := logged_file(member, ledger, recorded)) is None:
             continue
         edit = _edit_to(file, config, ledger)
-        for _, new in tables_edited_since_logged(config, ledger):
+        for _, new in _edited_tables(config, ledger):
             for path, name, other in _names_that_differ(edit, new):
                 covering = product(_filters_that_cover(member, new, config, ledger), (other, name))
                 if not any(keeps_selection(old, new, each, name) for old, each in covering):
@@ -130,7 +130,7 @@ def _filters_that_cover(
             yield replace(table, filter=old.only, exclude=old.unless)
 
 
-def tables_edited_since_logged(
+def _edited_tables(
     config: Configuration, ledger: Ledger
 ) -> Iterator[tuple[ConsumerDefinition, ConsumerSettings]]:
     logged = ledger.revisions.digests_of(config.node.name)

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
-from crowd.node.early_subscriptions import EarlySubscription, find_early_subscriptions
 from crowd.node.exposed_routes import Exposure, find_exposures
 from crowd.node.missed_routes import (
     OtherName,
@@ -111,7 +110,6 @@ def find_objections(
         yield _sender_objection(name, sender)
     yield from map(_other_name_objection, find_early_names(config, ledger, record.files))
     yield from map(_selector_objection, find_stale_selectors(config, ledger))
-    yield from map(_subscription_objection, find_early_subscriptions(config, ledger))
 
 
 def _selector_objection(stale: StaleSelector) -> Objection:
@@ -124,15 +122,6 @@ def _selector_objection(stale: StaleSelector) -> Objection:
         "different events could have the same ID and be discarded"
     )
     return Objection(cause, ID_REMEDY, frozenset({path}))
-
-
-def _subscription_objection(early: EarlySubscription) -> Objection:
-    return Objection(
-        f"consumer {early.consumer} would get requests or fields that member {early.member} admits on "
-        f"{early.path} without this file's `{early.option}`",
-        "first give every member that setting, and change the consumer once the earlier messages are "
-        "delivered. If it may get them, first run `crowd consumer apply --force` with its table",
-    )
 
 
 def _other_name_objection(sender: OtherName) -> Objection:

@@ -1,0 +1,56 @@
+"""The settings by which a route admits fewer requests, or stores less of them. No I/O."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from crowd.config.policy import AdmissionPolicy
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from crowd.config.loader import Configuration
+
+Restrictions: TypeAlias = dict[str, tuple[str, ...]]
+"""The allowed values by option, which a space and an item may follow. A missing entry allows all."""
+
+AUTHENTICATION: Final = "authentication"
+BULK: Final = "bulk"
+
+
+def route_requirements(policy: AdmissionPolicy, methods: Iterable[str]) -> Restrictions:
+    """Return the methods, and the rules for tokens, content and clients. Layouts log their digest."""
+    rules: dict[str, Iterable[str] | None] = {"methods": methods, "allow_from": policy.allow_from}
+    rules["cors.origins"] = policy.cors.origins if policy.cors else None
+    if jwt := policy.jwt:
+        rules |= {"jwt.audience": jwt.audience, "jwt.allowed_clients": jwt.allowed_clients}
+        rules |= {f"jwt.scopes {each}": [each] for each in jwt.scopes or ()}
+        rules |= {f"jwt.claims {name}": values for name, values in jwt.claims or ()}
+    if content := policy.content:
+        schema = content.schema_text
+        rules |= {
+            "content.types": content.types,
+            "content.json": ["true"] if content.json else None,
+        }
+        rules["content.schema"] = [sha256(schema.encode()).hexdigest()] if schema else None
+    return {option: tuple(sorted(values)) for option, values in rules.items() if values}
+
+
+def restrictions_by_route(config: Configuration) -> dict[str, Restrictions]:
+    policies, found = {each.path: each for each in config.policies}, {}
+    for route in config.routes:
+        policy = policies.get(route.path) or AdmissionPolicy(route.path)
+        rules = found[route.path] = route_requirements(policy, route.methods)
+        rules |= {f"{AUTHENTICATION} {each}": ("removed",) for each in policy.key_selectors}
+        if policy.jwt and not policy.jwt.forward_token:
+            rules["jwt.forward_token"] = ("false",)
+        if isinstance(policy.many, str):
+            rules[BULK] = (policy.many,)
+    return found
+
+
+def added_restrictions(old: Restrictions, new: Restrictions) -> set[str]:
+    """Return the options by which `new` may reject or omit something that `old` stores."""
+    keys = (x for x, allowed in new.items() if x not in old or not {*old[x]} <= {*allowed})
+    return {each.partition(" ")[0] for each in keys}

@@ -43,6 +43,10 @@ def restrictions_by_route(config: Configuration) -> dict[str, Restrictions]:
         policy = policies.get(route.path) or AdmissionPolicy(route.path)
         rules = found[route.path] = route_requirements(policy, route.methods)
         rules |= {f"{AUTHENTICATION} {each}": ("removed",) for each in policy.key_selectors}
+        if policy.signature and policy.require != "any":
+            rules[f"{AUTHENTICATION} signature"] = ("required",)
+        if policy.jwt:
+            rules[f"{AUTHENTICATION} issuer"] = (str(policy.jwt.issuer),)
         if policy.jwt and not policy.jwt.forward_token:
             rules["jwt.forward_token"] = ("false",)
         if isinstance(policy.many, str):

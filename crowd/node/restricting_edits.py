@@ -17,14 +17,18 @@ from crowd.ledger.diverted_routes import adds_destination
 from crowd.ledger.filter_history import may_exclude_more, may_rely_on_requirements
 from crowd.ledger.producer_names import REVOKED, successors_by_name
 from crowd.ledger.revisions import consumer_label
-from crowd.ledger.table_changes import revealing_options, sets_pace
+from crowd.ledger.table_changes import changed_delivery_options, revealing_options, sets_pace
+from crowd.model.message_filter import conditions_for_producer
 from crowd.node.config_edits import digest_tables
 from crowd.node.previous_file import is_accepted_file
+from crowd.node.producer_filters import ANONYMOUS
+from crowd.node.selector_edits import routes_and_predecessors
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from crowd.config.loader import Configuration
+    from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
@@ -33,6 +37,9 @@ _REMEDY: Final = (
     "first give every member a file that changes only the route, and wait until the earlier messages are "
     "delivered. If the consumer may get them, change it first instead"
 )
+
+_SCHEMA: Final = {"content.schema", "content.json"}
+"""A schema usually gains a field or value together with a table, which names it."""
 
 
 def restricting_edit_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
@@ -69,35 +76,61 @@ def _relied_on(
 ) -> set[str]:
     """Return the `options` on which `table` may rely, unless delivery keeps the affected messages."""
     if current is None or path not in (current.routes or [path]):
+        return options if path in (table.routes or [path]) else set()
+    changed = {each.partition(".")[0] for each in changed_delivery_options(current, table)}
+    # After a leak, one edit must be able to replace every credential.
+    is_rotation = all(map(sets_pace, changed - {"auth", "headers"}))
+    if adds_destination(current, table) and not is_rotation:
         return options
-    revealing = {*revealing_options(current, table)}
-    if isinstance(decode_consumer(table).transform, dict):
-        revealing.discard("transform")  # it names each added field
-    if revealing or adds_destination(current, table):
-        return options - {BULK}
+    if revealing := revealing_options(current, table):
+        has_template = isinstance(decode_consumer(table).transform, dict)
+        return (
+            options - {BULK} - (_SCHEMA if has_template and revealing == ["transform"] else set())
+        )
     is_wider = may_exclude_more(table, current) and not may_rely_on_requirements(current, table)
-    return options - {BULK, AUTHENTICATION} if is_wider else set()
+    return options - {BULK, AUTHENTICATION} - _SCHEMA if is_wider else set()
 
 
 def _edited_subscribers(
     previous: FileDigests, config: Configuration
 ) -> Iterator[tuple[ConsumerDefinition, dict[str, set[str]]]]:
-    """Yield each new or edited table with its routes' new restrictions, if there are any."""
+    """Yield each new or edited table with the new restrictions of its routes, by their old path."""
     own = digest_tables(config)
-    shared = (x for x in own.restrictions if x in previous.restrictions)
-    restricted = {x: found for x in shared if (found := _new_restrictions(previous, own, x))}
-    for table in config.consumers if restricted else ():
+    edits = [(*x, _restriction(previous, own, *x)) for x in _old_and_new_paths(previous, config)]
+    edits = [each for each in edits if any(each[-1])]
+    for table, settings in zip(config.consumers, config.consumer_settings, strict=True):
         before, after = (x.options.get(consumer_label(table.name), {}) for x in (previous, own))
-        routes = {x: restricted[x] for x in table.routes or restricted if x in restricted}
-        if routes and not all(sets_pace(key) for key, _ in before.items() ^ after.items()):
+        if all(sets_pace(key) for key, _ in before.items() ^ after.items()):
+            continue
+        routes: dict[str, set[str]] = {}
+        for old_path, path, (options, revoked) in edits:
+            found = options | {AUTHENTICATION for each in revoked if _may_get(settings, each)}
+            if found and path in (table.routes or [path]):
+                routes.setdefault(old_path, set()).update(found)
+        if routes:
             yield table, routes
 
 
-def _new_restrictions(previous: FileDigests, own: FileDigests, path: str) -> set[str]:
-    found = added_restrictions(previous.restrictions[path], own.restrictions[path])
-    old, new = (each.routes[path].message for each in (previous, own))
-    if old and new and new.producers:
-        successors = successors_by_name(old.producers.items(), new.producers.items())
-        if not old.producers or any(REVOKED in each for each in successors.values()):
-            found.add(AUTHENTICATION)
-    return found
+def _old_and_new_paths(previous: FileDigests, config: Configuration) -> list[tuple[str, str]]:
+    old, new = previous.restrictions.keys(), {each.path for each in config.routes}
+    pairs = [(path, route.path) for route, path in routes_and_predecessors(config, old)]
+    if len(old - new) == len(new - old) == 1:  # probably a rename
+        pairs += zip(old - new, new - old, strict=True)
+    return pairs
+
+
+def _restriction(
+    previous: FileDigests, own: FileDigests, old_path: str, path: str
+) -> tuple[set[str], set[str]]:
+    """Return the options that restrict a route further, and the producers that it loses."""
+    options = added_restrictions(previous.restrictions[old_path], own.restrictions[path])
+    old, new = previous.routes[old_path].message, own.routes[path].message
+    if not (old and new and new.producers):
+        return options, set()
+    successors = successors_by_name((old.producers or ANONYMOUS).items(), new.producers.items())
+    return options, {name for name, each in successors.items() if REVOKED in each}
+
+
+def _may_get(consumer: ConsumerSettings, producer: str) -> bool:
+    is_excluded = () in conditions_for_producer(consumer.exclude or (), producer)
+    return not is_excluded and bool(conditions_for_producer(consumer.filter or ((),), producer))

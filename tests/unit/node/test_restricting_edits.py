@@ -79,3 +79,36 @@ def test_check_names_the_edit(tmp_path, capsys):
     check(tmp_path, ONE + BOTH, last=TWO + crm())
     main(["check", str(tmp_path / "node.toml")])
     assert "restricts /in by allow_from, and edits consumer new" in capsys.readouterr().err
+
+
+BEFORE, REVOKED = keys(shop=1, hr=2), keys(shop=1)
+WIDE = ROUTE.replace("/k", "/<any>")
+SIGNED = ROUTE + 'signature = { type = "github", secrets = ["env:A"] }\n'
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (BEFORE + REDUCED, REVOKED + REDUCED + 'transform.b = "json:/b"'),
+        (BEFORE + crm(), REVOKED.replace("/k", "/v2") + crm(host="vendor")),
+        (WIDE + crm(), WIDE + REVOKED + BOTH),
+        (CLAIM + crm(), CLAIM.replace('"i"', '"j"') + BOTH),
+        (REVOKED + crm(), REVOKED.replace(ROUTE, SIGNED) + BOTH),
+        (PLAIN + crm(), BULK + crm(host="vendor")),
+    ],
+    ids=["field", "renamed route", "specific route", "issuer", "signature", "envelope"],
+)
+def test_indirect_forms_are_refused_too(old, new):
+    assert "this file restricts" in objection(start(old), new)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (crm('headers.X-Token = "env:A"'), crm('headers.X-Token = "env:B"')),
+        (crm(), BOTH + 'filter.producer = "shop"'),
+    ],
+    ids=["rotation", "another producer's consumer"],
+)
+def test_unrelated_edit_does_not_delay_a_revocation(old, new):
+    assert not objection(start(BEFORE + old), REVOKED + new)

@@ -50,6 +50,7 @@ RESTART_SHARE = 0.03
 ACCIDENT_SHARE = 0.15
 FILTER_GRACE_S = 0.2
 """Time after a rollout in which the previous filter may still apply."""
+FORCED_WITHIN_S = 15.0
 
 VARIABLE = "CONSUMERS_URL"
 RELOAD_RESULT = re.compile(r"configuration reload(?:ed| (?P<failure>failed.*))")
@@ -209,6 +210,9 @@ class EditStage(Stage):
             promised |= {(name, response["number"]): response for name in recipients or ()}
         try:
             missing = self._wait_for_deliveries(promised, within_s)
+            # A dead letter of a removed route is restricted if that route's last filter excludes it.
+            row.notes["missing before --force"] = len(missing)
+            missing = self._wait_for_deliveries(promised, min(within_s, FORCED_WITHIN_S), "--force")
             self.cluster.same_ledgers(within_s)
         except FaultError as error:
             missing = promised.keys() - set(self.recipients.received)
@@ -232,7 +236,7 @@ class EditStage(Stage):
         row.notes["503"] = sum(each["status"] == 503 for each in responses)
 
     def _wait_for_deliveries(
-        self, promised: Mapping[tuple[str, int], Any], within_s: float
+        self, promised: Mapping[tuple[str, int], Any], within_s: float, *flags: str
     ) -> set[tuple[str, int]]:
         """Replay dead letters until every promise is kept or time is up; return the rest."""
         deadline_s = time.monotonic() + within_s
@@ -243,7 +247,14 @@ class EditStage(Stage):
                 with suppress(FaultError):  # it fails if there is no dead letter
                     directory = str(self.cluster.directory)
                     self.crowd(
-                        "dlq", "replay", "--all", "--consumer", name, "--directory", directory
+                        "dlq",
+                        "replay",
+                        "--all",
+                        "--consumer",
+                        name,
+                        "--directory",
+                        directory,
+                        *flags,
                     )
             time.sleep(1)
         return missing

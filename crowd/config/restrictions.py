@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
 
 Restrictions: TypeAlias = dict[str, tuple[str, ...]]
-"""The allowed values by option, which a space and an item may follow. A missing entry allows all."""
+"""The allowed values by option, such as "methods" or "jwt.claims org". A missing entry allows all."""
 
 AUTHENTICATION: Final = "authentication"
 BULK: Final = "bulk"

@@ -133,13 +133,10 @@ class ConfigFileProposer:
     def require_no_objection(self, configuration: Configuration) -> None:
         """Raise WithheldFileError if an edited `configuration` would be withheld, or needs two edits."""
         if configuration.file_hash != self.configuration.file_hash and self._is_caught_up:
-            found, ledger = (
-                tuple(map(str, self._find_objections(configuration))),
-                self._engine.ledger,
-            )
-            if not found and (
-                previous := logged_file(configuration.node.name, ledger, self._record.files)
-            ):
+            ledger = self._engine.ledger
+            previous = logged_file(configuration.node.name, ledger, self._record.files)
+            found = tuple(map(str, self._find_objections(configuration)))
+            if previous and not found:
                 found = tuple(restricting_edit_errors(previous, configuration, ledger))
             if found:
                 raise WithheldFileError(found)

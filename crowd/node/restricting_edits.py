@@ -17,7 +17,7 @@ from crowd.ledger.diverted_routes import adds_destination
 from crowd.ledger.filter_history import may_exclude_more, may_rely_on_requirements
 from crowd.ledger.producer_names import REVOKED, successors_by_name
 from crowd.ledger.revisions import consumer_label
-from crowd.ledger.table_changes import changed_delivery_options, revealing_options, sets_pace
+from crowd.ledger.table_changes import revealing_options, sets_pace
 from crowd.model.message_filter import conditions_for_producer
 from crowd.node.config_edits import digest_tables
 from crowd.node.previous_file import is_accepted_file
@@ -77,13 +77,12 @@ def _relied_on(
     """Return the `options` on which `table` may rely, unless delivery keeps the affected messages."""
     if current is None or path not in (current.routes or [path]):
         return options if path in (table.routes or [path]) else set()
-    changed = {each.partition(".")[0] for each in changed_delivery_options(current, table)}
+    old, new = decode_consumer(current), decode_consumer(table)
     # After a leak, one edit must be able to replace every credential.
-    is_rotation = all(map(sets_pace, changed - {"auth", "headers"}))
-    if adds_destination(current, table) and not is_rotation:
+    if old.delivery_target != new.delivery_target and adds_destination(current, table):
         return options
     if revealing := revealing_options(current, table):
-        has_template = isinstance(decode_consumer(table).transform, dict)
+        has_template = isinstance(new.transform, dict)
         return (
             options - {BULK} - (_SCHEMA if has_template and revealing == ["transform"] else set())
         )
@@ -95,6 +94,8 @@ def _edited_subscribers(
     previous: FileDigests, config: Configuration
 ) -> Iterator[tuple[ConsumerDefinition, dict[str, set[str]]]]:
     """Yield each new or edited table with the new restrictions of its routes, by their old path."""
+    if previous.file_hash == config.file_hash:
+        return
     own = digest_tables(config)
     edits = [(*x, _restriction(previous, own, *x)) for x in _old_and_new_paths(previous, config)]
     edits = [each for each in edits if any(each[-1])]

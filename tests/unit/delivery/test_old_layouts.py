@@ -158,3 +158,9 @@ def test_transform_may_gain_a_claim_but_not_follow_its_header():
     more += 'transform.plan = "header:Crowd-Claim-Plan"'
     assert Stored(old, "pending").load(more).send() == [1, 2]
     assert Stored(old, "pending").load(old.replace("-Org", "-Tenant")).send() == []
+
+
+def test_adapted_transform_may_not_fit_a_forgotten_layout(monkeypatch):
+    monkeypatch.setattr(route_layouts, "FORMER_LAYOUTS_MAX", 1)
+    stage = Stored(PLAIN + crm(), "pending").load(BULK + crm(ADAPTED))
+    assert stage.load(BULK + 'methods = ["PUT"]' + crm(ADAPTED)).send() == []

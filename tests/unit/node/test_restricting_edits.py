@@ -83,6 +83,7 @@ def test_check_names_the_edit(tmp_path, capsys):
 
 BEFORE, REVOKED = keys(shop=1, hr=2), keys(shop=1)
 WIDE = ROUTE.replace("/k", "/<any>")
+BATCHED = crm('batch.format = "ndjson"')
 SIGNED = ROUTE + 'signature = { type = "github", secrets = ["env:A"] }\n'
 
 
@@ -106,9 +107,13 @@ def test_indirect_forms_are_refused_too(old, new):
     ("old", "new"),
     [
         (crm('headers.X-Token = "env:A"'), crm('headers.X-Token = "env:B"')),
+        (
+            BATCHED + 'headers.X-Token = "env:A"',
+            BATCHED + 'headers.X-Token = "env:B"\nbatch.count = 7',
+        ),
         (crm(), BOTH + 'filter.producer = "shop"'),
     ],
-    ids=["rotation", "another producer's consumer"],
+    ids=["rotation", "rotation and pace", "another producer's consumer"],
 )
 def test_unrelated_edit_does_not_delay_a_revocation(old, new):
     assert not objection(start(BEFORE + old), REVOKED + new)

@@ -10,7 +10,7 @@ from crowd.config.stored_values import digest_layouts, layout_value
 from crowd.ledger.diverted_routes import adds_destination, routes_diverted_by
 from crowd.ledger.filter_history import NO_FILTER, FilterText, lifts_condition, may_exclude_more
 from crowd.ledger.route_layouts import differing_values
-from crowd.ledger.table_changes import unsafe_options
+from crowd.ledger.table_changes import revealing_options, unsafe_options
 
 if TYPE_CHECKING:
     from crowd.ledger.definitions import RoutesAndConsumers
@@ -24,7 +24,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     - ``diverted_routes``: those whose pending messages would become dead letters.
     - ``narrows_filter``: it may drop a message that it would now receive or keep as a dead letter.
     - ``unsafe_options``: the other changed options, except for those that only set the pace.
-    - ``sends_more``: ``routes``, the filter or an exclusion goes, or a table without ``routes`` gets another destination.
+    - ``sends_more``: it gains a stored route, a destination, fields or headers, or loses a condition.
     - ``undefined_producers``: names that replace a producer in the filter, and that the responding
       node's file lacks. The ledger cannot know them.
     - ``depends_on_routes``: it is new or gains a route, and its filter reads the sender, the body or a path variable.
@@ -85,7 +85,9 @@ def effects_of_command(
         narrows_filter=narrows or not all(map(FilterText.of(new).passes_all_of, earlier)),
         unsafe_options=tuple(unsafe_options(old, new)),
         sends_more=lifts_condition(old, new)
-        or (not new.routes and (bool(old.routes) or adds_destination(old, new))),
+        or bool(defined & ~current or revealing_options(old, new))
+        or bool(old.routes and not new.routes)
+        or adds_destination(old, new),
         depends_on_routes=bool(defined & ~current) and _reads_stored_value(new),
         opens_filter=opens
         or bool(old.routes and not new.routes)
@@ -132,6 +134,7 @@ def _effects_of_creation(state: RoutesAndConsumers, new: ConsumerDefinition) -> 
     return CommandEffects(
         lost_routes=_paths(state, lost),
         narrows_filter=has_other_table and FilterText.of(new) != NO_FILTER,
+        sends_more=bool(state.route_bitmask_for_paths(new.routes)),
         depends_on_routes=_reads_stored_value(new),
         routes_digests=_routes_digests(state),
     )

@@ -31,6 +31,7 @@ from crowd.ledger.snapshot_header import (
     require_consistent_snapshot,
 )
 from crowd.ledger.unstored_routes import UnstoredRoutes
+from crowd.ledger.withheld_files import WithheldFiles
 from crowd.model.command import (
     FORMER_FILTERS_SINCE,
     NO_FILE_HASH,
@@ -91,6 +92,7 @@ class RoutesAndConsumers:
         self.producer_names = ProducerNames()
         self.route_layouts = RouteLayouts()
         self.unstored_routes = UnstoredRoutes()
+        self.withheld_files = WithheldFiles()
         self.conflicts = ConflictTable(self.revisions)
         self._served_routes: dict[str, frozenset[RouteId]] = {}  # cache, by member
         self.subscriptions_token = object()
@@ -481,7 +483,7 @@ class RoutesAndConsumers:
         revisions += self.conflicts.snapshot_state()
         rollouts = self.revisions.rollouts.snapshot_state()
         details = [*self.producer_names.snapshot_state(), self.unstored_routes.snapshot_state()]
-        details += self.route_layouts.snapshot_state()
+        details += [*self.route_layouts.snapshot_state(), self.withheld_files.snapshot_state()]
         revisions += [*(rollouts or [[]]), *details] if any(details) else rollouts
         if self._route_mask_by_node or self._last_route != len(self.routes) or any(revisions):
             masks = [[node, f"{mask:x}"] for node, mask in sorted(self._route_mask_by_node.items())]
@@ -546,6 +548,7 @@ class RoutesAndConsumers:
             self.producer_names.restore(revisions, header.format)
             self.unstored_routes.restore(revisions)
             self.route_layouts.restore(revisions)
+            self.withheld_files.restore(revisions)
 
     def _restore_removed_consumers(self, header: SnapshotHeader) -> None:
         before = Index(0)

@@ -60,9 +60,11 @@ from crowd.model.command import (
     REPLAYED_FILTERED_SINCE,
     REVISIONS_SINCE,
     UNCONFIRMED_SINCE,
+    WITHHELD_FILES_SINCE,
     AcceptBulkRequest,
     AcceptMessages,
     AllowCompaction,
+    AnnounceWithheldFile,
     ApplyConfig,
     BootstrapCluster,
     BootstrapFromExistingLog,
@@ -186,8 +188,8 @@ class Ledger(LedgerQueries):
             self._bootstrap_cluster(command)
         elif self.tag is None:
             return
-        elif isinstance(command, OpenProposalSession):
-            self._open_proposal_session(command)
+        elif isinstance(command, OpenProposalSession | AnnounceWithheldFile):
+            self._update_session(command)
         elif isinstance(command, EraseMessages):
             self._erase_messages([each for each in command.positions if each <= self.last_position])
         elif isinstance(command, ApplyConfig):
@@ -207,8 +209,12 @@ class Ledger(LedgerQueries):
         ):
             self._update_consumer(command)
 
-    def _open_proposal_session(self, command: OpenProposalSession) -> None:
-        if command.node in self.members:
+    def _update_session(self, command: OpenProposalSession | AnnounceWithheldFile) -> None:
+        if isinstance(command, AnnounceWithheldFile):
+            if self.format >= WITHHELD_FILES_SINCE:
+                self.withheld_files.record(command, self.sessions, self.last_position)
+        elif command.node in self.members:
+            self.withheld_files.forget(command.node)
             self.sessions.open(SessionId(self.applied_index), command.node, command.nonce)
 
     def _definitions_and_route_masks(self) -> dict[ConsumerId, tuple[ConsumerDefinition, int]]:
@@ -525,6 +531,7 @@ class Ledger(LedgerQueries):
 
     def _forget_member(self, name: str) -> None:
         self.sessions.remove_node_sessions(name)
+        self.withheld_files.forget(name)
         self._definitions.forget_config_file_of_node(name)
         self.producer_names.forget_member(name, self.last_position, self.log_time_us)
 

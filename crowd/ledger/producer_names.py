@@ -174,7 +174,12 @@ class ProducerNames:
         self._defined = _names(self._all_credentials())
         require_consistent_snapshot(
             log_format >= PRODUCER_NAMES_SINCE
-            or not (any(self.snapshot_state()) or snapshot.unstored or snapshot.layouts),
+            or not (
+                any(self.snapshot_state())
+                or snapshot.unstored
+                or snapshot.layouts
+                or snapshot.withheld
+            ),
             self._by_member.keys() <= {_LAST_MEMBER, *dict(snapshot.files)},
             part="producer names",
         )

@@ -85,6 +85,7 @@ class LedgerQueries:
         self.promises = self._definitions.promises
         self.producer_names = self._definitions.producer_names
         self.unstored_routes = self._definitions.unstored_routes
+        self.withheld_files = self._definitions.withheld_files
         self.route_layouts = self._definitions.route_layouts
         self.relocations = self.position_index.relocations
         self.dead_letters = DeadLetterTable()

@@ -389,7 +389,7 @@ _ConsumerNames = Annotated[tuple[Name, ...], Meta(max_length=CONSUMERS_MAX)]
 class RevisionsSnapshot(CborStruct, frozen=True):
     """Snapshot of `RevisionTable`, `PromiseTable` and `ConflictTable` (log format 5).
 
-    The fields after ``rollouts`` are the state of `ProducerNames`, `UnstoredRoutes` and `RouteLayouts`,
+    The fields after ``rollouts`` are the state of `ProducerNames`, `UnstoredRoutes`, `RouteLayouts` and `WithheldFiles`,
     absent while all are empty (log format 6).
     """
 
@@ -416,6 +416,9 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     layouts_forgotten_through: _Position = Position(0)
     transforms: Annotated[
         tuple[tuple[_Id, TransformEdit], ...], Meta(max_length=CONSUMERS_MAX)
+    ] = ()
+    withheld: Annotated[
+        tuple[tuple[Name, Bytes32, _Position], ...], Meta(max_length=MEMBERS_MAX)
     ] = ()
 
 

@@ -112,6 +112,9 @@ DIVERTED_ROUTES_SINCE: Final = 6
 FORMER_FILTERS_SINCE: Final = 6
 """The format from which the ledger's state includes the filters of a consumer's former routes."""
 
+WITHHELD_FILES_SINCE: Final = 6
+"""The format that introduced `AnnounceWithheldFile`."""
+
 PRODUCER_NAMES_SINCE: Final = 6
 """The format that introduced `ProposeDetailedRevision`."""
 
@@ -341,6 +344,13 @@ class ProposeDetailedRevision(ProposeRevision, frozen=True, tag=30):
     credentials: Credentials = ()
     unstored: Annotated[tuple[PathAndMethods, ...], Meta(max_length=ROUTES_MAX)] = ()
     layouts: Annotated[tuple[tuple[Text, Layout], ...], Meta(max_length=ROUTES_MAX)] = ()
+
+
+class AnnounceWithheldFile(CborStruct, frozen=True, tag=31):
+    """Log command by which a member says that it runs a file which it may not propose yet (format 6)."""
+
+    session: _SessionId
+    file_hash: Bytes32
 
 
 class PromoteLearner(CborStruct, frozen=True, tag=6):
@@ -618,6 +628,7 @@ Command: TypeAlias = (
     | MarkMessagesFilteredOut
     | ProposeRevision
     | ProposeDetailedRevision
+    | AnnounceWithheldFile
     | AcceptBulkRequest
     | IdempotentOperatorCommand
 )
@@ -626,7 +637,7 @@ CONFIG_WITH_OPTIONS_TAG: Final = 21
 """The type tag of an `ApplyConfig` that does not fit log format 1. Introduced in format 2."""
 _CONFIG_TAG: Final = 5
 _OPERATOR_TAG: Final = 20
-_TAG_MAX: Final = 30
+_TAG_MAX: Final = 31
 
 _STAMP_HEAD: Final = b"\x82\x1b"  # CBOR: array of two items, then an 8-byte unsigned integer
 _STAMP_BYTES: Final = len(_STAMP_HEAD) + 8

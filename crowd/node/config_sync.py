@@ -36,8 +36,6 @@ from crowd.node.definition_log import DefinitionChangeLogger
 from crowd.node.file_warnings import warnings_since
 from crowd.node.foreign_selections import routes_with_foreign_selections
 from crowd.node.lasting_conflicts import find_conflicts
-from crowd.node.previous_file import logged_file
-from crowd.node.restricting_edits import restricting_edit_errors, restricting_edit_warnings
 from crowd.node.revision_proposer import RevisionProposer
 from crowd.node.route_gate import (
     BrokenPromises,
@@ -94,6 +92,7 @@ class ConfigFileProposer:
         self._objections: list[Objection] = []
         self._are_objections_current = False
         self._members: set[str] = set()
+        self._withheld_files: dict[str, tuple[bytes, int]] = {}
         self._broken: BrokenPromises | None = None  # cache
         self._in_conflict: set[str] | None = None  # cache
         self.route_gate = FileRouteGate(engine, self._revisions, self._own_broken_promises)
@@ -110,7 +109,6 @@ class ConfigFileProposer:
                 *warnings_since(last, own),
                 *bypass_warnings(last, own),
                 *changed_selector_warnings(last, own),
-                *restricting_edit_warnings(last, own),
                 *replaced_api_warnings(last.apis, own),
             ):
                 self._log.warn("configuration warning: {warning}", warning=warning)
@@ -131,15 +129,10 @@ class ConfigFileProposer:
         self._revisions.start()
 
     def require_no_objection(self, configuration: Configuration) -> None:
-        """Raise WithheldFileError if an edited `configuration` would be withheld, or needs two edits."""
-        if configuration.file_hash != self.configuration.file_hash and self._is_caught_up:
-            ledger = self._engine.ledger
-            previous = logged_file(configuration.node.name, ledger, self._record.files)
-            found = tuple(map(str, self._find_objections(configuration)))
-            if previous and not found:
-                found = tuple(restricting_edit_errors(previous, configuration, ledger))
-            if found:
-                raise WithheldFileError(found)
+        """Raise WithheldFileError if an edited `configuration` would be withheld."""
+        is_edited = configuration.file_hash != self.configuration.file_hash
+        if is_edited and self._is_caught_up and (found := self._find_objections(configuration)):
+            raise WithheldFileError(tuple(map(str, found)))
 
     def objections(self) -> list[Objection]:
         """Return the reasons why this node withholds its file, and log them when they change."""
@@ -416,6 +409,9 @@ class ConfigFileProposer:
         own = self.configuration
         if self._engine.ledger.members.keys() != self._members:  # a removal takes a file with it
             self._members = set(self._engine.ledger.members)
+            self._forget_broken_promises()
+        if (withheld := self._engine.ledger.withheld_files.by_member) != self._withheld_files:
+            self._withheld_files = dict(withheld)
             self._forget_broken_promises()
         if any(each.may_have_ended(self._engine.ledger) for each in self._objections):
             self._objections = []

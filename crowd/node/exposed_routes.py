@@ -227,12 +227,15 @@ def _undelivered(
         yield Exposure(consumer.definition.name, paths, change, awaited)
 
 
-def backlog_ends(consumer: Consumer, route_mask: int, ledger: Ledger) -> dict[str, int]:
+def backlog_ends(
+    consumer: Consumer, route_mask: int, ledger: Ledger, through: int | None = None
+) -> dict[str, int]:
     """Return, for the consumer and each of its replays, the last position on those routes, if any."""
-    ends = {
-        x.definition.name: x.end_of_backlog_on(route_mask) for x in _with_replays(consumer, ledger)
-    }
-    return {name: end for name, end in ends.items() if end}
+    last = ledger.last_position if through is None else through
+    ends = (
+        (x, min(last, x.end_of_backlog_on(route_mask))) for x in _with_replays(consumer, ledger)
+    )
+    return {each.definition.name: end for each, end in ends if end > each.watermark}
 
 
 def _evaded_exclusions(

@@ -1,137 +1,167 @@
-"""Detects an edit that both restricts a route, and sends more of that route to a consumer. No I/O.
+"""Detects a consumer's table that may rely on a restriction which other members lack. No I/O.
 
     1. One edit makes /events require the claim org = "shop", and adds the consumer `shop`.
-    2. The consumer exists on every member at once, but the others still admit any organization.
+    2. The consumer would exist on every member at once, but the others still admit any organization.
 
-A reload of such a file fails. A start only warns: the two changes are often unrelated, and if every
-member withheld the file, the cluster would accept nothing.
+Invariant: such a file is withheld (`crowd.node.withheld_file`) while a member serves one of this node's
+earlier files without the restriction, or the consumer has a backlog from such a member.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.codec import decode_consumer
-from crowd.config.restrictions import AUTHENTICATION, BULK, added_restrictions
+from crowd.config.restrictions import AUTHENTICATION, BULK
 from crowd.ledger.diverted_routes import adds_destination
 from crowd.ledger.filter_history import may_exclude_more, may_rely_on_requirements
-from crowd.ledger.producer_names import REVOKED, successors_by_name
 from crowd.ledger.revisions import consumer_label
 from crowd.ledger.table_changes import revealing_options, sets_pace
-from crowd.model.message_filter import conditions_for_producer
 from crowd.node.config_edits import digest_tables
-from crowd.node.previous_file import is_accepted_file
-from crowd.node.producer_filters import ANONYMOUS
-from crowd.node.selector_edits import routes_and_predecessors
+from crowd.node.exposed_routes import backlog_ends, changes_nothing
+from crowd.node.previous_file import is_accepted_file, logged_file
+from crowd.node.restricted_routes import possibly_restricted_routes, restricted_routes
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping, Sequence
 
     from crowd.config.loader import Configuration
-    from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
+    from crowd.ledger.consumers import Consumer
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
-
-_REMEDY: Final = (
-    "first give every member a file that changes only the route, and wait until the earlier messages are "
-    "delivered. If the consumer may get them, change it first instead"
-)
+    from crowd.node.restricted_routes import RestrictedRoute
 
 _SCHEMA: Final = {"content.schema", "content.json"}
 """A schema usually gains a field or value together with a table, which names it."""
 
+_CONTENT: Final = {*_SCHEMA, "content.types"}
+
+
+class RestrictingEdit(NamedTuple):
+    consumer: str
+    old_path: str
+    options: list[str]
+    omits_fields: bool
+    """Whether the consumer would get less of a message. Otherwise it would get more."""
+    paths: frozenset[str]
+    members: list[str]
+    """The others that still serve the route without the restriction."""
+    awaited: Mapping[str, int]
+
 
 def restricting_edit_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
-    """Name the edits that a reload may refuse, as far as digests show that without the cluster."""
-    for table, restricted in _edited_subscribers(previous, config):
-        path, options = next(iter(restricted.items()))
-        yield (
-            f"this file restricts {path} by {', '.join(sorted(options))}, and edits consumer {table.name}, which also gets "
-            f"what the previous file admits. If it would get more, a reload fails, but a restart does not; {_REMEDY}"
-        )
-
-
-def restricting_edit_errors(
-    previous: FileDigests, config: Configuration, ledger: Ledger
-) -> Iterator[str]:
-    if is_accepted_file(config, ledger):
-        return
-    for table, restricted in _edited_subscribers(previous, config):
-        consumer_id = ledger.consumer_id(table.name)
-        consumer = None if consumer_id is None else ledger.consumers[consumer_id]
-        if len(ledger.members) == 1 and not (consumer and consumer.backlog):
-            continue
-        for path, options in restricted.items():
-            if found := _relied_on(options, path, consumer.definition if consumer else None, table):
+    """Name the edits that a node may refuse, as far as digests show that without the cluster."""
+    own = digest_tables(config)
+    routes = restricted_routes(previous, own, config)
+    for table in (x for x in config.consumer_settings if _is_edited(x.name, previous, own)):
+        for route in routes:
+            if options := route.options_for(table):
                 yield (
-                    f"this file restricts {path} by {', '.join(sorted(found))}, but consumer {table.name} would also get "
-                    f"more of what the previous file admits; {_REMEDY}"
+                    f"this file restricts {route.old_path} by {', '.join(sorted(options))}, and edits consumer {table.name}. "
+                    "If that sends it more, or other fields, a reload fails, and a restarted node responds 503 until every "
+                    "member has the file. Change the route in an earlier edit. If the table fits what the previous file "
+                    "admits, first run `crowd consumer apply --force` with it instead"
                 )
                 break
+
+
+def find_restricting_edits(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> Iterator[RestrictingEdit]:
+    previous = logged_file(config.node.name, ledger, recorded)
+    if previous is None or previous.file_hash == config.file_hash:
+        return
+    own = digest_tables(config)
+    changes = list(_changes(previous, own, config, ledger))
+    if not changes:
+        return
+    hashes = {*ledger.config_hash_by_node.values()} - {config.file_hash}
+    files = (each for each in recorded if each.file_hash in hashes)
+    restricted = {each.file_hash: restricted_routes(each, own, config) for each in files}
+    if previous.file_hash not in restricted and not is_accepted_file(config, ledger):
+        restricted[previous.file_hash] = list(possibly_restricted_routes(config, ledger))
+    for file_hash, routes in restricted.items():
+        members = {x for x, each in ledger.config_hash_by_node.items() if each == file_hash}
+        for change in changes:
+            if all(
+                each.file_hash != file_hash for each in ledger.revisions.files_with(change.table)
+            ):
+                yield from _premature(change, routes, members, config, ledger)
+
+
+class _Change(NamedTuple):
+    consumer: Consumer | None
+    table: ConsumerDefinition
+
+
+def _changes(
+    previous: FileDigests, own: FileDigests, config: Configuration, ledger: Ledger
+) -> Iterator[_Change]:
+    """Yield the tables that the file may put in force."""
+    for table in (x for x in config.consumers if _is_edited(x.name, previous, own)):
+        if (consumer_id := ledger.consumer_id(table.name)) is None:
+            yield _Change(None, table)
+            continue
+        consumer = ledger.consumers[consumer_id]
+        if not changes_nothing(table, consumer, config.node.name, ledger):
+            yield _Change(consumer, table)
+
+
+def _is_edited(name: str, previous: FileDigests, own: FileDigests) -> bool:
+    before, after = (each.options.get(consumer_label(name), {}) for each in (previous, own))
+    return not all(sets_pace(key) for key, _ in before.items() ^ after.items())
+
+
+def _premature(
+    change: _Change, routes: Sequence[RestrictedRoute], members: set[str],
+    config: Configuration, ledger: Ledger,
+) -> Iterator[RestrictingEdit]:  # fmt: skip
+    """Yield the objection, if `change` can meet messages that `members` admit on those routes."""
+    consumer, table = change
+    current, settings = consumer.definition if consumer else None, decode_consumer(table)
+    relied_on = (
+        (x, _relied_on(x.options_for(settings), x.old_path, current, table)) for x in routes
+    )
+    if not (found := [each for each in relied_on if each[1]]):
+        return
+    stopped = ledger.withheld_files.members_with(config.file_hash)
+    serving, awaited = sorted(members - stopped.keys() - {config.node.name}), {}
+    if consumer and not serving:
+        mask = ledger.route_bitmask_for_paths([each.old_path for each, _ in found])
+        last = max(stopped.get(each, ledger.last_position) for each in members)
+        awaited = backlog_ends(consumer, mask, ledger, through=last)
+    if serving or awaited:
+        route, options = found[0]
+        omits = current is not None and options <= _CONTENT and _replaces_fields(current, table)
+        paths = frozenset(each.path for each, _ in found)
+        yield RestrictingEdit(
+            table.name, route.old_path, sorted(options), omits, paths, serving, awaited
+        )
 
 
 def _relied_on(
     options: set[str], path: str, current: ConsumerDefinition | None, table: ConsumerDefinition
 ) -> set[str]:
     """Return the `options` on which `table` may rely, unless delivery keeps the affected messages."""
-    if current is None or path not in (current.routes or [path]):
+    if not options or current is None or path not in (current.routes or [path]):
         return options if path in (table.routes or [path]) else set()
     old, new = decode_consumer(current), decode_consumer(table)
-    # After a leak, one edit must be able to replace every credential.
-    if old.delivery_target != new.delivery_target and adds_destination(current, table):
+    is_diverted = adds_destination(current, table)
+    if is_diverted and old.delivery_target != new.delivery_target:
         return options
+    found = options & _CONTENT if _replaces_fields(current, table) else set()
     if revealing := revealing_options(current, table):
-        has_template = isinstance(new.transform, dict)
-        return (
-            options - {BULK} - (_SCHEMA if has_template and revealing == ["transform"] else set())
-        )
+        only_adds = isinstance(new.transform, dict) and revealing == ["transform"]
+        return found | (options - {BULK} - (_SCHEMA if only_adds else set()))
     is_wider = may_exclude_more(table, current) and not may_rely_on_requirements(current, table)
-    return options - {BULK, AUTHENTICATION} - _SCHEMA if is_wider else set()
+    if is_wider or is_diverted:  # after a leak, one edit must be able to replace every credential
+        found |= options - {BULK, AUTHENTICATION} - _SCHEMA
+    return found
 
 
-def _edited_subscribers(
-    previous: FileDigests, config: Configuration
-) -> Iterator[tuple[ConsumerDefinition, dict[str, set[str]]]]:
-    """Yield each new or edited table with the new restrictions of its routes, by their old path."""
-    if previous.file_hash == config.file_hash:
-        return
-    own = digest_tables(config)
-    edits = [(*x, _restriction(previous, own, *x)) for x in _old_and_new_paths(previous, config)]
-    edits = [each for each in edits if any(each[-1])]
-    for table, settings in zip(config.consumers, config.consumer_settings, strict=True):
-        before, after = (x.options.get(consumer_label(table.name), {}) for x in (previous, own))
-        if all(sets_pace(key) for key, _ in before.items() ^ after.items()):
-            continue
-        routes: dict[str, set[str]] = {}
-        for old_path, path, (options, revoked) in edits:
-            found = options | {AUTHENTICATION for each in revoked if _may_get(settings, each)}
-            if found and path in (table.routes or [path]):
-                routes.setdefault(old_path, set()).update(found)
-        if routes:
-            yield table, routes
-
-
-def _old_and_new_paths(previous: FileDigests, config: Configuration) -> list[tuple[str, str]]:
-    old, new = previous.restrictions.keys(), {each.path for each in config.routes}
-    pairs = [(path, route.path) for route, path in routes_and_predecessors(config, old)]
-    if len(old - new) == len(new - old) == 1:  # probably a rename
-        pairs += zip(old - new, new - old, strict=True)
-    return pairs
-
-
-def _restriction(
-    previous: FileDigests, own: FileDigests, old_path: str, path: str
-) -> tuple[set[str], set[str]]:
-    """Return the options that restrict a route further, and the producers that it loses."""
-    options = added_restrictions(previous.restrictions[old_path], own.restrictions[path])
-    old, new = previous.routes[old_path].message, own.routes[path].message
-    if not (old and new and new.producers):
-        return options, set()
-    successors = successors_by_name((old.producers or ANONYMOUS).items(), new.producers.items())
-    return options, {name for name, each in successors.items() if REVOKED in each}
-
-
-def _may_get(consumer: ConsumerSettings, producer: str) -> bool:
-    is_excluded = () in conditions_for_producer(consumer.exclude or (), producer)
-    return not is_excluded and bool(conditions_for_producer(consumer.filter or ((),), producer))
+def _replaces_fields(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
+    """Return whether ``transform`` gives up a value, and reads one that it did not name before."""
+    is_first = not isinstance(decode_consumer(current).transform, dict)
+    gains = is_first or "transform" in revealing_options(current, table)
+    return gains and "transform" in revealing_options(table, current)

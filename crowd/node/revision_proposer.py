@@ -25,6 +25,8 @@ from crowd.model.command import (
     CREDENTIALS_MAX,
     PRODUCER_NAMES_SINCE,
     REVISIONS_SINCE,
+    WITHHELD_FILES_SINCE,
+    AnnounceWithheldFile,
     ProposeDetailedRevision,
     ProposeRevision,
     SessionId,
@@ -44,6 +46,7 @@ if TYPE_CHECKING:
 
 _PROPOSAL: Final = "revision"
 _ROLLBACK: Final = "revision of an unchanged file"
+_WITHHELD: Final = "withheld file"
 _PRODUCERS: Final = "producers of an unchanged file"
 
 
@@ -228,6 +231,7 @@ class RevisionProposer:
             engine.scheduler.on_fatal_error(RefusedConfigurationError("; ".join(refusals)))
             return
         if self.is_withheld():
+            self._announce_withheld_file()
             return
         if self._exceeds_limits is None:
             self._exceeds_limits = engine.formats.exceeds_limits(self.build_command(own))
@@ -238,6 +242,20 @@ class RevisionProposer:
             lambda _: not self._is_due or self.is_withheld(),
             lambda: self.build_command(self._configuration),
         )
+
+    def _announce_withheld_file(self) -> None:
+        engine, own = self._engine, self._configuration
+        session = engine.proposer.session
+        if session is None or engine.ledger.format < WITHHELD_FILES_SINCE:
+            return
+
+        def is_done(ledger: Ledger) -> bool:
+            is_void = engine.proposer.session != session
+            return is_void or own.node.name in ledger.withheld_files.by_member
+
+        if not is_done(engine.ledger):
+            command = AnnounceWithheldFile(session, own.file_hash)
+            engine.housekeeper.propose_until(_WITHHELD, is_done, lambda: command)
 
     def _log_revision(self) -> None:
         revisions = self._engine.ledger.revisions

@@ -18,6 +18,7 @@ from crowd.node.missed_routes import (
     find_missed_routes,
 )
 from crowd.node.renamed_senders import Sender, find_changed_senders
+from crowd.node.restricting_edits import RestrictingEdit, find_restricting_edits
 from crowd.node.route_edits import PRODUCER, UNKNOWN_VALUE
 from crowd.node.route_warnings import abbreviate_names
 from crowd.node.selector_edits import ID_REMEDY, ORDER_REMEDY
@@ -110,6 +111,32 @@ def find_objections(
         yield _sender_objection(name, sender)
     yield from map(_other_name_objection, find_early_names(config, ledger, record.files))
     yield from map(_selector_objection, find_stale_selectors(config, ledger))
+    yield from map(_restriction_objection, find_restricting_edits(config, ledger, record.files))
+
+
+def _restriction_objection(edit: RestrictingEdit) -> Objection:
+    messages = (
+        f"the file of {abbreviate_names(edit.members)} admits"
+        if edit.members
+        else "is in its backlog"
+    )
+    effect = "would also get more"
+    remedy = (
+        "first give every member a file that changes only the route, and wait until the earlier messages are "
+        "delivered. If the consumer may get them"
+    )
+    if edit.omits_fields:
+        effect = "has a new `transform`, which could omit fields"
+        remedy = (
+            "let `transform` read both the old and the new fields, until every member has the route and the "
+            "earlier messages are delivered. If it fits them"
+        )
+    return Objection(
+        f"this file restricts {edit.old_path} by {', '.join(edit.options)}, but consumer {edit.consumer} {effect} of what {messages}",
+        f"{remedy}, change it in an earlier edit, or first run `crowd consumer apply --force` with its table",
+        edit.paths,
+        edit.awaited,
+    )
 
 
 def _selector_objection(stale: StaleSelector) -> Objection:

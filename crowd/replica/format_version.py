@@ -15,7 +15,7 @@ Reactor thread only.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
 
@@ -30,6 +30,8 @@ from crowd.model.command import (
     REJECT_SINCE,
     RELOCATE_SINCE,
     REVISIONS_SINCE,
+    WITHHELD_FILES_SINCE,
+    AnnounceWithheldFile,
     ApplyConfig,
     EraseMessages,
     IdempotentOperatorCommand,
@@ -52,21 +54,24 @@ FormatRequirement = tuple[int, str]
 """A minimum log format version, and a description of the feature that needs it."""
 
 
+_REQUIREMENTS: Final[dict[type[Command], FormatRequirement]] = {
+    EraseMessages: (ERASE_SINCE, "message erasure"),
+    RecordConsumerRejections: (REJECT_SINCE, "recording a rejected write"),
+    RelocateMessages: (RELOCATE_SINCE, "relocation of pending messages"),
+    ProposeRevision: (REVISIONS_SINCE, "a configuration revision"),
+    ProposeDetailedRevision: (PRODUCER_NAMES_SINCE, "a configuration revision"),
+    AnnounceWithheldFile: (WITHHELD_FILES_SINCE, "announcing a withheld file"),
+}
+
+
 def required_log_format(command: Command) -> FormatRequirement:
     """Return the oldest log format that can hold `command`, and the feature that needs it."""
     if isinstance(command, IdempotentOperatorCommand):
         command = command.command
     if isinstance(command, UpgradeLogFormat):
         return command.version, f"log format {command.version}"
-    if isinstance(command, EraseMessages):
-        return ERASE_SINCE, "message erasure"
-    if isinstance(command, RecordConsumerRejections):
-        return REJECT_SINCE, "recording a rejected write"
-    if isinstance(command, RelocateMessages):
-        return RELOCATE_SINCE, "relocation of pending messages"
-    if isinstance(command, ProposeRevision):
-        has_names = isinstance(command, ProposeDetailedRevision)
-        return PRODUCER_NAMES_SINCE if has_names else REVISIONS_SINCE, "a configuration revision"
+    if type(command) in _REQUIREMENTS:
+        return _REQUIREMENTS[type(command)]
     features = (
         _features_needing_log_format_above_1(command) if isinstance(command, ApplyConfig) else ()
     )

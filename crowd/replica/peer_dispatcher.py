@@ -12,6 +12,7 @@ from twisted.logger import Logger
 from crowd.model.command import (
     AcceptMessages,
     AddMember,
+    AnnounceWithheldFile,
     ApplyConfig,
     IdempotentOperatorCommand,
     OpenProposalSession,
@@ -44,6 +45,7 @@ FORWARDABLE_COMMANDS: Final = (
     RemoveMember,
     IdempotentOperatorCommand,
     UpgradeLogFormat,
+    AnnounceWithheldFile,
 )
 """Commands that a follower may forward. Only the leader proposes the others."""
 

@@ -159,6 +159,8 @@ class Accounting(Check):
             )
         for name in self._files.bypassed:
             self.fail(f"a file renamed a route that only a command gave to {name}")
+        for name in self._files.premature:
+            self.fail(f"{name} got a new URL while a member still admitted requests without a key")
         for name in self._files.reverted_options:
             self.fail(f"an edit of an outdated table reverted another option of {name}")
 

@@ -32,6 +32,16 @@ DEFINITIONS = (
         profile="files", seeds=40,
     ),
     Mutation(
+        "restriction: no member is awaited", "a table waits for the restriction that it relies on",
+        "crowd/node/restricting_edits.py", "if serving or awaited:", "if awaited:",
+        profile="files", seeds=150,
+    ),
+    Mutation(
+        "restriction: an announcement lasts", "a member that restarts may serve the old file again",
+        "crowd/ledger/ledger.py", "self.withheld_files.forget(command.node)", "pass",
+        test="tests/unit/node/test_restricting_edits.py::test_member_that_returns_to_the_previous_file_counts_again",
+    ),
+    Mutation(
         "mark: none is stored", "a rollout keeps no message that its own file excludes",
         "crowd/producers/api.py", "if self.selection_mark and ", "if False and ",
         profile="files", seeds=300,

@@ -45,6 +45,8 @@ class FilePromises:
         """The consumers that lost an option's value through an edit of an outdated table."""
         self.bypassed = []
         """The consumers that a command subscribed to a route which a new file then renamed."""
+        self.premature = []
+        """The consumers whose new URL relies on keys that a member has never required."""
         self.shortened = []
         """The consumers for which a new disk accepted a message that expires too early."""
         self._retaining = {}
@@ -192,6 +194,15 @@ class FilePromises:
             elif is_same_disk and self._reverts_missed_option(old, new, previous, command, ledger):
                 self.reverted_options.append(new.name)
             self._commands.pop(new.name, None)
+            if is_edit_of_old and self._is_premature(new.name, previous, command, ledger):
+                self.premature.append(new.name)
+
+    def _is_premature(self, name, previous, command, ledger):
+        files = self._cluster.files
+        return files.restricting.get((previous.file_hash, command.file_hash)) == name and any(
+            each == previous.file_hash and (node, command.file_hash) not in files.loaded
+            for node, each in ledger.config_hash_by_node.items()
+        )
 
     def _note_new_disk(self, command):
         for process in self._cluster.processes():

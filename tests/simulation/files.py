@@ -139,6 +139,10 @@ class Files:
         self.editions = []
         self.configurations = []
         """Each edition as crowd reads it."""
+        self.restricting = {}
+        """By the hashes of two files: the consumer whose new URL relies on the second one's keys."""
+        self.loaded = set()
+        """Each node's name with the hash of every file that it has run."""
         self._publish(Edition(stored, (), tables))
         self._machines = {name: Machine(self.editions[0]) for name in cluster.names}
 
@@ -165,6 +169,7 @@ class Files:
         return configuration
 
     def start_proposing(self, process, configuration):
+        self.loaded.add((process.name, configuration.file_hash))
         record = ConfigRecord(process.node.system, process.background, DIRECTORY)
         process.config = ConfigFileProposer(process.engine, configuration, record)
         process.config.start()
@@ -187,6 +192,7 @@ class Files:
         process.node.world.trace(f"{process.name} reloads")
         configuration = load(edition.text(), process.name)
         process.editions.append(edition)
+        self.loaded.add((process.name, configuration.file_hash))
         process.serve(configuration)
         process.config.replace_configuration(configuration)
 
@@ -381,6 +387,21 @@ class Files:
         cluster.world.after(0.9, cluster.injector.operators.replay_slowly, name)
         return None
 
+    def _require_keys_and_move(self, fault, node, rng):
+        """Open the routes. Then require keys and change a URL in one edit, by restarting each node."""
+        cluster, nodes = self._cluster, self._cluster.present()
+        if cluster.plan.keys or cluster.plan.relays:
+            return False  # their checks assume other credentials
+        name = rng.choice(list(self.editions[-1].consumers))
+        first = msgspec.structs.replace(self.editions[-1], hr_name="").with_table(name, routes=())
+        moved = first.with_table(name, url_path=f"keyed{len(self.editions)}")
+        second = msgspec.structs.replace(moved, hr_name="hr")
+        self.restricting[load(first.text()).file_hash, load(second.text()).file_hash] = name
+        self._load_on(nodes, first)
+        for number, each in enumerate(nodes, 1):
+            cluster.world.after(0.4 * number, self._load_on, [each], second, "restart")
+        return None
+
     def _rename_route_and_widen(self, fault, node, rng):
         """Roll out a filter on all routes. Then remove it on one machine, and rename a route there."""
         last = self.editions[-1]
@@ -526,6 +547,7 @@ FAULTS = {
     "file-replay": Files._move_during_replay,
     "file-old-letters": Files._move_with_dead_letters,
     "file-producer": Files._exclude_renamed_producer,
+    "file-restriction": Files._require_keys_and_move,
     "file-truncated": Files._truncate,
     "file-variable": Files._lose_variable,
     "file-new-image": Files._widen_on_new_disk,

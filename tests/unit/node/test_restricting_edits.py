@@ -1,16 +1,20 @@
-"""One reload cannot both restrict a route and send more of it."""
+"""One edit cannot both restrict a route and send more of it."""
 
 from __future__ import annotations
 
 import pytest
 
 from crowd.cli import main
+from crowd.model.command import MarkMessagesFilteredOut
+from crowd.model.errors import CrowdError
+from tests.unit.cli.test_apply_plan import plan
 from tests.unit.delivery.test_old_layouts import BULK, CLAIM, PLAIN
 from tests.unit.delivery.test_old_messages import crm
 from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_exposed_routes import objection
+from tests.unit.node.test_former_filters import restored
 from tests.unit.node.test_kept_keys import check
-from tests.unit.node.test_revisions import replace_disk, roll_out, start
+from tests.unit.node.test_revisions import RESTART, post, replace_disk, roll_out, start
 from tests.unit.node.test_route_edits import keys
 from tests.unit.node.test_selector_edits import ROUTE
 
@@ -71,8 +75,67 @@ def test_schema_and_transform_may_gain_a_field(tmp_path):
     assert not objection(cluster, checked + REDUCED + 'transform.b = "json:/b"')
 
 
-def test_node_that_starts_with_the_file_serves():
-    assert refused(replace_disk(start(TWO + crm()), "c", ONE + BOTH).run(5), "c") == []
+@pytest.mark.parametrize("old", [REDUCED, crm()], ids=["replaced", "first"])
+def test_transform_keeps_the_old_field_until_the_schema_is_rolled_out(old):
+    checked, new = PLAIN + "content.json = true", crm('transform.b = "json:/b"')
+    cluster, both = start(PLAIN + old), new + 'transform.a = "json:/a"'
+    assert "could omit" in objection(cluster, checked + new)
+    assert not objection(roll_out(cluster, PLAIN + both), checked + both)
+    assert not objection(roll_out(cluster, checked + both), checked + new)
+
+
+@pytest.mark.parametrize("load", [RESTART, replace_disk])
+@each_restriction
+def test_start_waits_until_no_member_serves_the_previous_file(wide, tight, load):
+    cluster = start(wide + crm())
+    load(cluster, "c", tight + BOTH).run(5)
+    cluster.restart("b", tight + BOTH).run(5)
+    assert "new" not in cluster.in_force()
+    assert [bool(refused(cluster, each)) for each in "abc"] == [False, True, True]
+    assert restored(cluster.ledger).withheld_files.snapshot_state()
+    assert "new" in cluster.restart("a", tight + BOTH).sync().in_force()
+    assert not any(refused(cluster, each) for each in "abc")
+
+
+def test_start_waits_for_the_backlog():
+    cluster = start(TWO + crm(name="shop"), 1)
+    assert post(cluster, "a", "/in") is True
+    assert refused(cluster.restart("a", ONE + crm("", "vendor", "shop")).run(5), "a") == ["/in"]
+    assert cluster.engines["a"].try_propose(MarkMessagesFilteredOut(1, ((1, 1),)))
+    assert post(cluster.sync(), "a", "/in") is True
+
+
+@pytest.mark.parametrize(
+    "new", [REDUCED + crm("", "new", "new"), crm()], ids=["consumer", "fields"]
+)
+def test_command_does_not_apply_the_table_of_a_refused_file(new):
+    cluster = start(TWO + REDUCED)
+    with pytest.raises(CrowdError, match="does not accept"):
+        plan(cluster, ONE + new)
+    assert ["crm"] in plan(cluster, TWO + new)
+
+
+def test_member_that_returns_to_the_previous_file_counts_again():
+    cluster = start(TWO + crm())
+    for name, text in zip("aabc", (ONE + BOTH, TWO + crm(), ONE + BOTH, ONE + BOTH), strict=True):
+        cluster.restart(name, text).run(5)
+    assert "new" not in cluster.in_force()
+    assert not refused(cluster.apply(ONE + BOTH).sync(), "b")
+
+
+def test_second_edit_waits_for_the_first_on_every_member():
+    cluster = roll_out(start(TWO + crm()), ONE + crm(), "ab")
+    assert "the file of c admits" in objection(cluster, ONE + BOTH)
+    assert not objection(roll_out(cluster, ONE + crm(), "c"), ONE + BOTH)
+
+
+def test_rollback_is_checked_but_catching_up_is_not():
+    vendor = ONE + crm(host="vendor")
+    cluster = roll_out(start(vendor), TWO + crm())
+    assert "by allow_from" in objection(cluster, vendor)
+    assert not objection(cluster.apply(vendor), vendor)
+    roll_out(roll_out(cluster, vendor, "ab"), ONE + crm(), "ab")
+    assert not objection(cluster, ONE + crm(), "c")
 
 
 def test_check_names_the_edit(tmp_path, capsys):
@@ -96,8 +159,21 @@ SIGNED = ROUTE + 'signature = { type = "github", secrets = ["env:A"] }\n'
         (CLAIM + crm(), CLAIM.replace('"i"', '"j"') + BOTH),
         (REVOKED + crm(), REVOKED.replace(ROUTE, SIGNED) + BOTH),
         (PLAIN + crm(), BULK + crm(host="vendor")),
+        (BEFORE + crm(), keys(shop=1, hr=3) + BOTH),
+        (WIDE + crm(), ROUTE + BOTH),
+        (CLAIM + crm('headers.X-Org = "env:A"'), SHOP + crm('headers.X-Org = "env:B"')),
     ],
-    ids=["field", "renamed route", "specific route", "issuer", "signature", "envelope"],
+    ids=[
+        "field",
+        "renamed route",
+        "specific route",
+        "issuer",
+        "signature",
+        "envelope",
+        "one key",
+        "narrower path",
+        "tenant",
+    ],
 )
 def test_indirect_forms_are_refused_too(old, new):
     assert "this file restricts" in objection(start(old), new)

@@ -81,13 +81,19 @@ def _require_no_exposure(name: str, each: CommandEffects, foreign_to: str) -> No
         raise _refusal(
             f"consumer {name} may get messages that this file does not accept: this command does "
             f"not apply its routes and producers, which differ from those of {foreign_to}",
-            "Reload the nodes with the file instead",
+            "Reload every node with those routes first",
         )
     if each.opens_filter and (each.do_routes_differ or each.in_rollout):
         raise _refusal(
             f"consumer {name} may get messages that a member's file excludes: the table lacks an "
             "exclusion, a filter or `routes`, and the members have different routes or producers",
             "Reload every node with one file instead, or apply a table that keeps both files' limits",
+        )
+    if each.sends_more and each.do_checks_differ:
+        raise _refusal(
+            f"consumer {name} would get more of a route for which the members have different checks or "
+            "credentials, including requests that some of them reject",
+            "Give every member the same routes first",
         )
     if each.may_be_stale:
         raise _refusal(

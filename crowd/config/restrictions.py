@@ -17,6 +17,8 @@ Restrictions: TypeAlias = dict[str, tuple[str, ...]]
 
 AUTHENTICATION: Final = "authentication"
 BULK: Final = "bulk"
+SCHEMA: Final = {"content.schema", "content.json"}
+"""A schema usually gains a field or value together with a table, which names it."""
 
 
 def route_requirements(policy: AdmissionPolicy, methods: Iterable[str]) -> Restrictions:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from crowd.config.stored_values import digest_layouts, layout_value
+from crowd.config.stored_values import digest_layouts, has_producers, layout_value
 from crowd.ledger.diverted_routes import adds_destination, routes_diverted_by
 from crowd.ledger.filter_history import NO_FILTER, FilterText, lifts_condition, may_exclude_more
 from crowd.ledger.route_layouts import differing_values
@@ -25,6 +25,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     - ``narrows_filter``: it may drop a message that it would now receive or keep as a dead letter.
     - ``unsafe_options``: the other changed options, except for those that only set the pace.
     - ``sends_more``: it gains a stored route, a destination, fields or headers, or loses a condition.
+    - ``do_checks_differ``: members have different checks or credentials for one of its routes.
     - ``undefined_producers``: names that replace a producer in the filter, and that the responding
       node's file lacks. The ledger cannot know them.
     - ``depends_on_routes``: it is new or gains a route, and its filter reads the sender, the body or a path variable.
@@ -41,6 +42,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     narrows_filter: bool = False
     unsafe_options: tuple[str, ...] = ()
     sends_more: bool = False
+    do_checks_differ: bool = False
     undefined_producers: tuple[str, ...] = ()
     depends_on_routes: bool = False
     opens_filter: bool = False
@@ -88,6 +90,7 @@ def effects_of_command(
         or bool(defined & ~current or revealing_options(old, new))
         or bool(old.routes and not new.routes)
         or adds_destination(old, new),
+        do_checks_differ=_do_checks_differ(state, new),
         depends_on_routes=bool(defined & ~current) and _reads_stored_value(new),
         opens_filter=opens
         or bool(old.routes and not new.routes)
@@ -97,6 +100,18 @@ def effects_of_command(
         is_outvoted=bool((old != new or lost) and has_majority and revisions.files_with(new)),
         routes_digests=digests,
     )
+
+
+def _do_checks_differ(state: RoutesAndConsumers, new: ConsumerDefinition) -> bool:
+    members = state.revisions.files
+    credentials = {x: frozenset(dict(state.producer_names.of_member(x))) for x in members}
+    checks = {
+        (use.path, use.layout, has_producers(use.layout) and credentials[node])
+        for use in state.route_layouts.uses
+        for node in use.members
+        if node in members and use.path in (new.routes or [use.path])
+    }
+    return len(checks) > len({path for path, _, _ in checks})
 
 
 def _routes_digests(state: RoutesAndConsumers) -> dict[str, str]:
@@ -135,6 +150,7 @@ def _effects_of_creation(state: RoutesAndConsumers, new: ConsumerDefinition) -> 
         lost_routes=_paths(state, lost),
         narrows_filter=has_other_table and FilterText.of(new) != NO_FILTER,
         sends_more=bool(state.route_bitmask_for_paths(new.routes)),
+        do_checks_differ=_do_checks_differ(state, new),
         depends_on_routes=_reads_stored_value(new),
         routes_digests=_routes_digests(state),
     )

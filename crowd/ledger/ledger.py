@@ -280,7 +280,7 @@ class Ledger(LedgerQueries):
         if self.is_void_revision(proposal):
             return None
         previous, had_file = self.revisions.files.get(node), node in self.config_hash_by_node
-        plan = self.plan_revision(proposal)
+        plan, revision = self.plan_revision(proposal), self.revisions.of_member(node)
         if not self._try_merge(plan.changes):
             return None
         self.revisions.record(proposal, plan, self.log_time_us)
@@ -289,6 +289,7 @@ class Ledger(LedgerQueries):
             now = self.last_position, self.log_time_us
             self.producer_names.record_file(node, proposal.credentials, *now)
             self.route_layouts.record_file(proposal, self.members, self.applied_index, now)
+            self.route_layouts.record_direction(node, revision, self.revisions)
             self.unstored_routes.record_file(
                 node, proposal.unstored, self.applied_index, self.members
             )
@@ -532,6 +533,7 @@ class Ledger(LedgerQueries):
     def _forget_member(self, name: str) -> None:
         self.sessions.remove_node_sessions(name)
         self.withheld_files.forget(name)
+        self.route_layouts.returned_members.discard(name)
         self._definitions.forget_config_file_of_node(name)
         self.producer_names.forget_member(name, self.last_position, self.log_time_us)
 

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger.consumers import Consumer
-    from crowd.ledger.snapshot_header import RevisionsSnapshot, SnapshotFields
+    from crowd.ledger.revisions import RevisionTable
+    from crowd.ledger.snapshot_header import Revision, RevisionsSnapshot, SnapshotFields
     from crowd.model.command import Layout, ProposeDetailedRevision
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.selector import MessageFieldSelector
@@ -58,6 +59,8 @@ class RouteLayouts:
         """The last position that may have a layout which exceeded the limit."""
         self.transforms: dict[int, TransformEdit] = {}
         """By consumer, the last edit of its ``transform``."""
+        self.returned_members: set[str] = set()
+        """Those that went back to a superseded file, unlike those that only lack an edit."""
         # A log index and its changed values. Only that entry reads them, so no snapshot has them.
         self._last_edit = 0, set[bytes]()
 
@@ -130,10 +133,32 @@ class RouteLayouts:
             del uses[key]
         self.uses = tuple(uses[each] for each in sorted(uses))
 
+    def record_direction(
+        self, node: str, previous: Revision | None, revisions: RevisionTable
+    ) -> None:
+        """`previous` is the revision that the member had before its file was recorded."""
+        own = revisions.of_member(node)
+        if own is None or own == previous:
+            return
+        is_alone = sum(x.file_hash == own.file_hash for x in revisions.files.values()) == 1
+        is_earlier = previous is not None and own.number < previous.number
+        self.returned_members.discard(node)
+        if is_earlier or (is_alone and own.number < revisions.last_number):
+            self.returned_members.add(node)
+        self.returned_members -= {
+            x for x in revisions.files if revisions.of_member(x) == revisions.in_force
+        }
+
     def snapshot_state(self) -> SnapshotFields:
         transforms = [[each, astuple(self.transforms[each])] for each in sorted(self.transforms)]
-        return [[astuple(each) for each in self.uses], self.forgotten_through, transforms]
+        return [
+            [astuple(each) for each in self.uses],
+            self.forgotten_through,
+            transforms,
+            sorted(self.returned_members),
+        ]
 
     def restore(self, snapshot: RevisionsSnapshot) -> None:
         self.uses, self.forgotten_through = snapshot.layouts, snapshot.layouts_forgotten_through
         self.transforms = dict(snapshot.transforms)
+        self.returned_members = {*snapshot.returned_members}

@@ -417,6 +417,7 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     transforms: Annotated[
         tuple[tuple[_Id, TransformEdit], ...], Meta(max_length=CONSUMERS_MAX)
     ] = ()
+    returned_members: Annotated[tuple[Name, ...], Meta(max_length=MEMBERS_MAX)] = ()
     withheld: Annotated[
         tuple[tuple[Name, Bytes32, _Position], ...], Meta(max_length=MEMBERS_MAX)
     ] = ()

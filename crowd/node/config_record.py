@@ -22,7 +22,7 @@ import msgspec
 from twisted.logger import Logger
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Container, Iterable
 
     from crowd.storage.journal.interfaces import FileSystem, IoExecutor
 
@@ -210,10 +210,15 @@ class ConfigRecord:
         hashes = [each.file_hash for each in self.files]
         return self.files[hashes.index(file_hash) :] if file_hash in hashes else self.files
 
-    def add_newest(self, file: FileDigests, applied_hash: bytes | None = None) -> None:
+    def add_newest(
+        self, file: FileDigests, applied_hash: bytes | None = None, served: Container[bytes] = ()
+    ) -> None:
+        """Forget the oldest file if necessary, but preferably none that a member has `served` last."""
         files = [each for each in self.files if each.file_hash != file.file_hash]
-        if len(files) == FILES_MAX and files[0].file_hash == applied_hash:
-            del files[1]
+        if len(files) == FILES_MAX:
+            files.remove(
+                min(files, key=lambda x: (x.file_hash == applied_hash, x.file_hash in served))
+            )
         self._set_files([*files, file])
 
     def add_oldest(self, file: FileDigests) -> None:

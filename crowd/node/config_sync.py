@@ -129,9 +129,15 @@ class ConfigFileProposer:
         self._revisions.start()
 
     def require_no_objection(self, configuration: Configuration) -> None:
-        """Raise WithheldFileError if an edited `configuration` would be withheld."""
-        is_edited = configuration.file_hash != self.configuration.file_hash
-        if is_edited and self._is_caught_up and (found := self._find_objections(configuration)):
+        """Raise WithheldFileError if an edited `configuration` would be withheld.
+
+        Members that wait for each other with different files must be able to load the same one.
+        """
+        if configuration.file_hash == self.configuration.file_hash or not self._is_caught_up:
+            return
+        refused = {path for each in self.objections() for path in each.paths}
+        found = self._find_objections(configuration)
+        if not all(each.ends_with_rollout and each.paths <= refused for each in found):
             raise WithheldFileError(tuple(map(str, found)))
 
     def objections(self) -> list[Objection]:
@@ -183,7 +189,8 @@ class ConfigFileProposer:
 
     def _record_file(self) -> None:
         own, hashes = self.configuration, self._engine.ledger.config_hash_by_node
-        self._record.add_newest(digest_tables(own, self._record.files), hashes.get(own.node.name))
+        digests = digest_tables(own, self._record.files)
+        self._record.add_newest(digests, hashes.get(own.node.name), hashes.values())
 
     def is_file_applied(self) -> bool:
         return is_file_applied(self.configuration, self._engine.ledger)

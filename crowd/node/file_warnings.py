@@ -34,6 +34,7 @@ from crowd.node.key_scope_warnings import first_claims_warnings, scope_change_wa
 from crowd.node.key_warnings import key_change_warnings, shared_key_warnings, unreplaced_keys
 from crowd.node.producer_filters import defined_producers, named_producers
 from crowd.node.record_warnings import lost_header_warnings
+from crowd.node.relaxing_edits import relaxing_edit_notes
 from crowd.node.restricting_edits import restricting_edit_warnings
 from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import no_consumer_warning_text
@@ -178,6 +179,7 @@ def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
     yield from bypass_warnings(old, new)
     yield from changed_selector_warnings(old, new)
     yield from restricting_edit_warnings(old, new)
+    yield from relaxing_edit_notes(old, new)
     yield from replaced_api_warnings(old.apis, new)
     yield from exposure_notes(old, new)
     yield from renamed_variable_notes(old.routes, new)

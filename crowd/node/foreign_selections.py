@@ -23,6 +23,7 @@ from crowd.ledger.filter_rollouts import may_include
 from crowd.ledger.revisions import route_label
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.producer_filters import admits_excluded_producer
+from crowd.node.relaxing_edits import routes_reopened_by_old_file
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -46,7 +47,7 @@ def routes_with_foreign_selections(
         # This also concerns the table in force, while its file is withheld.
         paths |= _routes_with_narrower_former_filter(table, current, config, ledger)
         paths |= _diverted_routes(table, config, ledger)
-    return paths
+    return paths | routes_reopened_by_old_file(config, ledger)
 
 
 def _diverted_routes(table: ConsumerDefinition, config: Configuration, ledger: Ledger) -> set[str]:

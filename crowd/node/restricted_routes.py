@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.credentials import credentials_of
-from crowd.config.restrictions import AUTHENTICATION, added_restrictions
+from crowd.config.restrictions import AUTHENTICATION, BULK, SCHEMA, added_restrictions
 from crowd.config.stored_values import has_producers, layouts_of
 from crowd.model.message_filter import conditions_for_producer
 from crowd.model.route_pattern import parse_route_pattern
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
+    from crowd.model.command import Credentials, Layout
     from crowd.node.config_record import FileDigests
 
 _NARROWER_PATH: Final = "a narrower path"
@@ -35,9 +36,11 @@ class RestrictedRoute(NamedTuple):
     """The producers that lose a credential."""
 
     def options_for(self, consumer: ConsumerSettings) -> set[str]:
-        """Return the options that reject something which `consumer` would select."""
-        if self.path not in (consumer.routes or [self.path]):
-            return set()
+        is_subscribed = self.path in (consumer.routes or [self.path])
+        return self.selected_by(consumer) if is_subscribed else set()
+
+    def selected_by(self, consumer: ConsumerSettings) -> set[str]:
+        """Return the options that reject something which the consumer's filter would pass."""
         return self.options | {AUTHENTICATION for each in self.revoked if _may_get(consumer, each)}
 
 
@@ -61,14 +64,36 @@ def restricted_routes(
     return [each for each in found if each.options or each.revoked]
 
 
-def possibly_restricted_routes(config: Configuration, ledger: Ledger) -> Iterator[RestrictedRoute]:
-    """Compare a file with the member's last one, of which a new disk has only digests."""
-    node, layouts = config.node.name, dict(layouts_of(config))
-    kept = dict(credentials_of(config.policies))
-    revoked = {name for each, name in ledger.producer_names.of_member(node) if each not in kept}
-    for path, layout in ledger.route_layouts.of_member(node):
-        options = set() if layouts.get(path) == layout else {_UNKNOWN}
+class RouteChecks(NamedTuple):
+    """As much of a file's checks as the ledger has: digests, which show no direction."""
+
+    layouts: dict[str, Layout]
+    credentials: Credentials
+
+    @classmethod
+    def of_member(cls, node: str, ledger: Ledger) -> RouteChecks:
+        return cls(
+            dict(ledger.route_layouts.of_member(node)), ledger.producer_names.of_member(node)
+        )
+
+    @classmethod
+    def of_file(cls, config: Configuration) -> RouteChecks:
+        return cls(dict(layouts_of(config)), credentials_of(config.policies))
+
+
+def possibly_restricted_routes(old: RouteChecks, new: RouteChecks) -> Iterator[RestrictedRoute]:
+    kept = dict(new.credentials)
+    revoked = {name for each, name in old.credentials if each not in kept}
+    for path, layout in old.layouts.items():
+        options = set() if new.layouts.get(path, layout) == layout else {_UNKNOWN}
         yield RestrictedRoute(path, path, options, revoked if has_producers(layout) else set())
+
+
+def relaxed_route(previous: FileDigests, own: FileDigests, path: str) -> RestrictedRoute:
+    """Return what only `previous` rejects. Another key for a known producer does not count."""
+    found, old = _compare(own, previous, path, path), previous.routes[path].message
+    names = {*old.producers.values()} if old else set()
+    return found._replace(options=found.options - SCHEMA - {BULK}, revoked=found.revoked - names)
 
 
 def _compare(previous: FileDigests, own: FileDigests, old_path: str, path: str) -> RestrictedRoute:

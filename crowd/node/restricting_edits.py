@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.codec import decode_consumer
-from crowd.config.restrictions import AUTHENTICATION, BULK
+from crowd.config.restrictions import AUTHENTICATION, BULK, SCHEMA
 from crowd.ledger.diverted_routes import adds_destination
 from crowd.ledger.filter_history import may_exclude_more, may_rely_on_requirements
 from crowd.ledger.revisions import consumer_label
@@ -20,7 +20,7 @@ from crowd.ledger.table_changes import revealing_options, sets_pace
 from crowd.node.config_edits import digest_tables
 from crowd.node.exposed_routes import backlog_ends, changes_nothing
 from crowd.node.previous_file import is_accepted_file, logged_file
-from crowd.node.restricted_routes import possibly_restricted_routes, restricted_routes
+from crowd.node.restricted_routes import RouteChecks, possibly_restricted_routes, restricted_routes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -32,10 +32,7 @@ if TYPE_CHECKING:
     from crowd.node.config_record import FileDigests
     from crowd.node.restricted_routes import RestrictedRoute
 
-_SCHEMA: Final = {"content.schema", "content.json"}
-"""A schema usually gains a field or value together with a table, which names it."""
-
-_CONTENT: Final = {*_SCHEMA, "content.types"}
+_CONTENT: Final = {*SCHEMA, "content.types"}
 
 
 class RestrictingEdit(NamedTuple):
@@ -80,7 +77,11 @@ def find_restricting_edits(
     files = (each for each in recorded if each.file_hash in hashes)
     restricted = {each.file_hash: restricted_routes(each, own, config) for each in files}
     if previous.file_hash not in restricted and not is_accepted_file(config, ledger):
-        restricted[previous.file_hash] = list(possibly_restricted_routes(config, ledger))
+        restricted[previous.file_hash] = list(
+            possibly_restricted_routes(
+                RouteChecks.of_member(config.node.name, ledger), RouteChecks.of_file(config)
+            )
+        )
     for file_hash, routes in restricted.items():
         members = {x for x, each in ledger.config_hash_by_node.items() if each == file_hash}
         for change in changes:
@@ -121,7 +122,7 @@ def _premature(
     consumer, table = change
     current, settings = consumer.definition if consumer else None, decode_consumer(table)
     relied_on = (
-        (x, _relied_on(x.options_for(settings), x.old_path, current, table)) for x in routes
+        (x, options_relied_on(x.options_for(settings), x.old_path, current, table)) for x in routes
     )
     if not (found := [each for each in relied_on if each[1]]):
         return
@@ -133,35 +134,30 @@ def _premature(
         awaited = backlog_ends(consumer, mask, ledger, through=last)
     if serving or awaited:
         route, options = found[0]
-        omits = current is not None and options <= _CONTENT and _replaces_fields(current, table)
+        omits = current is not None and options <= _CONTENT and _omits_fields(current, table)
         paths = frozenset(each.path for each, _ in found)
         yield RestrictingEdit(
             table.name, route.old_path, sorted(options), omits, paths, serving, awaited
         )
 
 
-def _relied_on(
+def options_relied_on(
     options: set[str], path: str, current: ConsumerDefinition | None, table: ConsumerDefinition
 ) -> set[str]:
     """Return the `options` on which `table` may rely, unless delivery keeps the affected messages."""
     if not options or current is None or path not in (current.routes or [path]):
         return options if path in (table.routes or [path]) else set()
-    old, new = decode_consumer(current), decode_consumer(table)
-    is_diverted = adds_destination(current, table)
-    if is_diverted and old.delivery_target != new.delivery_target:
+    if adds_destination(current, table):
         return options
-    found = options & _CONTENT if _replaces_fields(current, table) else set()
+    found = options & _CONTENT if _omits_fields(current, table) else set()
     if revealing := revealing_options(current, table):
-        only_adds = isinstance(new.transform, dict) and revealing == ["transform"]
-        return found | (options - {BULK} - (_SCHEMA if only_adds else set()))
-    is_wider = may_exclude_more(table, current) and not may_rely_on_requirements(current, table)
-    if is_wider or is_diverted:  # after a leak, one edit must be able to replace every credential
-        found |= options - {BULK, AUTHENTICATION} - _SCHEMA
+        has_template = isinstance(decode_consumer(table).transform, dict)
+        exempt = SCHEMA if has_template and revealing == ["transform"] else set()
+        return found | (options - {BULK} - exempt)
+    if may_exclude_more(table, current) and not may_rely_on_requirements(current, table):
+        found |= options - {BULK, AUTHENTICATION} - SCHEMA
     return found
 
 
-def _replaces_fields(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
-    """Return whether ``transform`` gives up a value, and reads one that it did not name before."""
-    is_first = not isinstance(decode_consumer(current).transform, dict)
-    gains = is_first or "transform" in revealing_options(current, table)
-    return gains and "transform" in revealing_options(table, current)
+def _omits_fields(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
+    return "transform" in revealing_options(table, current)

@@ -17,6 +17,7 @@ from crowd.node.missed_routes import (
     find_early_names,
     find_missed_routes,
 )
+from crowd.node.relaxing_edits import RELAXATION_REMEDY, find_relaxing_edits
 from crowd.node.renamed_senders import Sender, find_changed_senders
 from crowd.node.restricting_edits import RestrictingEdit, find_restricting_edits
 from crowd.node.route_edits import PRODUCER, UNKNOWN_VALUE
@@ -49,6 +50,8 @@ class Objection(NamedTuple):
     paths: frozenset[str] = frozenset()
     awaited: Mapping[str, int] = {}
     """By consumer, the position at which its deliveries may end the objection."""
+    ends_with_rollout: bool = False
+    """Whether it can end once every member runs the file."""
 
     def may_have_ended(self, ledger: Ledger) -> bool:
         return any(
@@ -112,11 +115,14 @@ def find_objections(
     yield from map(_other_name_objection, find_early_names(config, ledger, record.files))
     yield from map(_selector_objection, find_stale_selectors(config, ledger))
     yield from map(_restriction_objection, find_restricting_edits(config, ledger, record.files))
+    for name, path in find_relaxing_edits(config, ledger, record.files):
+        cause = f"this file admits more on {path} and takes it from consumer {name}, which would still get those requests"
+        yield Objection(cause, RELAXATION_REMEDY, frozenset({path}))
 
 
 def _restriction_objection(edit: RestrictingEdit) -> Objection:
     messages = (
-        f"the file of {abbreviate_names(edit.members)} admits"
+        f"the last accepted file of {abbreviate_names(edit.members)} admits"
         if edit.members
         else "is in its backlog"
     )
@@ -129,13 +135,14 @@ def _restriction_objection(edit: RestrictingEdit) -> Objection:
         effect = "has a new `transform`, which could omit fields"
         remedy = (
             "let `transform` read both the old and the new fields, until every member has the route and the "
-            "earlier messages are delivered. If it fits them"
+            "earlier messages are delivered; but give another content type its own route and consumer. If it fits them"
         )
     return Objection(
         f"this file restricts {edit.old_path} by {', '.join(edit.options)}, but consumer {edit.consumer} {effect} of what {messages}",
         f"{remedy}, change it in an earlier edit, or first run `crowd consumer apply --force` with its table",
         edit.paths,
         edit.awaited,
+        ends_with_rollout=True,
     )
 
 

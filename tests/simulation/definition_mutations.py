@@ -42,6 +42,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_restricting_edits.py::test_member_that_returns_to_the_previous_file_counts_again",
     ),
     Mutation(
+        "restriction: an old file is served", "a superseded file reopens no route to a later table",
+        "crowd/ledger/route_layouts.py", "self.returned_members.add(node)", "pass",
+        test="tests/unit/node/test_relaxing_edits.py::test_superseded_file_does_not_reopen_the_route",
+    ),
+    Mutation(
         "mark: none is stored", "a rollout keeps no message that its own file excludes",
         "crowd/producers/api.py", "if self.selection_mark and ", "if False and ",
         profile="files", seeds=300,

@@ -81,6 +81,7 @@ def test_transform_keeps_the_old_field_until_the_schema_is_rolled_out(old):
     cluster, both = start(PLAIN + old), new + 'transform.a = "json:/a"'
     assert "could omit" in objection(cluster, checked + new)
     assert not objection(roll_out(cluster, PLAIN + both), checked + both)
+    assert "could omit" in objection(cluster, checked + new)
     assert not objection(roll_out(cluster, checked + both), checked + new)
 
 
@@ -125,7 +126,7 @@ def test_member_that_returns_to_the_previous_file_counts_again():
 
 def test_second_edit_waits_for_the_first_on_every_member():
     cluster = roll_out(start(TWO + crm()), ONE + crm(), "ab")
-    assert "the file of c admits" in objection(cluster, ONE + BOTH)
+    assert "file of c admits" in objection(cluster, ONE + BOTH)
     assert not objection(roll_out(cluster, ONE + crm(), "c"), ONE + BOTH)
 
 
@@ -146,7 +147,6 @@ def test_check_names_the_edit(tmp_path, capsys):
 
 BEFORE, REVOKED = keys(shop=1, hr=2), keys(shop=1)
 WIDE = ROUTE.replace("/k", "/<any>")
-BATCHED = crm('batch.format = "ndjson"')
 SIGNED = ROUTE + 'signature = { type = "github", secrets = ["env:A"] }\n'
 
 
@@ -179,17 +179,38 @@ def test_indirect_forms_are_refused_too(old, new):
     assert "this file restricts" in objection(start(old), new)
 
 
-@pytest.mark.parametrize(
-    ("old", "new"),
-    [
-        (crm('headers.X-Token = "env:A"'), crm('headers.X-Token = "env:B"')),
-        (
-            BATCHED + 'headers.X-Token = "env:A"',
-            BATCHED + 'headers.X-Token = "env:B"\nbatch.count = 7',
-        ),
-        (crm(), BOTH + 'filter.producer = "shop"'),
-    ],
-    ids=["rotation", "rotation and pace", "another producer's consumer"],
-)
-def test_unrelated_edit_does_not_delay_a_revocation(old, new):
-    assert not objection(start(BEFORE + old), REVOKED + new)
+def test_another_producers_consumer_does_not_delay_a_revocation():
+    assert not objection(start(BEFORE + crm()), REVOKED + BOTH + 'filter.producer = "shop"')
+
+
+@pytest.mark.parametrize("wide", [ROUTE, BEFORE], ids=["open", "revoked"])
+@pytest.mark.parametrize("old", ["", 'auth.bearer = "env:A"'], ids=["first", "another"])
+def test_new_credential_is_not_given_to_requests_that_its_file_rejects(wide, old):
+    cluster = start(wide + crm(old))
+    assert "by authentication" in objection(cluster, REVOKED + crm('auth.bearer = "env:B"'))
+    assert not objection(cluster, REVOKED + crm(old))
+
+
+def test_waiting_members_can_load_the_same_file():
+    cluster, last = start(TWO + crm()), ONE + BOTH + "concurrency = 2"
+    for name, text in zip("abc", (last, ONE + BOTH, ONE + BOTH), strict=True):
+        cluster.restart(name, text).run(5)
+    for name in "bc":
+        assert not objection(cluster, last, name)
+        cluster.reload(name, last).run(1)
+    assert cluster.sync().in_force()["new"] == 2
+
+
+@each_restriction
+def test_command_waits_for_the_last_member_too(wide, tight):
+    cluster = roll_out(start(wide + crm()), tight + crm(), "ab")
+    with pytest.raises(CrowdError, match="different checks"):
+        plan(cluster, tight + crm(host="vendor"))
+    assert plan(roll_out(cluster, tight + crm(), "c"), tight + crm(host="vendor")) == [["crm"]]
+
+
+def test_node_remembers_the_file_of_a_member_that_misses_many_edits():
+    cluster = start(TWO + crm())
+    for number in range(1, 12):
+        roll_out(cluster, ONE + crm(f"concurrency = {number}"), "a")
+    assert "by allow_from" in objection(cluster, ONE + BOTH)

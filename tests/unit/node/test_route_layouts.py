@@ -74,5 +74,6 @@ def test_new_exclusion_or_another_route_begins_no_rollout():
 def test_member_that_missed_a_rename_and_a_requirement_refuses_the_route():
     renamed = CSV + crm('filter."query:t" = "a"', name="new")
     cluster = start(JSON + crm('filter."json:/t" = "a"')).apply(renamed)
+    roll_out(cluster, renamed + crm('filter."json:/t" = "a"'), "ab")
     roll_out(cluster, renamed, "ab").remove("crm")
     assert (refused(cluster, "a"), refused(cluster, "c")) == ([], ["/in"])

@@ -1,0 +1,108 @@
+"""Keeps a file that admits more from feeding a table which it does not have. No I/O.
+
+    1. /orders needs a key, and goes to `private`.
+    2. A node loads a file that opens /orders, and sends it to `public` instead.
+    3. `private` keeps the route for the other members, and so would get the anonymous requests too.
+
+An edit like that is withheld. A superseded file must be logged, because a rollback needs a majority,
+so its node responds 503 instead. `crowd.node.restricting_edits` covers the opposite direction.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from crowd.ledger.revisions import consumer_label, digest_consumer
+from crowd.node.config_edits import digest_tables
+from crowd.node.exposed_routes import promised_by_others
+from crowd.node.previous_file import logged_file
+from crowd.node.restricted_routes import RouteChecks, possibly_restricted_routes, relaxed_route
+from crowd.node.restricting_edits import options_relied_on
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from crowd.config.loader import Configuration
+    from crowd.ledger import Ledger
+    from crowd.node.config_record import FileDigests
+    from crowd.node.restricted_routes import RestrictedRoute
+
+RELAXATION_REMEDY: Final = (
+    "first give every member a file that only takes the route, or run `crowd consumer remove` if the consumer "
+    "is obsolete. If it may get those requests, admit them in an earlier edit"
+)
+
+
+def relaxing_edit_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
+    own = digest_tables(config)
+    takes_route = any(
+        label not in own.options or options.get("routes") != own.options[label].get("routes")
+        for label, options in previous.options.items()
+    )
+    for each in _relaxed_routes(previous, own)[:1] if takes_route else ():
+        yield f"this file admits more on {each.path}. If it also takes that route from a consumer, a node refuses it; {RELAXATION_REMEDY}"
+
+
+def find_relaxing_edits(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> Iterator[tuple[str, str]]:
+    """Yield each consumer and path that `config` relaxes and unsubscribes, while the subscription lasts."""
+    node = config.node.name
+    previous, promises = logged_file(node, ledger, recorded), ledger.promises.files.get(node)
+    if previous is None or promises is None:
+        return
+    routes = _relaxed_routes(previous, digest_tables(config))
+    if not previous.routes and config.file_hash not in ledger.revisions.history:
+        checks = RouteChecks.of_file(config), RouteChecks.of_member(node, ledger)
+        routes = list(possibly_restricted_routes(*checks))
+    tables = {each.name: each for each in config.consumers}
+    for consumer in ledger.non_replay_consumers() if routes else ():
+        name = consumer.definition.name
+        kept = promises.by_consumer.get(name, 0) & consumer.route_mask
+        if table := tables.get(name):
+            kept = promised_by_others(consumer, node, ledger, recorded)
+            kept &= ~ledger.route_bitmask_for_paths(table.routes)
+        for each in routes:
+            if kept & ledger.route_bitmask_for_paths([each.path]) and each.selected_by(
+                consumer.settings
+            ):
+                yield name, each.path
+
+
+def _relaxed_routes(previous: FileDigests, own: FileDigests) -> list[RestrictedRoute]:
+    found = (
+        relaxed_route(previous, own, x) for x in own.restrictions if x in previous.restrictions
+    )
+    return [each for each in found if each.options or each.revoked]
+
+
+def routes_reopened_by_old_file(config: Configuration, ledger: Ledger) -> set[str]:
+    """Return the paths on which a later table may rely on checks that this superseded file lacks."""
+    node, revisions, paths = config.node.name, ledger.revisions, set[str]()
+    revision = revisions.history.get(config.file_hash)
+    is_logged = revision == revisions.of_member(node)
+    if revision is None or (is_logged and node not in ledger.route_layouts.returned_members):
+        return paths
+    own, tables = RouteChecks.of_file(config), {each.name: each for each in config.consumers}
+    restricted = {
+        each: list(possibly_restricted_routes(own, RouteChecks.of_member(each, ledger)))
+        for each in revisions.files
+    }
+    for consumer in ledger.non_replay_consumers():
+        later, settings = consumer.definition, consumer.settings
+        label, digest, table = (
+            consumer_label(later.name),
+            digest_consumer(later),
+            tables.get(later.name),
+        )
+        by_author = [
+            {
+                x.path
+                for x in routes
+                if options_relied_on(x.options_for(settings), x.path, table, later)
+            }
+            for author, routes in restricted.items()
+            if table != later and revisions.digests_of(author).get(label) == digest
+        ]
+        paths |= set.intersection(*by_author) if by_author else set()
+    return paths

@@ -1,0 +1,72 @@
+"""A file that admits more does not feed a table which it lacks."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.cli import main
+from tests.unit.delivery.test_old_messages import crm
+from tests.unit.node.test_conflicts import refused
+from tests.unit.node.test_exposed_routes import objection
+from tests.unit.node.test_former_filters import restored
+from tests.unit.node.test_kept_keys import check
+from tests.unit.node.test_restricting_edits import BOTH, ELSEWHERE, ONE, OTHER, TWO
+from tests.unit.node.test_revisions import RESTART, replace_disk, roll_out, start
+from tests.unit.node.test_route_edits import keys
+from tests.unit.node.test_selector_edits import ROUTE
+
+MOVED = crm(ELSEWHERE) + crm("", "new", "new") + OTHER
+each_relaxation = pytest.mark.parametrize(
+    ("tight", "wide"),
+    [(ONE, TWO), (keys(shop=1), ROUTE), (keys(shop=1), keys(shop=1, hr=2))],
+    ids=["address", "no key", "producer"],
+)
+
+
+@each_relaxation
+def test_route_is_taken_before_it_is_relaxed(tight, wide):
+    cluster = start(tight + crm() + OTHER)
+    assert "takes it from consumer crm" in objection(cluster, wide + MOVED)
+    assert not objection(cluster, wide + crm() + OTHER)
+    assert "takes it from" in objection(roll_out(cluster, tight + MOVED, "ab"), wide + MOVED)
+    assert not objection(roll_out(cluster, tight + MOVED, "c"), wide + MOVED)
+
+
+@each_relaxation
+def test_new_disk_does_not_do_both(tight, wide):
+    assert refused(replace_disk(start(tight + crm() + OTHER), "c", wide + MOVED).run(5), "c")
+
+
+def test_deleted_table_is_removed_first():
+    cluster = start(ONE + BOTH)
+    assert "takes it from consumer new" in objection(cluster, TWO + crm())
+    assert not objection(cluster.remove("new"), TWO + crm())
+
+
+def test_check_names_the_edit(tmp_path, capsys):
+    check(tmp_path, TWO + crm(), last=ONE + BOTH)
+    main(["check", str(tmp_path / "node.toml")])
+    assert "admits more on /in" in capsys.readouterr().err
+
+
+@each_relaxation
+@pytest.mark.parametrize("load", [RESTART, replace_disk])
+@pytest.mark.parametrize("later", [crm(host="vendor"), BOTH], ids=["destination", "consumer"])
+def test_superseded_file_does_not_reopen_the_route(tight, wide, load, later):
+    cluster = roll_out(roll_out(start(wide + crm()), tight + crm()), tight + later)
+    assert refused(load(cluster, "c", wide + crm()).run(5), "c")
+    assert not refused(roll_out(cluster, tight + later, "c"), "c")
+
+
+def test_rollback_by_restarts_applies_with_the_majority():
+    cluster = roll_out(roll_out(start(TWO + crm()), ONE + crm()), ONE + crm(host="vendor"))
+    roll_out(cluster, TWO + crm(), "a", RESTART)
+    assert restored(cluster.ledger).route_layouts.returned_members == {"a"}
+    roll_out(cluster, TWO + crm(), "b", RESTART)
+    assert not any(refused(cluster, each) for each in "abc")
+    assert not cluster.ledger.route_layouts.returned_members
+
+
+def test_member_that_only_lacks_a_relaxation_serves():
+    cluster = roll_out(start(ONE + crm()), TWO + crm(host="vendor"), "ab")
+    assert not refused(cluster.restart("c").sync(), "c")

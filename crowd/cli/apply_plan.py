@@ -65,6 +65,11 @@ def require_no_unintended_drop(
                 f"{', '.join(each.undefined_producers)}, which no member defines",
                 _FINISH_ROLLOUT,
             )
+        if each.alters_lost_routes:
+            raise _refusal(
+                f"the change of {keys} would also apply to the backlog of the routes that consumer {name} loses",
+                "Take the routes first, and wait until those messages are delivered",
+            )
         is_foreign = routes_digest and len(differing) == len(each.routes_digests)
         _require_no_exposure(name, each, others if has_routes and is_foreign else "")
 

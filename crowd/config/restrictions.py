@@ -17,6 +17,7 @@ Restrictions: TypeAlias = dict[str, tuple[str, ...]]
 
 AUTHENTICATION: Final = "authentication"
 BULK: Final = "bulk"
+CLAIMS: Final = "jwt.claim_to_headers"
 SCHEMA: Final = {"content.schema", "content.json"}
 """A schema usually gains a field or value together with a table, which names it."""
 
@@ -40,20 +41,33 @@ def route_requirements(policy: AdmissionPolicy, methods: Iterable[str]) -> Restr
 
 
 def restrictions_by_route(config: Configuration) -> dict[str, Restrictions]:
-    policies, found = {each.path: each for each in config.policies}, {}
-    for route in config.routes:
-        policy = policies.get(route.path) or AdmissionPolicy(route.path)
-        rules = found[route.path] = route_requirements(policy, route.methods)
-        rules |= {f"{AUTHENTICATION} {each}": ("removed",) for each in policy.key_selectors}
-        if policy.signature and policy.require != "any":
-            rules[f"{AUTHENTICATION} signature"] = ("required",)
-        if policy.jwt:
-            rules[f"{AUTHENTICATION} issuer"] = (str(policy.jwt.issuer),)
-        if policy.jwt and not policy.jwt.forward_token:
-            rules["jwt.forward_token"] = ("false",)
-        if isinstance(policy.many, str):
-            rules[BULK] = (policy.many,)
-    return found
+    policies = {each.path: each for each in config.policies}
+    return {
+        each.path: _restrictions(
+            policies.get(each.path) or AdmissionPolicy(each.path), each.methods
+        )
+        for each in config.routes
+    }
+
+
+def _restrictions(policy: AdmissionPolicy, methods: Iterable[str]) -> Restrictions:
+    rules = route_requirements(policy, methods)
+    rules |= {f"{AUTHENTICATION} {each}": ("removed",) for each in policy.key_selectors}
+    if policy.key_selectors:
+        rules[f"{AUTHENTICATION} key_from"] = tuple(policy.key_selectors)
+    if policy.requires_auth:
+        secrets = policy.signature.secrets if policy.signature else ()
+        rules[f"{AUTHENTICATION} secrets"] = tuple(map(str, secrets))  # references, never values
+    if policy.signature and policy.require != "any":
+        rules[f"{AUTHENTICATION} signature"] = ("required",)
+    rules[CLAIMS] = ()
+    if jwt := policy.jwt:
+        rules[f"{AUTHENTICATION} issuer"] = (str(jwt.issuer),)
+        rules[CLAIMS] = tuple(claim for claim, _ in jwt.claim_to_headers or ())
+        rules |= {} if jwt.forward_token else {"jwt.forward_token": ("false",)}
+    if isinstance(policy.many, str):
+        rules[BULK] = (policy.many,)
+    return rules
 
 
 def added_restrictions(old: Restrictions, new: Restrictions) -> set[str]:

@@ -4,7 +4,7 @@ A message keeps the route and the producer's name of its acceptance, but a consu
 for the current ones. So a message becomes a restricted dead letter instead of being sent if:
 
 - ``exclude`` matches a later name of its producer (`crowd.ledger.producer_names`).
-- its producer was revoked while the filter excluded it. A filter that no longer names that producer
+- its producer was revoked with a change of the destination, or while the filter excluded it. A filter that no longer names that producer
   does not show that the consumer may get its messages.
 - ``exclude`` or ``transform`` reads a value that its route now stores differently (`crowd.delivery.old_layouts`).
 - a more specific route, which the consumer lacks, had such requests when the consumer got its current
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 _RENAMED: Final = (
     f"{RESTRICTED}: its producer {{}} may have been renamed to one that `exclude` of {{}} matches"
 )
-_REVOKED: Final = f"{RESTRICTED}: its producer {{}} was removed, and the filter of {{}} excluded it"
+_REVOKED: Final = f"{RESTRICTED}: its producer {{}} was removed, and the filter of {{}} excluded it, or its destination changed then"
 _MISREAD: Final = (
     f"{RESTRICTED}: `exclude` of {{}} reads {{}}, but the message may have been stored with other `bulk` "
     "or authentication settings. To select among such messages, first add a condition for their old form"

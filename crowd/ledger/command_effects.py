@@ -10,7 +10,7 @@ from crowd.config.stored_values import digest_layouts, has_producers, layout_val
 from crowd.ledger.diverted_routes import adds_destination, routes_diverted_by
 from crowd.ledger.filter_history import NO_FILTER, FilterText, lifts_condition, may_exclude_more
 from crowd.ledger.route_layouts import differing_values
-from crowd.ledger.table_changes import revealing_options, unsafe_options
+from crowd.ledger.table_changes import altering_options, revealing_options, unsafe_options
 
 if TYPE_CHECKING:
     from crowd.ledger.definitions import RoutesAndConsumers
@@ -24,6 +24,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     - ``diverted_routes``: those whose pending messages would become dead letters.
     - ``narrows_filter``: it may drop a message that it would now receive or keep as a dead letter.
     - ``unsafe_options``: the other changed options, except for those that only set the pace.
+    - ``alters_lost_routes``: such an option can alter or discard the pending messages of a lost route.
     - ``sends_more``: it gains a stored route, a destination, fields or headers, or loses a condition.
     - ``do_checks_differ``: members have different checks or credentials for one of its routes.
     - ``undefined_producers``: names that replace a producer in the filter, and that the responding
@@ -41,6 +42,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     diverted_routes: tuple[str, ...] = ()
     narrows_filter: bool = False
     unsafe_options: tuple[str, ...] = ()
+    alters_lost_routes: bool = False
     sends_more: bool = False
     do_checks_differ: bool = False
     undefined_producers: tuple[str, ...] = ()
@@ -75,6 +77,7 @@ def effects_of_command(
     old, current = consumer.definition, consumer.route_mask
     before = state.route_bitmask_for_paths(old.routes)
     lost = current & state.promises.ended_by_command(before, current, defined)
+    diverted = routes_diverted_by(state, consumer, new, log_format)
     earlier = revisions.rollouts.open_filters(new.name)
     begins_rollout = bool(revisions.members_awaited_after_command(old, new))
     narrows = may_exclude_more(old, new) and not begins_rollout
@@ -83,9 +86,12 @@ def effects_of_command(
     has_majority = 2 * len(others) > len(digests)
     return CommandEffects(
         lost_routes=_paths(state, lost),
-        diverted_routes=_paths(state, routes_diverted_by(state, consumer, new, log_format)),
+        diverted_routes=_paths(state, diverted),
         narrows_filter=narrows or not all(map(FilterText.of(new).passes_all_of, earlier)),
         unsafe_options=tuple(unsafe_options(old, new)),
+        alters_lost_routes=bool(
+            consumer.end_of_backlog_on(lost & ~diverted) and altering_options(old, new)
+        ),
         sends_more=lifts_condition(old, new)
         or bool(defined & ~current or revealing_options(old, new))
         or bool(old.routes and not new.routes)

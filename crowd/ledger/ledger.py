@@ -29,12 +29,14 @@ from crowd.config.codec import decode_consumer
 from crowd.config.placeholders import is_placeholder
 from crowd.ledger.command_effects import CommandEffects, effects_of_command
 from crowd.ledger.diverted_routes import (
+    adds_destination,
     record_destination,
     restrict_dead_letters,
     routes_diverted_by,
 )
 from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.members import MembershipChange
+from crowd.ledger.producer_names import removed_names
 from crowd.ledger.queries import LedgerQueries
 from crowd.ledger.relocations import Relocation
 from crowd.ledger.revisions import DefinitionsInForce, RevisionPlan
@@ -226,6 +228,7 @@ class Ledger(LedgerQueries):
         last_consumer = self._definitions.last_consumer
         before = self._definitions_and_route_masks()
         replaced = [(each, each.definition) for each in self.consumers.values()]
+        credentials = self.producer_names.of_member(config.node)
         if isinstance(config, ProposeRevision) and self.format >= REVISIONS_SINCE:
             merged = self._merge_revision(config)
         else:
@@ -235,8 +238,9 @@ class Ledger(LedgerQueries):
         self._definitions.update_subscriptions(self.format)
         for consumer, old in replaced:
             restrict_dead_letters(consumer, old, self.dead_letters)
+        gone = removed_names(credentials, self.producer_names.of_member(config.node))
         for each in self.non_replay_consumers():
-            self._protect_old_messages(each, before.get(each.id, [None])[0], merged)
+            self._protect_old_messages(each, before.get(each.id, [None])[0], merged, gone)
         self.missed.on_config_applied(self, before)
         if merged.keys:
             self.idempotency.set_limits(merged.keys, self.log_time_us)
@@ -251,9 +255,15 @@ class Ledger(LedgerQueries):
                 self.relocations.rewind_to(consumer.watermark)
 
     def _protect_old_messages(
-        self, consumer: Consumer, old: ConsumerDefinition | None, source: ApplyConfig
+        self,
+        consumer: Consumer,
+        old: ConsumerDefinition | None,
+        source: ApplyConfig,
+        removed_producers: set[str],
     ) -> None:
         record_destination(self, consumer, old, source)
+        if old and removed_producers and adds_destination(old, consumer.definition):
+            self.producer_names.exclude_revoked(removed_producers, consumer, self.consumers)
         if self.route_layouts.uses:
             self.route_layouts.record_transform(consumer, old, self.applied_index, self.consumers)
         if old and self.producer_names.former and changes_filter(old, consumer.definition):

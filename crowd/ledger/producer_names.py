@@ -65,6 +65,10 @@ def successors_by_name(
     return found
 
 
+def removed_names(old: Credentials, new: Credentials) -> set[str]:
+    return _names(old) - _names(new)
+
+
 class ProducerNames:
     def __init__(self) -> None:
         self._by_member: dict[str, Credentials] = {}
@@ -99,9 +103,16 @@ class ProducerNames:
         self, consumer: Consumer, old: ConsumerSettings, existing: Container[int]
     ) -> None:
         """Keep the exclusions of revoked producers that a consumer's new filter lacks."""
-        for name, former in self.former.items() if producer_conditions(old) else ():
-            is_revoked = former.end is None and REVOKED in former.successors
-            if is_revoked and _may_exclude(old, name) and _may_pass(consumer.settings, name):
+        names = self.former if producer_conditions(old) else ()
+        lifted = [x for x in names if _may_exclude(old, x) and _may_pass(consumer.settings, x)]
+        self.exclude_revoked(lifted, consumer, existing)
+
+    def exclude_revoked(
+        self, names: Iterable[str], consumer: Consumer, existing: Container[int]
+    ) -> None:
+        for name in names:
+            former = self.former.get(name)
+            if former and former.end is None and REVOKED in former.successors:
                 ids = {consumer.id, *(x for x in former.excluded_by if x in existing)}
                 self.former[name] = replace(former, excluded_by=tuple(sorted(ids)))
 

@@ -31,6 +31,9 @@ _PACE: Final = {
 }  # fmt: skip
 """Options and groups that at worst delay a message, refuse it or make it a dead letter."""
 
+_NEUTRAL: Final = {"egress", "on_dead_letter", "order", "url", "work_limit"}
+"""Those that lose and change no message. `adds_destination` judges ``url``."""
+
 
 def _changed_options(old: ConsumerDefinition, new: ConsumerDefinition) -> set[str]:
     before, after = (toml_values(decode_consumer(each)) for each in (old, new))
@@ -56,6 +59,13 @@ def unsafe_options(current: ConsumerDefinition, table: ConsumerDefinition) -> li
     if decode_consumer(table).when_full == "skip":
         return keys  # a slower consumer then skips more
     return [key for key in keys if not sets_pace(key)]
+
+
+def altering_options(current: ConsumerDefinition, table: ConsumerDefinition) -> list[str]:
+    """Return the unsafe options that may be right for only some of the consumer's messages."""
+    old, new = (decode_consumer(each).dead_letter.max_age_us for each in (current, table))
+    keys = (x for x in unsafe_options(current, table) if x.partition(".")[0] not in _NEUTRAL)
+    return [key for key in keys if key != "dead_letter.max_age" or new < old]
 
 
 def sets_pace(key: str) -> bool:

@@ -4,8 +4,8 @@
     2. An edit takes /staff from it, and removes the ``transform``.
     3. The route's pending messages, and those that other members promise, would be sent in full.
 
-Invariant: until the consumer has the last of those messages, no file reveals more of them, or gives them
-a new destination. `crowd.node.withheld_file` refuses it. The exceptions are a route that may be renamed,
+Invariant: until the consumer has the last of those messages, no file reveals more of them, gives them
+a new destination, or changes an option that can alter or discard them. `crowd.node.withheld_file` refuses it. The exceptions are a route that may be renamed,
 and one whose messages a rollback turns into dead letters (`crowd.ledger.diverted_routes`).
 """
 
@@ -26,6 +26,7 @@ from crowd.ledger.former_filters import FORGOTTEN
 from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.ledger.table_changes import (
     SELECTION_KEYS,
+    altering_options,
     revealing_options,
     sets_pace,
 )
@@ -107,7 +108,7 @@ def exposure_notes(previous: FileDigests, config: Configuration) -> Iterator[str
         if keys and (taken or _split_paths(table, route_edit)):
             yield (
                 f"this file may take a route from consumer {table.name}, and changes its {', '.join(keys)}. "
-                "If that could expose the route's last messages, a reload fails, and a restarted node "
+                "If that could expose, alter or discard the route's last messages, a reload fails, and a restarted node "
                 "responds 503; after a rollback of the destination or `crowd consumer apply`, they become dead letters. Take the route in an earlier edit, or in a later one if they may get the change"
             )
 
@@ -200,13 +201,15 @@ def _exposing_changes(current: ConsumerDefinition, table: ConsumerDefinition) ->
     changes = [f"its `{key}`" for key in revealing_options(current, table)]
     if adds_destination(current, table):
         changes.append("its destination or credentials")
-    return changes
+    return changes or [f"its `{key}`" for key in altering_options(current, table)]
 
 
 def _held_back(
     consumer: Consumer, table: ConsumerDefinition, config: Configuration, ledger: Ledger
 ) -> set[str]:
     """Return the routes whose messages may become dead letters, so that `table` need not wait."""
+    if "when_full" in altering_options(consumer.definition, table):
+        return set()  # a skipped message never becomes a dead letter
     mask = consumer.diverted_routes
     # A rollback must be able to undo a wrong URL, to which nothing can be delivered.
     if ledger.revisions.was_in_force(table):

@@ -13,18 +13,20 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from crowd.ledger.revisions import consumer_label, digest_consumer
+from crowd.model.route_overlap import OverlapIndex
+from crowd.model.route_pattern import parse_route_pattern
 from crowd.node.config_edits import digest_tables
 from crowd.node.exposed_routes import promised_by_others
-from crowd.node.previous_file import logged_file
+from crowd.node.previous_file import logged_file, shapes_of
 from crowd.node.restricted_routes import RouteChecks, possibly_restricted_routes, relaxed_route
 from crowd.node.restricting_edits import options_relied_on
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
-    from crowd.node.config_record import FileDigests
+    from crowd.node.config_record import FileDigests, RouteShape
     from crowd.node.restricted_routes import RestrictedRoute
 
 RELAXATION_REMEDY: Final = (
@@ -39,8 +41,10 @@ def relaxing_edit_notes(previous: FileDigests, config: Configuration) -> Iterato
         label not in own.options or options.get("routes") != own.options[label].get("routes")
         for label, options in previous.options.items()
     )
-    for each in _relaxed_routes(previous, own)[:1] if takes_route else ():
-        yield f"this file admits more on {each.path}. If it also takes that route from a consumer, a node refuses it; {RELAXATION_REMEDY}"
+    paths = [each.path for each in _relaxed_routes(previous, own)]
+    paths += (path for _, path in _merged_routes(previous.routes, own.routes))
+    if takes_route and paths:
+        yield f"this file admits more on {paths[0]}. If it also takes that route from a consumer, a node refuses it; {RELAXATION_REMEDY}"
 
 
 def find_relaxing_edits(
@@ -51,22 +55,37 @@ def find_relaxing_edits(
     previous, promises = logged_file(node, ledger, recorded), ledger.promises.files.get(node)
     if previous is None or promises is None:
         return
-    routes = _relaxed_routes(previous, digest_tables(config))
+    own = digest_tables(config)
+    routes, merged = (
+        _relaxed_routes(previous, own),
+        list(_merged_routes(shapes_of(previous, config, ledger), own.routes)),
+    )
     if not previous.routes and config.file_hash not in ledger.revisions.history:
         checks = RouteChecks.of_file(config), RouteChecks.of_member(node, ledger)
         routes = list(possibly_restricted_routes(*checks))
-    tables = {each.name: each for each in config.consumers}
-    for consumer in ledger.non_replay_consumers() if routes else ():
+    tables, mask_of = {each.name: each for each in config.consumers}, ledger.route_bitmask_for_paths
+    for consumer in ledger.non_replay_consumers() if routes or merged else ():
         name = consumer.definition.name
         kept = promises.by_consumer.get(name, 0) & consumer.route_mask
         if table := tables.get(name):
             kept = promised_by_others(consumer, node, ledger, recorded)
-            kept &= ~ledger.route_bitmask_for_paths(table.routes)
-        for each in routes:
-            if kept & ledger.route_bitmask_for_paths([each.path]) and each.selected_by(
-                consumer.settings
-            ):
-                yield name, each.path
+            kept &= ~mask_of(table.routes)
+        paths = {each.path for each in routes if each.selected_by(consumer.settings)}
+        paths |= {path for old, path in merged if not consumer.route_mask & mask_of([old])}
+        yield from ((name, each) for each in sorted(paths) if kept & mask_of([each]))
+
+
+def _merged_routes(
+    old: Mapping[str, RouteShape], new: Mapping[str, RouteShape]
+) -> Iterator[tuple[str, str]]:
+    """Yield each route that gives up requests, with each less specific one that may now store them."""
+    index = OverlapIndex({path for path in old.keys() & new.keys() if new[path].is_stored})
+    for path, shape in old.items():
+        if path not in new or not {*shape.methods} <= {*new[path].methods}:
+            rank = parse_route_pattern(path).specificity
+            for each in index.overlapping(path):
+                if rank < parse_route_pattern(each).specificity:
+                    yield path, each
 
 
 def _relaxed_routes(previous: FileDigests, own: FileDigests) -> list[RestrictedRoute]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.credentials import credentials_of
-from crowd.config.restrictions import AUTHENTICATION, BULK, SCHEMA, added_restrictions
+from crowd.config.restrictions import AUTHENTICATION, SCHEMA, added_restrictions
 from crowd.config.stored_values import has_producers, layouts_of
 from crowd.model.message_filter import conditions_for_producer
 from crowd.model.route_pattern import parse_route_pattern
@@ -90,10 +90,9 @@ def possibly_restricted_routes(old: RouteChecks, new: RouteChecks) -> Iterator[R
 
 
 def relaxed_route(previous: FileDigests, own: FileDigests, path: str) -> RestrictedRoute:
-    """Return what only `previous` rejects. Another key for a known producer does not count."""
-    found, old = _compare(own, previous, path, path), previous.routes[path].message
-    names = {*old.producers.values()} if old else set()
-    return found._replace(options=found.options - SCHEMA - {BULK}, revoked=found.revoked - names)
+    """Return what only `previous` rejects or omits."""
+    found = _compare(own, previous, path, path)
+    return found._replace(options=found.options - SCHEMA)
 
 
 def _compare(previous: FileDigests, own: FileDigests, old_path: str, path: str) -> RestrictedRoute:

@@ -12,11 +12,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.codec import decode_consumer
-from crowd.config.restrictions import AUTHENTICATION, BULK, SCHEMA
+from crowd.config.credentials import credentials_of
+from crowd.config.restrictions import AUTHENTICATION, BULK, CLAIMS, SCHEMA
 from crowd.ledger.diverted_routes import adds_destination
 from crowd.ledger.filter_history import may_exclude_more, may_rely_on_requirements
+from crowd.ledger.producer_names import removed_names
 from crowd.ledger.revisions import consumer_label
-from crowd.ledger.table_changes import revealing_options, sets_pace
+from crowd.ledger.table_changes import altering_options, revealing_options, sets_pace
 from crowd.node.config_edits import digest_tables
 from crowd.node.exposed_routes import backlog_ends, changes_nothing
 from crowd.node.previous_file import is_accepted_file, logged_file
@@ -56,7 +58,7 @@ def restricting_edit_warnings(previous: FileDigests, config: Configuration) -> I
             if options := route.options_for(table):
                 yield (
                     f"this file restricts {route.old_path} by {', '.join(sorted(options))}, and edits consumer {table.name}. "
-                    "If that sends it more, or other fields, a reload fails, and a restarted node responds 503 until every "
+                    "If that can expose, alter or discard messages, a reload fails, and a restarted node responds 503 until every "
                     "member has the file. Change the route in an earlier edit. If the table fits what the previous file "
                     "admits, first run `crowd consumer apply --force` with it instead"
                 )
@@ -121,6 +123,11 @@ def _premature(
     """Yield the objection, if `change` can meet messages that `members` admit on those routes."""
     consumer, table = change
     current, settings = consumer.definition if consumer else None, decode_consumer(table)
+    if current and ledger.revisions.was_in_force(table) and adds_destination(current, table):
+        # A rollback must undo a wrong URL. The messages of these producers become dead letters.
+        before = ledger.producer_names.of_member(config.node.name)
+        gone = removed_names(before, credentials_of(config.policies))
+        routes = [each._replace(revoked=each.revoked - gone) for each in routes]
     relied_on = (
         (x, options_relied_on(x.options_for(settings), x.old_path, current, table)) for x in routes
     )
@@ -149,13 +156,16 @@ def options_relied_on(
         return options if path in (table.routes or [path]) else set()
     if adds_destination(current, table):
         return options
-    found = options & _CONTENT if _omits_fields(current, table) else set()
+    is_altered = {*altering_options(current, table)} - {"transform"} or _omits_fields(
+        current, table
+    )
+    found = options - {BULK, CLAIMS} if is_altered else set()
     if revealing := revealing_options(current, table):
         has_template = isinstance(decode_consumer(table).transform, dict)
         exempt = SCHEMA if has_template and revealing == ["transform"] else set()
         return found | (options - {BULK} - exempt)
     if may_exclude_more(table, current) and not may_rely_on_requirements(current, table):
-        found |= options - {BULK, AUTHENTICATION} - SCHEMA
+        found |= options - {BULK, CLAIMS, AUTHENTICATION} - SCHEMA
     return found
 
 

@@ -126,10 +126,10 @@ def _restriction_objection(edit: RestrictingEdit) -> Objection:
         if edit.members
         else "is in its backlog"
     )
-    effect = "would also get more"
+    effect = "has a new table, which could expose, alter or discard some"
     remedy = (
         "first give every member a file that changes only the route, and wait until the earlier messages are "
-        "delivered. If the consumer may get them"
+        "delivered. If the table fits them"
     )
     if edit.omits_fields:
         effect = "has a new `transform`, which could omit fields"
@@ -221,7 +221,7 @@ def _exposure_objection(exposure: Exposure) -> Objection:
         reason = f"they are in the backlog of {abbreviate_names(sorted(exposure.awaited))}"
     return Objection(
         f"consumer {name} still gets messages of {abbreviate_names(exposure.paths)}, because {reason}, "
-        f"and this file could expose them by changing {exposure.change}",
+        f"and this file could lose or expose them by changing {exposure.change}",
         "if the change may apply to them, make it first on a node whose file has the route, or with "
         f"`crowd consumer apply` and the table from `crowd consumer show {name}`. Otherwise give every member a "
         "file that only takes the route, wait until those messages are delivered, and replay or purge "

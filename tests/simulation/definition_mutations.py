@@ -47,6 +47,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_relaxing_edits.py::test_superseded_file_does_not_reopen_the_route",
     ),
     Mutation(
+        "restriction: a rollback sends all", "a restored destination gets no removed producer",
+        "crowd/ledger/ledger.py", "if old and removed_producers and ", "if False and ",
+        test="tests/unit/delivery/test_old_messages.py::test_destination_that_changes_with_a_revocation_gets_nothing_of_that_producer",
+    ),
+    Mutation(
         "mark: none is stored", "a rollout keeps no message that its own file excludes",
         "crowd/producers/api.py", "if self.selection_mark and ", "if False and ",
         profile="files", seeds=300,

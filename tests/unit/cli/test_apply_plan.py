@@ -26,6 +26,7 @@ from tests.unit.node.test_revisions import (
     RENAMED,
     UNSTORED,
     UNSUBSCRIBED,
+    post,
     replace_disk,
     roll_out,
     shop,
@@ -259,3 +260,11 @@ def test_rollback_does_not_subscribe_to_a_members_new_route():
     old = shop(["/a"], [])
     with pytest.raises(CrowdError, match="that a member's file excludes"):
         plan(roll_out(start(old), shop(["/a", "/b"], ["/a"]), "a"), old)
+
+
+def test_option_for_the_remaining_route_waits_for_the_backlog_of_the_other():
+    cluster, new = start(BOTH), UNSUBSCRIBED + "on_status.success = [409]"
+    assert plan(cluster, new) == UNCHANGED_ORDER
+    assert post(cluster, "a", "/b") is True
+    with pytest.raises(CrowdError, match="backlog of the routes"):
+        plan(cluster, new)

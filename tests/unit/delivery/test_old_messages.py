@@ -243,3 +243,8 @@ def test_new_consumer_records_an_erased_message_as_dropped():
     stage.cluster.append(EraseMessages((1,)))
     dropped = restored(stage.load(OLD + crm() + crm('from = "earliest"', name="v")).ledger).dropped
     assert [dropped.has(*each) for each in ((2, 1), (2, 2), (1, 1))] == [True, False, False]
+
+
+@each_state
+def test_destination_that_changes_with_a_revocation_gets_nothing_of_that_producer(state):
+    Edited(OLD + crm(), state).load(keys(shop=2) + crm(host="vendor")).assert_hr_needs_force()

@@ -69,9 +69,9 @@ def test_destination_changes_only_after_the_last_member_has_given_up_the_route(n
 
 
 @pytest.mark.parametrize(("hiding", "revealing"), REVEALING)
-def test_only_an_edit_that_reveals_more_is_refused(hiding, revealing):
+def test_edit_that_reveals_or_omits_values_is_refused(hiding, revealing):
     assert hiding.split()[0] in objection(start(BOTH + hiding), UNSUBSCRIBED + revealing)
-    assert not objection(start(BOTH + revealing), UNSUBSCRIBED + hiding)
+    assert "lose or expose" in objection(start(BOTH + revealing), UNSUBSCRIBED + hiding)
 
 
 def test_renamed_route_moves_with_its_consumer():
@@ -169,3 +169,20 @@ def test_running_replay_counts_as_backlog():
         assert bool(objection(cluster.run(1), moved(UNSUBSCRIBED))) == isinstance(
             command, ApplyConfig
         )
+
+
+@pytest.mark.parametrize(
+    ("option", "is_refused"),
+    [
+        ('when_full = "skip"', True),
+        ("on_status.success = [409]", True),
+        ('transform.id = "json:/id"', True),
+        ('dead_letter.max_age = "1 h"', True),
+        ('dead_letter.max_age = "90 d"', False),
+        ('rate = "5/s"', False),
+    ],
+)
+def test_option_for_the_remaining_route_loses_nothing_of_the_other(option, is_refused):
+    cluster, new = start(BOTH), f"{UNSUBSCRIBED}\n{option}"
+    assert ("lose or expose" in objection(cluster, new)) == is_refused
+    assert not objection(roll_out(cluster, UNSUBSCRIBED), new)

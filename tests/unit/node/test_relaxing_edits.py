@@ -5,12 +5,13 @@ from __future__ import annotations
 import pytest
 
 from crowd.cli import main
+from tests.unit.delivery.test_old_layouts import BULK, CLAIM, PLAIN
 from tests.unit.delivery.test_old_messages import crm
 from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_former_filters import restored
 from tests.unit.node.test_kept_keys import check
-from tests.unit.node.test_restricting_edits import BOTH, ELSEWHERE, ONE, OTHER, TWO
+from tests.unit.node.test_restricting_edits import BOTH, ELSEWHERE, ONE, OTHER, TWO, WIDE
 from tests.unit.node.test_revisions import RESTART, replace_disk, roll_out, start
 from tests.unit.node.test_route_edits import keys
 from tests.unit.node.test_selector_edits import ROUTE
@@ -70,3 +71,20 @@ def test_rollback_by_restarts_applies_with_the_majority():
 def test_member_that_only_lacks_a_relaxation_serves():
     cluster = roll_out(start(ONE + crm()), TWO + crm(host="vendor"), "ab")
     assert not refused(cluster.restart("c").sync(), "c")
+
+
+LOGIN = '[[route]]\npath = "/login"\nstore = false\nupstream = "http://api"\n'
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (WIDE + LOGIN, WIDE),
+        (BULK, PLAIN),
+        (CLAIM, CLAIM + 'jwt.claim_to_headers.mail = "Crowd-Claim-Mail"'),
+        (keys(shop=1), keys(shop=2)),
+    ],
+    ids=["specific route", "envelope", "claim", "key"],
+)
+def test_route_stores_no_more_while_it_moves(old, new):
+    assert "takes it from consumer crm" in objection(start(old + crm() + OTHER), new + MOVED)

@@ -14,7 +14,7 @@ from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_former_filters import restored
 from tests.unit.node.test_kept_keys import check
-from tests.unit.node.test_revisions import RESTART, post, replace_disk, roll_out, start
+from tests.unit.node.test_revisions import RELOAD, RESTART, post, replace_disk, roll_out, start
 from tests.unit.node.test_route_edits import keys
 from tests.unit.node.test_selector_edits import ROUTE
 
@@ -161,6 +161,10 @@ SIGNED = ROUTE + 'signature = { type = "github", secrets = ["env:A"] }\n'
         (PLAIN + crm(), BULK + crm(host="vendor")),
         (BEFORE + crm(), keys(shop=1, hr=3) + BOTH),
         (WIDE + crm(), ROUTE + BOTH),
+        (SIGNED + crm(), SIGNED.replace("env:A", "env:B") + BOTH),
+        (CLAIM + 'jwt.claim_to_headers.mail = "Crowd-Claim-Mail"' + crm(), CLAIM + BOTH),
+        (ROUTE + crm(), REVOKED + crm('signing_secrets = ["env:A"]')),
+        (BEFORE + crm(), REVOKED + crm('when_full = "skip"')),
         (CLAIM + crm('headers.X-Org = "env:A"'), SHOP + crm('headers.X-Org = "env:B"')),
     ],
     ids=[
@@ -172,6 +176,10 @@ SIGNED = ROUTE + 'signature = { type = "github", secrets = ["env:A"] }\n'
         "envelope",
         "one key",
         "narrower path",
+        "secret",
+        "claim header",
+        "signing",
+        "skip",
         "tenant",
     ],
 )
@@ -214,3 +222,11 @@ def test_node_remembers_the_file_of_a_member_that_misses_many_edits():
     for number in range(1, 12):
         roll_out(cluster, ONE + crm(f"concurrency = {number}"), "a")
     assert "by allow_from" in objection(cluster, ONE + BOTH)
+
+
+@pytest.mark.parametrize("load", [RELOAD, RESTART])
+def test_rollback_of_a_producer_and_a_wrong_url_does_not_wait(load):
+    cluster = roll_out(start(REVOKED + crm()), BEFORE + crm(host="wrong"))
+    assert not objection(cluster, REVOKED + crm())
+    ledger = roll_out(cluster, REVOKED + crm(), load=load).ledger
+    assert ledger.producer_names.has_kept_exclusion(ledger.consumers[1], "hr")

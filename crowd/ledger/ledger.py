@@ -36,10 +36,10 @@ from crowd.ledger.diverted_routes import (
 )
 from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.members import MembershipChange
-from crowd.ledger.producer_names import removed_names
 from crowd.ledger.queries import LedgerQueries
 from crowd.ledger.relocations import Relocation
 from crowd.ledger.revisions import DefinitionsInForce, RevisionPlan
+from crowd.ledger.route_checks import RouteChecks
 from crowd.ledger.snapshot_header import (
     DIGEST_EVERY,
     DIGESTS_KEPT,
@@ -228,7 +228,7 @@ class Ledger(LedgerQueries):
         last_consumer = self._definitions.last_consumer
         before = self._definitions_and_route_masks()
         replaced = [(each, each.definition) for each in self.consumers.values()]
-        credentials = self.producer_names.of_member(config.node)
+        checks = RouteChecks.of_member(config.node, self)
         if isinstance(config, ProposeRevision) and self.format >= REVISIONS_SINCE:
             merged = self._merge_revision(config)
         else:
@@ -238,7 +238,7 @@ class Ledger(LedgerQueries):
         self._definitions.update_subscriptions(self.format)
         for consumer, old in replaced:
             restrict_dead_letters(consumer, old, self.dead_letters)
-        gone = removed_names(credentials, self.producer_names.of_member(config.node))
+        gone = checks.producers_removed_by(RouteChecks.of_member(config.node, self))
         for each in self.non_replay_consumers():
             self._protect_old_messages(each, before.get(each.id, [None])[0], merged, gone)
         self.missed.on_config_applied(self, before)

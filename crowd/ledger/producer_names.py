@@ -65,10 +65,6 @@ def successors_by_name(
     return found
 
 
-def removed_names(old: Credentials, new: Credentials) -> set[str]:
-    return _names(old) - _names(new)
-
-
 class ProducerNames:
     def __init__(self) -> None:
         self._by_member: dict[str, Credentials] = {}

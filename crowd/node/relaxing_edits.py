@@ -13,12 +13,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from crowd.ledger.revisions import consumer_label, digest_consumer
+from crowd.ledger.route_checks import RouteChecks
 from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import parse_route_pattern
 from crowd.node.config_edits import digest_tables
 from crowd.node.exposed_routes import promised_by_others
 from crowd.node.previous_file import logged_file, shapes_of
-from crowd.node.restricted_routes import RouteChecks, possibly_restricted_routes, relaxed_route
+from crowd.node.restricted_routes import possibly_restricted_routes, relaxed_route
 from crowd.node.restricting_edits import options_relied_on
 
 if TYPE_CHECKING:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from crowd.config.credentials import credentials_of
 from crowd.config.restrictions import AUTHENTICATION, SCHEMA, added_restrictions
-from crowd.config.stored_values import has_producers, layouts_of
+from crowd.config.stored_values import has_producers
 from crowd.model.message_filter import conditions_for_producer
 from crowd.model.route_pattern import parse_route_pattern
 from crowd.node.producer_filters import ANONYMOUS
@@ -17,8 +16,7 @@ if TYPE_CHECKING:
 
     from crowd.config.loader import Configuration
     from crowd.config.settings import ConsumerSettings
-    from crowd.ledger import Ledger
-    from crowd.model.command import Credentials, Layout
+    from crowd.ledger.route_checks import RouteChecks
     from crowd.node.config_record import FileDigests
 
 _NARROWER_PATH: Final = "a narrower path"
@@ -62,23 +60,6 @@ def restricted_routes(
         if all(each.options or each.revoked for each in renames):
             found += renames
     return [each for each in found if each.options or each.revoked]
-
-
-class RouteChecks(NamedTuple):
-    """As much of a file's checks as the ledger has: digests, which show no direction."""
-
-    layouts: dict[str, Layout]
-    credentials: Credentials
-
-    @classmethod
-    def of_member(cls, node: str, ledger: Ledger) -> RouteChecks:
-        return cls(
-            dict(ledger.route_layouts.of_member(node)), ledger.producer_names.of_member(node)
-        )
-
-    @classmethod
-    def of_file(cls, config: Configuration) -> RouteChecks:
-        return cls(dict(layouts_of(config)), credentials_of(config.policies))
 
 
 def possibly_restricted_routes(old: RouteChecks, new: RouteChecks) -> Iterator[RestrictedRoute]:

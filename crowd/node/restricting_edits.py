@@ -12,17 +12,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.codec import decode_consumer
-from crowd.config.credentials import credentials_of
 from crowd.config.restrictions import AUTHENTICATION, BULK, CLAIMS, SCHEMA
 from crowd.ledger.diverted_routes import adds_destination
 from crowd.ledger.filter_history import may_exclude_more, may_rely_on_requirements
-from crowd.ledger.producer_names import removed_names
 from crowd.ledger.revisions import consumer_label
+from crowd.ledger.route_checks import RouteChecks
 from crowd.ledger.table_changes import altering_options, revealing_options, sets_pace
 from crowd.node.config_edits import digest_tables
 from crowd.node.exposed_routes import backlog_ends, changes_nothing
 from crowd.node.previous_file import is_accepted_file, logged_file
-from crowd.node.restricted_routes import RouteChecks, possibly_restricted_routes, restricted_routes
+from crowd.node.restricted_routes import possibly_restricted_routes, restricted_routes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -125,8 +124,8 @@ def _premature(
     current, settings = consumer.definition if consumer else None, decode_consumer(table)
     if current and ledger.revisions.was_in_force(table) and adds_destination(current, table):
         # A rollback must undo a wrong URL. The messages of these producers become dead letters.
-        before = ledger.producer_names.of_member(config.node.name)
-        gone = removed_names(before, credentials_of(config.policies))
+        before = RouteChecks.of_member(config.node.name, ledger)
+        gone = before.producers_removed_by(RouteChecks.of_file(config))
         routes = [each._replace(revoked=each.revoked - gone) for each in routes]
     relied_on = (
         (x, options_relied_on(x.options_for(settings), x.old_path, current, table)) for x in routes

@@ -248,3 +248,8 @@ def test_new_consumer_records_an_erased_message_as_dropped():
 @each_state
 def test_destination_that_changes_with_a_revocation_gets_nothing_of_that_producer(state):
     Edited(OLD + crm(), state).load(keys(shop=2) + crm(host="vendor")).assert_hr_needs_force()
+
+
+def test_opening_a_route_revokes_no_producer():
+    opened = '[[route]]\npath = "/k"\n' + crm(host="vendor")
+    assert Edited(OLD + crm(), "pending").load(opened).send() == [1, 2]

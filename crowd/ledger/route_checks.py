@@ -1,0 +1,37 @@
+"""As much of a file's checks as the ledger has (log format 6). No I/O."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from crowd.config.credentials import credentials_of
+from crowd.config.stored_values import has_producers, layouts_of
+
+if TYPE_CHECKING:
+    from crowd.config.loader import Configuration
+    from crowd.ledger.queries import LedgerQueries
+    from crowd.model.command import Credentials, Layout
+
+
+class RouteChecks(NamedTuple):
+    layouts: dict[str, Layout]
+    credentials: Credentials
+
+    @classmethod
+    def of_member(cls, node: str, ledger: LedgerQueries) -> RouteChecks:
+        return cls(
+            dict(ledger.route_layouts.of_member(node)), ledger.producer_names.of_member(node)
+        )
+
+    @classmethod
+    def of_file(cls, config: Configuration) -> RouteChecks:
+        return cls(dict(layouts_of(config)), credentials_of(config.policies))
+
+    def producers_removed_by(self, new: RouteChecks) -> set[str]:
+        """Return none if `new` opens a route, on which they may still be admitted."""
+        before, after = (
+            {x for x, y in each.layouts.items() if not has_producers(y)} for each in (self, new)
+        )
+        if after - before:
+            return set()
+        return {name for _, name in self.credentials} - {name for _, name in new.credentials}

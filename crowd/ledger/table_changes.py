@@ -63,6 +63,8 @@ def unsafe_options(current: ConsumerDefinition, table: ConsumerDefinition) -> li
 
 def altering_options(current: ConsumerDefinition, table: ConsumerDefinition) -> list[str]:
     """Return the unsafe options that may be right for only some of the consumer's messages."""
+    if current == table:
+        return []
     old, new = (decode_consumer(each).dead_letter.max_age_us for each in (current, table))
     keys = (x for x in unsafe_options(current, table) if x.partition(".")[0] not in _NEUTRAL)
     return [key for key in keys if key != "dead_letter.max_age" or new < old]

@@ -14,7 +14,7 @@ from __future__ import annotations
 from functools import cache, reduce
 from itertools import pairwise
 from operator import or_
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -45,6 +45,9 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
 
+_DISCARDING: Final = {"when_full", "on_status.success", "on_redirect.success"}
+"""These end a message without a copy, so they never follow a route that only may be renamed."""
+
 
 class Exposure(NamedTuple):
     consumer: str
@@ -72,7 +75,9 @@ def find_exposures(
             continue
         consumer = ledger.consumers[consumer_id]
         promised = promised_by_others(consumer, node, ledger, recorded)
-        taken = history.taken_from(table, _received_paths(consumer, ledger))
+        taken = history.taken_from(
+            table, _received_paths(consumer, ledger), altering_options(consumer.definition, table)
+        )
         kept = [x for x in taken if promised >> routes[x].id & 1]
         shared = [x for x in kept if x in stored]
         yield from _evaded_exclusions(consumer, shared, route_edit, ledger)
@@ -101,7 +106,7 @@ def exposure_notes(previous: FileDigests, config: Configuration) -> Iterator[str
         changed = {key for key in before | after if before.get(key) != after.get(key)}
         keys = sorted(key for key in changed - SELECTION_KEYS if not sets_pace(key))
         taken = (
-            history.taken_from(table, previous.routes)
+            history.taken_from(table, previous.routes, keys)
             if "routes" in changed or not table.routes
             else ()
         )
@@ -124,16 +129,19 @@ class _RouteHistory:
         for old, new in pairwise(stored):
             self._replacements |= dict.fromkeys(old - new, new - old)
 
-    def taken_from(self, table: ConsumerDefinition, paths: Iterable[str]) -> list[str]:
+    def taken_from(
+        self, table: ConsumerDefinition, paths: Iterable[str], changed_keys: Sequence[str]
+    ) -> list[str]:
         """Return the `paths` that `table` leaves out, or that are removed without a new name in it."""
         listed = {*table.routes} or self._stored
+        may_discard = not _DISCARDING.isdisjoint(changed_keys)
 
         def is_left_out(path: str) -> bool:
             return path in self._stored and path not in listed
 
         def is_removed(path: str) -> bool:
             added = None if path in self._stored else self._replacements.get(path)
-            return added is not None and all(map(is_left_out, added))
+            return added is not None and (may_discard or all(map(is_left_out, added)))
 
         return sorted(each for each in paths if is_left_out(each) or is_removed(each))
 

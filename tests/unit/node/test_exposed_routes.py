@@ -186,3 +186,12 @@ def test_option_for_the_remaining_route_loses_nothing_of_the_other(option, is_re
     cluster, new = start(BOTH), f"{UNSUBSCRIBED}\n{option}"
     assert ("lose or expose" in objection(cluster, new)) == is_refused
     assert not objection(roll_out(cluster, UNSUBSCRIBED), new)
+
+
+@pytest.mark.parametrize(
+    "option", ['when_full = "skip"', "on_status.success = [409]", 'on_redirect.success = ["/ok"]']
+)
+def test_route_that_may_be_renamed_is_not_discarded(option):
+    cluster, replaced = start(BOTH), shop(["/a", "/c"], ["/a", "/c"])
+    assert "lose or expose" in objection(cluster, replaced + option)
+    assert not objection(roll_out(cluster, replaced), replaced + option)

@@ -41,7 +41,7 @@ class RestrictingEdit(NamedTuple):
     old_path: str
     options: list[str]
     omits_fields: bool
-    """Whether the consumer would get less of a message. Otherwise it would get more."""
+    """Whether only ``content`` is restricted, and ``transform`` gives up a value."""
     paths: frozenset[str]
     members: list[str]
     """The others that still serve the route without the restriction."""

@@ -67,7 +67,7 @@ def require_no_unintended_drop(
             )
         if each.alters_lost_routes:
             raise _refusal(
-                f"the change of {keys} would also apply to the backlog of the routes that consumer {name} loses",
+                f"the change of {keys} would also apply to the last messages of the routes that consumer {name} loses",
                 "Take the routes first, and wait until those messages are delivered",
             )
         is_foreign = routes_digest and len(differing) == len(each.routes_digests)

@@ -10,9 +10,16 @@ from crowd.config.stored_values import digest_layouts, has_producers, layout_val
 from crowd.ledger.diverted_routes import adds_destination, routes_diverted_by
 from crowd.ledger.filter_history import NO_FILTER, FilterText, lifts_condition, may_exclude_more
 from crowd.ledger.route_layouts import differing_values
-from crowd.ledger.table_changes import altering_options, revealing_options, unsafe_options
+from crowd.ledger.table_changes import (
+    altering_options,
+    deletes_unsent_messages,
+    discarding_options,
+    revealing_options,
+    unsafe_options,
+)
 
 if TYPE_CHECKING:
+    from crowd.ledger.consumers import Consumer
     from crowd.ledger.definitions import RoutesAndConsumers
     from crowd.model.definition import ConsumerDefinition
 
@@ -24,7 +31,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     - ``diverted_routes``: those whose pending messages would become dead letters.
     - ``narrows_filter``: it may drop a message that it would now receive or keep as a dead letter.
     - ``unsafe_options``: the other changed options, except for those that only set the pace.
-    - ``alters_lost_routes``: such an option can alter or discard the pending messages of a lost route.
+    - ``alters_lost_routes``: such an option can alter or discard the last messages of a route that the table gives up.
     - ``sends_more``: it gains a stored route, a destination, fields or headers, or loses a condition.
     - ``do_checks_differ``: members have different checks or credentials for one of its routes.
     - ``undefined_producers``: names that replace a producer in the filter, and that the responding
@@ -89,8 +96,8 @@ def effects_of_command(
         diverted_routes=_paths(state, diverted),
         narrows_filter=narrows or not all(map(FilterText.of(new).passes_all_of, earlier)),
         unsafe_options=tuple(unsafe_options(old, new)),
-        alters_lost_routes=bool(
-            consumer.end_of_backlog_on(lost & ~diverted) and altering_options(old, new)
+        alters_lost_routes=_alters_routes(
+            state, consumer, new, lost | (before & ~defined), diverted
         ),
         sends_more=lifts_condition(old, new)
         or bool(defined & ~current or revealing_options(old, new))
@@ -106,6 +113,23 @@ def effects_of_command(
         is_outvoted=bool((old != new or lost) and has_majority and revisions.files_with(new)),
         routes_digests=digests,
     )
+
+
+def _alters_routes(
+    state: RoutesAndConsumers,
+    consumer: Consumer,
+    new: ConsumerDefinition,
+    routes: int,
+    diverted: int,
+) -> bool:
+    old = consumer.definition
+    if not deletes_unsent_messages(old, new):
+        routes &= ~diverted
+    if consumer.end_of_backlog_on(routes):
+        return bool(altering_options(old, new))
+    # A message can arrive between this check and the command.
+    stored = (each.stored & routes for each in state.promises.files.values())
+    return any(stored) and bool(discarding_options(old, new))
 
 
 def _do_checks_differ(state: RoutesAndConsumers, new: ConsumerDefinition) -> bool:

@@ -115,9 +115,7 @@ class ProducerNames:
     def has_kept_exclusion(self, consumer: Consumer, name: str) -> bool:
         """Return whether it stopped excluding a revoked producer, and its filter does not match the name."""
         is_kept = name in self.former and consumer.id in self.former[name].excluded_by
-        return is_kept and not any(
-            x.matches([name]) for x in producer_conditions(consumer.settings)
-        )
+        return is_kept and not names_producer(consumer.settings, name)
 
     def _take_credentials(self, node: str, position: int) -> Credentials:
         if node in self.unrecorded_members:
@@ -222,6 +220,10 @@ def _is_rolled_back(name: str, former: FormerName, names_of: dict[str, set[str]]
 def producer_conditions(consumer: ConsumerSettings) -> list[FilterCondition]:
     tables = *(consumer.filter or ()), *(consumer.exclude or ())
     return [each for table in tables for each in table if each.reads_producer]
+
+
+def names_producer(consumer: ConsumerSettings, name: str) -> bool:
+    return any(each.matches([name]) for each in producer_conditions(consumer))
 
 
 def _may_pass(consumer: ConsumerSettings, name: str) -> bool:

@@ -18,6 +18,8 @@ from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.filter_rollouts import takes_route
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from crowd.config.settings import ConsumerSettings
     from crowd.model.definition import ConsumerDefinition
 
@@ -33,6 +35,14 @@ _PACE: Final = {
 
 _NEUTRAL: Final = {"egress", "on_dead_letter", "order", "url", "work_limit"}
 """Those that lose and change no message. `adds_destination` judges ``url``."""
+
+_DISCARDING: Final = {
+    "dead_letter.max_age",
+    "on_redirect.success",
+    "on_status.success",
+    "when_full",
+}
+_OMITTING: Final = {"batch", "forward_headers", "transform"}
 
 
 def _changed_options(old: ConsumerDefinition, new: ConsumerDefinition) -> set[str]:
@@ -55,10 +65,12 @@ def unsafe_selections(current: ConsumerDefinition, table: ConsumerDefinition) ->
 
 def unsafe_options(current: ConsumerDefinition, table: ConsumerDefinition) -> list[str]:
     """Return the changed options that may send a message elsewhere, alter it or delete it."""
-    keys = sorted(changed_delivery_options(current, table))
-    if decode_consumer(table).when_full == "skip":
-        return keys  # a slower consumer then skips more
-    return [key for key in keys if not sets_pace(key)]
+    return unsafe_among(changed_delivery_options(current, table), decode_consumer(table))
+
+
+def unsafe_among(changed_keys: Iterable[str], table: ConsumerSettings) -> list[str]:
+    """Omit the options that set the pace, unless a slower consumer skips more."""
+    return sorted(key for key in changed_keys if table.when_full == "skip" or not sets_pace(key))
 
 
 def altering_options(current: ConsumerDefinition, table: ConsumerDefinition) -> list[str]:
@@ -68,6 +80,33 @@ def altering_options(current: ConsumerDefinition, table: ConsumerDefinition) -> 
     old, new = (decode_consumer(each).dead_letter.max_age_us for each in (current, table))
     keys = (x for x in unsafe_options(current, table) if x.partition(".")[0] not in _NEUTRAL)
     return [key for key in keys if key != "dead_letter.max_age" or new < old]
+
+
+def may_discard(unsafe_key: str) -> bool:
+    """Return whether an option can be among the `discarding_options`, whatever its values."""
+    return unsafe_key in _DISCARDING | _OMITTING or sets_pace(unsafe_key)
+
+
+def discarding_options(current: ConsumerDefinition, table: ConsumerDefinition) -> list[str]:
+    """Return the options by which `table` may end a message, or omit a part of it, without a copy."""
+    if current == table:
+        return []
+    keys = {*filter(may_discard, altering_options(current, table))}
+    old, new = (_limited_parts(decode_consumer(each)) for each in (current, table))
+    omitting = (key for key in new if key not in old or _omits(old[key], new[key]))
+    return sorted((keys - _OMITTING).union(omitting))
+
+
+def _omits(old: set[str], new: set[str]) -> bool:
+    """A path variable may only have another name, which `crowd.node.variable_edits` judges."""
+    before, after = ({x for x in each if x.startswith("path:")} for each in (old, new))
+    return bool(old - before - new) or len(after) < len(before)
+
+
+def deletes_unsent_messages(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
+    """Return whether `table` may skip a message that should become a dead letter, or expire that early."""
+    keys = altering_options(current, table)
+    return any(key in {"when_full", "dead_letter.max_age"} or sets_pace(key) for key in keys)
 
 
 def sets_pace(key: str) -> bool:

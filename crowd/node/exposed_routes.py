@@ -14,7 +14,7 @@ from __future__ import annotations
 from functools import cache, reduce
 from itertools import pairwise
 from operator import or_
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
@@ -27,8 +27,11 @@ from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.ledger.table_changes import (
     SELECTION_KEYS,
     altering_options,
+    deletes_unsent_messages,
+    discarding_options,
+    may_discard,
     revealing_options,
-    sets_pace,
+    unsafe_among,
 )
 from crowd.model.command import FORMER_FILTERS_SINCE
 from crowd.model.message import RouteId
@@ -44,9 +47,6 @@ if TYPE_CHECKING:
     from crowd.ledger.consumers import Consumer
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
-
-_DISCARDING: Final = {"when_full", "on_status.success", "on_redirect.success"}
-"""These end a message without a copy, so they never follow a route that only may be renamed."""
 
 
 class Exposure(NamedTuple):
@@ -75,9 +75,8 @@ def find_exposures(
             continue
         consumer = ledger.consumers[consumer_id]
         promised = promised_by_others(consumer, node, ledger, recorded)
-        taken = history.taken_from(
-            table, _received_paths(consumer, ledger), altering_options(consumer.definition, table)
-        )
+        discards = bool(discarding_options(consumer.definition, table))
+        taken = history.taken_from(table, _received_paths(consumer, ledger), discards=discards)
         kept = [x for x in taken if promised >> routes[x].id & 1]
         shared = [x for x in kept if x in stored]
         yield from _evaded_exclusions(consumer, shared, route_edit, ledger)
@@ -104,9 +103,9 @@ def exposure_notes(previous: FileDigests, config: Configuration) -> Iterator[str
         after = own.options[consumer_label(table.name)]
         before = previous.options.get(consumer_label(table.name), after)
         changed = {key for key in before | after if before.get(key) != after.get(key)}
-        keys = sorted(key for key in changed - SELECTION_KEYS if not sets_pace(key))
+        keys = unsafe_among(changed - SELECTION_KEYS, decode_consumer(table))
         taken = (
-            history.taken_from(table, previous.routes, keys)
+            history.taken_from(table, previous.routes, discards=any(map(may_discard, keys)))
             if "routes" in changed or not table.routes
             else ()
         )
@@ -130,18 +129,20 @@ class _RouteHistory:
             self._replacements |= dict.fromkeys(old - new, new - old)
 
     def taken_from(
-        self, table: ConsumerDefinition, paths: Iterable[str], changed_keys: Sequence[str]
+        self, table: ConsumerDefinition, paths: Iterable[str], *, discards: bool
     ) -> list[str]:
-        """Return the `paths` that `table` leaves out, or that are removed without a new name in it."""
+        """Return the `paths` that `table` leaves out, or that are removed without a new name in it.
+
+        If it `discards` more, no route counts as renamed, because that is only a guess.
+        """
         listed = {*table.routes} or self._stored
-        may_discard = not _DISCARDING.isdisjoint(changed_keys)
 
         def is_left_out(path: str) -> bool:
             return path in self._stored and path not in listed
 
         def is_removed(path: str) -> bool:
             added = None if path in self._stored else self._replacements.get(path)
-            return added is not None and (may_discard or all(map(is_left_out, added)))
+            return added is not None and (discards or all(map(is_left_out, added)))
 
         return sorted(each for each in paths if is_left_out(each) or is_removed(each))
 
@@ -216,8 +217,8 @@ def _held_back(
     consumer: Consumer, table: ConsumerDefinition, config: Configuration, ledger: Ledger
 ) -> set[str]:
     """Return the routes whose messages may become dead letters, so that `table` need not wait."""
-    if "when_full" in altering_options(consumer.definition, table):
-        return set()  # a skipped message never becomes a dead letter
+    if deletes_unsent_messages(consumer.definition, table):
+        return set()
     mask = consumer.diverted_routes
     # A rollback must be able to undo a wrong URL, to which nothing can be delivered.
     if ledger.revisions.was_in_force(table):

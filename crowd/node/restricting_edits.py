@@ -15,9 +15,10 @@ from crowd.config.codec import decode_consumer
 from crowd.config.restrictions import AUTHENTICATION, BULK, CLAIMS, SCHEMA
 from crowd.ledger.diverted_routes import adds_destination
 from crowd.ledger.filter_history import may_exclude_more, may_rely_on_requirements
+from crowd.ledger.producer_names import names_producer
 from crowd.ledger.revisions import consumer_label
 from crowd.ledger.route_checks import RouteChecks
-from crowd.ledger.table_changes import altering_options, revealing_options, sets_pace
+from crowd.ledger.table_changes import altering_options, revealing_options, unsafe_among
 from crowd.node.config_edits import digest_tables
 from crowd.node.exposed_routes import backlog_ends, changes_nothing
 from crowd.node.previous_file import is_accepted_file, logged_file
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from crowd.config.loader import Configuration
+    from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
     from crowd.model.definition import ConsumerDefinition
@@ -52,7 +54,7 @@ def restricting_edit_warnings(previous: FileDigests, config: Configuration) -> I
     """Name the edits that a node may refuse, as far as digests show that without the cluster."""
     own = digest_tables(config)
     routes = restricted_routes(previous, own, config)
-    for table in (x for x in config.consumer_settings if _is_edited(x.name, previous, own)):
+    for table in (x for x in config.consumer_settings if _is_edited(x, previous, own)):
         for route in routes:
             if options := route.options_for(table):
                 yield (
@@ -101,7 +103,7 @@ def _changes(
     previous: FileDigests, own: FileDigests, config: Configuration, ledger: Ledger
 ) -> Iterator[_Change]:
     """Yield the tables that the file may put in force."""
-    for table in (x for x in config.consumers if _is_edited(x.name, previous, own)):
+    for table in (x for x in config.consumers if _is_edited(decode_consumer(x), previous, own)):
         if (consumer_id := ledger.consumer_id(table.name)) is None:
             yield _Change(None, table)
             continue
@@ -110,9 +112,9 @@ def _changes(
             yield _Change(consumer, table)
 
 
-def _is_edited(name: str, previous: FileDigests, own: FileDigests) -> bool:
-    before, after = (each.options.get(consumer_label(name), {}) for each in (previous, own))
-    return not all(sets_pace(key) for key, _ in before.items() ^ after.items())
+def _is_edited(table: ConsumerSettings, previous: FileDigests, own: FileDigests) -> bool:
+    before, after = (each.options.get(consumer_label(table.name), {}) for each in (previous, own))
+    return bool(unsafe_among(dict(before.items() ^ after.items()), table))
 
 
 def _premature(
@@ -126,6 +128,7 @@ def _premature(
         # A rollback must undo a wrong URL. The messages of these producers become dead letters.
         before = RouteChecks.of_member(config.node.name, ledger)
         gone = before.producers_removed_by(RouteChecks.of_file(config))
+        gone = {each for each in gone if not names_producer(settings, each)}
         routes = [each._replace(revoked=each.revoked - gone) for each in routes]
     relied_on = (
         (x, options_relied_on(x.options_for(settings), x.old_path, current, table)) for x in routes

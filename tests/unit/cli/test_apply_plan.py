@@ -263,8 +263,14 @@ def test_rollback_does_not_subscribe_to_a_members_new_route():
 
 
 def test_option_for_the_remaining_route_waits_for_the_backlog_of_the_other():
-    cluster, new = start(BOTH), UNSUBSCRIBED + "on_status.success = [409]"
+    cluster, new = start(BOTH), UNSUBSCRIBED + 'transform = "json"'
     assert plan(cluster, new) == UNCHANGED_ORDER
     assert post(cluster, "a", "/b") is True
-    with pytest.raises(CrowdError, match="backlog of the routes"):
+    with pytest.raises(CrowdError, match="last messages of the routes"):
         plan(cluster, new)
+
+
+@pytest.mark.parametrize("routes", [["/a"], ["/a", "/c"]], ids=["taken", "renamed"])
+def test_command_discards_no_message_that_arrives_after_its_check(routes):
+    with pytest.raises(CrowdError, match="last messages of the routes"):
+        plan(start(BOTH), shop(routes, routes) + "on_status.success = [409]", has_routes=False)

@@ -189,9 +189,38 @@ def test_option_for_the_remaining_route_loses_nothing_of_the_other(option, is_re
 
 
 @pytest.mark.parametrize(
-    "option", ['when_full = "skip"', "on_status.success = [409]", 'on_redirect.success = ["/ok"]']
+    ("old", "new"),
+    [
+        ("", 'when_full = "skip"'),
+        ("", "on_status.success = [409]"),
+        ("", 'on_redirect.success = ["/ok"]'),
+        ("", 'dead_letter.max_age = "1 h"'),
+        ("", 'transform.mail = "json:/mail"'),
+        ("", "forward_headers = []"),
+        ('transform.mail = "form:mail"', 'transform.mail = "json:/mail"'),
+        ('when_full = "skip"', 'when_full = "skip"\nbacklog_messages = 10'),
+    ],
 )
-def test_route_that_may_be_renamed_is_not_discarded(option):
-    cluster, replaced = start(BOTH), shop(["/a", "/c"], ["/a", "/c"])
-    assert "lose or expose" in objection(cluster, replaced + option)
-    assert not objection(roll_out(cluster, replaced), replaced + option)
+def test_route_that_may_be_renamed_is_not_discarded(old, new):
+    cluster, replaced = start(BOTH + old), shop(["/a", "/c"], ["/a", "/c"])
+    assert "lose or expose" in objection(cluster, replaced + new)
+    assert any(exposure_notes(digest_tables(parse(BOTH + old)), parse(replaced + new)))
+    assert not objection(roll_out(cluster, replaced + old), replaced + new)
+
+
+def test_rename_may_add_a_field():
+    old, replaced = 'transform.a = "json:/a"\n', shop(["/a", "/c"], ["/a", "/c"])
+    assert not objection(start(BOTH + old), replaced + old + 'transform.b = "json:/b"')
+
+
+def test_rollback_skips_nothing_of_a_diverted_route():
+    skip = 'when_full = "skip"\n'
+    old = moved(UNSUBSCRIBED) + skip + "backlog_messages = 10"
+    assert "lose or expose" in objection(roll_out(start(old), BOTH + skip), old)
+
+
+def test_value_that_moves_from_the_path_to_the_body_is_not_lost():
+    cluster = start(shop(["/a/<id>"], ["/a/<id>"]) + 'transform.id = "path:id"')
+    assert "lose or expose" in objection(
+        cluster, shop(["/c"], ["/c"]) + 'transform.id = "json:/id"'
+    )

@@ -230,3 +230,15 @@ def test_rollback_of_a_producer_and_a_wrong_url_does_not_wait(load):
     assert not objection(cluster, REVOKED + crm())
     ledger = roll_out(cluster, REVOKED + crm(), load=load).ledger
     assert ledger.producer_names.has_kept_exclusion(ledger.consumers[1], "hr")
+
+
+def test_rollback_waits_if_its_filter_selects_the_removed_producer():
+    named = 'filter.producer = ["shop", "h*"]'
+    cluster = roll_out(start(REVOKED + crm(named)), BEFORE + crm(named, "wrong"))
+    assert "by authentication" in objection(cluster, REVOKED + crm(named))
+
+
+@pytest.mark.parametrize("when_full", ["", 'when_full = "skip"\n'])
+def test_pace_counts_if_the_consumer_skips(when_full):
+    new = ONE + crm(when_full + "backlog_messages = 10")
+    assert ("by allow_from" in objection(start(TWO + crm(when_full)), new)) == bool(when_full)

@@ -71,7 +71,24 @@ def require_no_unintended_drop(
                 "Take the routes first, and wait until those messages are delivered",
             )
         is_foreign = routes_digest and len(differing) == len(each.routes_digests)
-        _require_no_exposure(name, each, others if has_routes and is_foreign else "")
+        foreign_to = others if has_routes and is_foreign else ""
+        _require_no_exposure(name, each, foreign_to)
+        _require_same_checks(name, each, foreign_to)
+
+
+def _require_same_checks(name: str, each: CommandEffects, foreign_to: str) -> None:
+    if each.discards_more and (foreign_to or each.do_checks_differ):
+        raise _refusal(
+            f"consumer {name} could lose messages or their fields, and the members' routes differ "
+            "from each other, or from those in this file",
+            "Give every member the same routes first",
+        )
+    if each.changes_old_backlog:
+        raise _refusal(
+            f"the new table of consumer {name} would also apply to a backlog that was admitted before "
+            "the checks or credentials of its route changed",
+            "Wait until that backlog is delivered, unless the table fits it",
+        )
 
 
 def _require_no_exposure(name: str, each: CommandEffects, foreign_to: str) -> None:

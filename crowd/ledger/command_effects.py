@@ -33,7 +33,9 @@ class CommandEffects(msgspec.Struct, frozen=True):
     - ``unsafe_options``: the other changed options, except for those that only set the pace.
     - ``alters_lost_routes``: such an option can alter or discard the last messages of a route that the table gives up.
     - ``sends_more``: it gains a stored route, a destination, fields or headers, or loses a condition.
+    - ``discards_more``: it can end a message, or omit a part of it, without a copy.
     - ``do_checks_differ``: members have different checks or credentials for one of its routes.
+    - ``changes_old_backlog``: it can expose or discard a backlog that was admitted with other checks or credentials.
     - ``undefined_producers``: names that replace a producer in the filter, and that the responding
       node's file lacks. The ledger cannot know them.
     - ``depends_on_routes``: it is new or gains a route, and its filter reads the sender, the body or a path variable.
@@ -51,7 +53,9 @@ class CommandEffects(msgspec.Struct, frozen=True):
     unsafe_options: tuple[str, ...] = ()
     alters_lost_routes: bool = False
     sends_more: bool = False
+    discards_more: bool = False
     do_checks_differ: bool = False
+    changes_old_backlog: bool = False
     undefined_producers: tuple[str, ...] = ()
     depends_on_routes: bool = False
     opens_filter: bool = False
@@ -103,7 +107,13 @@ def effects_of_command(
         or bool(defined & ~current or revealing_options(old, new))
         or bool(old.routes and not new.routes)
         or adds_destination(old, new),
+        discards_more=bool(discarding_options(old, new)),
         do_checks_differ=_do_checks_differ(state, new),
+        changes_old_backlog=_changes_delivery(old, new)
+        and any(
+            consumer.end_of_backlog_on(each.changed_routes & ~diverted, each.end)
+            for each in state.retired_files.by_hash.values()
+        ),
         depends_on_routes=bool(defined & ~current) and _reads_stored_value(new),
         opens_filter=opens
         or bool(old.routes and not new.routes)
@@ -112,6 +122,12 @@ def effects_of_command(
         in_rollout=bool(earlier),
         is_outvoted=bool((old != new or lost) and has_majority and revisions.files_with(new)),
         routes_digests=digests,
+    )
+
+
+def _changes_delivery(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
+    return adds_destination(old, new) or bool(
+        revealing_options(old, new) or discarding_options(old, new)
     )
 
 

@@ -444,11 +444,10 @@ class Consumer:
         first, last = max(first, self.watermark + 1), min(last, self._index.last)
         return self.settled.gaps(first, last) if first <= last else iter(())
 
-    def end_of_backlog_on(self, route_mask: int) -> int:
+    def end_of_backlog_on(self, route_mask: int, through: int | None = None) -> int:
         """Return the position of its last message on those routes above the watermark, or 0."""
-        for each, end in reversed(
-            self._routes_and_end_positions(self.watermark + 1, self._index.last)
-        ):
+        last = self._index.last if through is None else min(through, self._index.last)
+        for each, end in reversed(self._routes_and_end_positions(self.watermark + 1, last)):
             first, mask = max(self.watermark, each.after) + 1, each.route_mask & route_mask
             if mask and (found := self._index.last_position_on_routes(first, end, mask)):
                 return found

@@ -23,6 +23,7 @@ from crowd.ledger.filter_rollouts import FilterRollouts
 from crowd.ledger.producer_names import ProducerNames
 from crowd.ledger.promises import FilePromises, PromiseTable
 from crowd.ledger.replay_updates import follow_consumer
+from crowd.ledger.retired_files import RetiredFiles
 from crowd.ledger.revisions import RevisionTable, consumer_label
 from crowd.ledger.route_layouts import RouteLayouts
 from crowd.ledger.snapshot_header import (
@@ -93,6 +94,7 @@ class RoutesAndConsumers:
         self.route_layouts = RouteLayouts()
         self.unstored_routes = UnstoredRoutes()
         self.withheld_files = WithheldFiles()
+        self.retired_files = RetiredFiles()
         self.conflicts = ConflictTable(self.revisions)
         self._served_routes: dict[str, frozenset[RouteId]] = {}  # cache, by member
         self.subscriptions_token = object()
@@ -484,6 +486,7 @@ class RoutesAndConsumers:
         rollouts = self.revisions.rollouts.snapshot_state()
         details = [*self.producer_names.snapshot_state(), self.unstored_routes.snapshot_state()]
         details += [*self.route_layouts.snapshot_state(), self.withheld_files.snapshot_state()]
+        details.append(self.retired_files.snapshot_state())
         revisions += [*(rollouts or [[]]), *details] if any(details) else rollouts
         if self._route_mask_by_node or self._last_route != len(self.routes) or any(revisions):
             masks = [[node, f"{mask:x}"] for node, mask in sorted(self._route_mask_by_node.items())]
@@ -549,6 +552,7 @@ class RoutesAndConsumers:
             self.unstored_routes.restore(revisions)
             self.route_layouts.restore(revisions)
             self.withheld_files.restore(revisions)
+            self.retired_files.restore(revisions)
 
     def _restore_removed_consumers(self, header: SnapshotHeader) -> None:
         before = Index(0)

@@ -38,6 +38,7 @@ from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.members import MembershipChange
 from crowd.ledger.queries import LedgerQueries
 from crowd.ledger.relocations import Relocation
+from crowd.ledger.retired_files import RetiredFile
 from crowd.ledger.revisions import DefinitionsInForce, RevisionPlan
 from crowd.ledger.route_checks import RouteChecks
 from crowd.ledger.snapshot_header import (
@@ -297,6 +298,12 @@ class Ledger(LedgerQueries):
         self.revisions.record_rollouts(plan, self.config_hash_by_node, self.log_time_us)
         if self.format >= PRODUCER_NAMES_SINCE and isinstance(proposal, ProposeDetailedRevision):
             now = self.last_position, self.log_time_us
+            if previous and previous.file_hash != proposal.file_hash:
+                self._retire_file(
+                    node,
+                    previous.file_hash,
+                    RouteChecks(dict(proposal.layouts), proposal.credentials),
+                )
             self.producer_names.record_file(node, proposal.credentials, *now)
             self.route_layouts.record_file(proposal, self.members, self.applied_index, now)
             self.route_layouts.record_direction(node, revision, self.revisions)
@@ -311,6 +318,13 @@ class Ledger(LedgerQueries):
         )
         self._definitions.record_agreed_filters(proposal)
         return plan.changes
+
+    def _retire_file(self, node: str, file_hash: bytes, *successors: RouteChecks) -> None:
+        if self.format >= PRODUCER_NAMES_SINCE and self.last_position:
+            checks = RouteChecks.of_member(node, self)
+            paths = [path for each in successors for path in checks.paths_changed_by(each)]
+            mask = self.route_bitmask_for_paths(paths) if paths else 0
+            self.retired_files.record(file_hash, RetiredFile(self.last_position, mask))
 
     def is_void_revision(self, proposal: ProposeRevision) -> bool:
         """Return whether its member has since restarted, reloaded or been removed."""
@@ -541,6 +555,9 @@ class Ledger(LedgerQueries):
                 self.missed.on_config_applied(self, before)  # a subscription may also have begun
 
     def _forget_member(self, name: str) -> None:
+        if file := self.revisions.files.get(name):
+            checks = (RouteChecks.of_member(each, self) for each in self.revisions.files)
+            self._retire_file(name, file.file_hash, *checks)
         self.sessions.remove_node_sessions(name)
         self.withheld_files.forget(name)
         self.route_layouts.returned_members.discard(name)

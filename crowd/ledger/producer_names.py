@@ -184,6 +184,7 @@ class ProducerNames:
                 or snapshot.unstored
                 or snapshot.layouts
                 or snapshot.withheld
+                or snapshot.retired
             ),
             self._by_member.keys() <= {_LAST_MEMBER, *dict(snapshot.files)},
             part="producer names",

@@ -27,6 +27,16 @@ class RouteChecks(NamedTuple):
     def of_file(cls, config: Configuration) -> RouteChecks:
         return cls(dict(layouts_of(config)), credentials_of(config.policies))
 
+    def paths_changed_by(self, new: RouteChecks) -> list[str]:
+        """Return the shared routes that have another layout in `new`, or may lose a credential."""
+        revokes = not dict(self.credentials).keys() <= dict(new.credentials).keys()
+        return [
+            path
+            for path, layout in self.layouts.items()
+            if path in new.layouts
+            and (new.layouts[path] != layout or (revokes and has_producers(layout)))
+        ]
+
     def producers_removed_by(self, new: RouteChecks) -> set[str]:
         """Return none if `new` opens a route, on which they may still be admitted."""
         before, after = (

@@ -389,7 +389,7 @@ _ConsumerNames = Annotated[tuple[Name, ...], Meta(max_length=CONSUMERS_MAX)]
 class RevisionsSnapshot(CborStruct, frozen=True):
     """Snapshot of `RevisionTable`, `PromiseTable` and `ConflictTable` (log format 5).
 
-    The fields after ``rollouts`` are the state of `ProducerNames`, `UnstoredRoutes`, `RouteLayouts` and `WithheldFiles`,
+    The fields after ``rollouts`` are the state of `ProducerNames`, `UnstoredRoutes`, `RouteLayouts`, `WithheldFiles` and `RetiredFiles`,
     absent while all are empty (log format 6).
     """
 
@@ -420,6 +420,9 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     returned_members: Annotated[tuple[Name, ...], Meta(max_length=MEMBERS_MAX)] = ()
     withheld: Annotated[
         tuple[tuple[Name, Bytes32, _Position], ...], Meta(max_length=MEMBERS_MAX)
+    ] = ()
+    retired: Annotated[
+        tuple[tuple[Bytes32, _Position, _Mask], ...], Meta(max_length=REVISIONS_MAX)
     ] = ()
 
 

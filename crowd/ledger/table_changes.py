@@ -98,7 +98,7 @@ def discarding_options(current: ConsumerDefinition, table: ConsumerDefinition) -
 
 
 def _omits(old: set[str], new: set[str]) -> bool:
-    """A path variable may only have another name, which `crowd.node.variable_edits` judges."""
+    """Allow another name for a path variable, which `crowd.node.variable_edits` judges."""
     before, after = ({x for x in each if x.startswith("path:")} for each in (old, new))
     return bool(old - before - new) or len(after) < len(before)
 

@@ -243,10 +243,7 @@ def backlog_ends(
     consumer: Consumer, route_mask: int, ledger: Ledger, through: int | None = None
 ) -> dict[str, int]:
     """Return, for the consumer and each of its replays, the last position on those routes, if any."""
-    last = ledger.last_position if through is None else through
-    ends = (
-        (x, min(last, x.end_of_backlog_on(route_mask))) for x in _with_replays(consumer, ledger)
-    )
+    ends = ((x, x.end_of_backlog_on(route_mask, through)) for x in _with_replays(consumer, ledger))
     return {each.definition.name: end for each, end in ends if end > each.watermark}
 
 

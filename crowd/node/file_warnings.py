@@ -35,7 +35,7 @@ from crowd.node.key_warnings import key_change_warnings, shared_key_warnings, un
 from crowd.node.producer_filters import defined_producers, named_producers
 from crowd.node.record_warnings import lost_header_warnings
 from crowd.node.relaxing_edits import relaxing_edit_notes
-from crowd.node.restricting_edits import restricting_edit_warnings
+from crowd.node.restricting_edits import earlier_restriction_notes, restricting_edit_warnings
 from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import no_consumer_warning_text
 from crowd.node.selector_edits import changed_selector_warnings
@@ -153,6 +153,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         )
     if files:
         yield from _route_edit_notes(files[-1], configuration)
+        yield from earlier_restriction_notes(files, configuration)
     if not files or files[-1].kept_keys is not None:  # 0.4.0 did not write the record
         return
     yield from guard_notes(configuration)

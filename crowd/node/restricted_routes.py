@@ -12,7 +12,7 @@ from crowd.node.producer_filters import ANONYMOUS
 from crowd.node.selector_edits import routes_and_predecessors
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from crowd.config.loader import Configuration
     from crowd.config.settings import ConsumerSettings
@@ -68,6 +68,10 @@ def possibly_restricted_routes(old: RouteChecks, new: RouteChecks) -> Iterator[R
     for path, layout in old.layouts.items():
         options = set() if new.layouts.get(path, layout) == layout else {_UNKNOWN}
         yield RestrictedRoute(path, path, options, revoked if has_producers(layout) else set())
+
+
+def unknown_restrictions(paths: Iterable[str]) -> list[RestrictedRoute]:
+    return [RestrictedRoute(each, each, {_UNKNOWN}, set()) for each in paths]
 
 
 def relaxed_route(previous: FileDigests, own: FileDigests, path: str) -> RestrictedRoute:

@@ -4,7 +4,7 @@
     2. The consumer would exist on every member at once, but the others still admit any organization.
 
 Invariant: such a file is withheld (`crowd.node.withheld_file`) while a member serves one of this node's
-earlier files without the restriction, or the consumer has a backlog from such a member.
+earlier files without the restriction, or the consumer has a backlog from such a file.
 """
 
 from __future__ import annotations
@@ -16,13 +16,18 @@ from crowd.config.restrictions import AUTHENTICATION, BULK, CLAIMS, SCHEMA
 from crowd.ledger.diverted_routes import adds_destination
 from crowd.ledger.filter_history import may_exclude_more, may_rely_on_requirements
 from crowd.ledger.producer_names import names_producer
+from crowd.ledger.retired_files import RetiredFile
 from crowd.ledger.revisions import consumer_label
 from crowd.ledger.route_checks import RouteChecks
 from crowd.ledger.table_changes import altering_options, revealing_options, unsafe_among
 from crowd.node.config_edits import digest_tables
 from crowd.node.exposed_routes import backlog_ends, changes_nothing
 from crowd.node.previous_file import is_accepted_file, logged_file
-from crowd.node.restricted_routes import possibly_restricted_routes, restricted_routes
+from crowd.node.restricted_routes import (
+    possibly_restricted_routes,
+    restricted_routes,
+    unknown_restrictions,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -48,6 +53,8 @@ class RestrictingEdit(NamedTuple):
     members: list[str]
     """The others that still serve the route without the restriction."""
     awaited: Mapping[str, int]
+    is_rolled_out: bool
+    """Whether only a backlog is left of the file without the restriction."""
 
 
 def restricting_edit_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
@@ -66,6 +73,28 @@ def restricting_edit_warnings(previous: FileDigests, config: Configuration) -> I
                 break
 
 
+def earlier_restriction_notes(
+    recorded: Sequence[FileDigests], config: Configuration
+) -> Iterator[str]:
+    """Name the edited tables that may have to wait for the backlog of a file before the last."""
+    *earlier, previous = recorded
+    own = digest_tables(config)
+    tables = [
+        x
+        for x in config.consumer_settings
+        if consumer_label(x.name) in previous.tables and _is_edited(x, previous, own)
+    ]
+    if not tables or restricted_routes(previous, own, config):
+        return
+    routes = [route for each in earlier for route in restricted_routes(each, own, config)]
+    for table in tables:
+        if path := next((each.old_path for each in routes if each.options_for(table)), ""):
+            yield (
+                f"an earlier edit restricted {path}. If consumer {table.name} has a backlog from before that, a node may "
+                "refuse its new table. Wait until it is delivered; or if the table fits it, first run `crowd consumer apply --force`"
+            )
+
+
 def find_restricting_edits(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> Iterator[RestrictingEdit]:
@@ -76,22 +105,53 @@ def find_restricting_edits(
     changes = list(_changes(previous, own, config, ledger))
     if not changes:
         return
-    hashes = {*ledger.config_hash_by_node.values()} - {config.file_hash}
-    files = (each for each in recorded if each.file_hash in hashes)
-    restricted = {each.file_hash: restricted_routes(each, own, config) for each in files}
-    if previous.file_hash not in restricted and not is_accepted_file(config, ledger):
-        restricted[previous.file_hash] = list(
-            possibly_restricted_routes(
-                RouteChecks.of_member(config.node.name, ledger), RouteChecks.of_file(config)
+    for file_hash, routes in _restricted_by_file(previous, own, config, ledger, recorded).items():
+        is_served = file_hash in ledger.config_hash_by_node.values()
+        alike = [] if is_served else _files_with_same_checks(file_hash, ledger, recorded)
+        for change in changes if routes else ():
+            label = consumer_label(change.table.name)
+            has_table = any(
+                x.file_hash == file_hash for x in ledger.revisions.files_with(change.table)
             )
-        )
-    for file_hash, routes in restricted.items():
-        members = {x for x, each in ledger.config_hash_by_node.items() if each == file_hash}
-        for change in changes:
-            if all(
-                each.file_hash != file_hash for each in ledger.revisions.files_with(change.table)
-            ):
-                yield from _premature(change, routes, members, config, ledger)
+            if not has_table and all(each.tables.get(label) != own.tables[label] for each in alike):
+                yield from _premature(change, routes, file_hash, config, ledger)
+
+
+def _restricted_by_file(
+    previous: FileDigests,
+    own: FileDigests,
+    config: Configuration,
+    ledger: Ledger,
+    recorded: Sequence[FileDigests],
+) -> dict[bytes, list[RestrictedRoute]]:
+    """Compare `config` with each file that is served, or whose messages may be pending."""
+    delivered = min(
+        (each.watermark for each in ledger.consumers.values()), default=ledger.last_position
+    )
+    retired = {x: each for x, each in ledger.retired_files.by_hash.items() if each.end > delivered}
+    hashes = {*ledger.config_hash_by_node.values(), *retired} - {config.file_hash}
+    files = (each for each in reversed(recorded) if each.file_hash in hashes)
+    found = {each.file_hash: restricted_routes(each, own, config) for each in files}
+    if is_accepted_file(config, ledger):
+        return found
+    if previous.file_hash not in found:
+        checks = RouteChecks.of_member(config.node.name, ledger), RouteChecks.of_file(config)
+        found[previous.file_hash] = list(possibly_restricted_routes(*checks))
+    for file_hash, (_, mask) in retired.items():
+        if mask and file_hash not in found:
+            found[file_hash] = unknown_restrictions(
+                x for x, route in ledger.routes.items() if mask >> route.id & 1
+            )
+    return found
+
+
+def _files_with_same_checks(
+    file_hash: bytes, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> list[FileDigests]:
+    """Return the accepted files whose tables are written for the requests that this one admits."""
+    checks = [(x.restrictions, x.routes) for x in recorded if x.file_hash == file_hash]
+    accepted = (each for each in recorded if each.file_hash in ledger.revisions.history)
+    return [each for each in accepted if (each.restrictions, each.routes) in checks]
 
 
 class _Change(NamedTuple):
@@ -118,10 +178,10 @@ def _is_edited(table: ConsumerSettings, previous: FileDigests, own: FileDigests)
 
 
 def _premature(
-    change: _Change, routes: Sequence[RestrictedRoute], members: set[str],
+    change: _Change, routes: Sequence[RestrictedRoute], file_hash: bytes,
     config: Configuration, ledger: Ledger,
 ) -> Iterator[RestrictingEdit]:  # fmt: skip
-    """Yield the objection, if `change` can meet messages that `members` admit on those routes."""
+    """Yield the objection, if `change` can meet messages that this file admits on those routes."""
     consumer, table = change
     current, settings = consumer.definition if consumer else None, decode_consumer(table)
     if current and ledger.revisions.was_in_force(table) and adds_destination(current, table):
@@ -135,18 +195,20 @@ def _premature(
     )
     if not (found := [each for each in relied_on if each[1]]):
         return
+    members = {x for x, each in ledger.config_hash_by_node.items() if each == file_hash}
     stopped = ledger.withheld_files.members_with(config.file_hash)
     serving, awaited = sorted(members - stopped.keys() - {config.node.name}), {}
     if consumer and not serving:
         mask = ledger.route_bitmask_for_paths([each.old_path for each, _ in found])
-        last = max(stopped.get(each, ledger.last_position) for each in members)
+        retired = ledger.retired_files.by_hash.get(file_hash, RetiredFile())
+        last = max([retired.end, *(stopped.get(each, ledger.last_position) for each in members)])
         awaited = backlog_ends(consumer, mask, ledger, through=last)
     if serving or awaited:
         route, options = found[0]
         omits = current is not None and options <= _CONTENT and _omits_fields(current, table)
         paths = frozenset(each.path for each, _ in found)
         yield RestrictingEdit(
-            table.name, route.old_path, sorted(options), omits, paths, serving, awaited
+            table.name, route.old_path, sorted(options), omits, paths, serving, awaited, not members
         )
 
 

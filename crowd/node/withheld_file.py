@@ -137,9 +137,15 @@ def _restriction_objection(edit: RestrictingEdit) -> Objection:
             "let `transform` read both the old and the new fields, until every member has the route and the "
             "earlier messages are delivered; but give another content type its own route and consumer. If it fits them"
         )
+    subject, remedy = "this file restricts", f"{remedy}, change it in an earlier edit, or"
+    if edit.is_rolled_out:
+        subject = "an earlier edit restricted"
+        remedy = (
+            "wait until the messages from before that edit are delivered. If the table fits them,"
+        )
     return Objection(
-        f"this file restricts {edit.old_path} by {', '.join(edit.options)}, but consumer {edit.consumer} {effect} of what {messages}",
-        f"{remedy}, change it in an earlier edit, or first run `crowd consumer apply --force` with its table",
+        f"{subject} {edit.old_path} by {', '.join(edit.options)}, but consumer {edit.consumer} {effect} of what {messages}",
+        f"{remedy} first run `crowd consumer apply --force` with its table",
         edit.paths,
         edit.awaited,
         ends_with_rollout=True,

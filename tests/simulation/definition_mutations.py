@@ -37,6 +37,11 @@ DEFINITIONS = (
         profile="files", seeds=150,
     ),
     Mutation(
+        "restriction: no backlog is awaited", "a table waits for the messages that precede a restriction",
+        "crowd/ledger/retired_files.py", "self._merge(file_hash, file)", "pass",
+        profile="files", seeds=150,
+    ),
+    Mutation(
         "restriction: an announcement lasts", "a member that restarts may serve the old file again",
         "crowd/ledger/ledger.py", "self.withheld_files.forget(command.node)", "pass",
         test="tests/unit/node/test_restricting_edits.py::test_member_that_returns_to_the_previous_file_counts_again",

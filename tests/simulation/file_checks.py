@@ -67,6 +67,7 @@ class FilePromises:
         """Every definition that a command has put in force."""
         self._unsubscribed = set()
         """The consumer names and paths of the promises that a command has ended."""
+        self._served_through = {}
         self._overridden, self._known_files, self._newly_loaded = set(), set(), set()
         self._in_force, self._edition_number, self._logged = {}, {}, {}
 
@@ -170,6 +171,8 @@ class FilePromises:
                 self.bypassed += self._bypassed(previous, command)
             if previous is not None and previous.journal_id != command.journal_id:
                 self._note_new_disk(command)
+            if previous is not None and previous.file_hash != command.file_hash:
+                self._served_through[previous.journal_id, previous.file_hash] = ledger.last_position
             self._known_tables.update(command.consumers)
             self._known_files.add(command.file_hash)
             self._logged[command.node] = command
@@ -199,6 +202,11 @@ class FilePromises:
 
     def _is_premature(self, name, previous, command, ledger):
         files = self._cluster.files
+        moved, open_file = files.second_steps.get(command.file_hash, (None, None))
+        if moved == name and previous.file_hash != open_file:
+            end = self._served_through.get((command.journal_id, open_file), 0)
+            mask = ledger.route_bitmask_for_paths([each.path for each in command.routes])
+            return bool(ledger.consumers[ledger.consumer_id(name)].end_of_backlog_on(mask, end))
         return files.restricting.get((previous.file_hash, command.file_hash)) == name and any(
             each == previous.file_hash and (node, command.file_hash) not in files.loaded
             for node, each in ledger.config_hash_by_node.items()

@@ -139,7 +139,7 @@ class Files:
         self.editions = []
         self.configurations = []
         """Each edition as crowd reads it."""
-        self.restricting = {}
+        self.restricting, self.second_steps = {}, {}
         """By the hashes of two files: the consumer whose new URL relies on the second one's keys."""
         self.loaded = set()
         """Each node's name with the hash of every file that it has run."""
@@ -388,7 +388,7 @@ class Files:
         return None
 
     def _require_keys_and_move(self, fault, node, rng):
-        """Open the routes. Then require keys and change a URL in one edit, by restarting each node."""
+        """Open the routes. Then require keys and change a URL in one edit or two, by restarting each node."""
         cluster, nodes = self._cluster, self._cluster.present()
         if cluster.plan.keys or cluster.plan.relays:
             return False  # their checks assume other credentials
@@ -398,6 +398,10 @@ class Files:
         second = msgspec.structs.replace(moved, hr_name="hr")
         self.restricting[load(first.text()).file_hash, load(second.text()).file_hash] = name
         self._load_on(nodes, first)
+        if rng.random() < 0.5:
+            keyed = msgspec.structs.replace(first, hr_name="hr")
+            self.second_steps[load(second.text()).file_hash] = name, load(first.text()).file_hash
+            cluster.world.after(0.3, self._load_on, nodes, keyed)
         for number, each in enumerate(nodes, 1):
             cluster.world.after(0.4 * number, self._load_on, [each], second, "restart")
         return None

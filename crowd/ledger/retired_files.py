@@ -1,0 +1,47 @@
+"""The files that members have stopped serving, and where their messages end (log format 6).
+
+A backlog outlasts the file that admitted it, so `crowd.node.restricting_edits` also compares with these.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from crowd.ledger.snapshot_header import REVISIONS_MAX
+
+if TYPE_CHECKING:
+    from crowd.ledger.snapshot_header import RevisionsSnapshot, SnapshotFields
+
+_FORGOTTEN: Final = bytes(32)
+"""Stands for the oldest files, which are merged beyond the limit."""
+
+
+class RetiredFile(NamedTuple):
+    end: int = 0
+    """The last position that it may have admitted on a member which no longer has it."""
+    changed_routes: int = 0
+    """The mask of the routes for which a file that replaced it has other checks."""
+
+
+class RetiredFiles:
+    def __init__(self) -> None:
+        self.by_hash: dict[bytes, RetiredFile] = {}
+        """Least recently changed first."""
+
+    def record(self, file_hash: bytes, file: RetiredFile) -> None:
+        self._merge(file_hash, file)
+        while len(self.by_hash) > REVISIONS_MAX:
+            oldest = next(each for each in self.by_hash if each != _FORGOTTEN)
+            self._merge(_FORGOTTEN, self.by_hash.pop(oldest))
+
+    def _merge(self, file_hash: bytes, new: RetiredFile) -> None:
+        old = self.by_hash.pop(file_hash, RetiredFile())
+        self.by_hash[file_hash] = RetiredFile(
+            max(old.end, new.end), old.changed_routes | new.changed_routes
+        )
+
+    def snapshot_state(self) -> SnapshotFields:
+        return [[each, end, f"{mask:x}"] for each, (end, mask) in self.by_hash.items()]
+
+    def restore(self, snapshot: RevisionsSnapshot) -> None:
+        self.by_hash = {x: RetiredFile(end, int(mask, 16)) for x, end, mask in snapshot.retired}

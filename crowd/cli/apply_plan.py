@@ -74,6 +74,12 @@ def require_no_unintended_drop(
         foreign_to = others if has_routes and is_foreign else ""
         _require_no_exposure(name, each, foreign_to)
         _require_same_checks(name, each, foreign_to)
+        if has_routes and others and not routes_digest and (each.sends_more or each.discards_more):
+            raise _refusal(
+                f"the table of consumer {name} may rely on the file's routes, which are invalid in this shell, "
+                "and so may differ from those of the members",
+                "Run `crowd check` with the file, and supply the variable or file that it lacks",
+            )
 
 
 def _require_same_checks(name: str, each: CommandEffects, foreign_to: str) -> None:

@@ -274,3 +274,11 @@ def test_option_for_the_remaining_route_waits_for_the_backlog_of_the_other():
 def test_command_discards_no_message_that_arrives_after_its_check(routes):
     with pytest.raises(CrowdError, match="last messages of the routes"):
         plan(start(BOTH), shop(routes, routes) + "on_status.success = [409]", has_routes=False)
+
+
+@pytest.mark.parametrize("option", ['auth.bearer = "env:A"', 'transform.a = "json:/a"'])
+def test_unreadable_routes_do_not_skip_the_check(option):
+    cluster, unreadable = start(BOTH), '\n[[route]]\npath = "/x"\ncontent.schema = "missing.json"'
+    with pytest.raises(CrowdError, match="invalid in this shell"):
+        plan(cluster, BOTH + option, more_routes=unreadable)
+    assert plan(cluster, BOTH + "concurrency = 2", more_routes=unreadable) == UNCHANGED_ORDER

@@ -17,7 +17,7 @@ import msgspec
 from crowd.config.codec import decode_consumer
 from crowd.ledger.conflicts import ConflictTable
 from crowd.ledger.consumers import ALL_ROUTES, Consumer
-from crowd.ledger.diverted_routes import adds_destination, routes_taken_by
+from crowd.ledger.diverted_routes import adds_destination, diverts, routes_taken_by
 from crowd.ledger.filter_history import NO_FILTER, FilterText, changes_filter, may_exclude_more
 from crowd.ledger.filter_rollouts import FilterRollouts
 from crowd.ledger.producer_names import ProducerNames
@@ -173,7 +173,7 @@ class RoutesAndConsumers:
         node = None if source.file_hash == NO_FILE_HASH else source.node
         if taken := routes_taken_by(self, consumer, new, log_format, node, source.routes):
             consumer.taken_routes |= taken
-            consumer.diverted_routes |= taken if adds_destination(old, new) else 0
+            consumer.diverted_routes |= taken if diverts(old, new, is_file=node is not None) else 0
         consumer.redefine(new, log_format)
 
     def record_first_former_filters(self) -> None:

@@ -1,4 +1,4 @@
-"""The routes that a consumer loses in the same change that gives it another destination.
+"""The routes that a consumer loses in the same change that gives it another destination or other fields.
 
     1. An edit moves `crm` from a vendor to an internal service, and gives it /staff.
     2. A rollback restores the vendor's URL. /staff has a backlog, and other members still promise it.
@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from functools import reduce
 from operator import and_, or_
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from crowd.config.codec import decode_consumer, stored_json
 from crowd.ledger.consumers import DestinationChange
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from crowd.model.command import ApplyConfig, Index
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
     from crowd.model.message import Position
+
+_LIMITING_OPTIONS: Final = ("transform", "forward_headers")
 
 
 class _Routes(Protocol):
@@ -58,11 +60,17 @@ def adds_destination(current: ConsumerDefinition, table: ConsumerDefinition) -> 
     return not (urls <= old_urls and names == old_names and is_same_tenant)
 
 
+def diverts(old: ConsumerDefinition, new: ConsumerDefinition, *, is_file: bool) -> bool:
+    """Return whether the routes that a change takes are diverted. A command confirms other fields."""
+    is_limited = any(stored_json(old, x) != stored_json(new, x) for x in _LIMITING_OPTIONS)
+    return adds_destination(old, new) or (is_file and (is_limited or _may_reveal_more(old, new)))
+
+
 def routes_diverted_by(
     state: _Routes, consumer: Consumer, new: ConsumerDefinition, log_format: int,
     node: str | None = None, routes: Sequence[RouteDefinition] = (),
 ) -> int:  # fmt: skip
-    if not adds_destination(consumer.definition, new):
+    if not diverts(consumer.definition, new, is_file=node is not None):
         return 0
     return routes_taken_by(state, consumer, new, log_format, node, routes)
 
@@ -145,7 +153,7 @@ def _gains_wide_route(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
 def _may_reveal_more(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
     if old == new:
         return False
-    limits = (key for key in ("transform", "forward_headers") if stored_json(old, key))
+    limits = (key for key in _LIMITING_OPTIONS if stored_json(old, key))
     return (
         adds_destination(old, new)
         or any(stored_json(old, key) != stored_json(new, key) for key in limits)

@@ -67,6 +67,7 @@ def find_exposures(
     node, stored = config.node.name, {each.path for each in config.routes}
     edited, routes = edited_tables(since_logged), ledger.routes
     earlier = [x for x in recorded if x not in since_logged[1:]]
+    stopped = ledger.withheld_files.members_with(config.file_hash)
     from_members = cache(lambda: _edits_from_members(config, ledger, recorded))
     history = _RouteHistory((*earlier, since_logged[-1]))
     route_edit = RouteEdit(since_logged[0].routes, since_logged[-1].routes)
@@ -75,10 +76,11 @@ def find_exposures(
             continue
         consumer = ledger.consumers[consumer_id]
         promised = promised_by_others(consumer, node, ledger, recorded)
+        serving = promised_by_others(consumer, node, ledger, recorded, stopped)
         discards = bool(discarding_options(consumer.definition, table))
         taken = history.taken_from(table, _received_paths(consumer, ledger), discards=discards)
-        kept = [x for x in taken if promised >> routes[x].id & 1]
-        shared = [x for x in kept if x in stored]
+        kept = [x for x in taken if serving >> routes[x].id & 1]
+        shared = [x for x in taken if x in stored and promised >> routes[x].id & 1]
         yield from _evaded_exclusions(consumer, shared, route_edit, ledger)
         if consumer_label(table.name) not in edited or changes_nothing(
             table, consumer, node, ledger
@@ -113,7 +115,7 @@ def exposure_notes(previous: FileDigests, config: Configuration) -> Iterator[str
             yield (
                 f"this file may take a route from consumer {table.name}, and changes its {', '.join(keys)}. "
                 "If that could expose, alter or discard the route's last messages, a reload fails, and a restarted node "
-                "responds 503; after a rollback of the destination or `crowd consumer apply`, they become dead letters. Take the route in an earlier edit, or in a later one if they may get the change"
+                "responds 503; after a rollback or `crowd consumer apply`, they become dead letters. Take the route in an earlier edit, or in a later one if they may get the change"
             )
 
 
@@ -181,10 +183,14 @@ def _edits_from_members(
 
 
 def promised_by_others(
-    consumer: Consumer, node: str, ledger: Ledger, recorded: Sequence[FileDigests]
+    consumer: Consumer,
+    node: str,
+    ledger: Ledger,
+    recorded: Sequence[FileDigests],
+    stopped: Iterable[str] = (),
 ) -> int:
     mask, hashes = 0, ledger.config_hash_by_node
-    for other in hashes.keys() - {node}:
+    for other in hashes.keys() - {node, *stopped}:
         if file := ledger.promises.files.get(other):
             mask |= file.by_consumer.get(consumer.definition.name, 0)
         else:  # without a revision, an unknown file may have any route

@@ -92,9 +92,9 @@ def kept_subscription_warnings(ledger: LedgerQueries) -> Iterator[ConfigWarning]
     for name, paths in diverted_subscriptions(ledger).items():
         yield ConfigWarning(
             WarningKind.ROUTE_DIVERTED,
-            "A consumer lost a route and changed its destination",
+            "A consumer lost a route and changed its destination or fields",
             f"the last messages of {name} on {abbreviate_names(paths)} become dead letters, because "
-            "it lost the route when its destination or credentials changed",
+            "it lost the route when its destination, credentials or fields changed",
             "reload every member with the same file, and replay the dead letters with --force to a consumer that may receive them. "
             'If they block ordering keys, set on_dead_letter = "continue" until the backlog is delivered',
         )

@@ -78,7 +78,7 @@ _WARNINGS: Final = {
     "discarded as duplicates, or reordered; the node's log names the routes and the remedy",
     REMOVING_AUTH: "this change removes authentication; the node's log names the routes",
     REPLACING_API: "a route's clients now get another consumer's response; the node's log names both",
-    DIVERTING_ROUTE: "a consumer lost a route and changed its destination, so that route's last messages "
+    DIVERTING_ROUTE: "a consumer lost a route and changed its destination or fields, so that route's last messages "
     "become dead letters; the node's log names both",
     DELIVERING_TWICE: "two consumers send the same messages to one destination; `crowd status` names them",
 }

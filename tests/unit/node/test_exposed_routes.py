@@ -21,7 +21,9 @@ from tests.unit.node.test_bypassed_consumers import KEY_A, KEY_B, table
 from tests.unit.node.test_former_filters import PUBLIC, REST
 from tests.unit.node.test_revisions import (
     BOTH,
+    RELOAD,
     RENAMED,
+    RESTART,
     UNSTORED,
     UNSUBSCRIBED,
     post,
@@ -46,6 +48,10 @@ REVEALING = [
 
 def moved(text):
     return text.replace('url = "http://shop"', 'url = "http://vendor"')
+
+
+def shop_of(cluster):
+    return cluster.ledger.consumers[cluster.ledger.consumer_id("shop")]
 
 
 def objection(cluster, text, name="a"):
@@ -82,7 +88,8 @@ def test_renamed_route_moves_with_its_consumer():
 
 def test_rollback_restores_a_destination_but_reveals_no_field():
     assert not objection(roll_out(start(UNSUBSCRIBED), moved(BOTH)), UNSUBSCRIBED)
-    assert "transform" in objection(roll_out(start(UNSUBSCRIBED), BOTH + ID), UNSUBSCRIBED)
+    cluster = roll_out(roll_out(start(UNSUBSCRIBED), BOTH + ID), UNSUBSCRIBED, "a")
+    assert shop_of(cluster).diverted_routes == cluster.ledger.route_bitmask_for_paths(["/b"])
 
 
 def test_member_that_catches_up_is_not_refused():
@@ -224,3 +231,23 @@ def test_value_that_moves_from_the_path_to_the_body_is_not_lost():
     assert "lose or expose" in objection(
         cluster, shop(["/c"], ["/c"]) + 'transform.id = "json:/id"'
     )
+
+
+@pytest.mark.parametrize("load", [RELOAD, RESTART])
+def test_rollback_of_a_route_and_a_field_applies(load):
+    field = 'transform.a = "json:/a"\n'
+    old = shop(["/a"], ["/a"]) + field
+    cluster = roll_out(start(old), BOTH + field + 'transform.b = "json:/b"')
+    assert post(cluster, "a", "/b") is True
+    assert not objection(cluster, old)
+    ledger = roll_out(cluster, old, load=load).ledger
+    assert shop_of(cluster).definition == parse(old).consumers[-1]
+    assert shop_of(cluster).diverted_routes == ledger.route_bitmask_for_paths(["/b"])
+
+
+def test_file_applies_once_every_member_has_started_with_it():
+    cluster, new = start(BOTH), UNSUBSCRIBED + "on_status.success = [409]"
+    for name in "abc":
+        assert shop_of(cluster).definition == parse(BOTH).consumers[-1]
+        cluster.restart(name, new).run(5)
+    assert shop_of(cluster).definition == parse(new).consumers[-1]

@@ -18,7 +18,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.selector_uses import consumer_selectors
-from crowd.config.stored_values import layout_value
+from crowd.config.stored_values import has_producers, layout_value, requirements_of
 from crowd.ledger.filter_history import FilterText
 from crowd.ledger.route_layouts import differing_values, transform_selectors
 from crowd.model.message import producer_name
@@ -102,10 +102,26 @@ class LayoutGuard:
             for x in self._transformed
             if layout_value(x) in changed and (x.reads_body or len(changed) > 1)
         )
-        try:
-            return None in map(MessageView.from_message(message).select_json, affected)
-        except UnreadableBodyError:
-            return False  # the conversion reports that
+        return _lacks_any(message, affected)
+
+    def precedes_checks(self, owner: Consumer, position: Position, message: Message) -> bool:
+        """Return whether the table may rely on checks, or a route, that replaced those of the message."""
+        edit, moved = self._ledger.route_layouts.transforms.get(owner.id), owner.destination
+        edited_at = edit.index if edit else 0
+        moved_at = moved.log_index if position <= moved.position else 0
+        if max(edited_at, moved_at) < self._first_edit:
+            return False
+        uses = self._compared_uses(owner, position, message)
+        stored = [each for each in uses if not each.members and position <= each.end[0]]
+        if not stored:
+            return False
+        old = min(stored, key=lambda each: each.since)
+        later = [each for each in uses if each.since > old.since]
+        if any(x.since <= moved_at and _may_reject(x, old, message) for x in later):
+            return True
+        replacing = (x for x in later if x.path != old.path or _may_reject(x, old, message))
+        fields = (each for each in transform_selectors(self.settings) if each.reads_body)
+        return any(each.since <= edited_at for each in replacing) and _lacks_any(message, fields)
 
     def misread_selector(
         self, owner: Consumer, position: Position, message: Message, *, is_dead_letter: bool
@@ -185,3 +201,15 @@ class LayoutGuard:
 
 def _reading(table: Iterable[FilterCondition], values: Container[bytes]) -> list[FilterCondition]:
     return [each for each in table if layout_value(each.selector) in values]
+
+
+def _may_reject(new: LayoutUse, old: LayoutUse, message: Message) -> bool:
+    lacks_producer = has_producers(new.layout) and not producer_name(message)
+    return lacks_producer or requirements_of(old.layout) != requirements_of(new.layout)
+
+
+def _lacks_any(message: Message, selectors: Iterable[MessageFieldSelector]) -> bool:
+    try:
+        return None in map(MessageView.from_message(message).select_json, selectors)
+    except UnreadableBodyError:
+        return False  # the conversion reports that

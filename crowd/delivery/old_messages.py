@@ -7,6 +7,7 @@ for the current ones. So a message becomes a restricted dead letter instead of b
 - its producer was revoked with a change of the destination, or while the filter excluded it. A filter that no longer names that producer
   does not show that the consumer may get its messages.
 - ``exclude`` or ``transform`` reads a value that its route now stores differently (`crowd.delivery.old_layouts`).
+- it is a dead letter from before a change of its route's checks, on which a later table may rely.
 - a more specific route, which the consumer lacks, had such requests when the consumer got its current
   destination (`crowd.ledger.diverted_routes.record_destination`).
 """
@@ -53,6 +54,10 @@ _FOREIGN_TRANSFORM: Final = (
     f"{RESTRICTED}: the message may have been stored with other `bulk` or authentication settings than "
     "`transform` of {} is written for, which could then omit or reveal fields. First check that it fits"
 )
+_UNCHECKED: Final = (
+    f"{RESTRICTED}: its route or producer has changed since it was accepted, and so have the destination, "
+    "credentials or forwarded values of {}. First check that the table fits it"
+)
 _SPLIT: Final = (
     f"{TAKEN_ROUTE}: the destination, credentials or forwarded values of {{}} are newer than the route {{}}, "
     "which takes such requests"
@@ -86,6 +91,29 @@ class OldMessageGuard:
             self._check_producer(owner, position, message)
         if owner.settings.exclude or owner.id in self._ledger.route_layouts.transforms:
             self._check_layout(owner, position, message, is_dead_letter=bool(letter))
+        if (
+            letter
+            and letter.consumer == owner.id
+            and self._precedes_checks(owner, position, message)
+        ):
+            raise UndeliverableByFilterError(_UNCHECKED.format(owner.settings.name))
+
+    def _precedes_checks(self, owner: Consumer, position: Position, message: Message) -> bool:
+        """Do for a dead letter what `crowd.node.restricting_edits` does for a backlog."""
+        known, name = self._ledger.producer_names, producer_name(message)
+        is_revoked = name in known.former and REVOKED in known.successors(
+            name, position, message.received_us
+        )
+        if is_revoked and position <= owner.destination.position:
+            return True
+        return self._layout_guard().precedes_checks(owner, position, message)
+
+    def _layout_guard(self) -> LayoutGuard:
+        guard, ledger = self._layouts, self._ledger
+        settings = ledger.consumers[self._consumer].settings
+        if not (guard and guard.uses is ledger.route_layouts.uses and guard.settings is settings):
+            guard = self._layouts = LayoutGuard(ledger, settings)
+        return guard
 
     def _check_producer(self, owner: Consumer, position: Position, message: Message) -> None:
         known = self._ledger.producer_names
@@ -101,10 +129,7 @@ class OldMessageGuard:
     ) -> None:
         if is_stored_for(message, owner.definition):
             return
-        guard, ledger, name = self._layouts, self._ledger, owner.settings.name
-        settings = ledger.consumers[self._consumer].settings
-        if not (guard and guard.uses is ledger.route_layouts.uses and guard.settings is settings):
-            guard = self._layouts = LayoutGuard(ledger, settings)
+        guard, name = self._layout_guard(), owner.settings.name
         if found := guard.misread_selector(owner, position, message, is_dead_letter=is_dead_letter):
             raise UndeliverableByFilterError(_MISREAD.format(name, found)[:1_000])
         if guard.has_foreign_transform(owner, position, message):

@@ -38,7 +38,7 @@ from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.members import MembershipChange
 from crowd.ledger.queries import LedgerQueries
 from crowd.ledger.relocations import Relocation
-from crowd.ledger.retired_files import RetiredFile
+from crowd.ledger.retired_files import UNKNOWN_HASH, RetiredFile
 from crowd.ledger.revisions import DefinitionsInForce, RevisionPlan
 from crowd.ledger.route_checks import RouteChecks
 from crowd.ledger.snapshot_header import (
@@ -110,6 +110,7 @@ if TYPE_CHECKING:
 
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.dead_letters import DeadLetterEntry
+    from crowd.ledger.snapshot_header import Revision
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
     from crowd.model.message import ConsumerId, RouteId
 
@@ -297,19 +298,7 @@ class Ledger(LedgerQueries):
         self.revisions.record(proposal, plan, self.log_time_us)
         self.revisions.record_rollouts(plan, self.config_hash_by_node, self.log_time_us)
         if self.format >= PRODUCER_NAMES_SINCE and isinstance(proposal, ProposeDetailedRevision):
-            now = self.last_position, self.log_time_us
-            if previous and previous.file_hash != proposal.file_hash:
-                self._retire_file(
-                    node,
-                    previous.file_hash,
-                    RouteChecks(dict(proposal.layouts), proposal.credentials),
-                )
-            self.producer_names.record_file(node, proposal.credentials, *now)
-            self.route_layouts.record_file(proposal, self.members, self.applied_index, now)
-            self.route_layouts.record_direction(node, revision, self.revisions)
-            self.unstored_routes.record_file(
-                node, proposal.unstored, self.applied_index, self.members
-            )
+            self._record_checks(proposal, revision)
         if self.format >= DIVERTED_ROUTES_SINCE:
             self._definitions.record_removed_routes(proposal, self.format)
             self._definitions.divert_returning_routes(proposal)
@@ -319,10 +308,27 @@ class Ledger(LedgerQueries):
         self._definitions.record_agreed_filters(proposal)
         return plan.changes
 
-    def _retire_file(self, node: str, file_hash: bytes, *successors: RouteChecks) -> None:
+    def _record_checks(self, file: ProposeDetailedRevision, previous: Revision | None) -> None:
+        node, layouts, now = file.node, self.route_layouts, (self.last_position, self.log_time_us)
+        old, new = (
+            RouteChecks.of_member(node, self),
+            RouteChecks(dict(file.layouts), file.credentials),
+        )
+        if previous and previous.file_hash != file.file_hash:
+            self._retire_file(previous.file_hash, [old], [new])
+        elif not previous and len(self.revisions.files) == 1:
+            self._retire_file(UNKNOWN_HASH, RouteChecks.before_restore(self), [new])
+        has_old_checks = layouts.revives_layout(file)
+        self.producer_names.record_file(node, file.credentials, *now)
+        layouts.record_file(file, self.members, self.applied_index, now)
+        layouts.record_direction(node, previous, self.revisions, has_old_checks=has_old_checks)
+        self.unstored_routes.record_file(node, file.unstored, self.applied_index, self.members)
+
+    def _retire_file(
+        self, file_hash: bytes, old: list[RouteChecks], new: list[RouteChecks]
+    ) -> None:
         if self.format >= PRODUCER_NAMES_SINCE and self.last_position:
-            checks = RouteChecks.of_member(node, self)
-            paths = [path for each in successors for path in checks.paths_changed_by(each)]
+            paths = [path for x in old for y in new for path in x.paths_changed_by(y)]
             mask = self.route_bitmask_for_paths(paths) if paths else 0
             self.retired_files.record(file_hash, RetiredFile(self.last_position, mask))
 
@@ -556,8 +562,8 @@ class Ledger(LedgerQueries):
 
     def _forget_member(self, name: str) -> None:
         if file := self.revisions.files.get(name):
-            checks = (RouteChecks.of_member(each, self) for each in self.revisions.files)
-            self._retire_file(name, file.file_hash, *checks)
+            checks = [RouteChecks.of_member(each, self) for each in self.revisions.files]
+            self._retire_file(file.file_hash, [RouteChecks.of_member(name, self)], checks)
         self.sessions.remove_node_sessions(name)
         self.withheld_files.forget(name)
         self.route_layouts.returned_members.discard(name)

@@ -43,7 +43,7 @@ REVOKED: Final = " revoked"
 ANY_NAME: Final = " any"
 """Stands for the successors of a name that exceeded a limit, or whose file was never logged."""
 
-_LAST_MEMBER: Final = ""
+LAST_MEMBER: Final = ""
 """Has the credentials from a restore, which removes every member, until the next file is logged."""
 
 
@@ -125,7 +125,7 @@ class ProducerNames:
 
     def record_file(self, node: str, new: Credentials, position: int, log_time_us: int) -> None:
         old, now = self._take_credentials(node, position), (position, log_time_us)
-        old = old or self._by_member.pop(_LAST_MEMBER, ())
+        old = old or self._by_member.pop(LAST_MEMBER, ())
         for name in _names(new) - _names(old):
             if name in self.former and self.former[name].end is None:
                 self.former[name] = replace(self.former[name], end=now)
@@ -139,7 +139,7 @@ class ProducerNames:
     def forget_member(self, node: str, position: int, log_time_us: int) -> None:
         old = self._take_credentials(node, position)
         if old and not self._by_member:
-            self._by_member[_LAST_MEMBER] = old
+            self._by_member[LAST_MEMBER] = old
         self._record_change(old, self._all_credentials(), (position, log_time_us))
 
     def _all_credentials(self) -> Credentials:
@@ -186,7 +186,7 @@ class ProducerNames:
                 or snapshot.withheld
                 or snapshot.retired
             ),
-            self._by_member.keys() <= {_LAST_MEMBER, *dict(snapshot.files)},
+            self._by_member.keys() <= {LAST_MEMBER, *dict(snapshot.files)},
             part="producer names",
         )
 

@@ -12,8 +12,8 @@ from crowd.ledger.snapshot_header import REVISIONS_MAX
 if TYPE_CHECKING:
     from crowd.ledger.snapshot_header import RevisionsSnapshot, SnapshotFields
 
-_FORGOTTEN: Final = bytes(32)
-"""Stands for the oldest files, which are merged beyond the limit."""
+UNKNOWN_HASH: Final = bytes(32)
+"""Stands for the oldest files, which are merged beyond the limit, and for those before a restore."""
 
 
 class RetiredFile(NamedTuple):
@@ -31,8 +31,8 @@ class RetiredFiles:
     def record(self, file_hash: bytes, file: RetiredFile) -> None:
         self._merge(file_hash, file)
         while len(self.by_hash) > REVISIONS_MAX:
-            oldest = next(each for each in self.by_hash if each != _FORGOTTEN)
-            self._merge(_FORGOTTEN, self.by_hash.pop(oldest))
+            oldest = next(each for each in self.by_hash if each != UNKNOWN_HASH)
+            self._merge(UNKNOWN_HASH, self.by_hash.pop(oldest))
 
     def _merge(self, file_hash: bytes, new: RetiredFile) -> None:
         old = self.by_hash.pop(file_hash, RetiredFile())

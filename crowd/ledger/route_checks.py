@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from crowd.config.credentials import credentials_of
 from crowd.config.stored_values import has_producers, layouts_of
+from crowd.ledger.producer_names import LAST_MEMBER
 
 if TYPE_CHECKING:
     from crowd.config.loader import Configuration
@@ -22,6 +23,13 @@ class RouteChecks(NamedTuple):
         return cls(
             dict(ledger.route_layouts.of_member(node)), ledger.producer_names.of_member(node)
         )
+
+    @classmethod
+    def before_restore(cls, ledger: LedgerQueries) -> list[RouteChecks]:
+        """Return those of the removed members, which the ledger has until the next file is logged."""
+        layouts, credentials = ledger.route_layouts, ledger.producer_names.of_member(LAST_MEMBER)
+        members = {name for each in layouts.uses for name in each.members}
+        return [cls(dict(layouts.of_member(each)), credentials) for each in sorted(members)]
 
     @classmethod
     def of_file(cls, config: Configuration) -> RouteChecks:

@@ -60,7 +60,7 @@ class RouteLayouts:
         self.transforms: dict[int, TransformEdit] = {}
         """By consumer, the last edit of its ``transform``."""
         self.returned_members: set[str] = set()
-        """Those that went back to a superseded file, unlike those that only lack an edit."""
+        """Those that went back to a superseded file or layout, unlike those that only lack an edit."""
         # A log index and its changed values. Only that entry reads them, so no snapshot has them.
         self._last_edit = 0, set[bytes]()
 
@@ -133,21 +133,38 @@ class RouteLayouts:
             del uses[key]
         self.uses = tuple(uses[each] for each in sorted(uses))
 
+    def revives_layout(self, file: ProposeDetailedRevision) -> bool:
+        """Return whether a file that is not yet recorded has a layout which the others have replaced."""
+        own, behind = {*file.layouts}, self.returned_members
+        replaced = {each.path for each in self.uses if {*each.members} - behind}
+        return any(
+            x.path in replaced and (x.path, x.layout) in own and behind.issuperset(x.members)
+            for x in self.uses
+        )
+
     def record_direction(
-        self, node: str, previous: Revision | None, revisions: RevisionTable
+        self,
+        node: str,
+        previous: Revision | None,
+        revisions: RevisionTable,
+        *,
+        has_old_checks: bool,
     ) -> None:
         """`previous` is the revision that the member had before its file was recorded."""
         own = revisions.of_member(node)
         if own is None or own == previous:
             return
-        is_alone = sum(x.file_hash == own.file_hash for x in revisions.files.values()) == 1
+        same = {name for name, x in revisions.files.items() if x.file_hash == own.file_hash}
         is_earlier = previous is not None and own.number < previous.number
+        is_superseded = len(same) == 1 and own.number < revisions.last_number
+        edits_old_file = same <= self.returned_members
         self.returned_members.discard(node)
-        if is_earlier or (is_alone and own.number < revisions.last_number):
+        if has_old_checks or edits_old_file or is_earlier or is_superseded:
             self.returned_members.add(node)
-        self.returned_members -= {
-            x for x in revisions.files if revisions.of_member(x) == revisions.in_force
-        }
+        # One member alone can put a file in force that leaves the later tables unchanged.
+        current = {x for x in revisions.files if revisions.of_member(x) == revisions.in_force}
+        if 2 * len(current) > len(revisions.files):
+            self.returned_members -= current
 
     def snapshot_state(self) -> SnapshotFields:
         transforms = [[each, astuple(self.transforms[each])] for each in sorted(self.transforms)]

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
+    from crowd.ledger.consumers import Consumer
     from crowd.node.config_record import FileDigests, RouteShape
     from crowd.node.restricted_routes import RestrictedRoute
 
@@ -110,19 +111,29 @@ def routes_reopened_by_old_file(config: Configuration, ledger: Ledger) -> set[st
     }
     for consumer in ledger.non_replay_consumers():
         later, settings = consumer.definition, consumer.settings
-        label, digest, table = (
-            consumer_label(later.name),
-            digest_consumer(later),
-            tables.get(later.name),
-        )
+        table = tables.get(later.name)
         by_author = [
             {
                 x.path
-                for x in routes
+                for x in restricted[author]
                 if options_relied_on(x.options_for(settings), x.path, table, later)
             }
-            for author, routes in restricted.items()
-            if table != later and revisions.digests_of(author).get(label) == digest
+            for author in _authors(consumer, ledger, is_in_file=table is not None)
+            if table != later
         ]
         paths |= set.intersection(*by_author) if by_author else set()
     return paths
+
+
+def _authors(consumer: Consumer, ledger: Ledger, *, is_in_file: bool) -> list[str]:
+    """Return the members for whose checks the definition in force may be written."""
+    revisions, layouts = ledger.revisions, ledger.route_layouts
+    label, digest = consumer_label(consumer.definition.name), digest_consumer(consumer.definition)
+    if authors := [x for x in revisions.files if revisions.digests_of(x).get(label) == digest]:
+        return authors
+    # A command defined it. Without a table to compare with, only a later destination counts.
+    first = min((each.since for each in layouts.uses), default=0)
+    first_edit = min((each.since for each in layouts.uses if each.since > first), default=first)
+    if is_in_file or consumer.destination.log_index > first_edit:
+        return [each for each in revisions.files if each not in layouts.returned_members]
+    return []

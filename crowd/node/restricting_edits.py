@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.codec import decode_consumer
 from crowd.config.restrictions import AUTHENTICATION, BULK, CLAIMS, SCHEMA
+from crowd.config.selector_uses import consumer_selectors
 from crowd.ledger.diverted_routes import adds_destination
 from crowd.ledger.filter_history import may_exclude_more, may_rely_on_requirements
 from crowd.ledger.producer_names import names_producer
@@ -91,7 +92,8 @@ def earlier_restriction_notes(
         if path := next((each.old_path for each in routes if each.options_for(table)), ""):
             yield (
                 f"an earlier edit restricted {path}. If consumer {table.name} has a backlog from before that, a node may "
-                "refuse its new table. Wait until it is delivered; or if the table fits it, first run `crowd consumer apply --force`"
+                "refuse its new table. Wait until it is delivered; or if the table fits it, first run `crowd consumer apply --force`. "
+                "Its dead letters from before may need a second replay, with --force"
             )
 
 
@@ -224,6 +226,7 @@ def options_relied_on(
         current, table
     )
     found = options - {BULK, CLAIMS} if is_altered else set()
+    found |= options & _CONTENT if _orders_by_new_field(current, table) else set()
     if revealing := revealing_options(current, table):
         has_template = isinstance(decode_consumer(table).transform, dict)
         exempt = SCHEMA if has_template and revealing == ["transform"] else set()
@@ -235,3 +238,9 @@ def options_relied_on(
 
 def _omits_fields(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
     return "transform" in revealing_options(table, current)
+
+
+def _orders_by_new_field(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
+    old, new = decode_consumer(current), decode_consumer(table)
+    reads_body = any(key == "order" and each.reads_body for key, each in consumer_selectors(new))
+    return reads_body and old.order not in {"none", new.order}

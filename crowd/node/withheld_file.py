@@ -126,7 +126,7 @@ def _restriction_objection(edit: RestrictingEdit) -> Objection:
         if edit.members
         else "is in its backlog"
     )
-    effect = "has a new table, which could expose, alter or discard some"
+    effect = "has a new table, which could expose, alter, reorder or discard some"
     remedy = (
         "first give every member a file that changes only the route, and wait until the earlier messages are "
         "delivered. If the table fits them"

@@ -42,6 +42,16 @@ DEFINITIONS = (
         profile="files", seeds=150,
     ),
     Mutation(
+        "restriction: a dead letter follows", "a replay sends nothing to a table for later checks",
+        "crowd/delivery/old_messages.py", "return self._layout_guard().precedes_checks(owner, position, message)", "return False",
+        test="tests/unit/delivery/test_old_messages.py::test_dead_letter_does_not_follow_a_table_for_later_checks",
+    ),
+    Mutation(
+        "restriction: an edit revives a file", "an edit of a superseded file reopens no route",
+        "crowd/ledger/route_layouts.py", "if has_old_checks or edits_old_file or ", "if ",
+        test="tests/unit/node/test_relaxing_edits.py::test_edit_of_a_superseded_file_does_not_reopen_the_route",
+    ),
+    Mutation(
         "restriction: an announcement lasts", "a member that restarts may serve the old file again",
         "crowd/ledger/ledger.py", "self.withheld_files.forget(command.node)", "pass",
         test="tests/unit/node/test_restricting_edits.py::test_member_that_returns_to_the_previous_file_counts_again",
@@ -98,7 +108,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "stored: a transform omits a batch", "an adapted transform loses no value of an old layout",
-        "crowd/delivery/old_layouts.py", "transforms.get(owner.id)", "transforms.get(0)",
+        "crowd/delivery/old_layouts.py", "transforms.get(owner.id)\n", "transforms.get(0)\n",
         test="tests/unit/delivery/test_old_layouts.py::test_transform_for_items_omits_nothing_of_a_batch",
     ),
     Mutation(

@@ -253,3 +253,37 @@ def test_destination_that_changes_with_a_revocation_gets_nothing_of_that_produce
 def test_opening_a_route_revokes_no_producer():
     opened = '[[route]]\npath = "/k"\n' + crm(host="vendor")
     assert Edited(OLD + crm(), "pending").load(opened).send() == [1, 2]
+
+
+CHECKED, VERSIONED = WIDE + "content.json = true\n", '[[route]]\npath = "/v2"\n'
+READS_A, READS_B = (crm(f'transform.id = "json:/a"\ntransform.x = "json:/{each}"') for each in "ab")
+
+
+@pytest.mark.parametrize(
+    ("route", "table"),
+    [(CHECKED, crm(host="vendor")), (CHECKED, READS_B), (VERSIONED, READS_B)],
+    ids=["destination", "schema", "new version"],
+)
+def test_dead_letter_does_not_follow_a_table_for_later_checks(route, table):
+    stage = Edited(WIDE + crm(), "dead").load(route + crm(), route + table)
+    assert stage.send() == []
+    assert (replay_all(stage, force=True), stage.received()) == ("", [1, 2])
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [WIDE + READS_B],
+        [WIDE + crm(host="vendor"), CHECKED + crm(host="vendor")],
+        [VERSIONED + crm(), VERSIONED + READS_A],
+        [VERSIONED + crm(host="vendor")],
+    ],
+    ids=["only the table", "table first", "same fields", "rename"],
+)
+def test_dead_letter_follows_a_table_that_is_written_for_it(steps):
+    assert Edited(WIDE + crm(), "dead").load(*steps).send() == [1, 2]
+
+
+def test_dead_letter_of_a_revoked_producer_does_not_follow_a_later_destination():
+    steps = (keys(shop=2) + crm(host=each) for each in ("crm", "vendor"))
+    Edited(OLD + crm(), "dead").load(*steps).assert_hr_needs_force()

@@ -88,3 +88,26 @@ LOGIN = '[[route]]\npath = "/login"\nstore = false\nupstream = "http://api"\n'
 )
 def test_route_stores_no_more_while_it_moves(old, new):
     assert "takes it from consumer crm" in objection(start(old + crm() + OTHER), new + MOVED)
+
+
+@each_relaxation
+@pytest.mark.parametrize("edit", ["concurrency = 4", OTHER], ids=["table", "other route"])
+def test_edit_of_a_superseded_file_does_not_reopen_the_route(tight, wide, edit):
+    later = tight + crm(host="vendor")
+    cluster = roll_out(roll_out(start(wide + crm()), tight + crm()), later)
+    paths = refused(replace_disk(cluster, "c", wide + crm()).run(5), "c")
+    assert paths[0] in refused(cluster.reload("c", wide + crm() + edit).run(5), "c")
+    assert not refused(roll_out(cluster, later, "c"), "c")
+
+
+def test_new_file_with_superseded_checks_does_not_reopen_the_route():
+    cluster = roll_out(roll_out(start(TWO + crm()), ONE + crm()), ONE + BOTH)
+    assert refused(cluster.restart("c", TWO + crm("concurrency = 4")).run(5), "c")
+
+
+@each_relaxation
+@pytest.mark.parametrize("load", [RESTART, replace_disk])
+def test_superseded_file_does_not_reopen_the_route_to_a_commands_table(tight, wide, load):
+    cluster = roll_out(start(wide + crm()), tight + crm()).apply(tight + crm(host="vendor"))
+    assert refused(load(cluster, "c", wide + crm()).run(5), "c")
+    assert not refused(roll_out(cluster, tight + crm(), "c"), "c")

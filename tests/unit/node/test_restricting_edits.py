@@ -242,3 +242,9 @@ def test_rollback_waits_if_its_filter_selects_the_removed_producer():
 def test_pace_counts_if_the_consumer_skips(when_full):
     new = ONE + crm(when_full + "backlog_messages = 10")
     assert ("by allow_from" in objection(start(TWO + crm(when_full)), new)) == bool(when_full)
+
+
+def test_order_does_not_read_a_field_that_earlier_messages_may_lack():
+    cluster, checked = start(PLAIN + crm('order = "json:/a"')), PLAIN + "content.json = true"
+    assert "reorder" in objection(cluster, checked + crm('order = "json:/b"'))
+    assert not objection(cluster, checked + crm('order = "all"'))

@@ -6,12 +6,13 @@ import pytest
 
 from crowd.ledger.retired_files import RetiredFile, RetiredFiles
 from crowd.ledger.snapshot_header import REVISIONS_MAX
-from crowd.model.command import MarkMessagesFilteredOut
+from crowd.model.command import BootstrapFromExistingLog, MarkMessagesFilteredOut
 from crowd.model.errors import CrowdError
 from crowd.node.config_edits import digest_tables
 from crowd.node.restricting_edits import earlier_restriction_notes
 from tests.unit.cli.test_apply_plan import plan
-from tests.unit.delivery.test_old_messages import crm
+from tests.unit.delivery.test_old_messages import Edited, crm
+from tests.unit.ledger.history import BOOTSTRAP
 from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_exposed_routes import objection, parse
 from tests.unit.node.test_former_filters import restored
@@ -85,3 +86,12 @@ def test_oldest_files_are_merged():
         files.record(number.to_bytes(32, "big"), RetiredFile(number, 1 << number))
     assert len(files.by_hash) == REVISIONS_MAX
     assert min(files.by_hash.values()) == (3, 0b1110)
+
+
+@pytest.mark.parametrize("route", [ONE, TWO], ids=["restricted", "unchanged"])
+def test_restored_backlog_is_compared_with_the_first_file(route):
+    stage = Edited(TWO + crm(), "pending")
+    stage.cluster.append(BootstrapFromExistingLog("new", "4567abcd", BOOTSTRAP.members[0]))
+    [table] = parse(route + crm(host="vendor")).consumers
+    effects = stage.load(route + crm()).ledger.effects_of_command(table)
+    assert effects.changes_old_backlog == (route == ONE)

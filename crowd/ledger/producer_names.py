@@ -69,6 +69,7 @@ class ProducerNames:
     def __init__(self) -> None:
         self._by_member: dict[str, Credentials] = {}
         self._defined: set[str] = set()  # cache
+        self._aliases: dict[str, set[str]] = {}  # cache: the names that other members use instead
         self.former: dict[str, FormerName] = {}
         """The names that a sender has lost, least recently changed first."""
         self.unrecorded_members: set[str] = set()
@@ -86,10 +87,32 @@ class ProducerNames:
             if (former := self.former.get(each)) is None:
                 if each not in self._defined and self._is_record_complete_at(position):
                     found |= {ANY_NAME, REVOKED}
-            elif former.end is None or position <= former.end[0] or received_us <= former.end[1]:
-                unvisited += {*former.successors} - found - {ANY_NAME, REVOKED}
-                found.update(former.successors)
+            else:
+                later = self._next_names(each, former, position, received_us)
+                unvisited += later - found - {ANY_NAME, REVOKED}
+                found |= later
         return found - {name}
+
+    def _next_names(
+        self, name: str, former: FormerName, position: int, received_us: int
+    ) -> set[str]:
+        if former.end is None or position <= former.end[0] or received_us <= former.end[1]:
+            return {*former.successors}
+        # The name is in use again, but perhaps only in an outdated file.
+        return self._aliases.get(name, set()).intersection(former.successors)
+
+    def _update_caches(self) -> None:
+        credentials = self._all_credentials()
+        self._defined = _names(credentials)
+        pairs = []
+        for own in {*self._by_member.values()}:
+            names_of = _grouped(own)
+            pairs += [
+                (name, x)
+                for each, name in {*credentials}.difference(own)
+                for x in names_of.get(each, ())
+            ]
+        self._aliases = _grouped(pairs)
 
     def _is_record_complete_at(self, position: int) -> bool:
         is_cut = any(len(each) == CREDENTIALS_MAX for each in self._by_member.values())
@@ -166,7 +189,7 @@ class ProducerNames:
         names_of = _grouped(self._all_credentials())
         remaining = [x for x in self.former.items() if not _is_rolled_back(*x, names_of)]
         self.former = dict(remaining[-FORMER_NAMES_MAX:])
-        self._defined = _names(self._all_credentials())
+        self._update_caches()
 
     def snapshot_state(self) -> SnapshotFields:
         state = [sorted(self._by_member.items()), [[x, astuple(y)] for x, y in self.former.items()]]
@@ -176,7 +199,7 @@ class ProducerNames:
         self._by_member, self.former = dict(snapshot.credentials), dict(snapshot.former_names)
         self.unrecorded_members = {*snapshot.unrecorded_members}
         self._unrecorded_through = snapshot.unrecorded_through
-        self._defined = _names(self._all_credentials())
+        self._update_caches()
         require_consistent_snapshot(
             log_format >= PRODUCER_NAMES_SINCE
             or not (

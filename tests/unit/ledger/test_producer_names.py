@@ -92,3 +92,12 @@ def test_exclusion_is_kept_through_a_rollout_and_an_outdated_disk():
     cluster = replace_disk(roll_out(start(old), new), "c", old).run(5)
     ledger = restored(roll_out(cluster, new, "c").ledger)
     assert ledger.producer_names.has_kept_exclusion(ledger.consumers[1], "hr")
+
+
+def test_member_that_loads_the_old_name_does_not_end_a_rename():
+    names = ProducerNames()
+    for position, (node, file) in enumerate([("a", HR), ("a", PEOPLE), ("b", HR)], 1):
+        names.record_file(node, (file,), position, position)
+    assert names.successors("hr", 9, 9) == {"people"}
+    names.record_file("a", (HR,), 10, 10)
+    assert not names.successors("hr", 19, 19)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+from crowd.config.selection_marks import is_stored_for
 from crowd.model.command import DROPPED_MESSAGES_SINCE, FILTER_HISTORY_SINCE, UNCONFIRMED_REASON
 from crowd.model.message import SELECTION_MARKS_SINCE, WAIT_HEADER, decode_message
 from tests.simulation.check import Check
@@ -106,6 +107,10 @@ class Accounting(Check):
             self.fail(f"{position} is filtered for {consumer.name} by an outdated or damaged file")
         promised = self._files and self._files.tables.get((position, consumer.name))
         if promised and verdict(promised, message) == "passes":
+            # A request that overlaps a reload may have been admitted under the earlier file.
+            served = self._files.served_tables(position, consumer.name)
+            if any(is_stored_for(message, x) and verdict(x, message) == "excluded" for x in served):
+                return
             self.fail(f"{position} is filtered for {consumer.name}, but passes its node's file")
 
     def _is_excluded_on_kept_route(self, consumer, position, message):

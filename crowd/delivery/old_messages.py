@@ -9,11 +9,13 @@ for the current ones. So a message becomes a restricted dead letter instead of b
 - ``exclude`` or ``transform`` reads a value that its route now stores differently (`crowd.delivery.old_layouts`).
 - it is a dead letter from before a change of its route's checks, on which a later table may rely.
 - a more specific route, which the consumer lacks, had such requests when the consumer got its current
-  destination (`crowd.ledger.diverted_routes.record_destination`).
+  destination (`crowd.ledger.diverted_routes.record_destination`). That includes the later messages of a member
+  that has neither the route nor the consumer.
 """
 
 from __future__ import annotations
 
+import math
 from functools import cache, reduce
 from operator import or_
 from typing import TYPE_CHECKING, Final
@@ -28,6 +30,7 @@ from crowd.delivery.restricted_letters import (
     is_restricted,
 )
 from crowd.ledger.producer_names import ANY_NAME, REVOKED
+from crowd.ledger.revisions import consumer_label
 from crowd.model.command import PRODUCER_NAMES_SINCE
 from crowd.model.message import producer_name
 from crowd.model.message_filter import conditions_for_producer
@@ -80,7 +83,7 @@ class OldMessageGuard:
         """Raise UndeliverableByFilterError. Only a forced replay offers a restricted `letter`."""
         owner = self._ledger.consumers[self._owner]
         is_forced = letter is not None and is_restricted(letter)
-        if position <= owner.destination.position:
+        if position <= owner.destination.position or self._may_lack_route(position, message, owner):
             is_confirmed = letter and is_forced and letter.number > owner.destination.letter
             if not is_confirmed and (route := self._route_that_took(position, message, owner)):
                 raise UndeliverableByFilterError(_SPLIT.format(owner.settings.name, route)[:1_000])
@@ -154,16 +157,25 @@ class OldMessageGuard:
         rest = tuple(x for each in known for x in conditions_for_producer(tables, each))
         return may_match(rest, message, if_unreadable=if_unreadable)
 
+    def _routes_of(self, owner: Consumer) -> _RoutesAtDestination:
+        if self._routes is None or self._routes.token is not self._ledger.subscriptions_token:
+            self._routes = _RoutesAtDestination(self._ledger, owner)
+        return self._routes
+
+    def _may_lack_route(self, position: Position, message: Message, owner: Consumer) -> bool:
+        """Return whether a member may have accepted it with neither those routes nor the consumer."""
+        if not owner.destination.position or position > self._routes_of(owner).rollout_end:
+            return False
+        return not is_stored_for(message, owner.definition)
+
     def _route_that_took(self, position: Position, message: Message, owner: Consumer) -> str:
-        ledger = self._ledger
-        if self._routes is None or self._routes.token is not ledger.subscriptions_token:
-            self._routes = _RoutesAtDestination(ledger, owner)
-        if not self._routes.lacking:
+        ledger, routes = self._ledger, self._routes_of(owner)
+        if not routes.lacking:
             return ""
         path = decode_path(MessageView.from_message(message).path)
         stored_on = possible_routes(ledger, position, path, ledger.routes)
         method = message.method.upper().decode("latin-1")
-        found = (self._routes.taking(each, method, path) for each in stored_on)
+        found = (routes.taking(each, method, path) for each in stored_on)
         return next(filter(None, found), "")
 
 
@@ -182,6 +194,7 @@ class _RoutesAtDestination:
         unstored = dict(ledger.unstored_routes.added_through(change.log_index))
         self._methods = stored | unstored
         self.lacking = self._methods.keys() - {*(consumer.settings.routes or stored)}
+        self.rollout_end = _rollout_end(ledger, consumer, mask)
         self._index = OverlapIndex(self._methods)
         self._more_specific = cache(self._find_more_specific)
 
@@ -197,3 +210,15 @@ class _RoutesAtDestination:
         return [
             x for x in self._index.overlapping(route) if parse_route_pattern(x).specificity < rank
         ]
+
+
+def _rollout_end(ledger: LedgerQueries, consumer: Consumer, routes: int) -> float:
+    """Return the last position that may be from a file with neither the consumer nor all `routes`."""
+    label, hashes = consumer_label(consumer.settings.name), ledger.config_hash_by_node
+    if len({*hashes.values()}) > 1 and any(
+        label not in ledger.revisions.digests_of(x) for x in hashes
+    ):
+        return math.inf
+    if any(routes & ~each.stored for each in ledger.promises.files.values()):
+        return 0  # that file selects those requests for the consumer
+    return max((each.end for each in ledger.retired_files.by_hash.values()), default=0)

@@ -38,7 +38,7 @@ from crowd.node.relaxing_edits import relaxing_edit_notes
 from crowd.node.restricting_edits import earlier_restriction_notes, restricting_edit_warnings
 from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import no_consumer_warning_text
-from crowd.node.selector_edits import changed_selector_warnings
+from crowd.node.selector_edits import changed_body_notes, changed_selector_warnings
 from crowd.node.selector_warnings import selector_warnings
 from crowd.node.startup_refusals import refusals_from_record
 from crowd.producers.idempotency import routes_that_compare_users
@@ -179,6 +179,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
 def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
     yield from bypass_warnings(old, new)
     yield from changed_selector_warnings(old, new)
+    yield from changed_body_notes(old, new)
     yield from restricting_edit_warnings(old, new)
     yield from relaxing_edit_notes(old, new)
     yield from replaced_api_warnings(old.apis, new)

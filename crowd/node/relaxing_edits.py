@@ -21,6 +21,7 @@ from crowd.node.exposed_routes import promised_by_others
 from crowd.node.previous_file import logged_file, shapes_of
 from crowd.node.restricted_routes import possibly_restricted_routes, relaxed_route
 from crowd.node.restricting_edits import options_relied_on
+from crowd.node.route_edits import route_shapes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -31,6 +32,10 @@ if TYPE_CHECKING:
     from crowd.node.config_record import FileDigests, RouteShape
     from crowd.node.restricted_routes import RestrictedRoute
 
+MERGE_REMEDY: Final = (
+    "run `crowd consumer remove` first; or if it may get those requests, add its table from "
+    "`crowd consumer show` to the file"
+)
 RELAXATION_REMEDY: Final = (
     "first give every member a file that only takes the route, or run `crowd consumer remove` if the consumer "
     "is obsolete. If it may get those requests, admit them in an earlier edit"
@@ -44,7 +49,10 @@ def relaxing_edit_notes(previous: FileDigests, config: Configuration) -> Iterato
         for label, options in previous.options.items()
     )
     paths = [each.path for each in _relaxed_routes(previous, own)]
-    paths += (path for _, path in _merged_routes(previous.routes, own.routes))
+    merged = list(_merged_routes(previous.routes, own.routes))
+    paths += (path for _, path in merged)
+    for old, path in merged[:1]:
+        yield f"requests of {old} move to {path}. A node refuses that if a consumer outside this file would gain them; {MERGE_REMEDY}"
     if takes_route and paths:
         yield f"this file admits more on {paths[0]}. If it also takes that route from a consumer, a node refuses it; {RELAXATION_REMEDY}"
 
@@ -75,6 +83,21 @@ def find_relaxing_edits(
         paths = {each.path for each in routes if each.selected_by(consumer.settings)}
         paths |= {path for old, path in merged if not consumer.route_mask & mask_of([old])}
         yield from ((name, each) for each in sorted(paths) if kept & mask_of([each]))
+
+
+def find_widened_consumers(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> Iterator[tuple[str, str, str]]:
+    """Yield each consumer outside the file that gains requests, with their old and new route."""
+    names, mask_of = {each.name for each in config.consumers}, ledger.route_bitmask_for_paths
+    outside = [x for x in ledger.non_replay_consumers() if x.definition.name not in names]
+    previous = logged_file(config.node.name, ledger, recorded)
+    if not (outside and previous and config.node.name in ledger.promises.files):
+        return
+    for old, path in _merged_routes(shapes_of(previous, config, ledger), route_shapes(config)):
+        for each in outside:
+            if each.route_mask & mask_of([path]) and not each.route_mask & mask_of([old]):
+                yield each.definition.name, old, path
 
 
 def _merged_routes(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from crowd.config.restrictions import BULK, restrictions_by_route
 from crowd.config.selector_uses import consumer_selectors, route_selectors
 from crowd.config.stored_values import value_read_by
 from crowd.model.route_overlap import OverlapIndex
@@ -25,6 +26,10 @@ if TYPE_CHECKING:
 ID_REMEDY: Final = (
     "give `idempotency` selectors that are unique to each stored message, among all senders. If the current "
     "ones are, remove that option in this edit, and restore it in the next"
+)
+TRANSFORM_REMEDY: Final = (
+    "adapt its `transform` in the same edit, or add an unused value to confirm it. If the file has no table "
+    "for it, add one from `crowd consumer show`, or run `crowd consumer remove` first"
 )
 ORDER_REMEDY: Final = (
     'set its order = "all" in this edit, and restore it once every member has the edit and the '
@@ -72,6 +77,13 @@ def changed_selector_warnings(previous: FileDigests, config: Configuration) -> I
                     f"consumer {consumer.name} is ordered by {each}, which may change on {path}, so new messages "
                     f"can overtake its backlog. A node may refuse the edit; {ORDER_REMEDY}"
                 )
+
+
+def changed_body_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
+    own, before = restrictions_by_route(config), previous.restrictions
+    for route, old_path in routes_and_predecessors(config, before):
+        if before[old_path].get(BULK) != own[route.path].get(BULK):
+            yield f"this file changes `bulk` on {route.path}. A node refuses that if a consumer reads those bodies with an unedited `transform`; {TRANSFORM_REMEDY}"
 
 
 def _may_change(selector: MessageFieldSelector, old: MessageShape, new: MessageShape) -> bool:

@@ -31,14 +31,19 @@ class StaleSelector(NamedTuple):
     path: str
     selector: str
     consumer: str = ""
-    """The consumer that is ordered by it; empty for the route's ``idempotency``."""
+    """The consumer that reads it; empty for the route's ``idempotency``."""
+
+
+def previous_member(config: Configuration, ledger: Ledger) -> str:
+    """Return the member whose layouts the file replaces."""
+    node = config.node.name
+    return node if node in ledger.revisions.files else current_member(ledger)
 
 
 def find_stale_selectors(config: Configuration, ledger: Ledger) -> Iterator[StaleSelector]:
     if is_accepted_file(config, ledger):
         return
-    node = config.node.name
-    member = node if node in ledger.revisions.files else current_member(ledger)
+    member = previous_member(config, ledger)
     before, after = dict(ledger.route_layouts.of_member(member)), dict(layouts_of(config))
     renaming = _routes_that_rename(config, ledger.producer_names.of_member(member))
     orders = list(_orders(config, ledger))

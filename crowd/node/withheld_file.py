@@ -17,14 +17,20 @@ from crowd.node.missed_routes import (
     find_early_names,
     find_missed_routes,
 )
-from crowd.node.relaxing_edits import RELAXATION_REMEDY, find_relaxing_edits
+from crowd.node.relaxing_edits import (
+    MERGE_REMEDY,
+    RELAXATION_REMEDY,
+    find_relaxing_edits,
+    find_widened_consumers,
+)
 from crowd.node.renamed_senders import Sender, find_changed_senders
 from crowd.node.restricting_edits import RestrictingEdit, find_restricting_edits
 from crowd.node.route_edits import PRODUCER, UNKNOWN_VALUE
 from crowd.node.route_warnings import abbreviate_names
-from crowd.node.selector_edits import ID_REMEDY, ORDER_REMEDY
+from crowd.node.selector_edits import ID_REMEDY, ORDER_REMEDY, TRANSFORM_REMEDY
 from crowd.node.stale_filters import StaleName, find_stale_filters, find_stale_names
 from crowd.node.stale_selectors import StaleSelector, find_stale_selectors
+from crowd.node.stale_transforms import find_stale_transforms
 from crowd.node.undone_commands import extended_subscriptions, undone_options
 from crowd.node.variable_edits import MisreadRoute, find_misread_routes
 
@@ -115,9 +121,27 @@ def find_objections(
     yield from map(_other_name_objection, find_early_names(config, ledger, record.files))
     yield from map(_selector_objection, find_stale_selectors(config, ledger))
     yield from map(_restriction_objection, find_restricting_edits(config, ledger, record.files))
-    for name, path in find_relaxing_edits(config, ledger, record.files):
+    for path, cause, remedy in _mismatches(config, ledger, record.files):
+        yield Objection(
+            cause,
+            f"if this file is outdated, load the current one. Otherwise {remedy}",
+            frozenset({path}),
+        )
+
+
+def _mismatches(
+    config: Configuration, ledger: Ledger, files: Sequence[FileDigests]
+) -> Iterator[tuple[str, str, str]]:
+    """Yield each route that no longer fits a consumer, with the cause and the remedy."""
+    for name, path in find_relaxing_edits(config, ledger, files):
         cause = f"this file admits more on {path} and takes it from consumer {name}, which would still get those requests"
-        yield Objection(cause, RELAXATION_REMEDY, frozenset({path}))
+        yield path, cause, RELAXATION_REMEDY
+    for name, old_path, path in find_widened_consumers(config, ledger, files):
+        cause = f"consumer {name} is not in this file, and would get the requests of {old_path}, which move to {path}"
+        yield path, cause, MERGE_REMEDY
+    for path, selector, name in find_stale_transforms(config, ledger, files):
+        cause = f"consumer {name} could lose fields: its `transform` reads {selector}, and this file changes `bulk` on {path}"
+        yield path, cause, TRANSFORM_REMEDY
 
 
 def _restriction_objection(edit: RestrictingEdit) -> Objection:

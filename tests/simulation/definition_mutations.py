@@ -52,6 +52,16 @@ DEFINITIONS = (
         test="tests/unit/node/test_relaxing_edits.py::test_edit_of_a_superseded_file_does_not_reopen_the_route",
     ),
     Mutation(
+        "stored: a lagging member splits nothing", "a new consumer gets no request of a more specific route",
+        "crowd/delivery/old_messages.py", "return not is_stored_for(message, owner.definition)", "return False",
+        test="tests/unit/delivery/test_old_messages.py::test_member_without_the_specific_route_does_not_feed_a_new_consumer",
+    ),
+    Mutation(
+        "stored: an old file ends a rename", "a name keeps its successor while a member uses that",
+        "crowd/ledger/producer_names.py", "return self._aliases.get(name, set()).intersection(former.successors)", "return set()",
+        test="tests/unit/ledger/test_producer_names.py::test_member_that_loads_the_old_name_does_not_end_a_rename",
+    ),
+    Mutation(
         "restriction: an announcement lasts", "a member that restarts may serve the old file again",
         "crowd/ledger/ledger.py", "self.withheld_files.forget(command.node)", "pass",
         test="tests/unit/node/test_restricting_edits.py::test_member_that_returns_to_the_previous_file_counts_again",
@@ -118,7 +128,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "stored: split requests follow", "a more specific route's requests get no later destination",
-        "crowd/delivery/old_messages.py", "if position <= owner.destination.position:", "if False:",
+        "crowd/delivery/old_messages.py", "if not routes.lacking:", "if True:",
         test="tests/unit/delivery/test_old_messages.py::test_requests_of_a_more_specific_route_follow_no_later_destination",
     ),
     Mutation(

@@ -174,7 +174,7 @@ def _reload(pid: int) -> None:
     if result == WITHHELD:
         raise CrowdError(
             "the node rejected the file, and keeps its previous configuration: the edit would expose or misread "
-            "a route, restrict a route and send more of it, change what a filter, `order` or `idempotency` reads, or conflict with a newer file or with the definition "
+            "a route, restrict a route and send more of it, change what a filter, `transform`, `order` or `idempotency` reads, or conflict with a newer file or with the definition "
             "in `crowd consumer show NAME`. The node's log names the consumer and the steps"
         )
     if not result.startswith(RELOADED):

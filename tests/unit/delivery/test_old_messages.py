@@ -287,3 +287,13 @@ def test_dead_letter_follows_a_table_that_is_written_for_it(steps):
 def test_dead_letter_of_a_revoked_producer_does_not_follow_a_later_destination():
     steps = (keys(shop=2) + crm(host=each) for each in ("crm", "vendor"))
     Edited(OLD + crm(), "dead").load(*steps).assert_hr_needs_force()
+
+
+def test_member_without_the_specific_route_does_not_feed_a_new_consumer():
+    both = SPLIT + on_wide() + on_wide("v", name="v")
+    stage = Edited(WIDE + on_wide(), "delivered").load(both)
+    stage.cluster.append(PauseOrResumeConsumer(2, "pause"))
+    stage.post("hr", "shop")  # both on the wide route
+    stage.load(both + "concurrency = 2").cluster.append(PauseOrResumeConsumer(2, "resume"))
+    stage.node.pass_s(5)
+    assert (stage.positions("v"), len(stage.ledger.dead_letters)) == ([4], 1)

@@ -111,3 +111,10 @@ def test_superseded_file_does_not_reopen_the_route_to_a_commands_table(tight, wi
     cluster = roll_out(start(wide + crm()), tight + crm()).apply(tight + crm(host="vendor"))
     assert refused(load(cluster, "c", wide + crm()).run(5), "c")
     assert not refused(roll_out(cluster, tight + crm(), "c"), "c")
+
+
+def test_consumer_outside_the_file_does_not_inherit_a_removed_route():
+    wide = crm('routes = ["/<any>"]', "new", "new")
+    cluster = roll_out(start(WIDE + crm()), WIDE + PLAIN + crm()).apply(WIDE + wide)
+    assert "would get the requests of /in" in objection(cluster, WIDE + crm())
+    assert not objection(cluster, WIDE + crm() + wide)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -67,6 +68,12 @@ def free_ports(size):
             continue
         return base
     raise AssertionError("no free ports")
+
+
+def replace_ports(text, ports):
+    """Replace whole numbers in one pass, because a free port such as 21060 can contain another."""
+    new = {str(old): str(each) for old, each in ports.items()}
+    return re.sub(r"\b\d+\b", lambda found: new.get(found[0], found[0]), text)
 
 
 class Nodes:

@@ -12,7 +12,7 @@ import pytest
 
 import crowd
 from crowd.config.loader import load_file
-from tests.integration.cluster import Nodes, eventually, free_ports
+from tests.integration.cluster import Nodes, eventually, free_ports, replace_ports
 
 ROOT = str(Path(crowd.__file__).parents[1])
 
@@ -75,8 +75,7 @@ def test_a_directory_in_use_or_of_another_node_is_refused(tmp_path):
         configuration = load_file(node.config)
         text = Path(node.config).read_text()
         port = free_ports(1)
-        for offset in (0, 2):
-            text = text.replace(str(nodes.plan.port + offset), str(port + offset))
+        text = replace_ports(text, {nodes.plan.port: port, nodes.plan.port + 2: port + 2})
         status, output = twistd(tmp_path / "nodes", text)
         assert status == 1
         assert f"in use by process {node.pid}" in output

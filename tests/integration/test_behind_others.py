@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.applications import serving
-from tests.integration.cluster import eventually, free_ports
+from tests.integration.cluster import eventually, free_ports, replace_ports
 from tests.integration.single_node import Single
 
 PAGE = (Path(__file__).parents[2] / "docs/operate/load-balancers.md").read_text()
@@ -21,9 +21,8 @@ def example(name, node):
     """Return the page's example for a load balancer, with `node` as its only backend."""
     text = re.search(rf"^## {name}\n.*?```\w*\n(.*?)```", PAGE, re.MULTILINE | re.DOTALL)[1]
     text = re.sub(r',? ?(\{ url: "http://)?10\.0\.0\.1[23]:2104(" \})?', "", text)
-    return text.replace("10.0.0.11:2104", f"127.0.0.1:{node.port}").replace(
-        "2106", str(node.port + 2)
-    )
+    text = text.replace("10.0.0.11", "127.0.0.1")
+    return replace_ports(text, {2104: node.port, 2106: node.port + 2})
 
 
 def caddy(directory, node, port):

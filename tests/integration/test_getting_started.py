@@ -17,7 +17,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from tests.integration.cluster import eventually, free_ports
+from tests.integration.cluster import eventually, free_ports, replace_ports
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/start/getting-started.md").read_text("utf-8")
@@ -45,7 +45,7 @@ class Reader:
         self.running = {}
 
     def here(self, text):
-        return re.sub("|".join(self.ports), lambda found: str(self.ports[found[0]]), text)
+        return replace_ports(text, self.ports)
 
     def save(self, name, text):
         text = text.replace("[node]\n", '[node]\nadmin = "127.0.0.1:2106"\n')

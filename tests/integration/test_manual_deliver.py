@@ -20,7 +20,7 @@ from types import SimpleNamespace
 import pytest
 
 from crowd.config.loader import from_text
-from tests.integration.cluster import eventually, free_ports
+from tests.integration.cluster import eventually, free_ports, replace_ports
 from tests.integration.single_node import Single
 
 GUIDES = Path(__file__).parents[2] / "docs/deliver"
@@ -226,8 +226,7 @@ def test_delivered_request_matches_documented_example(consumers):
     request = consumers.api.got[0]
     lines = [request.line, *(f"{name}: {value}" for name, value in request.headers.items())]
     text = "\n".join([*lines, "", request.body.decode(), ""])
-    for port, shown in ((consumers.api.server_port, "8080"), (consumers.node.port, "2104")):
-        text = text.replace(f":{port}", f":{shown}")
+    text = replace_ports(text, {consumers.api.server_port: 8080, consumers.node.port: 2104})
     (expected,) = examples("http")
     changing = re.compile(r"(curl/|Crowd-Message-Id: |Crowd-Accepted-At: )\S+")
     assert changing.sub(r"\1", text) == changing.sub(r"\1", expected)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import eventually, free_ports
+from tests.integration.cluster import eventually, free_ports, replace_ports
 
 pytestmark = pytest.mark.smoke
 
@@ -74,13 +74,7 @@ class Reader:
 
     def here(self, text):
         """Replace the pages' ports, paths and ids with those of this run."""
-        for theirs, ours in (
-            ("2104", self.port),
-            ("2106", self.port + 2),
-            ("8080", self.port + 10),
-        ):
-            text = text.replace(f"127.0.0.1:{theirs}", f"127.0.0.1:{ours}")
-            text = text.replace(f"--port {theirs}", f"--port {ours}")
+        text = replace_ports(text, {2104: self.port, 2106: self.port + 2, 8080: self.port + 10})
         text = text.replace(SECRETS, str(self.directory))
         return ID.sub(lambda found: self.ids.get(found[0], found[0]), text)
 

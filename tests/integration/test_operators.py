@@ -9,7 +9,7 @@ import pytest
 
 from crowd.cli import main
 from crowd.config.loader import from_text
-from tests.integration.cluster import Nodes, eventually, free_ports
+from tests.integration.cluster import Nodes, eventually, free_ports, replace_ports
 
 
 @pytest.fixture
@@ -106,7 +106,7 @@ def test_url_changed_during_downtime_sends_nothing_to_old_url(node):
     node.sink(old)
     node.sink(node.other_port)
     file = Path(node.nodes["a"].config)
-    file.write_text(file.read_text("utf-8").replace(str(old), str(node.other_port)))
+    file.write_text(replace_ports(file.read_text("utf-8"), {old: node.other_port}))
     node.up()
     eventually("delivery", lambda: delivered_ids(node, 1) | delivered_ids(node, 2) == waiting)
     assert delivered_ids(node, 1) == set()

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.integration.cluster import free_ports
+from tests.integration.cluster import free_ports, replace_ports
 
 
 def test_process_whose_search_starts_at_the_same_port_gets_another_range():
@@ -18,3 +18,9 @@ def test_process_whose_search_starts_at_the_same_port_gets_another_range():
     )
     other = subprocess.check_output([sys.executable, "-c", script], cwd=Path(__file__).parents[2])
     assert int(other) != own
+
+
+def test_port_that_contains_another_is_replaced_once():
+    ports = {2104: 21060, 2106: 21062}
+    text = replace_ports("127.0.0.1:2104 health_port 2106", ports)
+    assert text == replace_ports(text, ports) == "127.0.0.1:21060 health_port 21062"

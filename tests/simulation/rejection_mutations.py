@@ -115,6 +115,11 @@ FRONT = (
         test="tests/unit/delivery/test_not_idempotent.py::test_request_is_not_repeated_while_the_dead_letter_queue_is_full",
     ),
     Mutation(
+        "an unparked message loses its turn", "a full dead-letter queue does not change the first probe", PLAN,
+        'if dead.reason == "window":', "if False:",
+        test="tests/unit/delivery/scheduling/test_scheduler.py::test_message_that_cannot_be_parked_is_still_the_first_probe",
+    ),
+    Mutation(
         "a new message probes", "the oldest message probes an unreachable consumer", PLAN,
         "        if not breaker.is_second_probe:\n", "        if not self.queue.has_unattempted_messages:\n", profile="responses",
     ),

@@ -33,7 +33,8 @@ from tests.simulation.wait_checks import WaitsAreTrue
 from tests.simulation.world import START_S, World
 
 KEY_COUNTERS = ("replayed", "reused", "evicted", "expired")
-SEEDS = (range(2), pytest.param(range(2, 40), marks=pytest.mark.long))
+PARKS_INTO_A_FULL_QUEUE = range(830_529, 830_530)
+SEEDS = (range(2), PARKS_INTO_A_FULL_QUEUE, pytest.param(range(2, 40), marks=pytest.mark.long))
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -719,11 +719,13 @@ class DeliveryScheduler:
             return
         delay_s = min(self.settings.backoff.max_delay_s, 1.0 + len(self.overflow.positions))
         message = dead.to_pending_message(now_s + delay_s)
-        self.queue.schedule_retry(
-            replace(
+        if dead.reason == "window":  # it has not failed for good, so it keeps its turn in an outage
+            message = replace(dead.message, due_s=message.due_s)
+        else:
+            message = replace(
                 message, deliveries_at_failure=self.breaker.delivered, not_before_s=message.due_s
             )
-        )
+        self.queue.schedule_retry(message)
 
     # --- State for the next leader ---
 

@@ -895,6 +895,16 @@ def test_message_that_cannot_be_parked_respects_retry_after():
     assert scheduler.next_due_s() == 50.0
 
 
+def test_message_that_cannot_be_parked_is_still_the_first_probe():
+    scheduler = make_scheduler(4)
+    scheduler.enqueue_messages([*positions(1, 2), Position(WINDOW + 1)])
+    for position in started(scheduler):
+        scheduler.complete_attempt(position, DOWN, 0.0, 0.99)
+    scheduler.move_old_retries_out_of_log(0.5, 1)
+    scheduler.on_dead_letter_queue_full(scheduler.uncommitted.dead.pop(), 0.5)
+    assert scheduler.queue.pop_oldest_as_breaker_probe(0.6).position == 1
+
+
 def test_outage_parks_no_messages():
     scheduler = make_scheduler(4, breaker=CircuitBreakerSettings(4))
     scheduler.enqueue_messages(positions(1, 8))

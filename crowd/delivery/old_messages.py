@@ -164,7 +164,7 @@ class OldMessageGuard:
 
     def _may_lack_route(self, position: Position, message: Message, owner: Consumer) -> bool:
         """Return whether a member may have accepted it with neither those routes nor the consumer."""
-        if not owner.destination.position or position > self._routes_of(owner).rollout_end:
+        if not owner.destination.log_index or position > self._routes_of(owner).rollout_end:
             return False
         return not is_stored_for(message, owner.definition)
 
@@ -175,8 +175,12 @@ class OldMessageGuard:
         path = decode_path(MessageView.from_message(message).path)
         stored_on = possible_routes(ledger, position, path, ledger.routes)
         method = message.method.upper().decode("latin-1")
-        found = (routes.taking(each, method, path) for each in stored_on)
-        return next(filter(None, found), "")
+        is_later = position > owner.destination.position
+        for each in stored_on:
+            route = routes.taking(each, method, path)
+            if route and not (is_later and routes.is_selected_by_a_file(each, route)):
+                return route
+        return ""
 
 
 class _RoutesAtDestination:
@@ -194,7 +198,12 @@ class _RoutesAtDestination:
         unstored = dict(ledger.unstored_routes.added_through(change.log_index))
         self._methods = stored | unstored
         self.lacking = self._methods.keys() - {*(consumer.settings.routes or stored)}
-        self.rollout_end = _rollout_end(ledger, consumer, mask)
+        self.rollout_end = _rollout_end(ledger, consumer) if self.lacking else 0
+        self._stored = stored.keys()
+        self._stored_by_file = [
+            {x for x, route in ledger.routes.items() if each.stored >> route.id & 1}
+            for each in files
+        ]
         self._index = OverlapIndex(self._methods)
         self._more_specific = cache(self._find_more_specific)
 
@@ -205,6 +214,12 @@ class _RoutesAtDestination:
         route = most_specific_route(allowing, path)
         return route if route in self.lacking else ""
 
+    def is_selected_by_a_file(self, wide: str, specific: str) -> bool:
+        """Return whether every member has the consumer, and one stores only the `wide` route."""
+        if self.rollout_end == math.inf or specific not in self._stored:
+            return False
+        return any(wide in each and specific not in each for each in self._stored_by_file)
+
     def _find_more_specific(self, route: str) -> list[str]:
         rank = parse_route_pattern(route).specificity
         return [
@@ -212,13 +227,11 @@ class _RoutesAtDestination:
         ]
 
 
-def _rollout_end(ledger: LedgerQueries, consumer: Consumer, routes: int) -> float:
-    """Return the last position that may be from a file with neither the consumer nor all `routes`."""
+def _rollout_end(ledger: LedgerQueries, consumer: Consumer) -> float:
+    """Return the last position that may be from a file without the consumer."""
     label, hashes = consumer_label(consumer.settings.name), ledger.config_hash_by_node
     if len({*hashes.values()}) > 1 and any(
         label not in ledger.revisions.digests_of(x) for x in hashes
     ):
         return math.inf
-    if any(routes & ~each.stored for each in ledger.promises.files.values()):
-        return 0  # that file selects those requests for the consumer
     return max((each.end for each in ledger.retired_files.by_hash.values()), default=0)

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.dead_letters import DeadLetterTable
     from crowd.ledger.promises import PromiseTable
+    from crowd.ledger.revisions import RevisionTable
     from crowd.model.command import ApplyConfig, Index
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
     from crowd.model.message import Position
@@ -47,6 +48,7 @@ class _Log(_Routes, Protocol):
     format: int
     applied_index: Index
     dead_letters: DeadLetterTable
+    revisions: RevisionTable
 
     @property
     def last_position(self) -> Position: ...
@@ -126,7 +128,8 @@ def record_destination(
 
     Earlier messages may be stored on a less specific route (`crowd.delivery.old_messages`).
     """
-    if state.format < DIVERTED_ROUTES_SINCE or not state.last_position:
+    is_first_file = not (state.last_position or state.revisions.history)
+    if state.format < DIVERTED_ROUTES_SINCE or is_first_file:
         return
     new = consumer.definition
     if old is None or _may_reveal_more(old, new) or _gains_wide_route(old, new):

@@ -12,6 +12,7 @@ from crowd.model.command import (
     FORMAT,
     NO_FILE_HASH,
     REVISIONS_SINCE,
+    AddMember,
     ApplyConfig,
     EraseMessages,
     PauseOrResumeConsumer,
@@ -49,7 +50,7 @@ def on_wide(host="crm", **fields):
 class Edited(Stage):
     """A cluster in which `crm` has two messages in `state`: one of hr, and one of shop."""
 
-    def __init__(self, text, state, log_format=FORMAT):
+    def __init__(self, text, state, log_format=FORMAT, producers=("hr", "shop")):
         self.cluster, self.state = Cluster(), state
         self.ledger = self.cluster.ledger
         self.cluster.append(UpgradeLogFormat(log_format))
@@ -59,7 +60,7 @@ class Edited(Stage):
         if state == "pending":
             self.cluster.append(PauseOrResumeConsumer(1, "pause"))
         self._route = self.ledger.route_id(parse(text).routes[0].path)
-        self.post("hr", "shop")
+        self.post(*producers)
         self.response = OK
         self.node.attempts.clear()
 
@@ -68,10 +69,10 @@ class Edited(Stage):
             message = stored(b'{"a": 1}', b"/" + each, ((PRODUCER_HEADER, each),))
             self.accept(message, route=self._route)
 
-    def load(self, *texts):
+    def load(self, *texts, member="a"):
         for file in map(parse, texts):
             self.cluster.append(ProposeDetailedRevision(
-                "a", file.file_hash, file.routes, file.consumers, session=self.cluster.session,
+                member, file.file_hash, file.routes, file.consumers, session=self.cluster.session,
                 reloaded_after=self.ledger.revisions.last_number,
                 credentials=credentials_of(file.policies), layouts=layouts_of(file),
                 unstored=tuple((each.path, each.methods) for each in file.pass_through),
@@ -289,11 +290,25 @@ def test_dead_letter_of_a_revoked_producer_does_not_follow_a_later_destination()
     Edited(OLD + crm(), "dead").load(*steps).assert_hr_needs_force()
 
 
-def test_member_without_the_specific_route_does_not_feed_a_new_consumer():
-    both = SPLIT + on_wide() + on_wide("v", name="v")
-    stage = Edited(WIDE + on_wide(), "delivered").load(both)
+def _sent_after_rollout(earlier=("hr", "shop"), own_route="", routes_of_b=SPLIT):
+    """Return the counts of a new consumer's deliveries and dead letters, for two requests on the wide route."""
+    tables = on_wide() + on_wide("v", name="v")
+    stage = Edited(WIDE + on_wide(), "delivered", producers=earlier)
+    stage.cluster.append(AddMember("b", "b:1", after=2))
+    stage.load(WIDE + on_wide(), member="b").load(SPLIT + own_route + tables)
     stage.cluster.append(PauseOrResumeConsumer(2, "pause"))
-    stage.post("hr", "shop")  # both on the wide route
-    stage.load(both + "concurrency = 2").cluster.append(PauseOrResumeConsumer(2, "resume"))
+    stage.post("hr", "shop")
+    stage.load(routes_of_b + tables, member="b").cluster.append(PauseOrResumeConsumer(2, "resume"))
     stage.node.pass_s(5)
-    assert (stage.positions("v"), len(stage.ledger.dead_letters)) == ([4], 1)
+    assert stage.positions("v")[-1] == stage.ledger.last_position
+    return len(stage.positions("v")), len(stage.ledger.dead_letters)
+
+
+@pytest.mark.parametrize("earlier", [("hr", "shop"), ()], ids=["used", "empty"])
+@pytest.mark.parametrize("own_route", ["", '[[route]]\npath = "/own"\n'], ids=["same", "different"])
+def test_member_without_the_specific_route_does_not_feed_a_new_consumer(earlier, own_route):
+    assert _sent_after_rollout(earlier, own_route) == (1, 1)
+
+
+def test_member_with_the_table_and_only_the_wide_route_feeds_it():
+    assert _sent_after_rollout(routes_of_b=WIDE) == (2, 0)

@@ -23,6 +23,7 @@ from crowd.model.message import Position
 from crowd.model.units import format_count, format_utc_time
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.definition_diff import changed_options
+from crowd.node.discarding_edits import discarding_edit_warnings
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -85,6 +86,10 @@ class DefinitionChangeLogger:
                 "{change} by {origin} (entry {index}, {at}){detail}",
                 change=change, origin=source, index=index, at=time, detail=detail and f": {detail}",
             )  # fmt: skip
+        for each in discarding_edit_warnings(
+            old.consumers.values(), self._previous.consumers.values()
+        ):
+            self._log.warn("{warning}", warning=each)
         self._warn_of_earlier_messages(old)
         self._record.set_logged_index(index)
 

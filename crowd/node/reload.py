@@ -24,6 +24,7 @@ from crowd.node.api_warnings import listed_apis, replaced_api_warnings
 from crowd.node.auth_warnings import lost_auth_warnings, required_auth
 from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import digest_tables
+from crowd.node.discarding_edits import discarding_edit_warnings
 from crowd.node.file_warnings import startup_warnings
 from crowd.node.key_scope_warnings import key_scopes, scope_change_warnings
 from crowd.node.key_warnings import key_change_warnings
@@ -32,6 +33,7 @@ from crowd.node.reload_result import (
     CHANGING_KEYS,
     CHANGING_SELECTOR,
     DELIVERING_TWICE,
+    DISCARDING,
     DIVERTING_ROUTE,
     KEEPING_CREDENTIAL,
     NEEDING_RESTART,
@@ -194,7 +196,8 @@ class ConfigReloader:
             self._log.warn("configuration warning: {warning}", warning=warning)
         lost_auth = list(lost_auth_warnings(required_auth(old), read))
         replaced_apis = list(replaced_api_warnings(listed_apis(old), read))
-        for warning in (*lost_auth, *bypasses, *selectors, *replaced_apis):
+        discards = list(discarding_edit_warnings(old.consumers, read.consumers))
+        for warning in (*lost_auth, *bypasses, *selectors, *replaced_apis, *discards):
             self._log.warn("configuration reloaded: {warning}", warning=warning)
         self._log_changes(old, read)
         result += RAISING_FORMAT if raises_format else b""
@@ -202,9 +205,13 @@ class ConfigReloader:
             result += CHANGING_KEYS
         if any(changed_keys_needing_restart(old, read)):
             result += NEEDING_RESTART
-        result += BYPASSING_CONSUMER if bypasses else b""
-        result += CHANGING_SELECTOR if selectors else b""
-        result += REPLACING_API if replaced_apis else b""
+        warned = {
+            BYPASSING_CONSUMER: bypasses,
+            CHANGING_SELECTOR: selectors,
+            REPLACING_API: replaced_apis,
+            DISCARDING: discards,
+        }
+        result += b"".join(part for part, warnings in warned.items() if warnings)
         result += await self._report_effect_on_cluster()
         return result + REMOVING_AUTH if lost_auth else result
 

@@ -20,6 +20,7 @@ from crowd.node.reload_result import (
     CHANGING_KEYS,
     CHANGING_SELECTOR,
     DELIVERING_TWICE,
+    DISCARDING,
     DIVERTING_ROUTE,
     KEEPING_CREDENTIAL,
     NEEDING_RESTART,
@@ -67,6 +68,10 @@ _WARNINGS: Final = {
     BYPASSING_CONSUMER: (
         "the edit may take messages from a consumer, or bypass its `exclude`; the "
         "node's log names it. Check its routes and filter"
+    ),
+    DISCARDING: (
+        "a consumer's new table can discard messages or fields, including those that are already "
+        "accepted; the node's log names the option and the remedy"
     ),
     NEEDING_RESTART: "some changes apply only after a restart; the node's log names them",
     RAISING_FORMAT: "this change raises the log format, which rules out a downgrade",

@@ -327,10 +327,14 @@ class Ledger(LedgerQueries):
     def _retire_file(
         self, file_hash: bytes, old: list[RouteChecks], new: list[RouteChecks]
     ) -> None:
-        if self.format >= PRODUCER_NAMES_SINCE and self.last_position:
+        if self.format >= PRODUCER_NAMES_SINCE and (
+            self.last_position or file_hash != UNKNOWN_HASH
+        ):
             paths = [path for x in old for y in new for path in x.paths_changed_by(y)]
             mask = self.route_bitmask_for_paths(paths) if paths else 0
-            self.retired_files.record(file_hash, RetiredFile(self.last_position, mask))
+            self.retired_files.record(
+                file_hash, RetiredFile(self.last_position, mask, self.applied_index)
+            )
 
     def is_void_revision(self, proposal: ProposeRevision) -> bool:
         """Return whether its member has since restarted, reloaded or been removed."""

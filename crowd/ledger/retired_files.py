@@ -21,6 +21,8 @@ class RetiredFile(NamedTuple):
     """The last position that it may have admitted on a member which no longer has it."""
     changed_routes: int = 0
     """The mask of the routes for which a file that replaced it has other checks."""
+    replaced_at: int = 0
+    """The log index at which a member first replaced it."""
 
 
 class RetiredFiles:
@@ -37,11 +39,17 @@ class RetiredFiles:
     def _merge(self, file_hash: bytes, new: RetiredFile) -> None:
         old = self.by_hash.pop(file_hash, RetiredFile())
         self.by_hash[file_hash] = RetiredFile(
-            max(old.end, new.end), old.changed_routes | new.changed_routes
+            max(old.end, new.end),
+            old.changed_routes | new.changed_routes,
+            old.replaced_at or new.replaced_at,
         )
 
     def snapshot_state(self) -> SnapshotFields:
-        return [[each, end, f"{mask:x}"] for each, (end, mask) in self.by_hash.items()]
+        return [
+            [each, end, f"{mask:x}", index] for each, (end, mask, index) in self.by_hash.items()
+        ]
 
     def restore(self, snapshot: RevisionsSnapshot) -> None:
-        self.by_hash = {x: RetiredFile(end, int(mask, 16)) for x, end, mask in snapshot.retired}
+        self.by_hash = {
+            x: RetiredFile(end, int(mask, 16), index) for x, end, mask, index in snapshot.retired
+        }

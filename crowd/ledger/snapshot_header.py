@@ -422,7 +422,7 @@ class RevisionsSnapshot(CborStruct, frozen=True):
         tuple[tuple[Name, Bytes32, _Position], ...], Meta(max_length=MEMBERS_MAX)
     ] = ()
     retired: Annotated[
-        tuple[tuple[Bytes32, _Position, _Mask], ...], Meta(max_length=REVISIONS_MAX)
+        tuple[tuple[Bytes32, _Position, _Mask, Amount], ...], Meta(max_length=REVISIONS_MAX)
     ] = ()
 
 

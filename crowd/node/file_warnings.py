@@ -32,6 +32,7 @@ from crowd.node.exposed_routes import exposure_notes
 from crowd.node.guard_notes import guard_notes
 from crowd.node.key_scope_warnings import first_claims_warnings, scope_change_warnings
 from crowd.node.key_warnings import key_change_warnings, shared_key_warnings, unreplaced_keys
+from crowd.node.partial_rollbacks import partial_rollback_notes
 from crowd.node.producer_filters import defined_producers, named_producers
 from crowd.node.record_warnings import lost_header_warnings
 from crowd.node.relaxing_edits import relaxing_edit_notes
@@ -154,6 +155,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     if files:
         yield from _route_edit_notes(files[-1], configuration)
         yield from earlier_restriction_notes(files, configuration)
+        yield from partial_rollback_notes(files, configuration)
     if not files or files[-1].kept_keys is not None:  # 0.4.0 did not write the record
         return
     yield from guard_notes(configuration)

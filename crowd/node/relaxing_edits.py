@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from crowd.config.restrictions import SCHEMA
 from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.ledger.route_checks import RouteChecks
 from crowd.model.route_overlap import OverlapIndex
@@ -19,7 +20,7 @@ from crowd.model.route_pattern import parse_route_pattern
 from crowd.node.config_edits import digest_tables
 from crowd.node.exposed_routes import promised_by_others
 from crowd.node.previous_file import logged_file, shapes_of
-from crowd.node.restricted_routes import possibly_restricted_routes, relaxed_route
+from crowd.node.restricted_routes import possibly_restricted_routes, relaxed_routes
 from crowd.node.restricting_edits import options_relied_on
 from crowd.node.route_edits import route_shapes
 
@@ -48,7 +49,7 @@ def relaxing_edit_notes(previous: FileDigests, config: Configuration) -> Iterato
         label not in own.options or options.get("routes") != own.options[label].get("routes")
         for label, options in previous.options.items()
     )
-    paths = [each.path for each in _relaxed_routes(previous, own)]
+    paths = [each.path for each in _relaxed_beyond_schema(previous, own)]
     merged = list(_merged_routes(previous.routes, own.routes))
     paths += (path for _, path in merged)
     for old, path in merged[:1]:
@@ -67,7 +68,7 @@ def find_relaxing_edits(
         return
     own = digest_tables(config)
     routes, merged = (
-        _relaxed_routes(previous, own),
+        _relaxed_beyond_schema(previous, own),
         list(_merged_routes(shapes_of(previous, config, ledger), own.routes)),
     )
     if not previous.routes and config.file_hash not in ledger.revisions.history:
@@ -113,10 +114,8 @@ def _merged_routes(
                     yield path, each
 
 
-def _relaxed_routes(previous: FileDigests, own: FileDigests) -> list[RestrictedRoute]:
-    found = (
-        relaxed_route(previous, own, x) for x in own.restrictions if x in previous.restrictions
-    )
+def _relaxed_beyond_schema(previous: FileDigests, own: FileDigests) -> list[RestrictedRoute]:
+    found = (x._replace(options=x.options - SCHEMA) for x in relaxed_routes(previous, own))
     return [each for each in found if each.options or each.revoked]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from crowd.config.restrictions import AUTHENTICATION, SCHEMA, added_restrictions
+from crowd.config.restrictions import AUTHENTICATION, added_restrictions
 from crowd.config.stored_values import has_producers
 from crowd.model.message_filter import conditions_for_producer
 from crowd.model.route_pattern import parse_route_pattern
@@ -74,10 +74,10 @@ def unknown_restrictions(paths: Iterable[str]) -> list[RestrictedRoute]:
     return [RestrictedRoute(each, each, {_UNKNOWN}, set()) for each in paths]
 
 
-def relaxed_route(previous: FileDigests, own: FileDigests, path: str) -> RestrictedRoute:
-    """Return what only `previous` rejects or omits."""
-    found = _compare(own, previous, path, path)
-    return found._replace(options=found.options - SCHEMA)
+def relaxed_routes(previous: FileDigests, own: FileDigests) -> list[RestrictedRoute]:
+    """Return what only `previous` rejects or omits. Any other schema counts."""
+    found = (_compare(own, previous, x, x) for x in own.restrictions if x in previous.restrictions)
+    return [each for each in found if each.options or each.revoked]
 
 
 def _compare(previous: FileDigests, own: FileDigests, old_path: str, path: str) -> RestrictedRoute:

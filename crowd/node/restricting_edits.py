@@ -139,7 +139,7 @@ def _restricted_by_file(
     if previous.file_hash not in found:
         checks = RouteChecks.of_member(config.node.name, ledger), RouteChecks.of_file(config)
         found[previous.file_hash] = list(possibly_restricted_routes(*checks))
-    for file_hash, (_, mask) in retired.items():
+    for file_hash, (_, mask, _) in retired.items():
         if mask and file_hash not in found:
             found[file_hash] = unknown_restrictions(
                 x for x, route in ledger.routes.items() if mask >> route.id & 1

@@ -17,6 +17,7 @@ from crowd.node.missed_routes import (
     find_early_names,
     find_missed_routes,
 )
+from crowd.node.partial_rollbacks import ROLLBACK_REMEDY, find_partial_rollbacks
 from crowd.node.relaxing_edits import (
     MERGE_REMEDY,
     RELAXATION_REMEDY,
@@ -142,6 +143,9 @@ def _mismatches(
     for path, selector, name in find_stale_transforms(config, ledger, files):
         cause = f"consumer {name} could lose fields: its `transform` reads {selector}, and this file changes `bulk` on {path}"
         yield path, cause, TRANSFORM_REMEDY
+    for name, path in find_partial_rollbacks(config, ledger, files):
+        cause = f"this file restores earlier checks on {path}, but not the later table of consumer {name}, which could expose those requests or lose their fields"
+        yield path, cause, ROLLBACK_REMEDY
 
 
 def _restriction_objection(edit: RestrictingEdit) -> Objection:

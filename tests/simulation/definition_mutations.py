@@ -52,6 +52,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_relaxing_edits.py::test_edit_of_a_superseded_file_does_not_reopen_the_route",
     ),
     Mutation(
+        "restriction: a rollback leaves a table", "a later table gets no request that its checks rejected",
+        "crowd/node/partial_rollbacks.py", "yield name, path", "yield from ()",
+        test="tests/unit/node/test_partial_rollbacks.py::test_majority_does_not_reopen_the_route",
+    ),
+    Mutation(
         "stored: a lagging member splits nothing", "a new consumer gets no request of a more specific route",
         "crowd/delivery/old_messages.py", "return not is_stored_for(message, owner.definition)", "return False",
         test="tests/unit/delivery/test_old_messages.py::test_member_without_the_specific_route_does_not_feed_a_new_consumer",

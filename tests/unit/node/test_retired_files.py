@@ -83,9 +83,9 @@ def test_check_names_the_edit(table, count):
 def test_oldest_files_are_merged():
     files = RetiredFiles()
     for number in range(1, REVISIONS_MAX + 3):
-        files.record(number.to_bytes(32, "big"), RetiredFile(number, 1 << number))
+        files.record(number.to_bytes(32, "big"), RetiredFile(number, 1 << number, number))
     assert len(files.by_hash) == REVISIONS_MAX
-    assert min(files.by_hash.values()) == (3, 0b1110)
+    assert min(files.by_hash.values()) == (3, 0b1110, 1)
 
 
 @pytest.mark.parametrize("route", [ONE, TWO], ids=["restricted", "unchanged"])

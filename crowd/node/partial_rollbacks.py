@@ -1,0 +1,102 @@
+"""Detects a rollback of a route's checks that leaves a later table in force. No I/O.
+
+    1. An edit gives /orders a schema that forbids ``ssn``.
+    2. A command adds the consumer `crm`.
+    3. The first file is restored. It cannot remove `crm`, which would then get that field.
+
+`crowd.node.withheld_file` refuses the file, unless it has the table. This needs log format 6.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Final
+
+from crowd.ledger.revisions import consumer_label, digest_consumer
+from crowd.ledger.route_checks import RouteChecks
+from crowd.node.config_edits import digest_tables
+from crowd.node.previous_file import logged_file
+from crowd.node.restricted_routes import possibly_restricted_routes, relaxed_routes
+from crowd.node.restricting_edits import options_relied_on
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from crowd.config.loader import Configuration
+    from crowd.ledger import Ledger
+    from crowd.ledger.consumers import Consumer
+    from crowd.model.command import Layout
+    from crowd.node.config_record import FileDigests
+
+ROLLBACK_REMEDY: Final = (
+    "copy its table from `crowd consumer show` into the file, if it fits those requests. If it does not, "
+    "first change it with `crowd consumer apply`, or run `crowd consumer remove`"
+)
+
+
+def partial_rollback_notes(recorded: Sequence[FileDigests], config: Configuration) -> Iterator[str]:
+    own = digest_tables(config)
+    paths = (each.path for each in relaxed_routes(recorded[-1], own))
+    if path := next((x for x in paths if _files_with_checks(x, own, recorded)), ""):
+        yield (
+            f"this file restores earlier checks on {path}. A node refuses that if a consumer has "
+            f"a later table which the file does not replace; {ROLLBACK_REMEDY}"
+        )
+
+
+def find_partial_rollbacks(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> Iterator[tuple[str, str]]:
+    """Yield each consumer and path whose table in force may rely on the checks that `config` undoes."""
+    node, tables = config.node.name, {each.name: each for each in config.consumers}
+    previous, logged = logged_file(node, ledger, recorded), ledger.revisions.digests_of(node)
+    if not (previous and logged) or previous.file_hash == config.file_hash:
+        return
+    own, checks = digest_tables(config), RouteChecks.of_file(config)
+    routes = relaxed_routes(previous, own)
+    if not previous.routes:
+        routes = list(possibly_restricted_routes(checks, RouteChecks.of_member(node, ledger)))
+    edited = {
+        x for x, each in tables.items() if logged.get(consumer_label(x)) != digest_consumer(each)
+    }
+    for route in (each for each in routes if each.options or each.revoked):
+        path = route.path
+        hashes = {config.file_hash, *_files_with_checks(path, own, recorded)}
+        replaced_at = min(
+            _layout_replaced_at(path, checks.layouts.get(path), node, ledger),
+            _files_replaced_at(hashes, node, ledger),
+        )
+        for each in ledger.non_replay_consumers():
+            name, options = each.definition.name, route.options_for(each.settings)
+            is_later = name not in edited and _changed_at(each, ledger) >= replaced_at
+            if is_later and options_relied_on(options, path, tables.get(name), each.definition):
+                yield name, path
+
+
+def _files_with_checks(path: str, own: FileDigests, recorded: Sequence[FileDigests]) -> list[bytes]:
+    checks = own.restrictions.get(path), own.routes[path]
+    return [
+        x.file_hash for x in recorded if (x.restrictions.get(path), x.routes.get(path)) == checks
+    ]
+
+
+def _layout_replaced_at(path: str, layout: Layout | None, node: str, ledger: Ledger) -> float:
+    """Return the log index of the next layout; infinity unless `node` has a later one."""
+    uses = [each for each in ledger.route_layouts.uses if each.path == path]
+    since = next((each.since for each in uses if each.layout == layout), math.inf)
+    later = [each for each in uses if each.since > since]
+    return min(x.since for x in later) if any(node in x.members for x in later) else math.inf
+
+
+def _files_replaced_at(hashes: set[bytes], node: str, ledger: Ledger) -> float:
+    """Do the same for files, because a layout has no credentials."""
+    history, retired = ledger.revisions.history, ledger.retired_files.by_hash
+    number = history[ledger.revisions.files[node].file_hash].number
+    earlier = (x for x in hashes if x in retired and x in history and history[x].number < number)
+    return max((retired[each].replaced_at for each in earlier), default=math.inf)
+
+
+def _changed_at(consumer: Consumer, ledger: Ledger) -> int:
+    """Return the log index at which it got its destination or ``transform``."""
+    edit = ledger.route_layouts.transforms.get(consumer.id)
+    return max(consumer.destination.log_index, edit.index if edit else 0)

@@ -1,0 +1,94 @@
+"""A rollback of a route's checks does not leave a later table in force."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.node.config_edits import digest_tables
+from crowd.node.partial_rollbacks import partial_rollback_notes
+from tests.unit.delivery.test_old_layouts import PLAIN
+from tests.unit.delivery.test_old_messages import crm
+from tests.unit.node.test_conflicts import refused
+from tests.unit.node.test_exposed_routes import objection, parse
+from tests.unit.node.test_restricting_edits import ONE, OTHER, TWO
+from tests.unit.node.test_revisions import RESTART, replace_disk, roll_out, start
+from tests.unit.node.test_route_edits import keys
+from tests.unit.node.test_selector_edits import ROUTE
+
+NEW = crm('transform.mail = "json:/mail"', "new", "new")
+CAUSE = "restores earlier checks"
+
+
+@pytest.fixture(params=["schema", "other schema", "address", "key", "producer"])
+def routes(request, tmp_path):
+    """Return a route before and after a restriction."""
+
+    def requiring(field):
+        (path := tmp_path / field).write_text(f'{{"required": ["{field}"]}}')
+        return f'{PLAIN}content.schema = "{path}"\n'
+
+    return {
+        "schema": (PLAIN, requiring("mail")),
+        "other schema": (requiring("email"), requiring("mail")),
+        "address": (TWO, ONE),
+        "key": (ROUTE, keys(shop=1)),
+        "producer": (keys(shop=1, hr=2), keys(shop=1)),
+    }[request.param]
+
+
+def restricted(old, new):
+    return roll_out(start(old + crm()), new + crm())
+
+
+@pytest.mark.parametrize("edit", ["", OTHER], ids=["same file", "edited file"])
+def test_later_consumer_is_added_to_the_file_or_removed(routes, edit):
+    old, new = routes
+    cluster = restricted(*routes).apply(new + NEW)
+    assert CAUSE in objection(cluster, old + crm() + edit)
+    assert not objection(cluster, old + crm() + NEW + edit)
+    assert not objection(cluster.remove("new"), old + crm() + edit)
+
+
+def test_confirmed_rollback_reaches_every_member(routes):
+    old, new = routes
+    cluster = roll_out(restricted(*routes).apply(new + NEW), old + crm() + NEW)
+    assert not any(refused(cluster, each) for each in "abc")
+
+
+def test_later_command_is_undone_first(routes):
+    old, new = routes
+    cluster = restricted(*routes).apply(new + crm(host="vendor"))
+    assert CAUSE in objection(cluster, old + crm())
+    assert not objection(cluster.apply(new + crm()), old + crm())
+
+
+def test_consumer_of_a_later_file_is_removed_first(routes):
+    old, new = routes
+    assert objection(roll_out(restricted(*routes), new + crm() + NEW), old + crm())
+
+
+@pytest.mark.parametrize("load", [RESTART, replace_disk])
+def test_majority_does_not_reopen_the_route(routes, load):
+    old, new = routes
+    cluster = restricted(*routes).apply(new + NEW)
+    for each in "ab":
+        load(cluster, each, old + crm()).run(5)
+    assert [bool(refused(cluster, each)) for each in "abc"] == [True, True, False]
+
+
+def test_earlier_consumer_is_no_obstacle(routes):
+    old, new = routes
+    cluster = roll_out(start(old + crm()).apply(old + NEW), new + crm())
+    assert not objection(cluster, old + crm())
+
+
+def test_new_relaxation_is_no_rollback(routes):
+    old, new = routes
+    cluster = roll_out(start(new + crm()).apply(new + NEW), old + crm(), "a")
+    assert not objection(cluster.apply(old + crm("", "third", "third")), old + crm(), "b")
+
+
+def test_check_names_the_rollback(routes):
+    old, new = (parse(each + crm()) for each in routes)
+    assert any(partial_rollback_notes([digest_tables(old), digest_tables(new)], old))
+    assert not any(partial_rollback_notes([digest_tables(new)], old))

@@ -176,6 +176,8 @@ class Consumer:
         self.diverted_after_letter = 0
         """Only the replay of a dead letter with a higher number overrides that."""
         self.destination = DestinationChange()
+        self.redefined_at = 0
+        """The log index at which it got its destination, selection, order or ``transform``."""
         self.from_position = from_position
         self.watermark = from_position
         self.settled = RangeSet()
@@ -586,9 +588,10 @@ class Consumer:
             [f"{diverted[0]:x}", diverted[1]],
             f"{self.taken_routes:x}",
             [*self.destination[:-1], f"{self.destination.routes:x}"],
+            self.redefined_at,
         ]
         used = 3 if any(self.destination) else 2 if self.taken_routes else int(any(diverted))
-        optional += restrictions[:used]
+        optional += restrictions if self.redefined_at else restrictions[:used]
         while optional and not optional[-1]:
             optional.pop()
         return [
@@ -626,10 +629,12 @@ class Consumer:
         self.taken_routes = int(snapshot.taken, 16)
         position, letter, index, mask = snapshot.destination
         self.destination = DestinationChange(position, letter, index, int(mask, 16))
+        self.redefined_at = snapshot.redefined_at
         masks = self.diverted_routes | self.taken_routes | self.destination.routes
         require_consistent_snapshot(
             masks >= 0,
-            not (masks or any(self.destination)) or header.format >= DIVERTED_ROUTES_SINCE,
+            not any((masks, *self.destination, self.redefined_at))
+            or header.format >= DIVERTED_ROUTES_SINCE,
             position <= last_position,
             part="diverted routes",
         )

@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.dead_letters import DeadLetterTable
     from crowd.ledger.promises import PromiseTable
-    from crowd.ledger.revisions import RevisionTable
     from crowd.model.command import ApplyConfig, Index
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
     from crowd.model.message import Position
@@ -48,7 +47,6 @@ class _Log(_Routes, Protocol):
     format: int
     applied_index: Index
     dead_letters: DeadLetterTable
-    revisions: RevisionTable
 
     @property
     def last_position(self) -> Position: ...
@@ -128,11 +126,13 @@ def record_destination(
 
     Earlier messages may be stored on a less specific route (`crowd.delivery.old_messages`).
     """
-    is_first_file = not (state.last_position or state.revisions.history)
-    if state.format < DIVERTED_ROUTES_SINCE or is_first_file:
+    if state.format < DIVERTED_ROUTES_SINCE:
         return
     new = consumer.definition
+    if old is not None and _reads_other_requests(old, new):
+        consumer.redefined_at = state.applied_index
     if old is None or _may_reveal_more(old, new) or _gains_wide_route(old, new):
+        consumer.redefined_at = state.applied_index
         is_command, files = source.file_hash == NO_FILE_HASH, state.promises.files
         seen = (file.stored for node, file in files.items() if is_command or node == source.node)
         consumer.destination = DestinationChange(
@@ -146,6 +146,14 @@ def record_destination(
 def _last_void_letter(letters: DeadLetterTable) -> int:
     """Return the highest dead letter that may be queued for the old destination, or 0."""
     return letters.last if letters.has_queued_replay else 0
+
+
+def _reads_other_requests(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
+    if (old.routes, old.order) != (new.routes, new.order):
+        return True
+    return any(
+        stored_json(old, x) != stored_json(new, x) for x in ("filter", "exclude", "transform")
+    )
 
 
 def _gains_wide_route(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:

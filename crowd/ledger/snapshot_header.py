@@ -241,6 +241,7 @@ class ConsumerSnapshot(CborStruct, frozen=True):
     - ``diverted``: ``diverted_routes`` and ``diverted_after_letter``, absent if 0 (log format 6).
     - ``taken``: ``taken_routes``, absent if 0 (log format 6).
     - ``destination``: the fields of `DestinationChange`, absent if 0 (log format 6).
+    - ``redefined_at``: absent if 0 (log format 6).
     """
 
     id: _Id
@@ -265,6 +266,7 @@ class ConsumerSnapshot(CborStruct, frozen=True):
     diverted: tuple[_Mask, Amount] = ("0", 0)
     taken: _Mask = "0"
     destination: tuple[Amount, Amount, Amount, _Mask] = (0, 0, 0, "0")
+    redefined_at: Amount = 0
 
 
 class RemovedConsumer(CborStruct, frozen=True):

@@ -12,6 +12,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Final
 
+from crowd.config.restrictions import AUTHENTICATION
+from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.ledger.route_checks import RouteChecks
 from crowd.node.config_edits import digest_tables
@@ -24,8 +26,8 @@ if TYPE_CHECKING:
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
-    from crowd.ledger.consumers import Consumer
     from crowd.model.command import Layout
+    from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
 
 ROLLBACK_REMEDY: Final = (
@@ -68,8 +70,8 @@ def find_partial_rollbacks(
         )
         for each in ledger.non_replay_consumers():
             name, options = each.definition.name, route.options_for(each.settings)
-            is_later = name not in edited and _changed_at(each, ledger) >= replaced_at
-            if is_later and options_relied_on(options, path, tables.get(name), each.definition):
+            is_later = name not in edited and each.redefined_at >= replaced_at
+            if is_later and _may_rely_on(options, path, tables.get(name), each.definition):
                 yield name, path
 
 
@@ -96,7 +98,12 @@ def _files_replaced_at(hashes: set[bytes], node: str, ledger: Ledger) -> float:
     return max((retired[each].replaced_at for each in earlier), default=math.inf)
 
 
-def _changed_at(consumer: Consumer, ledger: Ledger) -> int:
-    """Return the log index at which it got its destination or ``transform``."""
-    edit = ledger.route_layouts.transforms.get(consumer.id)
-    return max(consumer.destination.log_index, edit.index if edit else 0)
+def _may_rely_on(
+    options: set[str], path: str, table: ConsumerDefinition | None, later: ConsumerDefinition
+) -> bool:
+    """Count a filter too. Unlike in a rollout, delivery does not keep what it misjudges."""
+    if table and options:
+        is_narrower = bool(options - {AUTHENTICATION}) and may_exclude_more(table, later)
+        if is_narrower or may_exclude_more(later, table):
+            return True
+    return bool(options_relied_on(options, path, table, later))

@@ -144,7 +144,7 @@ def _mismatches(
         cause = f"consumer {name} could lose fields: its `transform` reads {selector}, and this file changes `bulk` on {path}"
         yield path, cause, TRANSFORM_REMEDY
     for name, path in find_partial_rollbacks(config, ledger, files):
-        cause = f"this file restores earlier checks on {path}, but not the later table of consumer {name}, which could expose those requests or lose their fields"
+        cause = f"this file restores earlier checks on {path}, but not the later table of consumer {name}, which could expose or drop those requests, or lose their fields"
         yield path, cause, ROLLBACK_REMEDY
 
 

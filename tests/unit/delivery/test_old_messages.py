@@ -312,3 +312,10 @@ def test_member_without_the_specific_route_does_not_feed_a_new_consumer(earlier,
 
 def test_member_with_the_table_and_only_the_wide_route_feeds_it():
     assert _sent_after_rollout(routes_of_b=WIDE) == (2, 0)
+
+
+def test_consumer_of_the_first_file_is_guarded_too():
+    stage = Edited(SPLIT + on_wide(), "pending", producers=())
+    stage.cluster.append(AddMember("b", "b:1", after=2))
+    stage.load(WIDE, member="b").post("hr", "shop")
+    stage.assert_hr_needs_force()

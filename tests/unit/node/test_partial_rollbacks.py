@@ -10,6 +10,7 @@ from tests.unit.delivery.test_old_layouts import PLAIN
 from tests.unit.delivery.test_old_messages import crm
 from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_exposed_routes import objection, parse
+from tests.unit.node.test_former_filters import restored
 from tests.unit.node.test_restricting_edits import ONE, OTHER, TWO
 from tests.unit.node.test_revisions import RESTART, replace_disk, roll_out, start
 from tests.unit.node.test_route_edits import keys
@@ -92,3 +93,30 @@ def test_check_names_the_rollback(routes):
     old, new = (parse(each + crm()) for each in routes)
     assert any(partial_rollback_notes([digest_tables(old), digest_tables(new)], old))
     assert not any(partial_rollback_notes([digest_tables(new)], old))
+
+
+@pytest.mark.parametrize("routes", ["other schema"], indirect=True)
+@pytest.mark.parametrize("name", ["crm", "outside"])
+@pytest.mark.parametrize(
+    ("before", "after", "relies"),
+    [
+        ("", 'filter."json:/mail" = "*"', True),
+        ("", 'exclude."json:/mail" = "vip"', True),
+        ('exclude."json:/ssn" = "*"', "", True),
+        ('order = "json:/email"', 'order = "json:/mail"', True),
+        ('routes = ["/elsewhere"]', "", True),
+        ("", "concurrency = 2", False),
+    ],
+)
+def test_later_selection_may_rely_on_the_schema(routes, name, before, after, relies):
+    old, new = (each + '[[route]]\npath = "/elsewhere"\n' for each in routes)
+    table = crm(before, name, name)
+    own = table if name == "crm" else crm()
+    cluster = roll_out(start(old + own).apply(old + table), new + own)
+    cluster.apply(new + crm(after, name, name))
+    assert (CAUSE in objection(cluster, old + own)) == relies
+    indexes = (
+        [each.redefined_at for each in x.non_replay_consumers()]
+        for x in (cluster.ledger, restored(cluster.ledger))
+    )
+    assert next(indexes) == next(indexes)

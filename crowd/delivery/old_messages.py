@@ -10,7 +10,7 @@ for the current ones. So a message becomes a restricted dead letter instead of b
 - it is a dead letter from before a change of its route's checks, on which a later table may rely.
 - a more specific route, which the consumer lacks, had such requests when the consumer got its current
   destination (`crowd.ledger.diverted_routes.record_destination`). That includes the later messages of a member
-  that has neither the route nor the consumer.
+  that has neither the route nor the subscription.
 """
 
 from __future__ import annotations
@@ -30,7 +30,6 @@ from crowd.delivery.restricted_letters import (
     is_restricted,
 )
 from crowd.ledger.producer_names import ANY_NAME, REVOKED
-from crowd.ledger.revisions import consumer_label
 from crowd.model.command import PRODUCER_NAMES_SINCE
 from crowd.model.message import producer_name
 from crowd.model.message_filter import conditions_for_producer
@@ -199,11 +198,8 @@ class _RoutesAtDestination:
         self._methods = stored | unstored
         self.lacking = self._methods.keys() - {*(consumer.settings.routes or stored)}
         self.rollout_end = _rollout_end(ledger, consumer) if self.lacking else 0
-        self._stored = stored.keys()
-        self._stored_by_file = [
-            {x for x, route in ledger.routes.items() if each.stored >> route.id & 1}
-            for each in files
-        ]
+        self._bits = {x: 1 << ledger.routes[x].id for x in stored}
+        self._files = [(x.stored, x.by_consumer.get(consumer.settings.name, 0)) for x in files]
         self._index = OverlapIndex(self._methods)
         self._more_specific = cache(self._find_more_specific)
 
@@ -215,10 +211,12 @@ class _RoutesAtDestination:
         return route if route in self.lacking else ""
 
     def is_selected_by_a_file(self, wide: str, specific: str) -> bool:
-        """Return whether every member has the consumer, and one stores only the `wide` route."""
-        if self.rollout_end == math.inf or specific not in self._stored:
+        """Return whether some files store only the `wide` route, and all of those give it to the consumer."""
+        if not {wide, specific} <= self._bits.keys():
             return False
-        return any(wide in each and specific not in each for each in self._stored_by_file)
+        bit, both = self._bits[wide], self._bits[wide] | self._bits[specific]
+        selected = [promised & bit for stored, promised in self._files if stored & both == bit]
+        return bool(selected) and all(selected)
 
     def _find_more_specific(self, route: str) -> list[str]:
         rank = parse_route_pattern(route).specificity
@@ -228,10 +226,10 @@ class _RoutesAtDestination:
 
 
 def _rollout_end(ledger: LedgerQueries, consumer: Consumer) -> float:
-    """Return the last position that may be from a file without the consumer."""
-    label, hashes = consumer_label(consumer.settings.name), ledger.config_hash_by_node
-    if len({*hashes.values()}) > 1 and any(
-        label not in ledger.revisions.digests_of(x) for x in hashes
-    ):
+    """Return the last position that may be from a file which does not give its route to the consumer."""
+    files, hashes = ledger.promises.files, ledger.config_hash_by_node
+    name, mask = consumer.settings.name, consumer.route_mask
+    unselected = (x.stored & mask & ~x.by_consumer.get(name, 0) for x in files.values())
+    if len({*hashes.values()}) > 1 and (hashes.keys() - files.keys() or any(unselected)):
         return math.inf
     return max((each.end for each in ledger.retired_files.by_hash.values()), default=0)

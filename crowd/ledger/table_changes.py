@@ -92,6 +92,8 @@ def discarding_options(current: ConsumerDefinition, table: ConsumerDefinition) -
     if current == table:
         return []
     keys = {*filter(may_discard, altering_options(current, table))}
+    if decode_consumer(table).when_full != "skip":
+        keys.discard("when_full")
     old, new = (_limited_parts(decode_consumer(each)) for each in (current, table))
     omitting = (key for key in new if key not in old or _omits(old[key], new[key]))
     return sorted((keys - _OMITTING).union(omitting))

@@ -28,6 +28,9 @@ class UnstoredRoutes:
         self._by_member[node] = {each: known.get(each, index) for each in routes}
         self._by_member = {x: each for x, each in self._by_member.items() if each and x in members}
 
+    def of_member(self, node: str) -> list[PathAndMethods]:
+        return list(self._by_member.get(node, ()))
+
     def added_through(self, index: int) -> list[PathAndMethods]:
         found = (x for each in self._by_member.values() for x in each.items())
         return sorted({route for route, since in found if since <= index})

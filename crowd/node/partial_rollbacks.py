@@ -14,10 +14,9 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.config.restrictions import AUTHENTICATION
 from crowd.ledger.filter_history import may_exclude_more
-from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.ledger.route_checks import RouteChecks
 from crowd.node.config_edits import digest_tables
-from crowd.node.previous_file import logged_file
+from crowd.node.previous_file import edited_consumers, logged_file
 from crowd.node.restricted_routes import possibly_restricted_routes, relaxed_routes
 from crowd.node.restricting_edits import options_relied_on
 
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
 
-ROLLBACK_REMEDY: Final = (
+OUTSIDE_TABLE_REMEDY: Final = (
     "copy its table from `crowd consumer show` into the file, if it fits those requests. If it does not, "
     "first change it with `crowd consumer apply`, or run `crowd consumer remove`"
 )
@@ -42,7 +41,7 @@ def partial_rollback_notes(recorded: Sequence[FileDigests], config: Configuratio
     if path := next((x for x in paths if _files_with_checks(x, own, recorded)), ""):
         yield (
             f"this file restores earlier checks on {path}. A node refuses that if a consumer has "
-            f"a later table which the file does not replace; {ROLLBACK_REMEDY}"
+            f"a later table which the file does not replace; {OUTSIDE_TABLE_REMEDY}"
         )
 
 
@@ -51,16 +50,14 @@ def find_partial_rollbacks(
 ) -> Iterator[tuple[str, str]]:
     """Yield each consumer and path whose table in force may rely on the checks that `config` undoes."""
     node, tables = config.node.name, {each.name: each for each in config.consumers}
-    previous, logged = logged_file(node, ledger, recorded), ledger.revisions.digests_of(node)
-    if not (previous and logged) or previous.file_hash == config.file_hash:
+    previous = logged_file(node, ledger, recorded) if node in ledger.revisions.files else None
+    if previous is None or previous.file_hash == config.file_hash:
         return
     own, checks = digest_tables(config), RouteChecks.of_file(config)
     routes = relaxed_routes(previous, own)
     if not previous.routes:
         routes = list(possibly_restricted_routes(checks, RouteChecks.of_member(node, ledger)))
-    edited = {
-        x for x, each in tables.items() if logged.get(consumer_label(x)) != digest_consumer(each)
-    }
+    edited = edited_consumers(config, ledger)
     for route in (each for each in routes if each.options or each.revoked):
         path = route.path
         hashes = {config.file_hash, *_files_with_checks(path, own, recorded)}

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from crowd.config.file_hash import digest_message_shape
-from crowd.ledger.revisions import consumer_label, route_label
+from crowd.ledger.revisions import consumer_label, digest_consumer, route_label
 from crowd.model.route_overlap import OverlapIndex
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.config_record import FileDigests, MessageShape, RouteShape
@@ -37,6 +37,14 @@ def logged_file(node: str, ledger: Ledger, recorded: Sequence[FileDigests]) -> F
     if (file := files.get(node) or files.get(current_member(ledger))) is None:
         return None
     return FileDigests(file.file_hash, dict(file.tables), message_shape=file.message_shape)
+
+
+def edited_consumers(config: Configuration, ledger: Ledger) -> set[str]:
+    """Return the names of the tables that differ from the node's logged file."""
+    logged = ledger.revisions.digests_of(config.node.name)
+    return {
+        x.name for x in config.consumers if logged.get(consumer_label(x.name)) != digest_consumer(x)
+    }
 
 
 def is_accepted_file(config: Configuration, ledger: Ledger) -> bool:

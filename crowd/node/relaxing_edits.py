@@ -13,13 +13,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.restrictions import SCHEMA
+from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.ledger.route_checks import RouteChecks
 from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import parse_route_pattern
 from crowd.node.config_edits import digest_tables
+from crowd.node.config_record import RouteShape
 from crowd.node.exposed_routes import promised_by_others
-from crowd.node.previous_file import logged_file, shapes_of
+from crowd.node.partial_rollbacks import OUTSIDE_TABLE_REMEDY
+from crowd.node.previous_file import edited_consumers, logged_file, shapes_of
 from crowd.node.restricted_routes import possibly_restricted_routes, relaxed_routes
 from crowd.node.restricting_edits import options_relied_on
 from crowd.node.route_edits import route_shapes
@@ -30,13 +33,10 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
-    from crowd.node.config_record import FileDigests, RouteShape
+    from crowd.model.definition import ConsumerDefinition
+    from crowd.node.config_record import FileDigests
     from crowd.node.restricted_routes import RestrictedRoute
 
-MERGE_REMEDY: Final = (
-    "run `crowd consumer remove` first; or if it may get those requests, add its table from "
-    "`crowd consumer show` to the file"
-)
 RELAXATION_REMEDY: Final = (
     "first give every member a file that only takes the route, or run `crowd consumer remove` if the consumer "
     "is obsolete. If it may get those requests, admit them in an earlier edit"
@@ -53,7 +53,7 @@ def relaxing_edit_notes(previous: FileDigests, config: Configuration) -> Iterato
     merged = list(_merged_routes(previous.routes, own.routes))
     paths += (path for _, path in merged)
     for old, path in merged[:1]:
-        yield f"requests of {old} move to {path}. A node refuses that if a consumer outside this file would gain them; {MERGE_REMEDY}"
+        yield f"requests of {old} move to {path}. A node refuses that if a consumer would gain them by a table outside this file; {OUTSIDE_TABLE_REMEDY}"
     if takes_route and paths:
         yield f"this file admits more on {paths[0]}. If it also takes that route from a consumer, a node refuses it; {RELAXATION_REMEDY}"
 
@@ -89,16 +89,29 @@ def find_relaxing_edits(
 def find_widened_consumers(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> Iterator[tuple[str, str, str]]:
-    """Yield each consumer outside the file that gains requests, with their old and new route."""
-    names, mask_of = {each.name for each in config.consumers}, ledger.route_bitmask_for_paths
-    outside = [x for x in ledger.non_replay_consumers() if x.definition.name not in names]
-    previous = logged_file(config.node.name, ledger, recorded)
-    if not (outside and previous and config.node.name in ledger.promises.files):
+    """Yield each consumer that gains requests by a table outside the file, with their old and new route."""
+    node, mask_of = config.node.name, ledger.route_bitmask_for_paths
+    tables, edited = {x.name: x for x in config.consumers}, edited_consumers(config, ledger)
+    kept = (x for x in ledger.non_replay_consumers() if x.definition.name not in edited)
+    outside = [x for x in kept if tables.get(x.definition.name) != x.definition]
+    previous = logged_file(node, ledger, recorded)
+    if not (outside and previous and node in ledger.promises.files):
         return
-    for old, path in _merged_routes(shapes_of(previous, config, ledger), route_shapes(config)):
+    unstored = ledger.unstored_routes.of_member(node)
+    shapes = {x: RouteShape(methods, is_stored=False) for x, methods in unstored}
+    for old, path in _merged_routes(
+        shapes | shapes_of(previous, config, ledger), route_shapes(config)
+    ):
         for each in outside:
-            if each.route_mask & mask_of([path]) and not each.route_mask & mask_of([old]):
+            gains = each.route_mask & mask_of([path]) and not each.route_mask & mask_of([old])
+            if gains and _sends_more(each.definition, tables.get(each.definition.name), path):
                 yield each.definition.name, old, path
+
+
+def _sends_more(later: ConsumerDefinition, table: ConsumerDefinition | None, path: str) -> bool:
+    if table is None or may_exclude_more(later, table):
+        return True
+    return bool(options_relied_on({"a more specific route"}, path, table, later))
 
 
 def _merged_routes(

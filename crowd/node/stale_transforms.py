@@ -54,7 +54,7 @@ def _unedited(
     for current in (each.settings for each in ledger.non_replay_consumers()):
         table = tables.get(current.name, current)
         is_edited = table.transform != current.transform
-        if previous and previous.routes and current.name in tables:
+        if previous and consumer_label(table.name) in previous.options and table.name in tables:
             is_edited = _transform_of(table.name, previous) != _transform_of(table.name, own)
         if not is_edited:
             yield current, table

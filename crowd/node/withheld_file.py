@@ -17,9 +17,8 @@ from crowd.node.missed_routes import (
     find_early_names,
     find_missed_routes,
 )
-from crowd.node.partial_rollbacks import ROLLBACK_REMEDY, find_partial_rollbacks
+from crowd.node.partial_rollbacks import OUTSIDE_TABLE_REMEDY, find_partial_rollbacks
 from crowd.node.relaxing_edits import (
-    MERGE_REMEDY,
     RELAXATION_REMEDY,
     find_relaxing_edits,
     find_widened_consumers,
@@ -138,14 +137,14 @@ def _mismatches(
         cause = f"this file admits more on {path} and takes it from consumer {name}, which would still get those requests"
         yield path, cause, RELAXATION_REMEDY
     for name, old_path, path in find_widened_consumers(config, ledger, files):
-        cause = f"consumer {name} is not in this file, and would get the requests of {old_path}, which move to {path}"
-        yield path, cause, MERGE_REMEDY
+        cause = f"consumer {name} has a table that is not in this file, and would get the requests of {old_path}, which move to {path}"
+        yield path, cause, OUTSIDE_TABLE_REMEDY
     for path, selector, name in find_stale_transforms(config, ledger, files):
         cause = f"consumer {name} could lose fields: its `transform` reads {selector}, and this file changes `bulk` on {path}"
         yield path, cause, TRANSFORM_REMEDY
     for name, path in find_partial_rollbacks(config, ledger, files):
         cause = f"this file restores earlier checks on {path}, but not the later table of consumer {name}, which could expose or drop those requests, or lose their fields"
-        yield path, cause, ROLLBACK_REMEDY
+        yield path, cause, OUTSIDE_TABLE_REMEDY
 
 
 def _restriction_objection(edit: RestrictingEdit) -> Objection:
@@ -256,7 +255,7 @@ def _exposure_objection(exposure: Exposure) -> Objection:
     return Objection(
         f"consumer {name} still gets messages of {abbreviate_names(exposure.paths)}, because {reason}, "
         f"and this file could lose or expose them by changing {exposure.change}",
-        "if the change may apply to them, make it first on a node whose file has the route, or with "
+        "if the change may apply to them, make it first on a node whose file has the route and no more specific one, or with "
         f"`crowd consumer apply` and the table from `crowd consumer show {name}`. Otherwise give every member a "
         "file that only takes the route, wait until those messages are delivered, and replay or purge "
         "their dead letters",

@@ -319,3 +319,14 @@ def test_consumer_of_the_first_file_is_guarded_too():
     stage.cluster.append(AddMember("b", "b:1", after=2))
     stage.load(WIDE, member="b").post("hr", "shop")
     stage.assert_hr_needs_force()
+
+
+@pytest.mark.parametrize("unstored", ["", 'store = false\nupstream = "http://api"\n'])
+def test_consumer_that_gains_the_wide_route_gets_no_specific_request(unstored):
+    own = '[[route]]\npath = "/own"\n'
+    old = WIDE + own + crm('routes = ["/own"]')
+    stage = Edited(old, "pending", producers=())
+    stage.cluster.append(AddMember("b", "b:1", after=2))
+    new = SPLIT + unstored + own + crm('routes = ["/own", "/<path:rest>"]')
+    stage.load(old, member="b").load(new).post("hr", "shop")
+    stage.assert_hr_needs_force()

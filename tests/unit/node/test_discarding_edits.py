@@ -20,6 +20,7 @@ pytestmark = pytest.mark.parametrize(
         ("", 'backlog_messages = 5\nwhen_full = "skip"', True),
         ("", 'dead_letter.max_age = "1 h"', True),
         (ID, BOTH, False),
+        ('backlog_messages = 5\nwhen_full = "skip"', "", False),
         ("", "backlog_messages = 5", False),
     ],
 )

@@ -118,3 +118,26 @@ def test_consumer_outside_the_file_does_not_inherit_a_removed_route():
     cluster = roll_out(start(WIDE + crm()), WIDE + PLAIN + crm()).apply(WIDE + wide)
     assert "would get the requests of /in" in objection(cluster, WIDE + crm())
     assert not objection(cluster, WIDE + crm() + wide)
+
+
+ON_WIDE = 'routes = ["/<any>"]\n'
+
+
+@pytest.mark.parametrize("specific", [PLAIN, LOGIN], ids=["stored", "unstored"])
+@pytest.mark.parametrize(
+    ("table", "later", "exposes"),
+    [
+        (crm(ON_WIDE), crm(ON_WIDE, "vendor"), True),
+        (crm(ON_WIDE + 'transform.a = "json:/a"'), crm(ON_WIDE), True),
+        (crm(ON_WIDE + 'exclude."json:/a" = "1"'), crm(ON_WIDE), True),
+        (crm(ELSEWHERE), crm(ON_WIDE), True),
+        (crm(ON_WIDE), crm(ON_WIDE + "concurrency = 2"), False),
+    ],
+    ids=["destination", "transform", "exclude", "routes", "pace"],
+)
+def test_commands_table_does_not_inherit_a_removed_route(specific, table, later, exposes):
+    wide = WIDE + OTHER
+    cluster = roll_out(start(wide + table), wide + specific + table).apply(wide + specific + later)
+    assert ("would get the requests of" in objection(cluster, wide + table)) == exposes
+    assert not objection(cluster, wide + later)
+    assert bool(refused(replace_disk(cluster, "c", wide + table).run(5), "c")) == exposes

@@ -28,4 +28,8 @@ def test_rollback_is_checked_against_a_commands_transform():
     table = crm(FIELD, "new", "new")
     cluster = roll_out(start(PLAIN + crm()), BULK + crm()).apply(BULK + table)
     assert "consumer new could lose fields" in objection(cluster, PLAIN + crm())
-    assert not objection(cluster, PLAIN + crm() + table)
+    assert "consumer new could lose fields" in objection(cluster, PLAIN + crm() + table)
+    adapted = PLAIN + crm() + table + 'transform.b = "json:/b"'
+    assert not objection(cluster, adapted)
+    consumer = roll_out(cluster, adapted).ledger.consumers[cluster.ledger.consumer_id("new")]
+    assert consumer.definition == parse(adapted).consumers[1]

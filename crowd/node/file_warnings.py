@@ -110,12 +110,10 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
             "taken route need `crowd dlq replay --force` once the destination or the forwarded values change, and so do those that an `exclude` or a removed condition excludes during the rollout. "
             "Rename a producer in another edit than one that selects it differently"
         )
-    if (
-        files
-        and configuration.cluster
-        and any(consumer_label(x.name) not in files[-1].tables for x in configuration.consumers)
+    if files and any(
+        consumer_label(x.name) not in files[-1].tables for x in configuration.consumers
     ):
-        yield "this file adds a consumer; if members have different routes or producers, reload the one with the revision in force first; if it has an `exclude` or selects a renamed producer, give every member its routes in an earlier edit. Until then, `crowd consumer apply` may need --force"
+        yield "this file adds a consumer; if a command defined it, copy its table from `crowd consumer show`, and change that in a later edit. If members have different routes or producers, reload the one with the revision in force first; if it has an `exclude` or selects a renamed producer, give every member its routes in an earlier edit. Until then, `crowd consumer apply` may need --force"
     if (
         files
         and files[-1].file_hash != configuration.file_hash

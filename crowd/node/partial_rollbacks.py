@@ -31,14 +31,14 @@ if TYPE_CHECKING:
 
 OUTSIDE_TABLE_REMEDY: Final = (
     "copy its table from `crowd consumer show` into the file, if it fits those requests. If it does not, "
-    "first change it with `crowd consumer apply`, or run `crowd consumer remove`"
+    "make it fit both files with `crowd consumer apply` and then copy it, or run `crowd consumer remove`"
 )
 
 
 def partial_rollback_notes(recorded: Sequence[FileDigests], config: Configuration) -> Iterator[str]:
     own = digest_tables(config)
     paths = (each.path for each in relaxed_routes(recorded[-1], own))
-    if path := next((x for x in paths if _files_with_checks(x, own, recorded)), ""):
+    if path := next((x for x in paths if _restored_files(x, recorded[-1], own, recorded)), ""):
         yield (
             f"this file restores earlier checks on {path}. A node refuses that if a consumer has "
             f"a later table which the file does not replace; {OUTSIDE_TABLE_REMEDY}"
@@ -60,7 +60,7 @@ def find_partial_rollbacks(
     edited = edited_consumers(config, ledger)
     for route in (each for each in routes if each.options or each.revoked):
         path = route.path
-        hashes = {config.file_hash, *_files_with_checks(path, own, recorded)}
+        hashes = {config.file_hash, *_restored_files(path, previous, own, recorded)}
         replaced_at = min(
             _layout_replaced_at(path, checks.layouts.get(path), node, ledger),
             _files_replaced_at(hashes, node, ledger),
@@ -72,11 +72,22 @@ def find_partial_rollbacks(
                 yield name, path
 
 
-def _files_with_checks(path: str, own: FileDigests, recorded: Sequence[FileDigests]) -> list[bytes]:
-    checks = own.restrictions.get(path), own.routes[path]
+def _restored_files(
+    path: str, previous: FileDigests, own: FileDigests, recorded: Sequence[FileDigests]
+) -> list[bytes]:
+    """Return the files that have the checks of `own`, or a credential that it adds."""
+    checks = own.restrictions[path], own.routes[path]
+    added = _credentials(own, path) - _credentials(previous, path)
     return [
-        x.file_hash for x in recorded if (x.restrictions.get(path), x.routes.get(path)) == checks
+        x.file_hash
+        for x in recorded
+        if (x.restrictions.get(path), x.routes.get(path)) == checks or added & _credentials(x, path)
     ]
+
+
+def _credentials(file: FileDigests, path: str) -> set[str]:
+    shape = file.routes.get(path)
+    return {*shape.message.producers} if shape and shape.message else set()
 
 
 def _layout_replaced_at(path: str, layout: Layout | None, node: str, ledger: Ledger) -> float:

@@ -29,7 +29,7 @@ ID_REMEDY: Final = (
 )
 TRANSFORM_REMEDY: Final = (
     "adapt its `transform` in the same edit, or add an unused value to confirm it. If the file has no table "
-    "for it, edit a copy from `crowd consumer show`, or run `crowd consumer remove` first"
+    "for it, first load the previous file with the one from `crowd consumer show`, or run `crowd consumer remove`"
 )
 ORDER_REMEDY: Final = (
     'set its order = "all" in this edit, and restore it once every member has the edit and the '

@@ -5,7 +5,8 @@
 
 Invariant: only an edit of the same option replaces a command's value, unless that only sets the pace.
 An edit of a collection does not take a command's item from it, because it may only add to the file's
-outdated items. `crowd.node.withheld_file` refuses such a file.
+outdated items. `crowd.node.withheld_file` refuses such a file. A table that is new to the file edits
+no option, because it may be an outdated copy.
 
 The same accident can undo another member's edit, once a majority has edited its outdated table, or has
 added another table with the same name.
@@ -37,14 +38,18 @@ def undone_options(
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield each such table's name, and the options. `since_logged` are versions of `config`."""
     baseline, edited = since_logged[0], edited_tables(since_logged)
-    commanded = _from_commands(config, ledger, since_logged)
+    adopted = _adopted(config, ledger)
+    commanded = _from_commands(config, ledger, since_logged) | adopted
+    unchecked_if_new = commanded.keys() - adopted.keys()
     replaced = _outvoted(config, ledger) | commanded
     for table in config.consumers:
         current, label = replaced.get(table.name, table), consumer_label(table.name)
         if current == table or label not in edited:
             continue
         previous = baseline.tables.get(label)
-        if previous == digest_table(current) or (previous is None and table.name in commanded):
+        if previous == digest_table(current) or (
+            previous is None and table.name in unchecked_if_new
+        ):
             continue
         after, in_force = digest_options(table), digest_options(current)
         before = baseline.options.get(label, after)  # a new table or an older record shows no edit
@@ -55,7 +60,8 @@ def undone_options(
             if before.get(key) != in_force.get(key)
             and (key in losing & _COLLECTIONS or before.get(key) == after.get(key))
         ]
-        if table.name not in commanded:  # that member's promises keep its routes
+        extends = table.name in adopted and _only_adds_new_routes(current, table, ledger)
+        if extends or table.name not in commanded:  # another member's promises keep its routes
             undone = [x for x in undone if x != "routes"]
         if undone:
             yield table.name, undone
@@ -74,6 +80,22 @@ def extended_subscriptions(config: Configuration, ledger: Ledger) -> Iterator[tu
         if routes and ledger.conflicts.is_overridden(table):
             paths = added.intersection(table.routes or added).difference(routes)
             yield from ((table.name, each) for each in sorted(paths))
+
+
+def _adopted(config: Configuration, ledger: Ledger) -> dict[str, ConsumerDefinition]:
+    """Return the definitions of commands for which `config` adds a table that no file has had."""
+    revisions, in_force = ledger.revisions, consumers_in_force(ledger)
+    logged = revisions.digests_of(config.node.name)
+    added = (x for x in config.consumers if logged and consumer_label(x.name) not in logged)
+    new = (x for x in added if not (revisions.was_in_force(x) or revisions.files_with(x)))
+    found = (in_force[each.name] for each in new if each.name in in_force)
+    return {x.name: x for x in found if revisions.is_from_command(x) and not is_placeholder(x)}
+
+
+def _only_adds_new_routes(
+    current: ConsumerDefinition, table: ConsumerDefinition, ledger: Ledger
+) -> bool:
+    return bool(current.routes) and ledger.routes.keys() & table.routes == {*current.routes}
 
 
 def _outvoted(config: Configuration, ledger: Ledger) -> dict[str, ConsumerDefinition]:

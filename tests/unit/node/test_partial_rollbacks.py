@@ -120,3 +120,23 @@ def test_later_selection_may_rely_on_the_schema(routes, name, before, after, rel
         for x in (cluster.ledger, restored(cluster.ledger))
     )
     assert next(indexes) == next(indexes)
+
+
+def test_restored_key_is_a_rollback_although_another_check_stays():
+    old, new = keys(shop=1, hr=2), keys(shop=1)
+    checked = [x + "content.json = true" + crm() for x in (old, new)]
+    cluster = roll_out(restricted(old, new).apply(new + NEW), checked[1])
+    assert CAUSE in objection(cluster, checked[0])
+
+
+@pytest.mark.parametrize(
+    "later",
+    [NEW.replace("//new", "//vendor"), NEW + 'exclude."json:/a" = "1"', crm("", "new", "new")],
+    ids=["url", "exclude", "transform"],
+)
+def test_outdated_copy_does_not_undo_a_command(later):
+    file = PLAIN + crm()
+    cluster = start(file).apply(PLAIN + NEW).apply(PLAIN + later)
+    assert "would also undo a change" in objection(cluster, file + NEW)
+    assert not objection(cluster, file + later + "\nconcurrency = 2")
+    assert not objection(roll_out(cluster, file + later), file + NEW)

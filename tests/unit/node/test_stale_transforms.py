@@ -30,6 +30,6 @@ def test_rollback_is_checked_against_a_commands_transform():
     assert "consumer new could lose fields" in objection(cluster, PLAIN + crm())
     assert "consumer new could lose fields" in objection(cluster, PLAIN + crm() + table)
     adapted = PLAIN + crm() + table + 'transform.b = "json:/b"'
-    assert not objection(cluster, adapted)
+    assert not objection(roll_out(cluster, BULK + crm() + table), adapted)
     consumer = roll_out(cluster, adapted).ledger.consumers[cluster.ledger.consumer_id("new")]
     assert consumer.definition == parse(adapted).consumers[1]

@@ -129,7 +129,7 @@ def test_node_gives_no_backup_between_a_snapshot_and_the_entries_that_complete_i
     cluster.run_until(lambda: cluster.leader and cluster.engines[cluster.leader].ledger.consumers)
     name = cluster.followers[0]
     cluster.crash(name)
-    cluster.compact().compact().start(name)
+    cluster.compact(pending=1).compact(pending=1).start(name)
     engine = cluster.engines[name]
     cluster.run_until(lambda: engine.store.received)
     cluster.wires.partition(name)

@@ -353,10 +353,10 @@ class Cluster:
             assert isinstance(outcomes[0], int), outcomes
         return self
 
-    def settle(self, *, wait=True):
-        """Settle all messages for the consumer; with `wait`, until every member applies that."""
+    def settle(self, *, wait=True, pending=0):
+        """Settle all but the last `pending` messages; with `wait`, until every member applies that."""
         ledger = self.engines[self.leader].ledger
-        first, last = ledger.delivery_watermark(1) + 1, ledger.last_position
+        first, last = ledger.delivery_watermark(1) + 1, ledger.last_position - pending
         if first <= last:
             self.engines[self.leader].try_propose(
                 MarkMessagesDelivered(consumer=1, ranges=((first, last),))
@@ -402,10 +402,10 @@ class Cluster:
         self.run_until(here, seconds)
         return found[0]
 
-    def compact(self):
+    def compact(self, pending=0):
         """Commit and settle messages until every running member has compacted its log."""
         for _ in range(20):
-            self.fill(12).settle().run(1.5)
+            self.fill(12).settle(pending=pending).run(1.5)
             if all(journal.first_index > 1 for journal in self.journals.values()):
                 return self
         raise AssertionError("nothing was compacted")

@@ -13,7 +13,7 @@ from crowd.config.settings import DEFAULT_MAX_DURATION_US
 from crowd.delivery.progress_reporter import SETTLE_PROPOSED_MAX
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.http.client.failure import FailureKind
-from crowd.model.message import decode_message
+from crowd.model.message import decode_message, producer_name
 from tests.simulation import bugs
 from tests.simulation.check import Check
 from tests.simulation.consumer_settings import counts_every_response
@@ -171,6 +171,8 @@ class RetriesBounded(Check):
         if self._is_diverted(consumer, letter.position):
             return True
         message = decode_message(self.truth.positions[letter.position][1])
+        if older is not None and self._precedes_keys_and_url(consumer, letter.position):
+            return True
         if any(exceeds_work_limit_for_key(each, message) for _, each in consumer.defined):
             return True
         owner = self.truth.model.consumers.get(
@@ -186,6 +188,14 @@ class RetriesBounded(Check):
         return "unreadable" in found or (
             "excluded" in found and (older is not None or "passes" in found)
         )
+
+    def _precedes_keys_and_url(self, consumer, position):
+        """Return whether a message is anonymous, and both producers and another URL came later."""
+        positions = self.truth.positions
+        later = range(position, len(self.truth.model.messages) + 1)
+        names = (producer_name(decode_message(positions[each][1])) for each in later)
+        urls = {each.url for through, each in consumer.replaced if through >= position}
+        return bool(urls - {consumer.definition.url}) and not next(names) and any(names)
 
     def _is_diverted(self, consumer, position):
         model = self.truth.model

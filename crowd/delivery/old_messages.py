@@ -162,7 +162,7 @@ class OldMessageGuard:
         return self._routes
 
     def _may_lack_route(self, position: Position, message: Message, owner: Consumer) -> bool:
-        """Return whether a member may have accepted it with neither those routes nor the consumer."""
+        """Return whether a member may have accepted it with neither those routes nor the subscription."""
         if not owner.destination.log_index or position > self._routes_of(owner).rollout_end:
             return False
         return not is_stored_for(message, owner.definition)

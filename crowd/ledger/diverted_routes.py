@@ -125,6 +125,7 @@ def record_destination(
     """Record the routes for which a new destination is chosen. A command counts as seeing every member's.
 
     Earlier messages may be stored on a less specific route (`crowd.delivery.old_messages`).
+    This also updates ``redefined_at``, for `crowd.node.partial_rollbacks`.
     """
     if state.format < DIVERTED_ROUTES_SINCE:
         return

@@ -99,7 +99,7 @@ def _layout_replaced_at(path: str, layout: Layout | None, node: str, ledger: Led
 
 
 def _files_replaced_at(hashes: set[bytes], node: str, ledger: Ledger) -> float:
-    """Do the same for files, because a layout has no credentials."""
+    """Return the log index at which those files were replaced. Unlike layouts, they cover credentials."""
     history, retired = ledger.revisions.history, ledger.retired_files.by_hash
     number = history[ledger.revisions.files[node].file_hash].number
     earlier = (x for x in hashes if x in retired and x in history and history[x].number < number)
@@ -109,7 +109,7 @@ def _files_replaced_at(hashes: set[bytes], node: str, ledger: Ledger) -> float:
 def _may_rely_on(
     options: set[str], path: str, table: ConsumerDefinition | None, later: ConsumerDefinition
 ) -> bool:
-    """Count a filter too. Unlike in a rollout, delivery does not keep what it misjudges."""
+    """Return whether `later`, including its filter, may need the checks in `options`."""
     if table and options:
         is_narrower = bool(options - {AUTHENTICATION}) and may_exclude_more(table, later)
         if is_narrower or may_exclude_more(later, table):

@@ -21,6 +21,7 @@ from crowd.ledger.revisions import consumer_label, digest_consumer, route_label
 from crowd.ledger.table_changes import unsafe_options, unsafe_selections
 from crowd.node.config_edits import consumers_in_force, digest_options, digest_table, edited_tables
 from crowd.node.config_outdated import has_missed_a_file
+from crowd.node.previous_file import edited_consumers
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -103,11 +104,11 @@ def _outvoted(config: Configuration, ledger: Ledger) -> dict[str, ConsumerDefini
     revisions, in_force = ledger.revisions, consumers_in_force(ledger)
     if config.node.name not in revisions.files:
         return {}
-    logged = revisions.digests_of(config.node.name)
+    edited = edited_consumers(config, ledger)
     return {
         table.name: current
         for table in config.consumers
-        if logged.get(consumer_label(table.name)) != digest_consumer(table)
+        if table.name in edited
         and (current := in_force.get(table.name))
         and revisions.files_with(current)
         and not revisions.was_in_force(table)

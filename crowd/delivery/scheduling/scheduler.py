@@ -719,7 +719,7 @@ class DeliveryScheduler:
             return
         delay_s = min(self.settings.backoff.max_delay_s, 1.0 + len(self.overflow.positions))
         message = dead.to_pending_message(now_s + delay_s)
-        if dead.reason == "window":  # it has not failed for good, so it keeps its turn in an outage
+        if dead.reason == "window":  # only parking failed, so it can still be the first probe
             message = replace(dead.message, due_s=message.due_s)
         else:
             message = replace(

@@ -16,7 +16,7 @@ for the current ones. So a message becomes a restricted dead letter instead of b
 from __future__ import annotations
 
 import math
-from functools import cache, reduce
+from functools import cache, lru_cache, reduce
 from operator import or_
 from typing import TYPE_CHECKING, Final
 
@@ -200,7 +200,6 @@ class _RoutesAtDestination:
         self.rollout_end = _rollout_end(ledger, consumer) if self.lacking else 0
         self._bits = {x: 1 << ledger.routes[x].id for x in stored}
         self._files = [(x.stored, x.by_consumer.get(consumer.settings.name, 0)) for x in files]
-        self._index = OverlapIndex(self._methods)
         self._more_specific = cache(self._find_more_specific)
 
     def taking(self, stored_on: str, method: str, path: str) -> str:
@@ -219,10 +218,14 @@ class _RoutesAtDestination:
         return bool(selected) and all(selected)
 
     def _find_more_specific(self, route: str) -> list[str]:
-        rank = parse_route_pattern(route).specificity
-        return [
-            x for x in self._index.overlapping(route) if parse_route_pattern(x).specificity < rank
-        ]
+        rank, index = parse_route_pattern(route).specificity, _shared_index(tuple(self._methods))
+        return [x for x in index.overlapping(route) if parse_route_pattern(x).specificity < rank]
+
+
+@lru_cache(maxsize=16)
+def _shared_index(paths: tuple[str, ...]) -> OverlapIndex:
+    """Most consumers have the same routes, and building an index for each would block the reactor."""
+    return OverlapIndex(paths)
 
 
 def _rollout_end(ledger: LedgerQueries, consumer: Consumer) -> float:

@@ -508,7 +508,7 @@ class Node(Service):
             self._reactor, path, checked, self._apply_configuration,
             self._reload_files, self._run_in_thread,
             self._config.is_file_applied, self._config_monitor.warnings,
-            prevents_downgrade=self._config.prevents_downgrade,
+            prevents_downgrade=self._config.prevents_downgrade, is_refused=self._config.is_file_refused,
             load=lambda file: load_with_defaults_and_warnings(file, self._selection, secret_warning),
         )  # fmt: skip
 

@@ -32,6 +32,7 @@ from crowd.ledger.revisions import digest_routes
 from crowd.model.command import FILTER_HISTORY_SINCE
 from crowd.model.errors import ConfigurationError, CrowdError
 from crowd.model.units import format_count
+from crowd.node.discarding_edits import discard_warning
 from crowd.node.route_warnings import missing_route_warning
 
 if TYPE_CHECKING:
@@ -82,18 +83,29 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
                     f"WARNING: the members have different routes or producers, so {name} may miss "
                     "requests that some of them accept. `crowd status` shows each member's revision"
                 )
-            if effects[name].opens_filter:
-                print_error(f"WARNING: consumer {name} may now get messages that it excluded")
-            if keys := ", ".join(effects[name].unsafe_options):
-                poller.print_progress(f"the change of {keys} also applies to stored messages")
-            if paths := ", ".join(effects[name].diverted_routes):
-                print_error(
-                    f"WARNING: the pending messages of {name} on {paths} become dead letters, because "
-                    "its destination changed. Replay them only if that may receive them"
-                )
+            _report_effects(poller, name, effects[name])
         if could_downgrade and not (could_downgrade := can_downgrade(endpoint)):
             print_error("WARNING: this change raised the log format, which rules out a downgrade")
     return 0
+
+
+def _report_effects(poller: ClusterChangePoller, name: str, effects: CommandEffects) -> None:
+    if effects.opens_filter:
+        print_error(f"WARNING: consumer {name} may now get messages that it excluded")
+    if keys := ", ".join(effects.unsafe_options):
+        poller.print_progress(f"the change of {keys} also applies to stored messages")
+    if effects.sends_more and effects.do_checks_differ:
+        print_error(
+            f"WARNING: the members have different checks or credentials, so {name} may get requests "
+            "that some of them reject. Give a member that is down the current file before it starts"
+        )
+    if effects.discards_more:
+        print_error(f"WARNING: {discard_warning(name, effects.unsafe_options)}")
+    if paths := ", ".join(effects.diverted_routes):
+        print_error(
+            f"WARNING: the pending messages of {name} on {paths} become dead letters, because "
+            "its destination changed. Replay them only if that may receive them"
+        )
 
 
 def _post_tables(endpoint: AdminEndpoint, tables: Sequence[JsonObject]) -> list[JsonObject]:

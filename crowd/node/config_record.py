@@ -6,7 +6,7 @@ before it is proposed, like a write-ahead log, so a crash at any point leaves th
 
 From log format 5 on, the ledger has those digests itself (`crowd.ledger.revisions`). The record then
 serves a node's first revision, and the checks of a file before it is proposed. It also has the
-conflicts that the ledger forgets, and after a restore the old cluster's file.
+conflicts that the ledger forgets, the objections to the last refused file, and after a restore the old cluster's file.
 
 The record is local, holds no secrets, and may be lost: `crowd.node.config_edits` then
 keeps the cluster's definitions. Releases before 0.4.0 ignore it.
@@ -22,7 +22,7 @@ import msgspec
 from twisted.logger import Logger
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable
+    from collections.abc import Callable, Container, Iterable, Sequence
 
     from crowd.storage.journal.interfaces import FileSystem, IoExecutor
 
@@ -32,6 +32,8 @@ FILES_MAX: Final = 8
 """Maximum files in the record. It needs the applied one, and those that are loaded until the next
 is applied, which is more than one only while the node has no quorum, or withholds its file.
 """
+
+OBJECTIONS_MAX: Final = 20
 
 _READ_ERRORS: Final = (OSError, msgspec.MsgspecError, UnicodeDecodeError)
 
@@ -105,6 +107,7 @@ class _Contents(msgspec.Struct, frozen=True):
     logged_index: int = 0
     conflicts: Conflicts | None = None
     predecessor: FileDigests | None = None
+    objections: dict[bytes, tuple[str, ...]] = {}
 
 
 def _read(filesystem: FileSystem, directory: str) -> _Contents:
@@ -128,6 +131,13 @@ def read_recorded_files(filesystem: FileSystem, directory: str) -> tuple[FileDig
     """Return the files in a node's record; none if it is missing or unreadable."""
     try:
         return _read(filesystem, directory).files
+    except _READ_ERRORS:
+        return ()
+
+
+def read_objections(filesystem: FileSystem, directory: str, file_hash: bytes) -> tuple[str, ...]:
+    try:
+        return _read(filesystem, directory).objections.get(file_hash, ())
     except _READ_ERRORS:
         return ()
 
@@ -201,6 +211,12 @@ class ConfigRecord:
 
     def on_file_logged(self, conflicts: Conflicts) -> None:
         self._save(msgspec.structs.replace(self._contents, conflicts=conflicts, predecessor=None))
+
+    def set_objections(self, file_hash: bytes, reasons: Sequence[object]) -> None:
+        """Keep the reasons to refuse a file for `crowd check`, which has no ledger."""
+        if reasons or file_hash in self._contents.objections:
+            texts = {file_hash: tuple(map(str, reasons[:OBJECTIONS_MAX]))} if reasons else {}
+            self._save(msgspec.structs.replace(self._contents, objections=texts))
 
     def has_file(self, file_hash: bytes | None) -> bool:
         return any(each.file_hash == file_hash for each in self.files)

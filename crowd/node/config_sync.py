@@ -138,6 +138,7 @@ class ConfigFileProposer:
         refused = {path for each in self.objections() for path in each.paths}
         found = self._find_objections(configuration)
         if not all(each.ends_with_rollout and each.paths <= refused for each in found):
+            self._record.set_objections(configuration.file_hash, found)
             raise WithheldFileError(tuple(map(str, found)))
 
     def objections(self) -> list[Objection]:
@@ -149,7 +150,12 @@ class ConfigFileProposer:
             for each in found if found != self._objections else ():
                 self._log.error("this node withholds its file: {reason}", reason=str(each))
             self._objections, self._are_objections_current, self._broken = found, True, None
+            self._record.set_objections(self.configuration.file_hash, found)
         return self._objections
+
+    def is_file_refused(self) -> bool:
+        """Return whether the file is withheld for a reason that always fails a reload."""
+        return not all(each.ends_with_rollout for each in self.objections())
 
     def _find_objections(self, configuration: Configuration) -> list[Objection]:
         files, logged = self._files_since_applied(configuration), self._revisions.logged_file

@@ -27,7 +27,8 @@ from crowd.node.api_warnings import replaced_api_warnings
 from crowd.node.auth_warnings import lost_auth_warnings, shared_credential_warnings
 from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import digest_tables, edited_tables
-from crowd.node.config_record import read_predecessor, read_recorded_files
+from crowd.node.config_record import read_objections, read_predecessor, read_recorded_files
+from crowd.node.discarding_edits import discarding_edit_notes
 from crowd.node.exposed_routes import exposure_notes
 from crowd.node.guard_notes import guard_notes
 from crowd.node.key_scope_warnings import first_claims_warnings, scope_change_warnings
@@ -95,6 +96,13 @@ def warnings_since_last_load(configuration: Configuration) -> Iterator[str]:
             yield f"the node would not start: {refusal}"
 
 
+def refusal_notes(configuration: Configuration) -> Iterator[str]:
+    """Yield the node's last objections to this file. They may have ended, so they are not warnings."""
+    node = configuration.node
+    for each in read_objections(DiskFileSystem(), node.directory, configuration.file_hash):
+        yield f"node {node.name} refused this file when it last tried it: {each}"
+
+
 def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     """Yield the changes since 0.4.0 whose effect depends on the clients, and not on the file.
 
@@ -153,6 +161,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         )
     if files:
         yield from _route_edit_notes(files[-1], configuration)
+        yield from discarding_edit_notes(files[-1], configuration)
         yield from earlier_restriction_notes(files, configuration)
         yield from partial_rollback_notes(files, configuration)
     if not files or files[-1].kept_keys is not None:  # 0.4.0 did not write the record

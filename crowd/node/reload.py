@@ -46,6 +46,7 @@ from crowd.node.reload_result import (
     RELOADED,
     REMOVING_AUTH,
     REPLACING_API,
+    STILL_REFUSED,
     STILL_WITHHELD,
     WITHHELD,
     WITHOUT_CONSUMER,
@@ -107,6 +108,8 @@ class ConfigReloader:
     """Loads the file as at startup, with the node's command-line flags."""
     prevents_downgrade: Callable[[Configuration], bool] = lambda _: False
     """Whether applying a configuration would raise the log format beyond the previous release's."""
+    is_refused: Callable[[], bool] = lambda: False
+    """Whether the configuration in use is withheld for a reason that always fails a reload."""
 
     def __post_init__(self) -> None:
         self._reload_lock = DeferredLock()
@@ -196,8 +199,9 @@ class ConfigReloader:
             self._log.warn("configuration warning: {warning}", warning=warning)
         lost_auth = list(lost_auth_warnings(required_auth(old), read))
         replaced_apis = list(replaced_api_warnings(listed_apis(old), read))
+        # `crowd.node.definition_log` logs these when the table applies.
         discards = list(discarding_edit_warnings(old.consumers, read.consumers))
-        for warning in (*lost_auth, *bypasses, *selectors, *replaced_apis, *discards):
+        for warning in (*lost_auth, *bypasses, *selectors, *replaced_apis):
             self._log.warn("configuration reloaded: {warning}", warning=warning)
         self._log_changes(old, read)
         result += RAISING_FORMAT if raises_format else b""
@@ -226,7 +230,7 @@ class ConfigReloader:
                 x for x in self.cluster_warnings() if x.kind == WarningKind.FILE_WITHHELD
             ]:
                 self._log.warn("configuration reloaded: {words}", words=withheld[0].one_line_text)
-                return STILL_WITHHELD
+                return STILL_REFUSED if self.is_refused() else STILL_WITHHELD
             self._log.warn("configuration reloaded, but the cluster has not committed it yet")
             return NOT_COMMITTED
         warnings = [each for each in self.cluster_warnings() if each.kind in _RESULT_BY_KIND]

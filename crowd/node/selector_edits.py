@@ -1,4 +1,4 @@
-"""Warnings about an edit of the routes that changes what ``idempotency`` or ``order`` reads. No I/O.
+"""Warnings about an edit of the routes that changes what ``idempotency``, ``order`` or ``transform`` reads. No I/O.
 
 They need no cluster, so `crowd check` has them too. `crowd.node.stale_selectors` decides which edits a node refuses.
 """
@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from crowd.config.restrictions import BULK, restrictions_by_route
 from crowd.config.selector_uses import consumer_selectors, route_selectors
 from crowd.config.stored_values import value_read_by
+from crowd.ledger.route_layouts import transform_selectors
 from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import parse_route_pattern
 from crowd.node.producer_filters import possible_renames
@@ -50,6 +51,7 @@ def routes_and_predecessors(
 
 
 def changed_selector_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
+    yield from _unlisted_field_warnings(previous, config)
     shapes, consumers = route_shapes(config), config.consumer_settings
     orders = [
         (each, x) for each in consumers for key, x in consumer_selectors(each) if key == "order"
@@ -76,6 +78,23 @@ def changed_selector_warnings(previous: FileDigests, config: Configuration) -> I
                 yield (
                     f"consumer {consumer.name} is ordered by {each}, which may change on {path}, so new messages "
                     f"can overtake its backlog. A node may refuse the edit; {ORDER_REMEDY}"
+                )
+
+
+def _unlisted_field_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
+    """Name the fields of a ``transform`` that a replaced schema may have renamed."""
+    schemas = {x.path: x.content.schema_text for x in config.policies if x.content}
+    own, before = restrictions_by_route(config), previous.restrictions
+    for route, old_path in routes_and_predecessors(config, before):
+        path, old = route.path, before[old_path].get("content.schema")
+        if not (schema := schemas.get(path)) or old in {None, own[path]["content.schema"]}:
+            continue
+        for consumer in (x for x in config.consumer_settings if path in (x.routes or [path])):
+            read = (str(x) for x in transform_selectors(consumer) if x.reads_json)
+            if fields := ", ".join(x for x in read if f'"{x.rpartition("/")[2]}"' not in schema):
+                yield (
+                    f"the `transform` of consumer {consumer.name} reads {fields}, which the new schema of {path} does not name. "
+                    "If a field is renamed, it must read both names until the earlier messages are delivered"
                 )
 
 

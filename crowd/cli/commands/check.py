@@ -25,6 +25,7 @@ from crowd.model.work_budget import WORK_MAX, WORK_PER_SECOND
 from crowd.node.file_warnings import (
     access_log_warnings,
     all_warnings,
+    refusal_notes,
     secret_warning,
     unreadable_secret_warning,
     upgrade_notes,
@@ -113,7 +114,12 @@ def run_check(options: argparse.Namespace) -> ExitStatus:
                 print_line(f"  {line}")
         for warning in verdict.warnings:
             print_error(f"WARNING: {file}: {warning}")  # only errors start with the file name
-        notes = (note for each in verdict.nodes for note in upgrade_notes(each.configuration))
+        notes = (
+            note
+            for find in (upgrade_notes, refusal_notes)
+            for each in verdict.nodes
+            for note in find(each.configuration)
+        )
         for note in dict.fromkeys(notes):
             print_error(f"NOTE: {file}: {note}")
     if options.strict and warning_count:

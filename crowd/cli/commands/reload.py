@@ -32,6 +32,7 @@ from crowd.node.reload_result import (
     RELOADED,
     REMOVING_AUTH,
     REPLACING_API,
+    STILL_REFUSED,
     STILL_WITHHELD,
     WITHHELD,
     WITHOUT_CONSUMER,
@@ -79,8 +80,8 @@ _WARNINGS: Final = {
         "this file changes how an Idempotency-Key is matched, so a retry can run twice; "
         "the node's log names the routes and the remedy"
     ),
-    CHANGING_SELECTOR: "this edit may change what `idempotency` or `order` reads, so events can be "
-    "discarded as duplicates, or reordered; the node's log names the routes and the remedy",
+    CHANGING_SELECTOR: "this edit may change what `idempotency`, `order` or `transform` reads, so events can be "
+    "discarded as duplicates, be reordered, or lose fields; the node's log names the routes and the remedy",
     REMOVING_AUTH: "this change removes authentication; the node's log names the routes",
     REPLACING_API: "a route's clients now get another consumer's response; the node's log names both",
     DIVERTING_ROUTE: "a consumer lost a route and changed its destination or fields, so that route's last messages "
@@ -117,9 +118,19 @@ def run_reload(options: argparse.Namespace) -> ExitStatus:
         raise UsageError(f"found the PID {pid}; expected a positive number")
     if not sys.platform.startswith("linux"):
         raise CrowdError("this command needs Linux; send SIGHUP, and read the node's log")
-    for each in _find_running_nodes(options.directory) if pid is None else [pid]:
-        _reload(each)
-    return 0
+    pids = _find_running_nodes(options.directory) if pid is None else [pid]
+    results = []
+    for number, each in enumerate(pids, 1):
+        try:
+            results.append(_reload(each))
+        except CrowdError:
+            if len(pids) > 1:
+                rest = ", ".join(map(str, pids[number - 1 :]))
+                print_error(
+                    f"stopped at node {number} of {len(pids)}; PIDs that are not reloaded: {rest}"
+                )
+            raise
+    return 1 if any(STILL_REFUSED in each for each in results) else 0
 
 
 def _find_running_nodes(directory: str | None) -> list[int]:
@@ -162,7 +173,7 @@ def _node_holding(lock: Path) -> int | None:
     return None
 
 
-def _reload(pid: int) -> None:
+def _reload(pid: int) -> bytes:
     try:
         result = _signal_and_wait(pid)
     except TimeoutError:
@@ -180,16 +191,17 @@ def _reload(pid: int) -> None:
         raise CrowdError(
             "the node rejected the file, and keeps its previous configuration: the edit would expose or misread "
             "a route, restrict a route and send more of it, change what a filter, `transform`, `order` or `idempotency` reads, or conflict with a newer file or with the definition "
-            "in `crowd consumer show NAME`. The node's log names the consumer and the steps"
+            "in `crowd consumer show NAME`. `crowd check` and the node's log now name the consumer and the steps"
         )
     if not result.startswith(RELOADED):
         raise CrowdError(
             "the node rejected the file, and keeps its previous configuration; its log says why"
         )
-    print_line("reloaded")
+    print_line("not applied" if STILL_REFUSED in result else "reloaded")
     for part, text in _WARNINGS.items():
         if part in result:
             print_error(f"WARNING: {text}")
+    return result
 
 
 def _signal_and_wait(pid: int) -> bytes:

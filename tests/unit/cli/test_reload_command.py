@@ -12,14 +12,15 @@ from crowd.cli import main
 
 PROCESS = """
 import os, select, signal, sys
-from crowd.node.reload_result import RELOADED, send_reload_result
+from crowd.node.reload_result import REJECTED, RELOADED, send_reload_result
 
 lock = open(sys.argv[1], "w")
 print(os.getpid(), file=lock, flush=True)
 if sys.argv[2] == "unrelated":
     lock.close()
+result = REJECTED if sys.argv[2] == "rejecting" else RELOADED
 if sys.argv[2] != "repair":
-    signal.signal(signal.SIGHUP, lambda *_: send_reload_result(RELOADED))
+    signal.signal(signal.SIGHUP, lambda *_: send_reload_result(result))
 print(flush=True)
 # A signal that arrives just before a blocking call is handled only when that call returns.
 while not select.select([sys.stdin], [], [], 0.05)[0]:
@@ -51,3 +52,15 @@ def test_only_a_node_that_holds_the_lock_is_signalled(tmp_path, monkeypatch, kin
     with process_in(tmp_path / "crowd-data", kind) as process:
         assert main(["reload"]) == status
         assert process.poll() is None
+
+
+def test_nodes_that_a_rejection_leaves_out_are_named(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    assert main(["init", ".", "--single-file"]) == 0
+    with (
+        process_in(tmp_path / "a", "node"),
+        process_in(tmp_path / "b", "rejecting") as b,
+        process_in(tmp_path / "c", "node") as c,
+    ):
+        assert main(["reload"]) == 1
+    assert f"not reloaded: {b.pid}, {c.pid}" in capsys.readouterr().err

@@ -74,10 +74,12 @@ def test_credential_that_was_not_replaced_is_reported(node, capsys, has_file):
         assert ("previous one stays in use" in capsys.readouterr().err) != is_valid
 
 
-def test_reload_of_a_file_that_stays_withheld_does_not_blame_the_quorum(node, capsys):
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_reload_of_a_file_that_stays_withheld_does_not_blame_the_quorum(node, capsys, is_refused):
+    node.reload.is_refused = lambda: is_refused
     node.reload.reactor = clock = Clock()
     node.reload.is_committed = lambda: False
     node.reload.cluster_warnings = lambda: [ConfigWarning(WarningKind.FILE_WITHHELD, "", "", "")]
     signal.signal(signal.SIGHUP, lambda *_: (node.reload.reload(), clock.pump([0.05] * 70)))
-    assert main(["reload", str(os.getpid())]) == 0
+    assert main(["reload", str(os.getpid())]) == int(is_refused)
     assert "still withholds" in capsys.readouterr().err

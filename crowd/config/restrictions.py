@@ -20,6 +20,7 @@ BULK: Final = "bulk"
 CLAIMS: Final = "jwt.claim_to_headers"
 SCHEMA: Final = {"content.schema", "content.json"}
 """A schema usually gains a field or value together with a table, which names it."""
+CONTENT: Final = {*SCHEMA, "content.types"}
 
 
 def route_requirements(policy: AdmissionPolicy, methods: Iterable[str]) -> Restrictions:

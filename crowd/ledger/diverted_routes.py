@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from crowd.model.message import Position
 
 _LIMITING_OPTIONS: Final = ("transform", "forward_headers")
+_HANDLING_FIELDS: Final = ("routes", "order", "forward_headers", "on_status", "on_redirect")
 
 
 class _Routes(Protocol):
@@ -130,7 +131,7 @@ def record_destination(
     if state.format < DIVERTED_ROUTES_SINCE:
         return
     new = consumer.definition
-    if old is not None and _reads_other_requests(old, new):
+    if old is not None and _may_rely_on_checks(old, new):
         consumer.redefined_at = state.applied_index
     if old is None or _may_reveal_more(old, new) or _gains_wide_route(old, new):
         consumer.redefined_at = state.applied_index
@@ -149,11 +150,19 @@ def _last_void_letter(letters: DeadLetterTable) -> int:
     return letters.last if letters.has_queued_replay else 0
 
 
-def _reads_other_requests(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
-    if (old.routes, old.order) != (new.routes, new.order):
-        return True
-    return any(
-        stored_json(old, x) != stored_json(new, x) for x in ("filter", "exclude", "transform")
+def _may_rely_on_checks(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
+    """Return whether a change selects, orders, alters or discards messages differently."""
+    if old == new:
+        return False
+    before, after = decode_consumer(old), decode_consumer(new)
+    return (
+        after.when_full == "skip"
+        or after.dead_letter.max_age_us < before.dead_letter.max_age_us
+        or bool(after.batch) != bool(before.batch)
+        or any(getattr(before, each) != getattr(after, each) for each in _HANDLING_FIELDS)
+        or any(
+            stored_json(old, x) != stored_json(new, x) for x in ("filter", "exclude", "transform")
+        )
     )
 
 

@@ -40,7 +40,7 @@ from crowd.ledger.queries import LedgerQueries
 from crowd.ledger.relocations import Relocation
 from crowd.ledger.retired_files import UNKNOWN_HASH, RetiredFile
 from crowd.ledger.revisions import DefinitionsInForce, RevisionPlan
-from crowd.ledger.route_checks import RouteChecks
+from crowd.ledger.route_checks import RouteChecks, members_with_replaced_checks
 from crowd.ledger.snapshot_header import (
     DIGEST_EVERY,
     DIGESTS_KEPT,
@@ -264,6 +264,9 @@ class Ledger(LedgerQueries):
         removed_producers: set[str],
     ) -> None:
         record_destination(self, consumer, old, source)
+        if source.file_hash == NO_FILE_HASH and consumer.redefined_at == self.applied_index:
+            outdated = members_with_replaced_checks(consumer.route_mask, self)
+            self.route_layouts.returned_members.update(outdated)
         if old and removed_producers and adds_destination(old, consumer.definition):
             self.producer_names.exclude_revoked(removed_producers, consumer, self.consumers)
         if self.route_layouts.uses:

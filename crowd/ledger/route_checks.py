@@ -9,6 +9,8 @@ from crowd.config.stored_values import has_producers, layouts_of
 from crowd.ledger.producer_names import LAST_MEMBER
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from crowd.config.loader import Configuration
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.command import Credentials, Layout
@@ -45,6 +47,15 @@ class RouteChecks(NamedTuple):
             and (new.layouts[path] != layout or (revokes and has_producers(layout)))
         ]
 
+    def under_paths_of(self, old: RouteChecks) -> RouteChecks:
+        """Add the paths that only `old` has, each with the layout of a route that may be its new name."""
+        added = {each for path, each in self.layouts.items() if path not in old.layouts}
+        if not added:
+            return self
+        other = min(added)
+        renamed = {x: each if each in added else other for x, each in old.layouts.items()}
+        return self._replace(layouts=renamed | self.layouts)
+
     def producers_removed_by(self, new: RouteChecks) -> set[str]:
         """Return none if `new` opens a route, on which they may still be admitted."""
         before, after = (
@@ -53,3 +64,19 @@ class RouteChecks(NamedTuple):
         if after - before:
             return set()
         return {name for _, name in self.credentials} - {name for _, name in new.credentials}
+
+
+def members_with_replaced_checks(route_mask: int, ledger: LedgerQueries) -> Iterator[str]:
+    """Yield the members whose checks of one of those routes a majority has replaced.
+
+    A command is written for the checks of that majority. This rule is part of the log format.
+    """
+    files, history = ledger.revisions.files, ledger.revisions.history
+    numbers = {node: history[each.file_hash].number for node, each in files.items()}
+    for node in (x for x in files if files[x].file_hash in ledger.retired_files.by_hash):
+        own = RouteChecks.of_member(node, ledger)
+        later = (RouteChecks.of_member(x, ledger) for x in files if numbers[x] > numbers[node])
+        changes = (own.paths_changed_by(each.under_paths_of(own)) for each in later)
+        masks = (ledger.route_bitmask_for_paths(each) for each in changes if each)
+        if 2 * sum(bool(each & route_mask) for each in masks) > len(files):
+            yield node

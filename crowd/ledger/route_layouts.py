@@ -60,7 +60,7 @@ class RouteLayouts:
         self.transforms: dict[int, TransformEdit] = {}
         """By consumer, the last edit of its ``transform``."""
         self.returned_members: set[str] = set()
-        """Those that went back to a superseded file or layout, unlike those that only lack an edit."""
+        """Those that went back to a superseded file or layout, or had one at a later command."""
         # A log index and its changed values. Only that entry reads them, so no snapshot has them.
         self._last_edit = 0, set[bytes]()
 

@@ -21,9 +21,13 @@ from crowd.model.route_pattern import parse_route_pattern
 from crowd.node.config_edits import digest_tables
 from crowd.node.config_record import RouteShape
 from crowd.node.exposed_routes import promised_by_others
-from crowd.node.partial_rollbacks import OUTSIDE_TABLE_REMEDY
+from crowd.node.partial_rollbacks import OUTSIDE_TABLE_REMEDY, may_rely_on
 from crowd.node.previous_file import edited_consumers, logged_file, shapes_of
-from crowd.node.restricted_routes import possibly_restricted_routes, relaxed_routes
+from crowd.node.restricted_routes import (
+    possibly_restricted_routes,
+    relaxed_routes,
+    restricted_routes,
+)
 from crowd.node.restricting_edits import options_relied_on
 from crowd.node.route_edits import route_shapes
 
@@ -54,6 +58,10 @@ def relaxing_edit_notes(previous: FileDigests, config: Configuration) -> Iterato
     paths += (path for _, path in merged)
     for old, path in merged[:1]:
         yield f"requests of {old} move to {path}. A node refuses that if a consumer would gain them by a table outside this file; {OUTSIDE_TABLE_REMEDY}"
+    if config.cluster and any(
+        each.path == each.old_path for each in restricted_routes(previous, own, config)
+    ):
+        yield "this file restricts a route. A member without that responds 503 there once a command sends more of it to a consumer; if their checks are meant to differ, put that table in every file"
     if takes_route and paths:
         yield f"this file admits more on {paths[0]}. If it also takes that route from a consumer, a node refuses it; {RELAXATION_REMEDY}"
 
@@ -141,7 +149,9 @@ def routes_reopened_by_old_file(config: Configuration, ledger: Ledger) -> set[st
         return paths
     own, tables = RouteChecks.of_file(config), {each.name: each for each in config.consumers}
     restricted = {
-        each: list(possibly_restricted_routes(own, RouteChecks.of_member(each, ledger)))
+        each: list(
+            possibly_restricted_routes(own, RouteChecks.of_member(each, ledger).under_paths_of(own))
+        )
         for each in revisions.files
     }
     for consumer in ledger.non_replay_consumers():
@@ -151,7 +161,8 @@ def routes_reopened_by_old_file(config: Configuration, ledger: Ledger) -> set[st
             {
                 x.path
                 for x in restricted[author]
-                if options_relied_on(x.options_for(settings), x.path, table, later)
+                if consumer.route_mask & ledger.route_bitmask_for_paths([x.path])
+                and may_rely_on(x.selected_by(settings), x.path, table, later)
             }
             for author in _authors(consumer, ledger, is_in_file=table is not None)
             if table != later

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from crowd.config.restrictions import AUTHENTICATION, added_restrictions
+from crowd.config.restrictions import AUTHENTICATION, CONTENT, added_restrictions
 from crowd.config.stored_values import has_producers
 from crowd.model.message_filter import conditions_for_producer
 from crowd.model.route_pattern import parse_route_pattern
@@ -68,6 +68,10 @@ def possibly_restricted_routes(old: RouteChecks, new: RouteChecks) -> Iterator[R
     for path, layout in old.layouts.items():
         options = set() if new.layouts.get(path, layout) == layout else {_UNKNOWN}
         yield RestrictedRoute(path, path, options, revoked if has_producers(layout) else set())
+
+
+def may_restrict_content(options: set[str]) -> bool:
+    return not options.isdisjoint({*CONTENT, _UNKNOWN})
 
 
 def unknown_restrictions(paths: Iterable[str]) -> list[RestrictedRoute]:

@@ -9,10 +9,10 @@ earlier files without the restriction, or the consumer has a backlog from such a
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from crowd.config.codec import decode_consumer
-from crowd.config.restrictions import AUTHENTICATION, BULK, CLAIMS, SCHEMA
+from crowd.config.restrictions import AUTHENTICATION, BULK, CLAIMS, CONTENT, SCHEMA
 from crowd.config.selector_uses import consumer_selectors
 from crowd.ledger.diverted_routes import adds_destination
 from crowd.ledger.filter_history import may_exclude_more, may_rely_on_requirements
@@ -41,8 +41,6 @@ if TYPE_CHECKING:
     from crowd.node.config_record import FileDigests
     from crowd.node.restricted_routes import RestrictedRoute
 
-_CONTENT: Final = {*SCHEMA, "content.types"}
-
 
 class RestrictingEdit(NamedTuple):
     consumer: str
@@ -68,7 +66,7 @@ def restricting_edit_warnings(previous: FileDigests, config: Configuration) -> I
                 yield (
                     f"this file restricts {route.old_path} by {', '.join(sorted(options))}, and edits consumer {table.name}. "
                     "If that can expose, alter or discard messages, a reload fails, and a restarted node responds 503 until every "
-                    "member has the file. Change the route in an earlier edit. If the table fits what the previous file "
+                    "member has the file. Change the route in an earlier edit, in which a `transform` or filter reads both the old and the new fields. If the table fits what the previous file "
                     "admits, first run `crowd consumer apply --force` with it instead"
                 )
                 break
@@ -193,7 +191,13 @@ def _premature(
         gone = {each for each in gone if not names_producer(settings, each)}
         routes = [each._replace(revoked=each.revoked - gone) for each in routes]
     relied_on = (
-        (x, options_relied_on(x.options_for(settings), x.old_path, current, table)) for x in routes
+        (
+            x,
+            options_relied_on(
+                x.options_for(settings), _listed_path(x, consumer, ledger), current, table
+            ),
+        )
+        for x in routes
     )
     if not (found := [each for each in relied_on if each[1]]):
         return
@@ -207,11 +211,22 @@ def _premature(
         awaited = backlog_ends(consumer, mask, ledger, through=last)
     if serving or awaited:
         route, options = found[0]
-        omits = current is not None and options <= _CONTENT and _omits_fields(current, table)
+        omits = current is not None and options <= CONTENT and omits_fields(current, table)
         paths = frozenset(each.path for each, _ in found)
         yield RestrictingEdit(
             table.name, route.old_path, sorted(options), omits, paths, serving, awaited, not members
         )
+
+
+def _listed_path(route: RestrictedRoute, consumer: Consumer | None, ledger: Ledger) -> str:
+    """Return the new path if the definition has only that, but the consumer still gets the old one."""
+    listed = consumer.definition.routes if consumer else ()
+    if consumer is None or route.old_path in listed or route.path not in listed:
+        return route.old_path
+    is_received = consumer.route_mask_with_backlog & ledger.route_bitmask_for_paths(
+        [route.old_path]
+    )
+    return route.path if is_received else route.old_path
 
 
 def options_relied_on(
@@ -222,11 +237,9 @@ def options_relied_on(
         return options if path in (table.routes or [path]) else set()
     if adds_destination(current, table):
         return options
-    is_altered = {*altering_options(current, table)} - {"transform"} or _omits_fields(
-        current, table
-    )
+    is_altered = {*altering_options(current, table)} - {"transform"} or omits_fields(current, table)
     found = options - {BULK, CLAIMS} if is_altered else set()
-    found |= options & _CONTENT if _orders_by_new_field(current, table) else set()
+    found |= options & CONTENT if _orders_by_new_field(current, table) else set()
     if revealing := revealing_options(current, table):
         has_template = isinstance(decode_consumer(table).transform, dict)
         exempt = SCHEMA if has_template and revealing == ["transform"] else set()
@@ -236,7 +249,7 @@ def options_relied_on(
     return found
 
 
-def _omits_fields(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
+def omits_fields(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
     return "transform" in revealing_options(table, current)
 
 

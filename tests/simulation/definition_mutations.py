@@ -52,6 +52,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_relaxing_edits.py::test_edit_of_a_superseded_file_does_not_reopen_the_route",
     ),
     Mutation(
+        "restriction: an absent member stays open", "a command's table gets no request that a majority rejects",
+        "crowd/ledger/ledger.py", "self.route_layouts.returned_members.update(outdated)", "pass",
+        profile="files", seeds=150,
+    ),
+    Mutation(
         "restriction: a rollback leaves a table", "a later table gets no request that its checks rejected",
         "crowd/node/partial_rollbacks.py", "yield name, path", "yield from ()",
         test="tests/unit/node/test_partial_rollbacks.py::test_majority_does_not_reopen_the_route",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from crowd.config.codec import decode_consumer
-from crowd.model.command import NO_FILE_HASH, ApplyConfig, ProposeRevision
+from crowd.model.command import NO_FILE_HASH, PRODUCER_NAMES_SINCE, ApplyConfig, ProposeRevision
 from tests.simulation.files import COMMANDED_AGE_US, COMMANDED_KEYS
 
 
@@ -68,17 +68,27 @@ class FilePromises:
         self._unsubscribed = set()
         """The consumer names and paths of the promises that a command has ended."""
         self._served_through = {}
+        self._forced = None
+        """The consumer, log index and open members of the last change, if it is in `Files.forced`."""
+        self._unchecked = {}
+        """By attempt token: that consumer, if such a member had applied the command."""
         self._overridden, self._known_files, self._newly_loaded = set(), set(), set()
         self._in_force, self._edition_number, self._logged = {}, {}, {}
 
     def request_received(self, process, attempt):
         self._first_edition[attempt.token] = len(process.editions) - 1
+        if self._forced:
+            name, index, members = self._forced
+            if process.name in members and process.engine.ledger.applied_index >= index:
+                self._unchecked[attempt.token] = name
 
     def accepted(self, token, position):
         """A request that overlaps a reload is accepted under any of the editions that store it."""
         attempt = self._cluster.producers.attempts[token.partition("/")[0]]
         editions = attempt.process.editions[self._first_edition[attempt.token] :]
         self._editions[position] = editions
+        if attempt.token in self._unchecked and not any(each.hr_name for each in editions):
+            self.premature.append(self._unchecked[attempt.token])
         subscribers = [each.subscribers(attempt.post.spec.path) for each in editions]
         storing = [each for each in subscribers if each is not None]
         self.recipients[position] = set.intersection(*storing) if storing else set()
@@ -139,6 +149,18 @@ class FilePromises:
         if isinstance(command, ApplyConfig):
             self._definitions_applied(command, ledger)
             self._track_refusals()
+            self._track_forced_url(command, ledger)
+
+    def _track_forced_url(self, command, ledger):
+        self._forced, self._unchecked = None, {}
+        if command.file_hash != NO_FILE_HASH or ledger.format < PRODUCER_NAMES_SINCE:
+            return
+        forced, hashes = self._cluster.files.forced, ledger.config_hash_by_node
+        for table in forced.keys() & {*command.consumers} & {*self._in_force.values()}:
+            behind, keyed = ({x for x in hashes if hashes[x] == each} for each in forced[table])
+            is_replaced = any(each == forced[table][0] for _, each in self._served_through)
+            if is_replaced and len(behind) == 1 and len(keyed) == len(hashes) - 1 > 1:
+                self._forced = table.name, ledger.applied_index, behind
 
     def _track_refusals(self):
         running = {each.name: each for each in self._cluster.processes()}

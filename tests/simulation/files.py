@@ -139,6 +139,8 @@ class Files:
         self.editions = []
         self.configurations = []
         """Each edition as crowd reads it."""
+        self.forced = {}
+        """By a command's table: the hashes of the open file, and of the one whose keys it relies on."""
         self.restricting, self.second_steps = {}, {}
         """By the hashes of two files: the consumer whose new URL relies on the second one's keys."""
         self.loaded = set()
@@ -406,6 +408,24 @@ class Files:
             cluster.world.after(0.4 * number, self._load_on, [each], second, "restart")
         return None
 
+    def _force_url_without_member(self, fault, node, rng):
+        """Open the routes. Require keys on all machines but one, and then change a URL by a command."""
+        cluster, nodes = self._cluster, self._cluster.present()
+        if cluster.plan.keys or cluster.plan.relays:
+            return False
+        name, number = rng.choice(list(self.editions[-1].consumers)), len(self.editions)
+        own = self.editions[-1].with_table(name, routes=(), max_age_days=30 + number)
+        first, keyed = (msgspec.structs.replace(own, hr_name=each) for each in ("", "hr"))
+        moved = keyed.with_table(name, url_path=f"forced{number}")
+        table = next(each for each in load(moved.text()).consumers if each.name == name)
+        self.forced[table] = load(first.text()).file_hash, load(keyed.text()).file_hash
+        self._load_on(nodes, first)
+        others = [each for each in nodes if each is not node]
+        cluster.world.after(0.2, self._load_on, others, keyed)
+        cluster.world.after(0.4, self._apply_table, moved, name)
+        cluster.world.after(0.9, self._load_on, nodes, moved)
+        return None
+
     def _rename_route_and_widen(self, fault, node, rng):
         """Roll out a filter on all routes. Then remove it on one machine, and rename a route there."""
         last = self.editions[-1]
@@ -552,6 +572,7 @@ FAULTS = {
     "file-old-letters": Files._move_with_dead_letters,
     "file-producer": Files._exclude_renamed_producer,
     "file-restriction": Files._require_keys_and_move,
+    "file-forced-url": Files._force_url_without_member,
     "file-truncated": Files._truncate,
     "file-variable": Files._lose_variable,
     "file-new-image": Files._widen_on_new_disk,

@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 
 from crowd.node.config_edits import digest_tables
-from crowd.node.partial_rollbacks import partial_rollback_notes
+from crowd.node.config_record import read_objections
+from crowd.node.partial_rollbacks import find_partial_rollbacks, partial_rollback_notes
+from crowd.node.selector_edits import changed_selector_warnings
 from tests.unit.delivery.test_old_layouts import PLAIN
 from tests.unit.delivery.test_old_messages import crm
 from tests.unit.node.test_conflicts import refused
@@ -77,6 +79,89 @@ def test_majority_does_not_reopen_the_route(routes, load):
     assert [bool(refused(cluster, each)) for each in "abc"] == [True, True, False]
 
 
+def renamed(route):
+    return route.replace('path = "/', 'path = "/v2/')
+
+
+def test_rollback_of_a_renamed_route_is_refused_too(routes):
+    old, new = routes[0], renamed(routes[1])
+    assert CAUSE in objection(restricted(old, new).apply(new + NEW), old + crm())
+
+
+def test_rollback_of_only_a_rename_is_accepted(routes):
+    old, new = routes[1], renamed(routes[1])
+    assert not objection(restricted(old, new).apply(new + NEW), old + crm())
+
+
+def test_new_member_cannot_restore_the_earlier_checks(routes):
+    old, new = routes
+    ledger = restricted(*routes).apply(new + NEW).ledger
+    for text, count in ((old + crm(), 1), (new + crm(), 0), (old + crm() + NEW, 0)):
+        file = parse(text, "d")
+        assert len([*find_partial_rollbacks(file, ledger, [digest_tables(file)])]) == count
+
+
+@pytest.mark.parametrize("routes", ["other schema"], indirect=True)
+@pytest.mark.parametrize("keeps_field", [False, True])
+def test_transform_that_was_applied_before_its_schema_needs_that_schema(routes, keeps_field):
+    old, new = routes
+    field = 'transform.email = "json:/email"\n'
+    table, applied = crm(field), crm(field * keeps_field + 'transform.mail = "json:/mail"')
+    cluster = roll_out(start(old + table).apply(old + applied), new + table)
+    assert (CAUSE in objection(cluster, old + table)) != keeps_field
+
+
+@pytest.mark.parametrize("table", [NEW, crm(host="vendor")], ids=["new consumer", "new url"])
+@pytest.mark.parametrize("rename", [str, renamed])
+def test_member_that_missed_a_restriction_does_not_feed_a_later_command(routes, table, rename):
+    old, new = routes[0], rename(routes[1])
+    cluster = roll_out(start(old + crm()), new + crm(), "ab").apply(new + table)
+    current = new + (crm() + NEW if table == NEW else table)
+    assert [bool(refused(cluster, each)) for each in "abc"] == [False, False, True]
+    RESTART(roll_out(cluster, current, "ab"), "c", old + crm()).run(5)
+    assert refused(cluster, "c")
+    assert not refused(roll_out(cluster, current, "c"), "c")
+
+
+@pytest.mark.parametrize("members", ["", "a"])
+def test_command_before_most_have_a_restriction_fits_the_earlier_checks(routes, members):
+    old, new = routes
+    cluster = roll_out(start(old + crm()), new + crm(), members).apply(old + crm(host="vendor"))
+    assert not refused(roll_out(cluster, new + crm(host="vendor"), "ab"), "c")
+
+
+@pytest.mark.parametrize("routes", ["other schema"], indirect=True)
+def test_member_that_missed_a_schema_does_not_feed_its_filter(routes):
+    old, new = routes
+    cluster = roll_out(start(old + crm()), new + crm(), "ab")
+    assert refused(cluster.apply(new + crm('filter."json:/mail" = "*"')), "c")
+
+
+@pytest.mark.parametrize("routes", ["other schema", "key"], indirect=True)
+def test_another_edit_of_the_route_does_not_confirm_a_rollback(routes):
+    old, new = routes
+    cluster = restricted(*routes).apply(new + NEW)
+    for text in (old + 'methods = ["POST"]', old.partition("content.schema")[0]):
+        assert CAUSE in objection(cluster, text + crm())
+
+
+@pytest.mark.parametrize("routes", ["other schema"], indirect=True)
+@pytest.mark.parametrize(("field", "warns"), [("email", True), ("mail", False)])
+def test_new_schema_without_a_field_of_the_transform_warns(routes, field, warns):
+    old, new = (parse(each + crm(f'transform.to = "json:/{field}"')) for each in routes)
+    assert any(changed_selector_warnings(digest_tables(old), new)) == warns
+    assert not any(changed_selector_warnings(digest_tables(new), new))
+
+
+@pytest.mark.parametrize("routes", ["key"], indirect=True)
+@pytest.mark.parametrize("restricts", [False, True])
+def test_url_waits_for_an_earlier_edit_that_renamed_and_restricted_its_route(routes, restricts):
+    old, new, own = routes[0], renamed(routes[restricts]), 'routes = ["/v2/k"]'
+    cluster = roll_out(start(old + crm('routes = ["/k"]')), new + crm(own), "ab")
+    assert bool(objection(cluster, new + crm(own, "vendor"))) == restricts
+    assert not objection(roll_out(cluster, new + crm(own), "c"), new + crm(own, "vendor"))
+
+
 def test_earlier_consumer_is_no_obstacle(routes):
     old, new = routes
     cluster = roll_out(start(old + crm()).apply(old + NEW), new + crm())
@@ -87,6 +172,24 @@ def test_new_relaxation_is_no_rollback(routes):
     old, new = routes
     cluster = roll_out(start(new + crm()).apply(new + NEW), old + crm(), "a")
     assert not objection(cluster.apply(old + crm("", "third", "third")), old + crm(), "b")
+
+
+@pytest.mark.parametrize("routes", ["key"], indirect=True)
+@pytest.mark.parametrize("restarts", [False, True])
+def test_refusal_is_recorded_until_the_file_applies(routes, restarts):
+    old, new = routes
+    cluster, file = restricted(*routes).apply(new + NEW), old + crm()
+
+    def recorded(text):
+        record = cluster.run(5).proposers["a"]._record
+        return read_objections(record._filesystem, record._directory, parse(text).file_hash)
+
+    assert RESTART(cluster, "a", file) if restarts else objection(cluster, file)
+    assert CAUSE in recorded(file)[0]
+    assert cluster.proposers["a"].is_file_refused() == restarts
+    assert not recorded(new + crm())
+    roll_out(cluster.remove("new"), file)
+    assert not recorded(file)
 
 
 def test_check_names_the_rollback(routes):
@@ -105,6 +208,9 @@ def test_check_names_the_rollback(routes):
         ('exclude."json:/ssn" = "*"', "", True),
         ('order = "json:/email"', 'order = "json:/mail"', True),
         ('routes = ["/elsewhere"]', "", True),
+        ("", "on_status.success = [409]", True),
+        ("", 'backlog_messages = 5\nwhen_full = "skip"', True),
+        ("", 'dead_letter.max_age = "1 h"', True),
         ("", "concurrency = 2", False),
     ],
 )

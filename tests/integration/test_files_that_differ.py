@@ -69,7 +69,7 @@ def shop(tmp_path):
     nodes.close()
 
 
-def test_node_that_starts_with_a_bypassing_file_is_not_ready(shop, tmp_path):
+def test_node_that_starts_with_a_bypassing_file_is_not_ready(shop, tmp_path, capsys):
     table = tmp_path / "audit.txt"
     table.write_text(
         '[[consumer]]\nname = "audit"\nurl = "http://127.0.0.1:9"\nroutes = ["/old"]\n'
@@ -94,6 +94,36 @@ def test_node_that_starts_with_a_bypassing_file_is_not_ready(shop, tmp_path):
 
     eventually("the file is withheld", lambda: "NOT file" in checks())
     assert "ok  accepting" in checks()
+    assert main(["reload", str(shop.nodes["c"].pid)]) == 1
+    assert "not applied" in capsys.readouterr().out
+    assert main(["check", str(file)]) == 0
+    assert "node c refused this file" in capsys.readouterr().err
+
+
+def test_absent_member_does_not_feed_a_forced_table(shop, tmp_path, capsys):
+    for name in shop.nodes:
+        eventually("the first file", lambda name=name: shop.post(name, path="/old")[0] == 200)
+    shop.term("c")
+    for name in "ab":
+        change(shop, name, 'path = "/old"', 'path = "/old"\nallow_from = ["192.0.2.0/24"]')
+
+    def status():
+        main(["status", "--admin", shop.nodes["a"].admin])
+        return capsys.readouterr().out
+
+    eventually("the restriction", lambda: "files: a 2, b 2, c 1" in status())
+    file = tmp_path / "crm.txt"
+    file.write_text(
+        '[[consumer]]\nname = "crm"\nurl = "http://127.0.0.1:9"\ntransform.id = "json:/id"'
+    )
+    where = ["--directory", str(shop.directory / "nodes")]
+    assert main(["consumer", "apply", "--force", str(file), *where]) == 0
+    warnings = capsys.readouterr().err
+    assert "crm may get requests that some of them reject" in warnings
+    assert "crm can lose messages or parts of them" in warnings
+    shop.start()
+    eventually("the member's report", lambda: "node c responds 503" in status())
+    assert shop.post("c", path="/old")[0] == 503
 
 
 def test_member_keeps_refusing_after_a_filter_edit_and_its_peers_say_so(shop, capsys):

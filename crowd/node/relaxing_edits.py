@@ -144,8 +144,8 @@ def routes_reopened_by_old_file(config: Configuration, ledger: Ledger) -> set[st
     """Return the paths on which a later table may rely on checks that this superseded file lacks."""
     node, revisions, paths = config.node.name, ledger.revisions, set[str]()
     revision = revisions.history.get(config.file_hash)
-    is_logged = revision == revisions.of_member(node)
-    if revision is None or (is_logged and node not in ledger.route_layouts.returned_members):
+    is_returning = revision is not None and revision != revisions.of_member(node)
+    if not is_returning and node not in ledger.route_layouts.returned_members:
         return paths
     own, tables = RouteChecks.of_file(config), {each.name: each for each in config.consumers}
     restricted = {

@@ -162,6 +162,15 @@ def test_url_waits_for_an_earlier_edit_that_renamed_and_restricted_its_route(rou
     assert not objection(roll_out(cluster, new + crm(own), "c"), new + crm(own, "vendor"))
 
 
+@pytest.mark.parametrize("routes", ["key"], indirect=True)
+def test_withheld_edit_of_an_outdated_file_does_not_reopen_the_route(routes):
+    old, new = routes
+    cluster = roll_out(start(old + crm()), new + crm(), "ab").apply(new + crm(host="vendor"))
+    RESTART(cluster, "c", old + crm("concurrency = 2")).run(5)
+    assert cluster.proposers["c"].objections()
+    assert refused(cluster, "c")
+
+
 def test_earlier_consumer_is_no_obstacle(routes):
     old, new = routes
     cluster = roll_out(start(old + crm()).apply(old + NEW), new + crm())

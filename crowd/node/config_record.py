@@ -34,6 +34,7 @@ is applied, which is more than one only while the node has no quorum, or withhol
 """
 
 OBJECTIONS_MAX: Final = 20
+"""Maximum objections in the record. The node logs all of them."""
 
 _READ_ERRORS: Final = (OSError, msgspec.MsgspecError, UnicodeDecodeError)
 

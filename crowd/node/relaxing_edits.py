@@ -61,7 +61,7 @@ def relaxing_edit_notes(previous: FileDigests, config: Configuration) -> Iterato
     if config.cluster and any(
         each.path == each.old_path for each in restricted_routes(previous, own, config)
     ):
-        yield "this file restricts a route. A member without that responds 503 there once a command sends more of it to a consumer; if their checks are meant to differ, put that table in every file"
+        yield "this file restricts a route. Once a majority has the restriction, a command that adds or changes its consumer can make the other members respond 503 there; if their checks are meant to differ, put that table in every file"
     if takes_route and paths:
         yield f"this file admits more on {paths[0]}. If it also takes that route from a consumer, a node refuses it; {RELAXATION_REMEDY}"
 

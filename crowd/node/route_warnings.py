@@ -73,7 +73,7 @@ def refusal_warnings(
             "if the file is outdated, give the node the current one and reload; "
             "otherwise, reload it on the other members, and if that is not enough, run `crowd consumer apply` with it, "
             "adding --force to replace the edit of a member that is down. If the file lacks a consumer of those routes, "
-            "remove that consumer, or copy its table if it fits this node's requests",
+            "copy its table if it fits this node's requests, or remove the consumer if it is obsolete",
         )
 
 

@@ -74,7 +74,12 @@ def require_no_unintended_drop(
         foreign_to = others if has_routes and is_foreign else ""
         _require_no_exposure(name, each, foreign_to)
         _require_same_checks(name, each, foreign_to)
-        if has_routes and others and not routes_digest and (each.sends_more or each.discards_more):
+        if (
+            has_routes
+            and others
+            and not routes_digest
+            and (each.sends_more or each.discarding_options)
+        ):
             raise _refusal(
                 f"the table of consumer {name} may rely on the file's routes, which are invalid in this shell, "
                 "and so may differ from those of the members",
@@ -83,7 +88,7 @@ def require_no_unintended_drop(
 
 
 def _require_same_checks(name: str, each: CommandEffects, foreign_to: str) -> None:
-    if each.discards_more and (foreign_to or each.do_checks_differ):
+    if each.discarding_options and (foreign_to or each.do_checks_differ):
         raise _refusal(
             f"consumer {name} could lose messages or their fields, and the members' routes differ "
             "from each other, or from those in this file",

@@ -99,8 +99,8 @@ def _report_effects(poller: ClusterChangePoller, name: str, effects: CommandEffe
             f"WARNING: the members have different checks or credentials, so {name} may get requests "
             "that some of them reject. Give a member that is down the current file before it starts"
         )
-    if effects.discards_more:
-        print_error(f"WARNING: {discard_warning(name, effects.unsafe_options)}")
+    if effects.discarding_options:
+        print_error(f"WARNING: {discard_warning(name, effects.discarding_options)}")
     if paths := ", ".join(effects.diverted_routes):
         print_error(
             f"WARNING: the pending messages of {name} on {paths} become dead letters, because "

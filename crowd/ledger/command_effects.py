@@ -33,7 +33,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     - ``unsafe_options``: the other changed options, except for those that only set the pace.
     - ``alters_lost_routes``: such an option can alter or discard the last messages of a route that the table gives up.
     - ``sends_more``: it gains a stored route, a destination, fields or headers, or loses a condition.
-    - ``discards_more``: it can end a message, or omit a part of it, without a copy.
+    - ``discarding_options``: those by which it can end a message, or omit a part of it, without a copy.
     - ``do_checks_differ``: members have different checks or credentials for one of its routes.
     - ``changes_old_backlog``: it can expose or discard a backlog that was admitted with other checks or credentials.
     - ``undefined_producers``: names that replace a producer in the filter, and that the responding
@@ -53,7 +53,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     unsafe_options: tuple[str, ...] = ()
     alters_lost_routes: bool = False
     sends_more: bool = False
-    discards_more: bool = False
+    discarding_options: tuple[str, ...] = ()
     do_checks_differ: bool = False
     changes_old_backlog: bool = False
     undefined_producers: tuple[str, ...] = ()
@@ -107,7 +107,7 @@ def effects_of_command(
         or bool(defined & ~current or revealing_options(old, new))
         or bool(old.routes and not new.routes)
         or adds_destination(old, new),
-        discards_more=bool(discarding_options(old, new)),
+        discarding_options=tuple(discarding_options(old, new)),
         do_checks_differ=_do_checks_differ(state, new),
         changes_old_backlog=_changes_delivery(old, new)
         and any(

@@ -72,7 +72,7 @@ _WARNINGS: Final = {
     ),
     DISCARDING: (
         "a consumer's new table can discard messages or fields, including those that are already "
-        "accepted; the node's log names the option and the remedy"
+        "accepted; once that table applies, the node's log names the option and the remedy"
     ),
     NEEDING_RESTART: "some changes apply only after a restart; the node's log names them",
     RAISING_FORMAT: "this change raises the log format, which rules out a downgrade",
@@ -80,8 +80,8 @@ _WARNINGS: Final = {
         "this file changes how an Idempotency-Key is matched, so a retry can run twice; "
         "the node's log names the routes and the remedy"
     ),
-    CHANGING_SELECTOR: "this edit may change what `idempotency`, `order` or `transform` reads, so events can be "
-    "discarded as duplicates, be reordered, or lose fields; the node's log names the routes and the remedy",
+    CHANGING_SELECTOR: "this edit may change what a consumer gets or a selector reads, so events can be "
+    "discarded, be reordered, or lose fields; the node's log names the routes and the remedy",
     REMOVING_AUTH: "this change removes authentication; the node's log names the routes",
     REPLACING_API: "a route's clients now get another consumer's response; the node's log names both",
     DIVERTING_ROUTE: "a consumer lost a route and changed its destination or fields, so that route's last messages "

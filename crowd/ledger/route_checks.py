@@ -73,7 +73,10 @@ def members_with_replaced_checks(route_mask: int, ledger: LedgerQueries) -> Iter
     """
     files, history = ledger.revisions.files, ledger.revisions.history
     numbers = {node: history[each.file_hash].number for node, each in files.items()}
-    for node in (x for x in files if files[x].file_hash in ledger.retired_files.by_hash):
+    retired = ledger.retired_files.by_hash
+    # A member's file may be the only one of its kind, and so is never retired by the others.
+    was_edited = any(each.changed_routes & route_mask for each in retired.values())
+    for node in (x for x in files if was_edited or files[x].file_hash in retired):
         own = RouteChecks.of_member(node, ledger)
         later = (RouteChecks.of_member(x, ledger) for x in files if numbers[x] > numbers[node])
         changes = (own.paths_changed_by(each.under_paths_of(own)) for each in later)

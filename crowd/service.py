@@ -71,6 +71,7 @@ from crowd.node.stale_files import PidFile, remove_stale_socket
 from crowd.node.startup_refusals import require_safe_start
 from crowd.node.systemd import SystemdNotifier
 from crowd.node.traffic_monitor import TrafficMonitor
+from crowd.node.truncated_files import require_complete_since_last_load
 from crowd.peers.dialer import client_endpoint
 from crowd.peers.transport import PeerTransport
 from crowd.producers.handshakes import challenge_responders_by_route
@@ -137,6 +138,7 @@ def makeService(options: PluginOptions) -> Service:  # noqa: N802  Twisted's nam
         path = None if options["config"] is None else Path(options["config"]).absolute()
         checked = options.load_configuration()
         require_safe_start(checked.configuration, DiskFileSystem())
+        require_complete_since_last_load(checked, DiskFileSystem())
         peer_certificates, producer_tls = load_credentials(checked.configuration, reactor)
         node_log = NodeLog.for_file(options.log_file(), checked.configuration.node.directory)
         return Node(
@@ -298,6 +300,7 @@ class Node(Service):
         self.dispatcher.startService()  # type: ignore[no-untyped-call]  # Twisted's
         self.dispatcher.start_watchdog()
         self._config.start()
+        self._record.set_written_keys(self._reload.loaded.outline.keys)
         self._config_monitor.start()
         starter = DeliveryStarter(self._reactor, self.dispatcher, self._config.is_file_applied)
         self.engine.applied_hooks.append(starter.on_entries_applied)
@@ -510,6 +513,7 @@ class Node(Service):
             self._config.is_file_applied, self._config_monitor.warnings,
             prevents_downgrade=self._config.prevents_downgrade, is_refused=self._config.is_file_refused,
             load=lambda file: load_with_defaults_and_warnings(file, self._selection, secret_warning),
+            recorded_files=lambda: self._record.files, record_keys=self._record.set_written_keys,
         )  # fmt: skip
 
     def _peer_transport_factory(

@@ -15,7 +15,7 @@ NESTING_MAX: Final = 64
 
 def read_toml_file(path: str | Path) -> dict[str, Any]:
     """Return a file's content as written. Raises ConfigurationError unless it is valid TOML."""
-    return parse_toml(_read_config_file(Path(path)), str(path))
+    return parse_toml(read_config_text(Path(path)), str(path))
 
 
 def parse_toml(text: str, source: str) -> dict[str, Any]:
@@ -40,7 +40,7 @@ def _is_nested_too_deeply(content: dict[str, Any]) -> bool:
     return bool(level)
 
 
-def _read_config_file(path: Path) -> str:
+def read_config_text(path: Path) -> str:
     try:
         return decode_text_file(path.read_bytes())
     except OSError as error:

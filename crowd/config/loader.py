@@ -34,8 +34,10 @@ from crowd.config import (
 )
 from crowd.config.environment import VariableUse  # noqa: TC001  needed to decode a Configuration
 from crowd.config.file_hash import digest_message_shape, hash_definitions
-from crowd.config.files import parse_toml, read_toml_file
+from crowd.config.files import parse_toml, read_config_text, read_toml_file
+from crowd.config.outline import Outline, outline_of
 from crowd.config.policy import AdmissionPolicy  # noqa: TC001  needed to decode a Configuration
+from crowd.config.schema_fields import fields_by_schema
 from crowd.config.shared_file import NO_SELECTION, NodeSelection
 from crowd.config.suggestions import advise_on_unknown_key
 from crowd.config.table_reader import (
@@ -82,6 +84,7 @@ class Configuration(msgspec.Struct, frozen=True):
     ``variables`` has those of all routes and consumers. ``has_routes`` is false if the only route is
     the default one.
     ``inherited_kept_keys`` is set by a reload, never by a file (`crowd.producers.shared_keys`).
+    ``schema_fields`` has the declared fields of each JSON Schema, by its digest.
     """
 
     node: node_tables.NodeSettings
@@ -99,6 +102,7 @@ class Configuration(msgspec.Struct, frozen=True):
     variables: tuple[VariableUse, ...] = ()
     has_routes: bool = True
     inherited_kept_keys: dict[str, tuple[str, ...]] = {}
+    schema_fields: dict[str, tuple[str, ...]] = {}
 
     @property
     def set_variables(self) -> tuple[str, ...]:
@@ -145,6 +149,7 @@ class CheckedConfiguration(NamedTuple):
     warnings: tuple[str, ...]
     essential_parts: tuple[str, ...] = ()
     files: tuple[str, ...] = ()
+    outline: Outline = Outline({})
 
 
 def load_file(path: str | Path, selection: NodeSelection = NO_SELECTION) -> Configuration:
@@ -163,7 +168,9 @@ def load_with_defaults_and_warnings(
     """
     report = _new_report(str(path), Path(path).parent)
     report.secret_warning = secret_warning
-    return _check(read_toml_file(path), selection, report)
+    text = read_config_text(Path(path))
+    content = parse_toml(text, str(path))
+    return _check(content, selection, report)._replace(outline=outline_of(text, content))
 
 
 def node_selections(path: str | Path) -> list[NodeSelection]:
@@ -372,6 +379,7 @@ def _parse_configuration(root: TableReader) -> Configuration:
     parsed = Configuration(
         node, cluster, limits, routes, definitions, idempotency, b"", policies, notify, pass_through,
         consumer_variables=variables, variables=all_variables, has_routes=root.has("route"),
+        schema_fields=fields_by_schema(policies),
     )  # fmt: skip
     legacy_consumers = tuple(map(codec.with_legacy_key_quoting, definitions))
     if legacy_consumers != definitions:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from hashlib import sha256
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from crowd.config.policy import AdmissionPolicy
+from crowd.config.schema_fields import schema_digest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -37,7 +37,7 @@ def route_requirements(policy: AdmissionPolicy, methods: Iterable[str]) -> Restr
             "content.types": content.types,
             "content.json": ["true"] if content.json else None,
         }
-        rules["content.schema"] = [sha256(schema.encode()).hexdigest()] if schema else None
+        rules["content.schema"] = [schema_digest(schema)] if schema else None
     return {option: tuple(sorted(values)) for option, values in rules.items() if values}
 
 

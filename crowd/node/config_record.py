@@ -24,6 +24,7 @@ from twisted.logger import Logger
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Sequence
 
+    from crowd.config.outline import WrittenKeys
     from crowd.storage.journal.interfaces import FileSystem, IoExecutor
 
 FILE_NAME: Final = "config-record.json"
@@ -101,6 +102,7 @@ class FileDigests(msgspec.Struct, frozen=True):
     """As in `crowd.node.api_warnings`."""
     restrictions: dict[str, dict[str, tuple[str, ...]]] = {}
     """By stored route, as in `crowd.config.restrictions`."""
+    schema_fields: dict[str, tuple[str, ...]] = {}
 
 
 class _Contents(msgspec.Struct, frozen=True):
@@ -109,6 +111,7 @@ class _Contents(msgspec.Struct, frozen=True):
     conflicts: Conflicts | None = None
     predecessor: FileDigests | None = None
     objections: dict[bytes, tuple[str, ...]] = {}
+    written_keys: dict[str, tuple[str, ...]] = {}
 
 
 def _read(filesystem: FileSystem, directory: str) -> _Contents:
@@ -141,6 +144,13 @@ def read_objections(filesystem: FileSystem, directory: str, file_hash: bytes) ->
         return _read(filesystem, directory).objections.get(file_hash, ())
     except _READ_ERRORS:
         return ()
+
+
+def read_written_keys(filesystem: FileSystem, directory: str) -> WrittenKeys:
+    try:
+        return _read(filesystem, directory).written_keys
+    except _READ_ERRORS:
+        return {}
 
 
 def write_first_record(filesystem: FileSystem, directory: str, file: FileDigests) -> None:
@@ -218,6 +228,10 @@ class ConfigRecord:
         if reasons or file_hash in self._contents.objections:
             texts = {file_hash: tuple(map(str, reasons[:OBJECTIONS_MAX]))} if reasons else {}
             self._save(msgspec.structs.replace(self._contents, objections=texts))
+
+    def set_written_keys(self, keys: WrittenKeys) -> None:
+        """Keep those of the last loaded file, whose hash does not cover their order."""
+        self._save(msgspec.structs.replace(self._contents, written_keys=keys))
 
     def has_file(self, file_hash: bytes | None) -> bool:
         return any(each.file_hash == file_hash for each in self.files)

@@ -44,7 +44,7 @@ from crowd.node.route_gate import (
     routes_with_broken_promises,
     routes_with_unlogged_promises,
 )
-from crowd.node.selector_edits import changed_selector_warnings
+from crowd.node.value_warnings import changed_value_warnings
 from crowd.node.withheld_file import Objection, find_objections
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ class ConfigFileProposer:
             for warning in (
                 *warnings_since(last, own),
                 *bypass_warnings(last, own),
-                *changed_selector_warnings(last, own),
+                *changed_value_warnings(last, own),
                 *replaced_api_warnings(last.apis, own),
             ):
                 self._log.warn("configuration warning: {warning}", warning=warning)

@@ -19,7 +19,7 @@ from crowd.delivery.scheduling.redirect import RedirectClassifier
 from crowd.ledger.filter_rollouts import StoredRoutes
 from crowd.ledger.revisions import consumer_label
 from crowd.ledger.route_coverage import routes_without_consumer
-from crowd.model.errors import SecretUnreadableError
+from crowd.model.errors import ConfigurationError, SecretUnreadableError
 from crowd.model.message_filter import form_only_fields
 from crowd.model.route_overlap import OverlapIndex
 from crowd.model.url_scheme import scheme_of
@@ -40,9 +40,11 @@ from crowd.node.relaxing_edits import relaxing_edit_notes
 from crowd.node.restricting_edits import earlier_restriction_notes, restricting_edit_warnings
 from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import no_consumer_warning_text
-from crowd.node.selector_edits import changed_body_notes, changed_selector_warnings
+from crowd.node.selector_edits import changed_body_notes
 from crowd.node.selector_warnings import selector_warnings
 from crowd.node.startup_refusals import refusals_from_record
+from crowd.node.truncated_files import require_complete_since_last_load
+from crowd.node.value_warnings import changed_value_warnings
 from crowd.producers.idempotency import routes_that_compare_users
 from crowd.storage.journal import DiskFileSystem
 from crowd.storage.journal.opening import LOCK_NAME
@@ -188,7 +190,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
 
 def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
     yield from bypass_warnings(old, new)
-    yield from changed_selector_warnings(old, new)
+    yield from changed_value_warnings(old, new)
     yield from changed_body_notes(old, new)
     yield from restricting_edit_warnings(old, new)
     yield from relaxing_edit_notes(old, new)
@@ -354,6 +356,10 @@ def all_warnings(checked: CheckedConfiguration) -> Iterator[str]:
     yield from startup_warnings(checked)
     configuration = checked.configuration
     yield from warnings_since_last_load(configuration)
+    try:
+        require_complete_since_last_load(checked, DiskFileSystem())
+    except ConfigurationError as error:
+        yield from (f"the node would not start or reload: {each}" for each in error.problems)
     for consumer in configuration.consumer_settings:
         if sqs_warning := sqs_over_http_warning(consumer):
             yield ": ".join(sqs_warning)

@@ -52,7 +52,8 @@ from crowd.node.reload_result import (
     WITHOUT_CONSUMER,
     send_reload_result,
 )
-from crowd.node.selector_edits import changed_selector_warnings
+from crowd.node.truncated_files import require_complete_table
+from crowd.node.value_warnings import changed_value_warnings
 from crowd.producers.shared_keys import inherit_kept_keys, kept_keys
 
 if TYPE_CHECKING:
@@ -60,7 +61,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from crowd.config.loader import CheckedConfiguration, Configuration
+    from crowd.config.outline import WrittenKeys
     from crowd.model.warning import ConfigWarning
+    from crowd.node.config_record import FileDigests
 
 RESTART_ONLY_SECTIONS: Final = ("node", "cluster", "limits", "notify")
 
@@ -110,6 +113,9 @@ class ConfigReloader:
     """Whether applying a configuration would raise the log format beyond the previous release's."""
     is_refused: Callable[[], bool] = lambda: False
     """Whether the configuration in use is withheld for a reason that always fails a reload."""
+    recorded_files: Callable[[], Iterable[FileDigests]] = tuple
+    record_keys: Callable[[WrittenKeys], None] = lambda _: None
+    """Keeps the keys of an accepted file for the next start."""
 
     def __post_init__(self) -> None:
         self._reload_lock = DeferredLock()
@@ -173,6 +179,7 @@ class ConfigReloader:
                 self._load_and_compare, self.path
             )
             require_essential_parts(self.path, self.loaded, checked)
+            require_complete_table(checked, self.loaded.outline.keys, self.recorded_files())
             read = checked.configuration
             effective = msgspec.structs.replace(
                 read, **{section: getattr(old, section) for section in RESTART_ONLY_SECTIONS}
@@ -194,6 +201,7 @@ class ConfigReloader:
                 return WITHHELD
             return NEEDS_EVERY_MEMBER if isinstance(error, UpgradeRequiredError) else REJECTED
         self._file = read
+        self.record_keys(checked.outline.keys)
         self.loaded, self.failure = checked._replace(configuration=effective), None
         for warning in startup_warnings(checked):
             self._log.warn("configuration warning: {warning}", warning=warning)
@@ -242,7 +250,7 @@ class ConfigReloader:
         """Return the file, and the warnings about bypassed consumers and changed selectors. Runs in a thread."""
         checked, previous = self.load(path), digest_tables(self.loaded.configuration)
         edit = previous, checked.configuration
-        return checked, list(bypass_warnings(*edit)), list(changed_selector_warnings(*edit))
+        return checked, list(bypass_warnings(*edit)), list(changed_value_warnings(*edit))
 
     def _warn_of_key_changes(self, old: Configuration, effective: Configuration) -> bool:
         """Log the changes of idempotency keys, and return whether there are any."""

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Final
 from crowd.config.restrictions import BULK, restrictions_by_route
 from crowd.config.selector_uses import consumer_selectors, route_selectors
 from crowd.config.stored_values import value_read_by
-from crowd.ledger.route_layouts import transform_selectors
 from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import parse_route_pattern
 from crowd.node.producer_filters import possible_renames
@@ -51,7 +50,6 @@ def routes_and_predecessors(
 
 
 def changed_selector_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
-    yield from _unlisted_field_warnings(previous, config)
     shapes, consumers = route_shapes(config), config.consumer_settings
     orders = [
         (each, x) for each in consumers for key, x in consumer_selectors(each) if key == "order"
@@ -81,28 +79,28 @@ def changed_selector_warnings(previous: FileDigests, config: Configuration) -> I
                 )
 
 
-def _unlisted_field_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
-    """Name the fields of a ``transform`` that a replaced schema may have renamed."""
-    schemas = {x.path: x.content.schema_text for x in config.policies if x.content}
-    own, before = restrictions_by_route(config), previous.restrictions
-    for route, old_path in routes_and_predecessors(config, before):
-        path, old = route.path, before[old_path].get("content.schema")
-        if not (schema := schemas.get(path)) or old in {None, own[path]["content.schema"]}:
-            continue
-        for consumer in (x for x in config.consumer_settings if path in (x.routes or [path])):
-            read = (str(x) for x in transform_selectors(consumer) if x.reads_json)
-            if fields := ", ".join(x for x in read if f'"{x.rpartition("/")[2]}"' not in schema):
-                yield (
-                    f"the `transform` of consumer {consumer.name} reads {fields}, which the new schema of {path} does not name. "
-                    "If a field is renamed, it must read both names until the earlier messages are delivered"
-                )
+def envelope_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
+    for path, selectors in _bulk_edits(previous, config):
+        for each in selectors:
+            yield (
+                f"route {path} now stores only the items of {each}, so no consumer gets the other fields "
+                "of a request. If one needs them, remove `bulk`, or have the producer repeat them in each item"
+            )
 
 
-def changed_body_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
+def _bulk_edits(
+    previous: FileDigests, config: Configuration
+) -> Iterator[tuple[str, tuple[str, ...]]]:
+    """Yield each route whose ``bulk`` selector changes, with the new one if it has any."""
     own, before = restrictions_by_route(config), previous.restrictions
     for route, old_path in routes_and_predecessors(config, before):
         if before[old_path].get(BULK) != own[route.path].get(BULK):
-            yield f"this file changes `bulk` on {route.path}. A node refuses that if a consumer reads those bodies with an unedited `transform`; {TRANSFORM_REMEDY}"
+            yield route.path, own[route.path].get(BULK, ())
+
+
+def changed_body_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
+    for path, _ in _bulk_edits(previous, config):
+        yield f"this file changes `bulk` on {path}. A node refuses that if a consumer reads those bodies with an unedited `transform`; {TRANSFORM_REMEDY}"
 
 
 def _may_change(selector: MessageFieldSelector, old: MessageShape, new: MessageShape) -> bool:

@@ -5,7 +5,10 @@ from __future__ import annotations
 import json
 import os
 import signal
+import subprocess
+import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import urlopen
@@ -98,6 +101,30 @@ def test_node_that_starts_with_a_bypassing_file_is_not_ready(shop, tmp_path, cap
     assert "not applied" in capsys.readouterr().out
     assert main(["check", str(file)]) == 0
     assert "node c refused this file" in capsys.readouterr().err
+
+
+def test_file_that_is_cut_inside_a_table_neither_reloads_nor_starts(shop, capsys):
+    file, pid = Path(shop.nodes["c"].config), str(shop.nodes["c"].pid)
+    cut = file.read_text() + '\n[[consumer]]\nname = "partner"\nurl = "http://127.0.0.1:9"\n'
+    file.write_text(cut + 'routes = ["/old"]\n')
+    assert main(["reload", pid]) == 0
+    file.write_text(cut)
+    assert main(["reload", pid]) == 1
+    shop.term("c")
+    assert main(["check", "--strict", str(file)]) == 1
+    assert "may be truncated" in capsys.readouterr().err
+    command = [Path(sys.executable).with_name("crowd"), "run", "--config", file]
+    started = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert started.returncode
+    assert "may be truncated" in started.stderr
+    file.write_text(cut + "# end\n")
+    shop.start()
+
+    def is_serving():
+        with suppress(ConnectionRefusedError):
+            return shop.post("c", path="/old")[0] == 200
+
+    eventually("the node serves", is_serving)
 
 
 def test_absent_member_does_not_feed_a_forced_table(shop, tmp_path, capsys):

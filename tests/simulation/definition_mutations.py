@@ -57,6 +57,16 @@ DEFINITIONS = (
         profile="files", seeds=150,
     ),
     Mutation(
+        "restriction: a unique file stays open", "a command's table gets no request that a majority rejects",
+        "crowd/ledger/route_checks.py", "if was_edited or files", "if files",
+        test="tests/unit/node/test_partial_rollbacks.py::test_absent_member_with_a_file_of_its_own_does_not_feed_a_later_command",
+    ),
+    Mutation(
+        "restriction: a schema renames a field", "no filter drops messages by a field's old name",
+        "crowd/node/withheld_file.py", "yield each.path, str(each), FIELD_REMEDY", "yield from ()",
+        test="tests/unit/node/test_renamed_fields.py::test_restarted_node_does_not_accept_what_the_filter_would_drop",
+    ),
+    Mutation(
         "restriction: a rollback leaves a table", "a later table gets no request that its checks rejected",
         "crowd/node/partial_rollbacks.py", "yield name, path", "yield from ()",
         test="tests/unit/node/test_partial_rollbacks.py::test_majority_does_not_reopen_the_route",

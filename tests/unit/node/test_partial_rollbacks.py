@@ -7,7 +7,7 @@ import pytest
 from crowd.node.config_edits import digest_tables
 from crowd.node.config_record import read_objections
 from crowd.node.partial_rollbacks import find_partial_rollbacks, partial_rollback_notes
-from crowd.node.selector_edits import changed_selector_warnings
+from crowd.node.value_warnings import changed_value_warnings
 from tests.unit.delivery.test_old_layouts import PLAIN
 from tests.unit.delivery.test_old_messages import crm
 from tests.unit.node.test_conflicts import refused
@@ -18,7 +18,7 @@ from tests.unit.node.test_revisions import RESTART, replace_disk, roll_out, star
 from tests.unit.node.test_route_edits import keys
 from tests.unit.node.test_selector_edits import ROUTE
 
-NEW = crm('transform.mail = "json:/mail"', "new", "new")
+NEW = crm('transform = {mail = "json:/mail", email = "json:/email"}', "new", "new")
 CAUSE = "restores earlier checks"
 
 
@@ -123,6 +123,12 @@ def test_member_that_missed_a_restriction_does_not_feed_a_later_command(routes, 
     assert not refused(roll_out(cluster, current, "c"), "c")
 
 
+def test_absent_member_with_a_file_of_its_own_does_not_feed_a_later_command(routes):
+    old, new = routes
+    cluster = roll_out(start(old + crm()), old + crm() + OTHER, "c")
+    assert refused(roll_out(cluster, new + crm(), "ab").apply(new + crm(host="vendor")), "c")
+
+
 @pytest.mark.parametrize("members", ["", "a"])
 def test_command_before_most_have_a_restriction_fits_the_earlier_checks(routes, members):
     old, new = routes
@@ -149,8 +155,8 @@ def test_another_edit_of_the_route_does_not_confirm_a_rollback(routes):
 @pytest.mark.parametrize(("field", "warns"), [("email", True), ("mail", False)])
 def test_new_schema_without_a_field_of_the_transform_warns(routes, field, warns):
     old, new = (parse(each + crm(f'transform.to = "json:/{field}"')) for each in routes)
-    assert any(changed_selector_warnings(digest_tables(old), new)) == warns
-    assert not any(changed_selector_warnings(digest_tables(new), new))
+    assert any(changed_value_warnings(digest_tables(old), new)) == warns
+    assert not any(changed_value_warnings(digest_tables(new), new))
 
 
 @pytest.mark.parametrize("routes", ["key"], indirect=True)
@@ -215,7 +221,7 @@ def test_check_names_the_rollback(routes):
         ("", 'filter."json:/mail" = "*"', True),
         ("", 'exclude."json:/mail" = "vip"', True),
         ('exclude."json:/ssn" = "*"', "", True),
-        ('order = "json:/email"', 'order = "json:/mail"', True),
+        ('order = "all"', 'order = "json:/mail"', True),
         ('routes = ["/elsewhere"]', "", True),
         ("", "on_status.success = [409]", True),
         ("", 'backlog_messages = 5\nwhen_full = "skip"', True),

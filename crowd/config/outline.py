@@ -1,0 +1,65 @@
+"""The order in which a file's options are written, which shows whether it has lost its end. No I/O."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+WrittenKeys: TypeAlias = dict[str, tuple[str, ...]]
+"""By route or consumer, its dotted keys in the order of the file."""
+
+END_MARKER: Final = "# end"
+
+_NAME_KEYS: Final = {"route": "path", "consumer": "name"}
+_DOTTED_KEY: Final = r"""(?:[\w.\- \t]|"[^"\n]*"|'[^'\n]*')++"""
+_STATEMENT: Final = re.compile(
+    rf"^[ \t]*+(?:(\[\[?)({_DOTTED_KEY})\]|({_DOTTED_KEY})=)", re.MULTILINE
+)
+"""A table's header or a key. tomllib reports no positions, and groups dotted keys by their table."""
+
+
+class Outline(NamedTuple):
+    keys: WrittenKeys
+    last_table: str = ""
+    """The route or consumer in which the file ends; empty if there is none, or `END_MARKER` follows."""
+
+    def lost_keys(self, previous: WrittenKeys) -> list[str]:
+        """Return the keys that the last table has lost, if a cut can explain that."""
+        old, new = previous.get(self.last_table, ()), self.keys.get(self.last_table, ())
+        return list(dict.fromkeys(old[len(new) :])) if old[: len(new)] == new else []
+
+
+def outline_of(text: str, content: dict[str, Any]) -> Outline:
+    """`content` is the parsed `text`, and must be a valid configuration."""
+    keys: dict[str, list[str]] = {}
+    label = ""
+    for label, key in _statements(text, content):
+        listed = keys.setdefault(label, [])
+        if not (label.startswith("route ") and key in listed):
+            listed.append(key)
+    is_confirmed = text.rstrip().rpartition("\n")[2].strip() == END_MARKER
+    return Outline({x: tuple(keys[x]) for x in keys if x}, "" if is_confirmed else label)
+
+
+def _statements(text: str, content: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield each key with its route or consumer, or else with "".
+
+    All of a route's credentials of one kind have the same key, so that revoking one loses no key.
+    """
+    tables: dict[str, Iterator[dict[str, Any]]]
+    tables = {kind: iter(content.get(kind, ())) for kind in _NAME_KEYS}
+    label, subtable, is_credential = "", "", False
+    for brackets, header, key in _STATEMENT.findall(text):
+        kind, _, rest = (each.strip() for each in header.partition("."))
+        if key:
+            yield label, subtable if is_credential else f"{subtable}.{key.strip()}".lstrip(".")
+        elif kind in tables:
+            subtable, is_credential = rest, bool(rest) and (kind, brackets) == ("route", "[[")
+            if not rest:
+                label = f"{kind} {next(tables[kind], {}).get(_NAME_KEYS[kind])}"
+        elif kind in content:
+            label = ""
+            yield label, kind

@@ -1,0 +1,76 @@
+"""A file that is cut off inside its last table is refused."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.config.loader import load_with_defaults_and_warnings
+from crowd.model.errors import ConfigurationError
+from crowd.node.config_edits import digest_tables
+from crowd.node.truncated_files import require_complete_table
+from tests.unit.node.test_route_edits import keys
+
+ROUTES = '[[route]]\npath = "/a"\n[[route]]\npath = "/b"\n'
+CRM = f'{ROUTES}[[consumer]]\nname = "crm"\nurl = "http://crm"\n'
+LIMITED = 'routes = ["/a"]\n'
+EXCLUDE = '[[consumer.exclude]]\n"json:/test" = "{}"\n'
+AUDIT = '[[consumer]]\nname = "audit"\nurl = "http://audit"\n'
+
+
+@pytest.fixture(params=["utf-8", "utf-8-sig", "utf-16"])
+def refuses(request, tmp_path):
+    def load(text):
+        newline = "\n" if request.param == "utf-8" else "\r\n"
+        (path := tmp_path / "crowd.toml").write_text(text, request.param, newline=newline)
+        return load_with_defaults_and_warnings(path)
+
+    def attempt(*texts):
+        *earlier, new = map(load, texts)
+        recorded = [digest_tables(each.configuration) for each in earlier]
+        try:
+            require_complete_table(new, earlier[-1].outline.keys, recorded)
+        except ConfigurationError:
+            return True
+        return False
+
+    return attempt
+
+
+@pytest.mark.parametrize(
+    ("kept", "lost"),
+    [
+        (CRM, LIMITED),
+        (CRM, LIMITED + "concurrency = 2\n" + AUDIT),
+        (CRM + "# Only the pub", "lic route.\n" + LIMITED),
+        (CRM + EXCLUDE.format(1), EXCLUDE.format(2)),
+        (CRM + 'transform.a = "json:/a"\n' + LIMITED, 'transform.b = "json:/b"\n'),
+        (ROUTES, 'allow_from = ["10.0.0.0/8"]\n' + AUDIT),
+        (ROUTES, 'store = false\nupstream = "http://api"\n'),
+        ('[[route]]\npath = "/k"\n', keys(shop=1).partition('"/k"')[2]),
+    ],
+)
+def test_cut_is_refused_unless_confirmed_or_a_rollback(refuses, kept, lost):
+    assert refuses(kept + lost, kept)
+    assert refuses(kept + lost + "\n# end\n", kept)
+    assert not refuses(kept + lost, kept + "\n# end\n\n")
+    assert not refuses(kept, kept + lost, kept)
+
+
+def test_cut_of_an_edited_file_is_refused(refuses):
+    assert refuses(CRM + LIMITED, CRM.replace("//crm", "//vendor"))
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (CRM + "concurrency = 2\n", CRM),
+        (CRM + AUDIT, CRM),
+        (CRM + 'headers = {A = "1", B = "2"}', CRM + 'headers = {A = "1"}'),
+        (CRM + LIMITED + AUDIT, CRM + AUDIT),
+        (CRM + LIMITED + "concurrency = 2\n", CRM + "concurrency = 2\n"),
+        (CRM + LIMITED + "[limits]\n", CRM + "[limits]\n"),
+        (keys(shop=1, hr=2), keys(shop=1)),
+    ],
+)
+def test_other_removals_need_no_confirmation(refuses, old, new):
+    assert not refuses(old, new)

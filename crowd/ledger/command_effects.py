@@ -17,6 +17,7 @@ from crowd.ledger.table_changes import (
     revealing_options,
     unsafe_options,
 )
+from crowd.model.route_overlap import OverlapIndex
 
 if TYPE_CHECKING:
     from crowd.ledger.consumers import Consumer
@@ -157,7 +158,14 @@ def _do_checks_differ(state: RoutesAndConsumers, new: ConsumerDefinition) -> boo
         for node in use.members
         if node in members and use.path in (new.routes or [use.path])
     }
-    return len(checks) > len({path for path, _, _ in checks})
+    by_path = {path: rest for path, *rest in checks}
+    if len(checks) > len(by_path):
+        return True
+    # A member without one of these routes admits its requests on an overlapping one.
+    uses = state.route_layouts.uses
+    partial = [x.path for x in uses if x.path in by_path and 0 < len(x.members) < len(members)]
+    index = OverlapIndex(by_path if partial else ())
+    return any(by_path[x] != by_path[y] for x in partial for y in index.overlapping(x))
 
 
 def _routes_digests(state: RoutesAndConsumers) -> dict[str, str]:

@@ -132,6 +132,7 @@ def _restricted_by_file(
     hashes = {*ledger.config_hash_by_node.values(), *retired} - {config.file_hash}
     files = (each for each in reversed(recorded) if each.file_hash in hashes)
     found = {each.file_hash: restricted_routes(each, own, config) for each in files}
+    found = _shared_with_other_files(found.get(previous.file_hash, []), config, ledger) | found
     if is_accepted_file(config, ledger):
         return found
     if previous.file_hash not in found:
@@ -142,6 +143,20 @@ def _restricted_by_file(
             found[file_hash] = unknown_restrictions(
                 x for x, route in ledger.routes.items() if mask >> route.id & 1
             )
+    return found
+
+
+def _shared_with_other_files(
+    routes: Sequence[RestrictedRoute], config: Configuration, ledger: Ledger
+) -> dict[bytes, list[RestrictedRoute]]:
+    """Return, by served file, those `routes` on which it has the checks of this node's logged one."""
+    own, found = RouteChecks.of_member(config.node.name, ledger), {}
+    for member, file in ledger.revisions.files.items() if routes else ():
+        other = RouteChecks.of_member(member, ledger)
+        same = {*own.layouts} & {*other.layouts} - {*own.paths_changed_by(other)}
+        shared = [each for each in routes if each.old_path in same]
+        if shared and file.file_hash != config.file_hash:
+            found[file.file_hash] = shared
     return found
 
 

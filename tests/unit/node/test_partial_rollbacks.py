@@ -261,3 +261,17 @@ def test_outdated_copy_does_not_undo_a_command(later):
     assert "would also undo a change" in objection(cluster, file + NEW)
     assert not objection(cluster, file + later + "\nconcurrency = 2")
     assert not objection(roll_out(cluster, file + later), file + NEW)
+
+
+def test_table_waits_for_members_with_the_same_checks_in_another_file(routes):
+    old, new = routes
+    cluster = roll_out(start(old + crm()), old + crm() + OTHER, "bc")
+    assert "b, c" in objection(cluster, new + crm() + NEW)
+
+
+def test_more_specific_route_with_a_key_is_a_different_check():
+    wide = '[[route]]\npath = "/<x>"\n' + crm()
+    cluster, (table,) = start(wide), parse(PLAIN + NEW).consumers
+    for members, differs in (("ab", True), ("c", False)):
+        ledger = roll_out(cluster, keys(shop=1) + wide, members).ledger
+        assert ledger.effects_of_command(table).do_checks_differ == differs

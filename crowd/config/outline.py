@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
+from itertools import dropwhile
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 WrittenKeys: TypeAlias = dict[str, tuple[str, ...]]
-"""By route or consumer, its dotted keys in the order of the file."""
+"""By route or consumer, its dotted keys in the order of the file. `END_MARKER` has an entry if it ends the file."""
 
 END_MARKER: Final = "# end"
 
@@ -29,7 +30,15 @@ class Outline(NamedTuple):
     def lost_keys(self, previous: WrittenKeys) -> list[str]:
         """Return the keys that the last table has lost, if a cut can explain that."""
         old, new = previous.get(self.last_table, ()), self.keys.get(self.last_table, ())
-        return list(dict.fromkeys(old[len(new) :])) if old[: len(new)] == new else []
+        kept = max((x for x, each in enumerate(old, 1) if each in new), default=0)
+        tail = old[len(new) :] if old[: len(new)] == new else old[kept:]
+        replaced = {each.partition(".")[0] for each in {*new} - {*old}}
+        return [each for each in dict.fromkeys(tail) if each.partition(".")[0] not in replaced]
+
+    def lost_tables(self, previous: WrittenKeys) -> list[str]:
+        """Return the tables that followed the last one, if they are all missing."""
+        later = list(dropwhile(lambda each: each != self.last_table, previous))[1:]
+        return later if self.keys.keys().isdisjoint(later) else []
 
 
 def outline_of(text: str, content: dict[str, Any]) -> Outline:
@@ -40,8 +49,9 @@ def outline_of(text: str, content: dict[str, Any]) -> Outline:
         listed = keys.setdefault(label, [])
         if not (label.startswith("route ") and key in listed):
             listed.append(key)
-    is_confirmed = text.rstrip().rpartition("\n")[2].strip() == END_MARKER
-    return Outline({x: tuple(keys[x]) for x in keys if x}, "" if is_confirmed else label)
+    if text.rstrip().rpartition("\n")[2].strip() == END_MARKER:
+        keys[END_MARKER], label = [], ""
+    return Outline({x: tuple(keys[x]) for x in keys if x}, label)
 
 
 def _statements(text: str, content: dict[str, Any]) -> Iterator[tuple[str, str]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections import deque
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final
@@ -21,6 +22,11 @@ _POINTER_LENGTH_MAX: Final = 256
 
 _SAME_VALUE: Final = ("allOf", "anyOf", "oneOf", "then", "else")
 _ITEMS: Final = ("items", "prefixItems", "contains")
+_INDEX: Final = re.compile(r"(?<=/)\d+(?=/|$)")
+
+
+def with_any_index(pointer: str) -> str:
+    return _INDEX.sub(ANY_ITEM, pointer)
 
 
 def schema_digest(text: str) -> str:
@@ -33,27 +39,34 @@ def fields_by_schema(policies: Iterable[AdmissionPolicy]) -> dict[str, tuple[str
 
 
 def declared_fields(root: object) -> tuple[str, ...]:
-    """Follow a recursive reference only once."""
-    found, pending = set[str](), deque([("", root, frozenset[str]())])
+    """List a field once for each place that describes or requires it.
+
+    Its count thus falls if it leaves one alternative, or becomes optional. A recursion is followed once.
+    """
+    found, pending = list[str](), deque([("", "", root, frozenset[str]())])
     room = SUBSCHEMAS_MAX
     while pending:
-        pointer, schema, followed = pending.popleft()
+        parent, step, schema, followed = pending.popleft()
+        pointer = parent + step
         if schema is False or len(pointer) > _POINTER_LENGTH_MAX:
             continue
-        found.add(pointer)
+        found += [with_any_index(pointer)] if step else []
         if room and isinstance(schema, dict):
-            children = [(pointer + step, each, followed) for step, each in _subschemas(schema)]
+            children = [(pointer, *each, followed) for each in _subschemas(schema)]
             if isinstance(reference := schema.get("$ref"), str) and reference not in followed:
-                children.append((pointer, _resolve(reference, root), followed | {reference}))
+                children.append((pointer, "", _resolve(reference, root), followed | {reference}))
             pending.extend(children[:room])
             room = max(0, room - len(children))
-    return tuple(sorted(found - {""}))
+    return tuple(sorted(found))
 
 
 def _subschemas(schema: dict[str, Any]) -> Iterator[tuple[str, object]]:
     properties = schema.get("properties")
     fields = {x: True for x in _as_list(schema.get("required")) if isinstance(x, str)}
-    for name, each in (fields | properties if isinstance(properties, dict) else fields).items():
+    for name, each in (
+        *fields.items(),
+        *(properties.items() if isinstance(properties, dict) else ()),
+    ):
         if name.isprintable():  # or else no selector can name it
             yield "/" + name.replace("~", "~0").replace("/", "~1"), each
     for step, keywords in (("", _SAME_VALUE), (f"/{ANY_ITEM}", _ITEMS)):

@@ -24,6 +24,7 @@ from crowd.ledger.revisions import route_label
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.producer_filters import admits_excluded_producer
 from crowd.node.relaxing_edits import routes_reopened_by_old_file
+from crowd.node.renamed_fields import routes_with_misfitting_tables
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -47,6 +48,7 @@ def routes_with_foreign_selections(
         # This also concerns the table in force, while its file is withheld.
         paths |= _routes_with_narrower_former_filter(table, current, config, ledger)
         paths |= _diverted_routes(table, config, ledger)
+    paths |= routes_with_misfitting_tables(config, ledger)
     return paths | routes_reopened_by_old_file(config, ledger)
 
 

@@ -54,7 +54,7 @@ def relaxing_edit_notes(previous: FileDigests, config: Configuration) -> Iterato
         for label, options in previous.options.items()
     )
     paths = [each.path for each in _relaxed_beyond_schema(previous, own)]
-    merged = list(_merged_routes(previous.routes, own.routes))
+    merged = list(merged_routes(previous.routes, own.routes))
     paths += (path for _, path in merged)
     for old, path in merged[:1]:
         yield f"requests of {old} move to {path}. A node refuses that if a consumer would gain them by a table outside this file; {OUTSIDE_TABLE_REMEDY}"
@@ -77,7 +77,7 @@ def find_relaxing_edits(
     own = digest_tables(config)
     routes, merged = (
         _relaxed_beyond_schema(previous, own),
-        list(_merged_routes(shapes_of(previous, config, ledger), own.routes)),
+        list(merged_routes(shapes_of(previous, config, ledger), own.routes)),
     )
     if not previous.routes and config.file_hash not in ledger.revisions.history:
         checks = RouteChecks.of_file(config), RouteChecks.of_member(node, ledger)
@@ -107,7 +107,7 @@ def find_widened_consumers(
         return
     unstored = ledger.unstored_routes.of_member(node)
     shapes = {x: RouteShape(methods, is_stored=False) for x, methods in unstored}
-    for old, path in _merged_routes(
+    for old, path in merged_routes(
         shapes | shapes_of(previous, config, ledger), route_shapes(config)
     ):
         for each in outside:
@@ -122,7 +122,7 @@ def _sends_more(later: ConsumerDefinition, table: ConsumerDefinition | None, pat
     return bool(options_relied_on({"a more specific route"}, path, table, later))
 
 
-def _merged_routes(
+def merged_routes(
     old: Mapping[str, RouteShape], new: Mapping[str, RouteShape]
 ) -> Iterator[tuple[str, str]]:
     """Yield each route that gives up requests, with each less specific one that may now store them."""

@@ -52,7 +52,7 @@ from crowd.node.reload_result import (
     WITHOUT_CONSUMER,
     send_reload_result,
 )
-from crowd.node.truncated_files import require_complete_table
+from crowd.node.truncated_files import require_complete_file
 from crowd.node.value_warnings import changed_value_warnings
 from crowd.producers.shared_keys import inherit_kept_keys, kept_keys
 
@@ -113,7 +113,7 @@ class ConfigReloader:
     """Whether applying a configuration would raise the log format beyond the previous release's."""
     is_refused: Callable[[], bool] = lambda: False
     """Whether the configuration in use is withheld for a reason that always fails a reload."""
-    recorded_files: Callable[[], Iterable[FileDigests]] = tuple
+    recorded_files: Callable[[], tuple[FileDigests, ...]] = tuple
     record_keys: Callable[[WrittenKeys], None] = lambda _: None
     """Keeps the keys of an accepted file for the next start."""
 
@@ -179,7 +179,7 @@ class ConfigReloader:
                 self._load_and_compare, self.path
             )
             require_essential_parts(self.path, self.loaded, checked)
-            require_complete_table(checked, self.loaded.outline.keys, self.recorded_files())
+            require_complete_file(checked, self.loaded.outline.keys, self.recorded_files())
             read = checked.configuration
             effective = msgspec.structs.replace(
                 read, **{section: getattr(old, section) for section in RESTART_ONLY_SECTIONS}

@@ -1,19 +1,19 @@
-"""Detects a schema that replaces a field which a selector still reads. No I/O.
+"""Detects an edit after which a selector and its route's schema have different names for a field. No I/O.
 
     1. A route's schema requires ``mail``, and a consumer's filter selects by it.
-    2. A new schema requires ``email`` instead. The filter would drop every message.
+    2. Either of them changes to ``email``. The filter would drop every message.
 
-`crowd.node.withheld_file` refuses the file. A field that goes without a successor only causes a warning.
+`crowd.node.withheld_file` refuses the file. If the table comes from elsewhere, the node responds 503.
 """
 
 from __future__ import annotations
 
-import re
+from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from crowd.config.selector_uses import consumer_selectors, route_selectors
+from crowd.config.field_readers import FieldReader, field_readers
+from crowd.config.stored_values import layouts_of
 from crowd.ledger.revisions import consumer_label
-from crowd.model.selector import ANY_ITEM
 from crowd.node.config_edits import digest_tables
 from crowd.node.previous_file import logged_file
 from crowd.node.restricted_routes import restricted_routes
@@ -25,93 +25,152 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
+    from crowd.model.definition import RouteDefinition
     from crowd.node.config_record import FileDigests
 
 FIELD_REMEDY: Final = (
-    'let that option read both the old and the new field; for `order`, set "all" until the earlier messages are delivered. '
-    "If the field is not renamed, stop reading it in an earlier edit, or keep it in the schema's `properties`"
+    "check that this node has the current schema. For a rename, give a `transform` both fields, and a `filter` or `exclude` a table for each, as in "
+    '[{"json:/old" = "x"}, {"json:/new" = "x"}]; set `order` to "all", and replace the field in `idempotency`. '
+    "If the selector is right, list its field in the schema's `properties`, and add other fields in another edit"
 )
-_INDEX: Final = re.compile(r"(?<=/)\d+(?=/|$)")
 
 
-class RemovedFields(NamedTuple):
+class Misfit(NamedTuple):
     path: str
     reader: str
-    fields: list[str]
-    successors: list[str]
+    fields: Collection[str]
+    successors: Sequence[str] = ()
     """The new fields that `reader` may have to read instead."""
 
     def __str__(self) -> str:
-        text = f"{self.reader} reads {abbreviate_names(self.fields)}, which the new schema of {self.path} lacks"
+        text = f"{self.reader} reads {abbreviate_names(sorted(self.fields))}, which requests may lack under this file's schema of {self.path}"
         if self.successors:
-            text += f", and not its new {abbreviate_names(self.successors)}"
-        return f"{text}, so messages could be dropped, exposed, reordered or incomplete"
+            text += f", and not its new {abbreviate_names(self.successors)} on its own"
+        return f"{text}, so messages could be dropped, exposed, repeated, reordered or incomplete"
 
 
-def removed_field_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
-    for each in _removed_fields([previous], config, config.consumer_settings):
-        yield f"{each}. A node refuses that if it misses a possible new name; {FIELD_REMEDY}"
-
-
-def find_renamed_fields(
-    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
-) -> Iterator[RemovedFields]:
-    previous = logged_file(config.node.name, ledger, recorded)
-    if previous is None or not (previous.schema_fields and config.schema_fields):
+def misfit_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
+    """Name the undeclared fields of an edited schema or table. This needs no cluster."""
+    if not config.schema_fields or previous.file_hash == config.file_hash:
         return
-    if config.file_hash in ledger.config_hash_by_node.values():
-        return  # this node may have missed the edit that confirmed it
+    own, tables = digest_tables(config), config.consumer_settings
+    found = {x[:2]: x for x in _misfits_of_schemas([previous], own, config, tables)}
+    edited = _edited_tables(previous, own, config)
+    for route, fields in _routes_with_fields(own, config):
+        is_new = route.path in previous.restrictions and fields != _fields_of(previous, route.path)
+        for name, each in field_readers(route, tables if is_new else edited).items():
+            if (is_new or edited) and (missing := each.undeclared(fields)):
+                found.setdefault((route.path, name), Misfit(route.path, name, missing))
+    for misfit in found.values():
+        yield f"{misfit}. That is expected while it reads both names of a field. Otherwise a node may refuse the edit; {FIELD_REMEDY}"
+
+
+def find_misfits(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> Iterator[Misfit]:
+    previous = logged_file(config.node.name, ledger, recorded)
+    # If a member has the file, this node may have missed the edit that confirmed it.
+    is_served = config.file_hash in ledger.config_hash_by_node.values()
+    if previous is None or not config.schema_fields or is_served:
+        return
     own = digest_tables(config)
-    consumers = {x.settings.name: x.settings for x in ledger.non_replay_consumers()}
-    for table in config.consumer_settings:
-        if previous.tables.get(label := consumer_label(table.name)) != own.tables[label]:
-            consumers[table.name] = table
-    history = recorded[: recorded.index(previous) + 1]
-    yield from (x for x in _removed_fields(history, config, consumers.values()) if x.successors)
+    current = {x.settings.name: x.settings for x in ledger.non_replay_consumers()}
+    edited = _edited_tables(previous, own, config)
+    tables = list((current | {each.name: each for each in edited}).values())
+    history = recorded[: recorded.index(previous) + 1] if previous in recorded else [previous]
+    yield from _misfits_of_schemas(history, own, config, tables)
+    for route, fields in _routes_with_fields(own, config):
+        yield from _misfits_of_tables(route, fields, current.values(), edited)
+    if config.node.name in ledger.revisions.files:
+        adopted = [each for each in edited if each == current.get(each.name)]
+        yield from _foreign_misfits(own, config, ledger, adopted if previous.routes else tables)
 
 
-def _removed_fields(
-    history: Sequence[FileDigests], config: Configuration, consumers: Collection[ConsumerSettings]
-) -> Iterator[RemovedFields]:
+def routes_with_misfitting_tables(config: Configuration, ledger: Ledger) -> set[str]:
+    """Return the paths on which a table in force fits the file's schema worse than the file's own."""
+    if not config.schema_fields:
+        return set()
+    differing = ledger.route_layouts.routes_with_other_requirements(
+        layouts_of(config), ledger.revisions.files
+    )
+    tables, current = config.consumer_settings, [x.settings for x in ledger.non_replay_consumers()]
+    return {
+        route.path
+        for route, fields in (
+            _routes_with_fields(digest_tables(config), config) if differing else ()
+        )
+        if route.path in differing and any(_misfits_of_tables(route, fields, tables, current))
+    }
+
+
+def _edited_tables(
+    previous: FileDigests, own: FileDigests, config: Configuration
+) -> list[ConsumerSettings]:
+    labels = {x for x, each in own.tables.items() if previous.tables.get(x) != each}
+    return [each for each in config.consumer_settings if consumer_label(each.name) in labels]
+
+
+def _misfits_of_tables(
+    route: RouteDefinition, fields: Collection[str],
+    old: Collection[ConsumerSettings], new: Collection[ConsumerSettings],
+) -> Iterator[Misfit]:  # fmt: skip
+    before = field_readers(route, old)
+    for name, each in field_readers(route, new).items():
+        if each.fits_worse_than(before.get(name, each), fields):
+            yield Misfit(route.path, name, each.undeclared(fields))
+
+
+def _foreign_misfits(
+    own: FileDigests, config: Configuration, ledger: Ledger, tables: Collection[ConsumerSettings]
+) -> Iterator[Misfit]:
+    """Check `tables` that may be written for another member's schema, of which the log has only a digest."""
+    layouts, members = ledger.route_layouts, ledger.revisions.files
+    differing = layouts.routes_with_other_requirements(layouts_of(config), members)
+    for route, fields in _routes_with_fields(own, config) if tables else ():
+        for name, each in field_readers(route, tables).items():
+            if route.path in differing and each.finds_nothing(fields):
+                yield Misfit(route.path, name, each.undeclared(fields))
+
+
+def _misfits_of_schemas(
+    history: Sequence[FileDigests], own: FileDigests,
+    config: Configuration, consumers: Collection[ConsumerSettings],
+) -> Iterator[Misfit]:  # fmt: skip
     """Compare with the last file of `history`. An earlier edit may have added the new name."""
-    own = digest_tables(config)
+    routes = {each.path: each for each in config.routes}
     for old_path, path, _, _ in restricted_routes(history[-1], own, config):
-        new = _fields_of(own, path)
-        if not (new and (removed := _fields_of(history[-1], old_path) - new)):
+        old, new = _fields_of(history[-1], old_path), _fields_of(own, path)
+        if not (new and old - new):
             continue
-        earlier = (_fields_of(each, old_path) for each in reversed(history))
-        added = next((new - x for x in earlier if x & removed and new - x), set())
-        added -= {each.rpartition("/")[0] for each in added}
-        for reader, pointers in _readers(path, config, consumers).items():
-            if stale := sorted(x for x in pointers if any(_is_within(x, y) for y in removed)):
-                yield RemovedFields(path, reader, stale, _successors(len(stale), pointers, added))
+        removed, added = {*(old - new)}, new.keys() - old.keys()
+        if not added:
+            removed -= new.keys()
+            earlier = ({*_fields_of(each, old_path)} for each in reversed(history))
+            added = next(({*new} - x for x in earlier if x & removed and {*new} - x), set())
+        for name, each in field_readers(routes[path], consumers).items():
+            stale = {x for x in each.pointers if any(_overlaps(x, y) for y in removed)}
+            successors = _successors(len(stale), each.fitting(new), added)
+            if successors or (stale and each.finds_nothing(new)):
+                yield Misfit(path, name, stale, successors)
 
 
-def _successors(count: int, pointers: set[str], added: set[str]) -> list[str]:
-    """Return the unread new fields, unless `pointers` have one for each of `count` removed ones."""
-    unread = sorted(x for x in added if not any(_is_within(x, y) for y in pointers))
-    return unread if len(added) - len(unread) < count else []
+def _successors(count: int, reader: FieldReader, added: set[str]) -> list[str]:
+    """Return the unread new fields, unless `reader` has one for each of `count` removed ones."""
+    leaves, pointers = added - {each.rpartition("/")[0] for each in added}, reader.pointers
+    unread = sorted(x for x in leaves if not any(_overlaps(x, y) for y in pointers))
+    return unread if len(leaves) - len(unread) < count else []
 
 
-def _is_within(pointer: str, outer: str) -> bool:
-    return f"{pointer}/".startswith(f"{outer}/")
+def _overlaps(one: str, other: str) -> bool:
+    return f"{one}/".startswith(f"{other}/") or other.startswith(f"{one}/")
 
 
-def _fields_of(file: FileDigests, path: str) -> set[str]:
+def _routes_with_fields(
+    own: FileDigests, config: Configuration
+) -> Iterator[tuple[RouteDefinition, Counter[str]]]:
+    return ((each, fields) for each in config.routes if (fields := _fields_of(own, each.path)))
+
+
+def _fields_of(file: FileDigests, path: str) -> Counter[str]:
     digests = file.restrictions.get(path, {}).get("content.schema", ())
-    return {_INDEX.sub(ANY_ITEM, x) for each in digests for x in file.schema_fields.get(each, ())}
-
-
-def _readers(
-    path: str, config: Configuration, consumers: Collection[ConsumerSettings]
-) -> dict[str, set[str]]:
-    """Return the pointers that each option reads in the messages of a route."""
-    route = next(each for each in config.routes if each.path == path)
-    uses = [("the route's `idempotency`", each) for each in route_selectors(route)]
-    for each in (x for x in consumers if path in (x.routes or [path])):
-        uses += ((f"the `{key}` of consumer {each.name}", x) for key, x in consumer_selectors(each))
-    readers: dict[str, set[str]] = {}
-    for reader, selector in uses:
-        if selector.source == "json":
-            readers.setdefault(reader, set()).add(_INDEX.sub(ANY_ITEM, selector.name))
-    return readers
+    return Counter(x for each in digests for x in file.schema_fields.get(each, ()))

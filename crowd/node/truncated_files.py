@@ -9,13 +9,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from crowd.config.outline import END_MARKER
+from crowd.ledger.revisions import route_label
 from crowd.ledger.table_changes import sets_pace
 from crowd.model.errors import ConfigurationError
 from crowd.node.config_record import read_recorded_files, read_written_keys
+from crowd.node.relaxing_edits import merged_routes
+from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import abbreviate_names
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Sequence
 
     from crowd.config.loader import CheckedConfiguration
     from crowd.config.outline import WrittenKeys
@@ -23,20 +26,32 @@ if TYPE_CHECKING:
     from crowd.storage.journal.interfaces import FileSystem
 
 
-def require_complete_table(
-    checked: CheckedConfiguration, previous: WrittenKeys, recorded: Iterable[FileDigests]
+def require_complete_file(
+    checked: CheckedConfiguration, previous: WrittenKeys, recorded: Sequence[FileDigests]
 ) -> None:
-    """Raise ConfigurationError if the last table has lost its end, except in a rollback."""
-    lost = [each for each in checked.outline.lost_keys(previous) if not sets_pace(each)]
-    if lost and all(each.file_hash != checked.configuration.file_hash for each in recorded):
-        problem = (
-            f"found {checked.outline.last_table} at the end of the file, without its previous "
-            f"{abbreviate_names(lost)}, so the file may be truncated; expected the complete file. "
-            f"If the removal is intended, confirm it by ending the file with the line `{END_MARKER}`"
-        )
-        raise ConfigurationError((problem,))
+    """Raise ConfigurationError if the file may have lost its end, except in a rollback."""
+    outline, config = checked.outline, checked.configuration
+    if any(each.file_hash == config.file_hash for each in recorded):
+        return
+    lost = [each for each in outline.lost_keys(previous) if not sets_pace(each)]
+    if recorded and (tables := outline.lost_tables(previous)):
+        merged = {
+            route_label(x) for x, _ in merged_routes(recorded[-1].routes, route_shapes(config))
+        }
+        lost += (each for each in tables if each in merged)
+    if lost:
+        found = f"{outline.last_table} at the end of the file, without the {abbreviate_names(lost)} that followed"
+    elif END_MARKER in previous and END_MARKER not in outline.keys:
+        found = f"another last line than the previous `{END_MARKER}`"
+    else:
+        return
+    problem = (
+        f"found {found}, so the file may be truncated; expected the complete file. "
+        f"If it is complete, confirm that by ending it with the line `{END_MARKER}`"
+    )
+    raise ConfigurationError((problem,))
 
 
 def require_complete_since_last_load(checked: CheckedConfiguration, filesystem: FileSystem) -> None:
     record = filesystem, checked.configuration.node.directory
-    require_complete_table(checked, read_written_keys(*record), read_recorded_files(*record))
+    require_complete_file(checked, read_written_keys(*record), read_recorded_files(*record))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from crowd.node.renamed_fields import removed_field_warnings
+from crowd.node.renamed_fields import misfit_warnings
 from crowd.node.selector_edits import changed_selector_warnings, envelope_warnings
 
 if TYPE_CHECKING:
@@ -15,6 +15,6 @@ if TYPE_CHECKING:
 
 
 def changed_value_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
-    yield from removed_field_warnings(previous, config)
+    yield from misfit_warnings(previous, config)
     yield from envelope_warnings(previous, config)
     yield from changed_selector_warnings(previous, config)

@@ -23,7 +23,7 @@ from crowd.node.relaxing_edits import (
     find_relaxing_edits,
     find_widened_consumers,
 )
-from crowd.node.renamed_fields import FIELD_REMEDY, find_renamed_fields
+from crowd.node.renamed_fields import FIELD_REMEDY, find_misfits
 from crowd.node.renamed_senders import Sender, find_changed_senders
 from crowd.node.restricting_edits import RestrictingEdit, find_restricting_edits
 from crowd.node.route_edits import PRODUCER, UNKNOWN_VALUE
@@ -146,7 +146,7 @@ def _mismatches(
     for name, path in find_partial_rollbacks(config, ledger, files):
         cause = f"this file restores earlier checks on {path}, but not the later table of consumer {name}, which could expose or drop those requests, or lose their fields"
         yield path, cause, OUTSIDE_TABLE_REMEDY
-    for each in find_renamed_fields(config, ledger, files):
+    for each in find_misfits(config, ledger, files):
         yield each.path, str(each), FIELD_REMEDY
 
 

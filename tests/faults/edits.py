@@ -125,7 +125,7 @@ class EditStage(Stage):
         # With its default, the variable sends every consumer's messages to the wrong recipient.
         tables = file and file.tables(f"${{{VARIABLE}:-{url}/staging}}", f"{url}/{UPSTREAM}")
         content = {"node": known["node"], "cluster": known["cluster"], **(tables or {})}
-        path.write_text(format_toml(content), "utf-8")
+        path.write_text(f"{format_toml(content)}\n# end\n", "utf-8")
 
     def reload(self, name: str) -> str | None:
         """Send SIGHUP; return the error if the node refuses its file."""

@@ -129,7 +129,7 @@ def test_reload_command_warns_once(tmp_path, capsys):
     command = [sys.executable, "-c", NODE, path]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
         assert node.stdout.readline()
-        path.write_text(ORDERS)
+        path.write_text(ORDERS + "# end\n")
         for is_warned in (True, False):
             assert main(["reload", str(node.pid)]) == 0
             assert ("WARNING" in capsys.readouterr().err) == is_warned

@@ -15,7 +15,7 @@ from tests.unit.delivery.test_old_messages import crm
 from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_exposed_routes import objection, parse
 from tests.unit.node.test_partial_rollbacks import renamed
-from tests.unit.node.test_revisions import RESTART, roll_out, start
+from tests.unit.node.test_revisions import RESTART, replace_disk, roll_out, start
 
 CAUSE = "and not its new /email"
 FILTER = 'filter."json:/mail" = "*"'
@@ -48,6 +48,44 @@ def test_rename_is_refused_until_the_option_is_adapted(route, stale, adapted):
     assert not objection(cluster, route("email") + crm(adapted))
 
 
+@pytest.mark.parametrize(
+    ("fields", "option"),
+    [
+        ("email", FILTER + '\nfilter."json:/email" = "*"'),
+        ("mail", 'filter."json:/email" = "*"'),
+        ("id", FILTER),
+    ],
+    ids=["both names in one table", "only the table", "no successor"],
+)
+def test_filter_that_can_no_longer_match_is_refused(route, fields, option):
+    old, new = route("mail") + crm(FILTER), route(fields) + crm(option)
+    assert "which requests may lack" in objection(start(old), new)
+    assert any(changed_value_warnings(digest_tables(parse(old)), parse(new)))
+
+
+def test_new_disk_does_not_serve_a_rename(route):
+    cluster = start(route("mail") + crm(FILTER))
+    assert refused(replace_disk(cluster, "a", route("email") + crm(FILTER)).run(5), "a")
+
+
+def test_member_without_the_schema_stops_when_the_old_name_goes(route):
+    both, last = crm(f"exclude = {BOTH}"), crm('exclude."json:/email" = "x"')
+    cluster = roll_out(start(route("mail") + both), route("email") + both, "ab")
+    assert not refused(cluster, "c")
+    assert refused(roll_out(cluster, route("email") + last, "ab"), "c")
+    assert objection(cluster, route("mail") + last, "c")
+    assert not refused(roll_out(cluster, route("email") + last, "c"), "c")
+
+
+def test_rename_in_one_alternative_is_refused(tmp_path):
+    def file(name):
+        schema = {"anyOf": [{"required": ["id", name]}, {"required": ["mail"]}]}
+        (tmp_path / name).write_text(json.dumps(schema))
+        return f'{PLAIN}content.schema = "{tmp_path / name}"\n' + crm(FILTER)
+
+    assert CAUSE in objection(start(file("mail")), file("email"))
+
+
 def test_provider_id_is_a_reader_too(route):
     old, new = (route(x) + 'idempotency = "json:/mail"\n' + crm() for x in ("mail", "email"))
     assert CAUSE in objection(start(old), new)
@@ -71,7 +109,8 @@ def test_table_of_a_command_counts_even_if_it_is_copied(route):
 
 
 def test_removal_without_a_successor_only_warns(route):
-    old, new = (each + crm(FILTER) for each in (route("mail", "phone"), route("phone")))
+    table = crm('transform = {a = "json:/mail", b = "json:/phone"}')
+    old, new = (each + table for each in (route("mail", "phone"), route("phone")))
     assert not objection(start(old), new)
     assert any(changed_value_warnings(digest_tables(parse(old)), parse(new)))
 

@@ -7,7 +7,7 @@ import pytest
 from crowd.config.loader import load_with_defaults_and_warnings
 from crowd.model.errors import ConfigurationError
 from crowd.node.config_edits import digest_tables
-from crowd.node.truncated_files import require_complete_table
+from crowd.node.truncated_files import require_complete_file
 from tests.unit.node.test_route_edits import keys
 
 ROUTES = '[[route]]\npath = "/a"\n[[route]]\npath = "/b"\n'
@@ -28,7 +28,7 @@ def refuses(request, tmp_path):
         *earlier, new = map(load, texts)
         recorded = [digest_tables(each.configuration) for each in earlier]
         try:
-            require_complete_table(new, earlier[-1].outline.keys, recorded)
+            require_complete_file(new, earlier[-1].outline.keys, recorded)
         except ConfigurationError:
             return True
         return False
@@ -40,6 +40,7 @@ def refuses(request, tmp_path):
     ("kept", "lost"),
     [
         (CRM, LIMITED),
+        ('[[route]]\npath = "/<x>"\n', ROUTES + 'store = false\nupstream = "http://api"\n'),
         (CRM, LIMITED + "concurrency = 2\n" + AUDIT),
         (CRM + "# Only the pub", "lic route.\n" + LIMITED),
         (CRM + EXCLUDE.format(1), EXCLUDE.format(2)),
@@ -58,6 +59,13 @@ def test_cut_is_refused_unless_confirmed_or_a_rollback(refuses, kept, lost):
 
 def test_cut_of_an_edited_file_is_refused(refuses):
     assert refuses(CRM + LIMITED, CRM.replace("//crm", "//vendor"))
+    assert refuses(CRM + LIMITED, CRM + "concurrency = 2")
+
+
+def test_file_with_the_marker_is_protected_from_a_cut_in_a_new_table(refuses):
+    assert refuses(CRM + "# end", CRM + AUDIT)
+    assert not refuses(CRM + "# end", CRM, CRM + AUDIT)
+    assert not refuses(CRM + "# end", CRM)
 
 
 @pytest.mark.parametrize(
@@ -65,6 +73,8 @@ def test_cut_of_an_edited_file_is_refused(refuses):
     [
         (CRM + "concurrency = 2\n", CRM),
         (CRM + AUDIT, CRM),
+        (ROUTES + '[[route]]\npath = "/c"', ROUTES),
+        (CRM + 'filter."json:/a" = "1"', CRM + 'filter."json:/b" = "1"'),
         (CRM + 'headers = {A = "1", B = "2"}', CRM + 'headers = {A = "1"}'),
         (CRM + LIMITED + AUDIT, CRM + AUDIT),
         (CRM + LIMITED + "concurrency = 2\n", CRM + "concurrency = 2\n"),

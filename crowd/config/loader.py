@@ -37,7 +37,7 @@ from crowd.config.file_hash import digest_message_shape, hash_definitions
 from crowd.config.files import parse_toml, read_config_text, read_toml_file
 from crowd.config.outline import Outline, outline_of
 from crowd.config.policy import AdmissionPolicy  # noqa: TC001  needed to decode a Configuration
-from crowd.config.schema_fields import fields_by_schema
+from crowd.config.schema_fields import SchemaFields, fields_by_schema
 from crowd.config.shared_file import NO_SELECTION, NodeSelection
 from crowd.config.suggestions import advise_on_unknown_key
 from crowd.config.table_reader import (
@@ -102,7 +102,7 @@ class Configuration(msgspec.Struct, frozen=True):
     variables: tuple[VariableUse, ...] = ()
     has_routes: bool = True
     inherited_kept_keys: dict[str, tuple[str, ...]] = {}
-    schema_fields: dict[str, tuple[str, ...]] = {}
+    schema_fields: dict[str, SchemaFields] = {}
 
     @property
     def set_variables(self) -> tuple[str, ...]:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 import re
-from collections import deque
+from collections import Counter, deque
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from crowd.model.selector import ANY_ITEM
@@ -23,6 +23,26 @@ _POINTER_LENGTH_MAX: Final = 256
 _SAME_VALUE: Final = ("allOf", "anyOf", "oneOf", "then", "else")
 _ITEMS: Final = ("items", "prefixItems", "contains")
 _INDEX: Final = re.compile(r"(?<=/)\d+(?=/|$)")
+_REQUIRED: Final = object()
+
+
+class SchemaFields(NamedTuple):
+    """A pointer is listed once per place, so its count falls if it leaves one alternative."""
+
+    described: tuple[str, ...] = ()
+    required: tuple[str, ...] = ()
+
+    @property
+    def pointers(self) -> set[str]:
+        return {*self.described, *self.required}
+
+    def replaced_in(self, new: SchemaFields) -> set[str]:
+        """Return the fields that `new` lacks, or that give up a place while a new field gains one of that kind."""
+        found, added = self.pointers - new.pointers, new.pointers - self.pointers
+        for before, after in zip(self, new, strict=True):
+            if added.intersection(after):
+                found.update(Counter(before) - Counter(after))
+        return found
 
 
 def with_any_index(pointer: str) -> str:
@@ -33,36 +53,35 @@ def schema_digest(text: str) -> str:
     return sha256(text.encode()).hexdigest()
 
 
-def fields_by_schema(policies: Iterable[AdmissionPolicy]) -> dict[str, tuple[str, ...]]:
+def fields_by_schema(policies: Iterable[AdmissionPolicy]) -> dict[str, SchemaFields]:
     texts = {each.content.schema_text for each in policies if each.content}
     return {schema_digest(x): declared_fields(json.loads(x)) for x in sorted(filter(None, texts))}
 
 
-def declared_fields(root: object) -> tuple[str, ...]:
-    """List a field once for each place that describes or requires it.
-
-    Its count thus falls if it leaves one alternative, or becomes optional. A recursion is followed once.
-    """
-    found, pending = list[str](), deque([("", "", root, frozenset[str]())])
+def declared_fields(root: object) -> SchemaFields:
+    """Follow a recursive reference only once."""
+    described, required = list[str](), list[str]()
+    pending = deque([("", "", root, frozenset[str]())])
     room = SUBSCHEMAS_MAX
     while pending:
         parent, step, schema, followed = pending.popleft()
         pointer = parent + step
         if schema is False or len(pointer) > _POINTER_LENGTH_MAX:
             continue
-        found += [with_any_index(pointer)] if step else []
+        if step:
+            (required if schema is _REQUIRED else described).append(with_any_index(pointer))
         if room and isinstance(schema, dict):
             children = [(pointer, *each, followed) for each in _subschemas(schema)]
             if isinstance(reference := schema.get("$ref"), str) and reference not in followed:
                 children.append((pointer, "", _resolve(reference, root), followed | {reference}))
             pending.extend(children[:room])
             room = max(0, room - len(children))
-    return tuple(sorted(found))
+    return SchemaFields(tuple(sorted(described)), tuple(sorted(required)))
 
 
 def _subschemas(schema: dict[str, Any]) -> Iterator[tuple[str, object]]:
     properties = schema.get("properties")
-    fields = {x: True for x in _as_list(schema.get("required")) if isinstance(x, str)}
+    fields = {x: _REQUIRED for x in _as_list(schema.get("required")) if isinstance(x, str)}
     for name, each in (
         *fields.items(),
         *(properties.items() if isinstance(properties, dict) else ()),

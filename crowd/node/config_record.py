@@ -21,6 +21,8 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 import msgspec
 from twisted.logger import Logger
 
+from crowd.config.schema_fields import SchemaFields  # noqa: TC001  needed to decode the record
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Sequence
 
@@ -102,7 +104,7 @@ class FileDigests(msgspec.Struct, frozen=True):
     """As in `crowd.node.api_warnings`."""
     restrictions: dict[str, dict[str, tuple[str, ...]]] = {}
     """By stored route, as in `crowd.config.restrictions`."""
-    schema_fields: dict[str, tuple[str, ...]] = {}
+    schema_fields: dict[str, SchemaFields] = {}
 
 
 class _Contents(msgspec.Struct, frozen=True):

@@ -8,10 +8,10 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.field_readers import FieldReader, field_readers
+from crowd.config.schema_fields import SchemaFields
 from crowd.config.stored_values import layouts_of
 from crowd.ledger.revisions import consumer_label
 from crowd.node.config_edits import digest_tables
@@ -57,9 +57,10 @@ def misfit_warnings(previous: FileDigests, config: Configuration) -> Iterator[st
     found = {x[:2]: x for x in _misfits_of_schemas([previous], own, config, tables)}
     edited = _edited_tables(previous, own, config)
     for route, fields in _routes_with_fields(own, config):
-        is_new = route.path in previous.restrictions and fields != _fields_of(previous, route.path)
+        old = _schema_of(previous, route.path).pointers
+        is_new = route.path in previous.restrictions and fields != old
         for name, each in field_readers(route, tables if is_new else edited).items():
-            if (is_new or edited) and (missing := each.undeclared(fields)):
+            if missing := each.undeclared(fields):
                 found.setdefault((route.path, name), Misfit(route.path, name, missing))
     for misfit in found.values():
         yield f"{misfit}. That is expected while it reads both names of a field. Otherwise a node may refuse the edit; {FIELD_REMEDY}"
@@ -139,14 +140,12 @@ def _misfits_of_schemas(
     """Compare with the last file of `history`. An earlier edit may have added the new name."""
     routes = {each.path: each for each in config.routes}
     for old_path, path, _, _ in restricted_routes(history[-1], own, config):
-        old, new = _fields_of(history[-1], old_path), _fields_of(own, path)
-        if not (new and old - new):
+        schema = _schema_of(own, path)
+        new, removed = schema.pointers, _schema_of(history[-1], old_path).replaced_in(schema)
+        if not (new and removed):
             continue
-        removed, added = {*(old - new)}, new.keys() - old.keys()
-        if not added:
-            removed -= new.keys()
-            earlier = ({*_fields_of(each, old_path)} for each in reversed(history))
-            added = next(({*new} - x for x in earlier if x & removed and {*new} - x), set())
+        earlier = (_schema_of(each, old_path).pointers for each in reversed(history))
+        added = next((new - each for each in earlier if each & removed and new - each), set())
         for name, each in field_readers(routes[path], consumers).items():
             stale = {x for x in each.pointers if any(_overlaps(x, y) for y in removed)}
             successors = _successors(len(stale), each.fitting(new), added)
@@ -167,10 +166,12 @@ def _overlaps(one: str, other: str) -> bool:
 
 def _routes_with_fields(
     own: FileDigests, config: Configuration
-) -> Iterator[tuple[RouteDefinition, Counter[str]]]:
-    return ((each, fields) for each in config.routes if (fields := _fields_of(own, each.path)))
+) -> Iterator[tuple[RouteDefinition, set[str]]]:
+    return (
+        (each, fields) for each in config.routes if (fields := _schema_of(own, each.path).pointers)
+    )
 
 
-def _fields_of(file: FileDigests, path: str) -> Counter[str]:
-    digests = file.restrictions.get(path, {}).get("content.schema", ())
-    return Counter(x for each in digests for x in file.schema_fields.get(each, ()))
+def _schema_of(file: FileDigests, path: str) -> SchemaFields:
+    (digest,) = file.restrictions.get(path, {}).get("content.schema", ("",))
+    return file.schema_fields.get(digest, SchemaFields())

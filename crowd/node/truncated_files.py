@@ -29,19 +29,19 @@ if TYPE_CHECKING:
 def require_complete_file(
     checked: CheckedConfiguration, previous: WrittenKeys, recorded: Sequence[FileDigests]
 ) -> None:
-    """Raise ConfigurationError if the file may have lost its end, except in a rollback."""
+    """Raise ConfigurationError if the file may have lost its end. Only the marker distinguishes that from a rollback."""
     outline, config = checked.outline, checked.configuration
-    if any(each.file_hash == config.file_hash for each in recorded):
-        return
+    is_known = any(each.file_hash == config.file_hash for each in recorded)
+    lost_marker = END_MARKER in previous and END_MARKER not in outline.keys
     lost = [each for each in outline.lost_keys(previous) if not sets_pace(each)]
     if recorded and (tables := outline.lost_tables(previous)):
         merged = {
             route_label(x) for x, _ in merged_routes(recorded[-1].routes, route_shapes(config))
         }
         lost += (each for each in tables if each in merged)
-    if lost:
+    if lost and (lost_marker or not is_known):
         found = f"{outline.last_table} at the end of the file, without the {abbreviate_names(lost)} that followed"
-    elif END_MARKER in previous and END_MARKER not in outline.keys:
+    elif lost_marker and not is_known:
         found = f"another last line than the previous `{END_MARKER}`"
     else:
         return

@@ -133,7 +133,7 @@ def test_fields_follow_references_arrays_and_alternatives():
         "anyOf": [{"properties": {"lines": {"items": {"$ref": "#/$defs/line"}}}}],
         "description": "mail",
     }
-    assert declared_fields(schema) == ("/lines", "/lines/*", "/lines/*/a~1b")
+    assert declared_fields(schema) == (("/lines", "/lines/*"), ("/lines/*/a~1b",))
 
 
 def test_fields_of_any_document_are_bounded():
@@ -147,4 +147,11 @@ def test_fields_of_any_document_are_bounded():
 
     wide = {"properties": {f"f{x}": {"$ref": "#"} for x in range(200)}}
     for each in (wide, *(value(4) for _ in range(200))):
-        assert len(declared_fields(each)) <= SUBSCHEMAS_MAX
+        assert sum(map(len, declared_fields(each))) <= SUBSCHEMAS_MAX
+
+
+@pytest.mark.parametrize(("required", "replaced"), [([], set()), (["b"], {"/a"})])
+def test_field_that_becomes_optional_is_only_replaced_by_a_required_one(required, replaced):
+    old = declared_fields({"properties": {"a": {}}, "required": ["a"]})
+    new = declared_fields({"properties": {"a": {}, "b": {}}, "required": required})
+    assert old.replaced_in(new) == replaced

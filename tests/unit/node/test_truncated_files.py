@@ -52,7 +52,7 @@ def refuses(request, tmp_path):
 )
 def test_cut_is_refused_unless_confirmed_or_a_rollback(refuses, kept, lost):
     assert refuses(kept + lost, kept)
-    assert refuses(kept + lost + "\n# end\n", kept)
+    assert refuses(kept, kept + lost + "\n# end\n", kept)
     assert not refuses(kept + lost, kept + "\n# end\n\n")
     assert not refuses(kept, kept + lost, kept)
 

@@ -63,7 +63,7 @@ def test_partner_gets_no_private_lead_while_a_member_lacks_the_edit(tmp_path):
         eventually("all members are connected", lambda: supported_formats(nodes) == {FORMAT})
         nodes.crowd("a", "format", "raise", "--yes")
         eventually("the format is raised", lambda: nodes.log_formats() == {FORMAT})
-        restart(nodes, "a", PUBLIC)
+        restart(nodes, "a", PUBLIC, "# end\n")
         for name in "bca":
             restart(nodes, name)
         for path in ("/leads?kind=private", "/leads?kind=public", "/orders?kind=private"):

@@ -108,7 +108,7 @@ class LayoutGuard:
         """Return whether the table may rely on checks, or a route, that replaced those of the message."""
         edit, moved = self._ledger.route_layouts.transforms.get(owner.id), owner.destination
         edited_at = edit.index if edit else 0
-        moved_at = moved.log_index if position <= moved.position else 0
+        moved_at = moved.moved_index if position <= moved.moved_position else 0
         if max(edited_at, moved_at) < self._first_edit:
             return False
         uses = self._compared_uses(owner, position, message)

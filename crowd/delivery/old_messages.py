@@ -106,7 +106,7 @@ class OldMessageGuard:
         is_revoked = name in known.former and REVOKED in known.successors(
             name, position, message.received_us
         )
-        if is_revoked and position <= owner.destination.position:
+        if is_revoked and position <= owner.destination.moved_position:
             return True
         return self._layout_guard().precedes_checks(owner, position, message)
 

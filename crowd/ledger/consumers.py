@@ -139,11 +139,16 @@ class _RouteSubscription(msgspec.Struct, frozen=True, gc=False):
 
 
 class DestinationChange(NamedTuple):
-    """The last message, dead letter and log entry when a consumer got its destination, and the stored routes."""
+    """The last message, dead letter and log entry when a consumer got its destination or a wide route, and the stored routes.
+
+    ``moved_position`` and ``moved_index`` count only a destination.
+    """
 
     position: int = 0
     letter: int = 0
     log_index: int = 0
+    moved_position: int = 0
+    moved_index: int = 0
     routes: int = 0
 
 
@@ -627,15 +632,17 @@ class Consumer:
         mask, self.diverted_after_letter = snapshot.diverted
         self.diverted_routes = int(mask, 16)
         self.taken_routes = int(snapshot.taken, 16)
-        position, letter, index, mask = snapshot.destination
-        self.destination = DestinationChange(position, letter, index, int(mask, 16))
+        position, letter, index, moved_position, moved_index, mask = snapshot.destination
+        self.destination = DestinationChange(
+            position, letter, index, moved_position, moved_index, int(mask, 16)
+        )
         self.redefined_at = snapshot.redefined_at
         masks = self.diverted_routes | self.taken_routes | self.destination.routes
         require_consistent_snapshot(
             masks >= 0,
             not any((masks, *self.destination, self.redefined_at))
             or header.format >= DIVERTED_ROUTES_SINCE,
-            position <= last_position,
+            moved_position <= position <= last_position,
             part="diverted routes",
         )
         replayed = self.filtered.replayed = decode_ranges(snapshot.replayed, "replayed positions")

@@ -133,7 +133,8 @@ def record_destination(
     new = consumer.definition
     if old is not None and _may_rely_on_checks(old, new):
         consumer.redefined_at = state.applied_index
-    if old is None or _may_reveal_more(old, new) or _gains_wide_route(old, new):
+    moves, previous = old is None or _may_reveal_more(old, new), consumer.destination
+    if moves or (old and _gains_wide_route(old, new)):
         consumer.redefined_at = state.applied_index
         is_command, files = source.file_hash == NO_FILE_HASH, state.promises.files
         seen = (file.stored for node, file in files.items() if is_command or node == source.node)
@@ -141,6 +142,8 @@ def record_destination(
             state.last_position,
             _last_void_letter(state.dead_letters),
             state.applied_index,
+            state.last_position if moves else previous.moved_position,
+            state.applied_index if moves else previous.moved_index,
             reduce(or_, seen, 0),
         )
 

@@ -265,7 +265,7 @@ class ConsumerSnapshot(CborStruct, frozen=True):
     ] = ()
     diverted: tuple[_Mask, Amount] = ("0", 0)
     taken: _Mask = "0"
-    destination: tuple[Amount, Amount, Amount, _Mask] = (0, 0, 0, "0")
+    destination: tuple[Amount, Amount, Amount, Amount, Amount, _Mask] = (0, 0, 0, 0, 0, "0")
     redefined_at: Amount = 0
 
 

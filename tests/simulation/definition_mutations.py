@@ -57,6 +57,11 @@ DEFINITIONS = (
         profile="files", seeds=150,
     ),
     Mutation(
+        "stored: more routes count as a destination", "a dead letter is replayed to an unchanged destination",
+        "crowd/delivery/old_messages.py", "owner.destination.moved_position", "owner.destination.position",
+        test="tests/unit/delivery/test_old_messages.py::test_more_routes_neither_restrict_nor_release_a_revoked_producers_dead_letter",
+    ),
+    Mutation(
         "restriction: a unique file stays open", "a command's table gets no request that a majority rejects",
         "crowd/ledger/route_checks.py", "if was_edited or files", "if files",
         test="tests/unit/node/test_partial_rollbacks.py::test_absent_member_with_a_file_of_its_own_does_not_feed_a_later_command",

@@ -290,6 +290,14 @@ def test_dead_letter_of_a_revoked_producer_does_not_follow_a_later_destination()
     Edited(OLD + crm(), "dead").load(*steps).assert_hr_needs_force()
 
 
+@pytest.mark.parametrize("host", ["crm", "vendor"])
+def test_more_routes_neither_restrict_nor_release_a_revoked_producers_dead_letter(host):
+    listed = 'routes = ["/k"]'
+    steps = crm(listed), crm(listed, host), crm("", host)
+    stage = Edited(OLD + crm(listed), "dead").load(*(keys(shop=2) + each for each in steps))
+    assert stage.send() == ([1, 2] if host == "crm" else [2])
+
+
 def _sent_after_rollout(earlier=("hr", "shop"), own_route="", routes_of_b=SPLIT):
     """Return the counts of a new consumer's deliveries and dead letters, for two requests on the wide route."""
     tables = on_wide() + on_wide("v", name="v")

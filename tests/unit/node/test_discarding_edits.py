@@ -36,7 +36,7 @@ pytestmark = pytest.mark.parametrize(
 def test_reload_warns(node, capsys, old, new, discards):  # noqa: F811
     for options in (old, new):
         capsys.readouterr()
-        node.reload.path.write_text(FILE + crm(options, name="other"))
+        node.reload.path.write_text(FILE + crm(options, name="other") + "\n# end")
         assert main(["reload", str(os.getpid())]) == 0
     assert ("can discard messages" in capsys.readouterr().err) == discards
 

@@ -42,7 +42,7 @@ WAIT = 'wait = "5 s"\n'
 def test_change_of_scope_is_reported(tmp_path, last, text, cause):
     node = Node(tmp_path, last)
     with capturedLogs() as events:
-        node.reload(text)
+        node.reload(f"{text}\n# end")
     for warnings in (check(tmp_path, text, last), [each.get("warning", "") for each in events]):
         found = [each for each in warnings if "twice" in each]
         assert len(found) == bool(cause)

@@ -63,7 +63,7 @@ def _statements(text: str, content: dict[str, Any]) -> Iterator[tuple[str, str]]
     tables = {kind: iter(content.get(kind, ())) for kind in _NAME_KEYS}
     label, subtable, is_credential = "", "", False
     for brackets, header, key in _STATEMENT.findall(text):
-        kind, _, rest = (each.strip() for each in header.partition("."))
+        kind, _, rest = (each.strip(" \t\"'") for each in header.partition("."))
         if key:
             yield label, subtable if is_credential else f"{subtable}.{key.strip()}".lstrip(".")
         elif kind in tables:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from crowd.config.outline import END_MARKER
-from crowd.ledger.revisions import route_label
-from crowd.ledger.table_changes import sets_pace
+from crowd.ledger.revisions import consumer_label, route_label
+from crowd.ledger.table_changes import sets_pace, unsafe_among
 from crowd.model.errors import ConfigurationError
 from crowd.node.config_record import read_recorded_files, read_written_keys
 from crowd.node.relaxing_edits import merged_routes
@@ -33,7 +33,7 @@ def require_complete_file(
     outline, config = checked.outline, checked.configuration
     is_known = any(each.file_hash == config.file_hash for each in recorded)
     lost_marker = END_MARKER in previous and END_MARKER not in outline.keys
-    lost = [each for each in outline.lost_keys(previous) if not sets_pace(each)]
+    lost = _unsafe_lost_keys(checked, previous)
     if recorded and (tables := outline.lost_tables(previous)):
         merged = {
             route_label(x) for x, _ in merged_routes(recorded[-1].routes, route_shapes(config))
@@ -42,7 +42,7 @@ def require_complete_file(
     if lost and (lost_marker or not is_known):
         found = f"{outline.last_table} at the end of the file, without the {abbreviate_names(lost)} that followed"
     elif lost_marker and not is_known:
-        found = f"another last line than the previous `{END_MARKER}`"
+        found = f"no final `{END_MARKER}`, which the previous file had"
     else:
         return
     problem = (
@@ -50,6 +50,15 @@ def require_complete_file(
         f"If it is complete, confirm that by ending it with the line `{END_MARKER}`"
     )
     raise ConfigurationError((problem,))
+
+
+def _unsafe_lost_keys(checked: CheckedConfiguration, previous: WrittenKeys) -> list[str]:
+    lost = checked.outline.lost_keys(previous)
+    tables = checked.configuration.consumer_settings if lost else ()
+    for each in tables:
+        if consumer_label(each.name) == checked.outline.last_table:
+            return unsafe_among(lost, each)
+    return [each for each in lost if not sets_pace(each)]
 
 
 def require_complete_since_last_load(checked: CheckedConfiguration, filesystem: FileSystem) -> None:

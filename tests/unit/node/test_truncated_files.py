@@ -40,7 +40,7 @@ def refuses(request, tmp_path):
     ("kept", "lost"),
     [
         (CRM, LIMITED),
-        (CRM.replace("consumer", '"consumer"'), LIMITED),
+        (CRM.replace("[[consumer]]", '[limits]\n[["consumer"]]'), LIMITED),
         (CRM + 'backlog_messages = 5\nwhen_full = "skip"\n', "concurrency = 200\n"),
         ('[[route]]\npath = "/<x>"\n', ROUTES + 'store = false\nupstream = "http://api"\n'),
         (CRM, LIMITED + "concurrency = 2\n" + AUDIT),

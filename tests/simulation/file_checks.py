@@ -219,7 +219,8 @@ class FilePromises:
             elif is_same_disk and self._reverts_missed_option(old, new, previous, command, ledger):
                 self.reverted_options.append(new.name)
             self._commands.pop(new.name, None)
-            if is_edit_of_old and self._is_premature(new.name, previous, command, ledger):
+            has_new_url = is_edit_of_old and old.url != new.url
+            if has_new_url and self._is_premature(new.name, previous, command, ledger):
                 self.premature.append(new.name)
 
     def _is_premature(self, name, previous, command, ledger):

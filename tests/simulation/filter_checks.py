@@ -87,10 +87,12 @@ class FiltersAreExact(Check):
             ledger = process.engine.ledger
             for consumer in self.truth.model.current_consumers():
                 for position, result in consumer.results.items():
-                    if (
-                        result == "filtered"
-                        and ledger.final_outcome(consumer.id, position) != result
-                    ):
+                    if result != "filtered":
+                        continue
+                    outcome = ledger.final_outcome(consumer.id, position)
+                    # The API's rejection is every consumer's outcome, even after a filter's.
+                    is_rejected = outcome == "rejected" and position in self.truth.model.rejected
+                    if outcome != result and not is_rejected:
                         self.fail(f"{process.name} does not report {position} as filtered")
                         return
 

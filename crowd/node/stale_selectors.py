@@ -50,7 +50,8 @@ def find_stale_selectors(config: Configuration, ledger: Ledger) -> Iterator[Stal
     for route, old_path in routes_and_predecessors(config, before):
         path, selectors = route.path, route_selectors(route)
         old, new = before[old_path], after[path]
-        if {*selectors} == {*route_selectors(ledger.routes[old_path].definition)}:
+        added = {*selectors} - {*route_selectors(ledger.routes[old_path].definition)}
+        if not any(each.reads_body or _merges(each, old, new) for each in added):
             yield from [StaleSelector(path, str(x)) for x in selectors if _merges(x, old, new)][:1]
         for current, table, each in orders if old != new or path in renaming else ():
             gets_both = old_path in (current.routes or before) and path in (table.routes or after)

@@ -15,6 +15,7 @@ from __future__ import annotations
 import shlex
 from typing import TYPE_CHECKING, Final
 
+from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.ledger.route_coverage import (
     diverted_subscriptions,
     kept_subscriptions,
@@ -69,12 +70,27 @@ def refusal_warnings(
             WarningKind.ROUTE_REFUSED,
             "A node rejects messages because its file is not in force",
             f"node {node} responds 503 on {abbreviate_names(refused)}, because the cluster would "
-            "not deliver those messages as its file promises",
+            f"not deliver those messages as its file promises{_differing_consumers(ledger, node, refused)}",
             "if the file is outdated, give the node the current one and reload; "
             "otherwise, reload it on the other members, and if that is not enough, run `crowd consumer apply` with it, "
             "adding --force to replace the edit of a member that is down. If the file lacks a consumer of those routes, "
             "copy its table if it fits this node's requests, or remove the consumer if it is obsolete",
         )
+
+
+def _differing_consumers(ledger: LedgerQueries, node: str, paths: Sequence[str]) -> str:
+    """Name the consumers of `paths` for which the member's logged file lacks the definition in force."""
+    if (file := ledger.promises.files.get(node)) is None:
+        return ""
+    mask, logged = ledger.route_bitmask_for_paths(paths), ledger.revisions.digests_of(node)
+    names = {name for name, promised in file.by_consumer.items() if promised & mask}
+    for each in ledger.non_replay_consumers():
+        name = each.definition.name
+        if logged.get(consumer_label(name)) == digest_consumer(each.definition):
+            names.discard(name)
+        elif each.route_mask & mask:
+            names.add(name)
+    return f". They differ in consumer {abbreviate_names(sorted(names))}" if names else ""
 
 
 def disputed_api_warnings(node: str, paths: Sequence[str]) -> Iterator[ConfigWarning]:

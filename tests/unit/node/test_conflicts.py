@@ -10,7 +10,7 @@ from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE, UpgradeLogForm
 from crowd.model.definition import CONSUMERS_MAX
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.model.warning import WarningKind
-from crowd.node.config_warnings import other_member_warnings
+from crowd.node.config_warnings import ConfigMonitor, other_member_warnings
 from crowd.node.lasting_conflicts import find_conflicts
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_revisions import (
@@ -277,3 +277,9 @@ def test_message_right_after_a_reload_waits_for_its_file_in_an_old_format():
 def test_only_the_narrower_of_two_filters_may_exclude_more(narrow, wide):
     narrow, wide = (parse(BOTH + each).consumers[-1] for each in (narrow, wide))
     assert (may_exclude_more(wide, narrow), may_exclude_more(narrow, wide)) == (True, False)
+
+
+def test_refusal_names_the_consumer():
+    cluster = replace_disk(start(NARROW), "c", WIDE).sync()
+    (warning,) = ConfigMonitor(cluster.engines["c"], cluster.proposers["c"]).refusals()
+    assert warning.why.endswith("They differ in consumer shop")

@@ -85,6 +85,7 @@ class Configuration(msgspec.Struct, frozen=True):
     the default one.
     ``inherited_kept_keys`` is set by a reload, never by a file (`crowd.producers.shared_keys`).
     ``schema_fields`` has the declared fields of each JSON Schema, by its digest.
+    ``last_table`` is that of the file's `Outline`.
     """
 
     node: node_tables.NodeSettings
@@ -103,6 +104,7 @@ class Configuration(msgspec.Struct, frozen=True):
     has_routes: bool = True
     inherited_kept_keys: dict[str, tuple[str, ...]] = {}
     schema_fields: dict[str, SchemaFields] = {}
+    last_table: str = ""
 
     @property
     def set_variables(self) -> tuple[str, ...]:
@@ -170,7 +172,9 @@ def load_with_defaults_and_warnings(
     report.secret_warning = secret_warning
     text = read_config_text(Path(path))
     content = parse_toml(text, str(path))
-    return _check(content, selection, report)._replace(outline=outline_of(text, content))
+    checked, outline = _check(content, selection, report), outline_of(text, content)
+    configuration = msgspec.structs.replace(checked.configuration, last_table=outline.last_table)
+    return checked._replace(configuration=configuration, outline=outline)
 
 
 def node_selections(path: str | Path) -> list[NodeSelection]:

@@ -16,8 +16,13 @@ END_MARKER: Final = "# end"
 
 _NAME_KEYS: Final = {"route": "path", "consumer": "name"}
 _DOTTED_KEY: Final = r"""(?:[\w.\- \t]|"[^"\n]*"|'[^'\n]*')++"""
+_TEXT: Final = (
+    r'"{3}(?:[^"\\]|\\[\s\S]|"(?!""))*+"{3,5}|"(?:[^"\\\n]|\\.)*+"'
+    r"|'{3}[\s\S]*?'{3,5}|'[^'\n]*+'|#.*"
+)
+"""A string or comment, whose lines are no statements."""
 _STATEMENT: Final = re.compile(
-    rf"^[ \t]*+(?:(\[\[?)({_DOTTED_KEY})\]|({_DOTTED_KEY})=)", re.MULTILINE
+    rf"^[ \t]*+(?:(\[\[?)({_DOTTED_KEY})\]|({_DOTTED_KEY})=)|{_TEXT}", re.MULTILINE
 )
 """A table's header or a key. tomllib reports no positions, and groups dotted keys by their table."""
 

@@ -43,7 +43,7 @@ from crowd.node.route_warnings import no_consumer_warning_text
 from crowd.node.selector_edits import changed_body_notes
 from crowd.node.selector_warnings import selector_warnings
 from crowd.node.startup_refusals import refusals_from_record
-from crowd.node.truncated_files import require_complete_since_last_load
+from crowd.node.truncated_files import new_disk_notes, require_complete_since_last_load
 from crowd.node.value_warnings import changed_value_warnings
 from crowd.producers.idempotency import routes_that_compare_users
 from crowd.storage.journal import DiskFileSystem
@@ -111,6 +111,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     They are not warnings, because ``--strict`` would then fail for nearly every file.
     """
     files = read_recorded_files(DiskFileSystem(), configuration.node.directory)
+    yield from () if files else new_disk_notes(configuration)
     if files and _edits_a_consumer(files[-1], configuration):
         yield (
             "this file edits a consumer, so reload it on every node; the node refuses it if it undoes "

@@ -33,6 +33,7 @@ from crowd.model.command import (
 )
 from crowd.model.units import format_utc_time
 from crowd.node.startup_refusals import RefusedConfigurationError, refusals_from_ledger
+from crowd.node.truncated_files import cuts_on_new_disk
 from crowd.replica.revision_guard import PARTIAL_SHAPE
 
 if TYPE_CHECKING:
@@ -227,7 +228,7 @@ class RevisionProposer:
     def _propose(self) -> None:
         engine, own = self._engine, self._configuration
         is_start = self._reloaded_after is None  # a reload has its own checks
-        if is_start and (refusals := list(refusals_from_ledger(own, engine.ledger))):
+        if is_start and (refusals := self._refusals()):
             engine.scheduler.on_fatal_error(RefusedConfigurationError("; ".join(refusals)))
             return
         if self.is_withheld():
@@ -242,6 +243,11 @@ class RevisionProposer:
             lambda _: not self._is_due or self.is_withheld(),
             lambda: self.build_command(self._configuration),
         )
+
+    def _refusals(self) -> list[str]:
+        own, ledger = self._configuration, self._engine.ledger
+        cuts = () if self.logged_file else cuts_on_new_disk(own, ledger)
+        return list(refusals_from_ledger(own, ledger)) or list(cuts)
 
     def _announce_withheld_file(self) -> None:
         engine, own = self._engine, self._configuration

@@ -9,19 +9,24 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from crowd.config.outline import END_MARKER
-from crowd.ledger.revisions import consumer_label, route_label
+from crowd.config.stored_values import has_producers, layouts_of
+from crowd.ledger.revisions import consumer_label, digest_routes, route_label
 from crowd.ledger.table_changes import sets_pace, unsafe_among
 from crowd.model.errors import ConfigurationError
-from crowd.node.config_record import read_recorded_files, read_written_keys
+from crowd.model.route_pattern import parse_route_pattern
+from crowd.node.config_record import RouteShape, read_recorded_files, read_written_keys
+from crowd.node.previous_file import is_accepted_file
 from crowd.node.relaxing_edits import merged_routes
 from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import abbreviate_names
+from crowd.node.stale_selectors import previous_member
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
-    from crowd.config.loader import CheckedConfiguration
+    from crowd.config.loader import CheckedConfiguration, Configuration
     from crowd.config.outline import WrittenKeys
+    from crowd.ledger import Ledger
     from crowd.node.config_record import FileDigests
     from crowd.storage.journal.interfaces import FileSystem
 
@@ -38,6 +43,8 @@ def require_complete_file(
         merged = {
             route_label(x) for x, _ in merged_routes(recorded[-1].routes, route_shapes(config))
         }
+        absorbed = _absorbed_routes(recorded[-1].routes, config)
+        merged |= {route_label(x) for x in absorbed if recorded[-1].required_auth.get(x)}
         lost += (each for each in tables if each in merged)
     if lost and (lost_marker or not is_known):
         found = f"{outline.last_table} at the end of the file, without the {abbreviate_names(lost)} that followed"
@@ -45,11 +52,68 @@ def require_complete_file(
         found = f"no final `{END_MARKER}`, which the previous file had"
     else:
         return
-    problem = (
+    raise ConfigurationError((_describe_cut(found),))
+
+
+def _describe_cut(found: str) -> str:
+    return (
         f"found {found}, so the file may be truncated; expected the complete file. "
         f"If it is complete, confirm that by ending it with the line `{END_MARKER}`"
     )
-    raise ConfigurationError((problem,))
+
+
+def cuts_on_new_disk(config: Configuration, ledger: Ledger) -> Iterator[str]:
+    """Yield the signs of a cut that the ledger shows. A consumer's table does not apply from a new disk."""
+    is_served = config.file_hash in ledger.config_hash_by_node.values()
+    if not config.last_table or is_served or not _replaces_or_joins(config.node.name, ledger):
+        return
+    member = previous_member(config, ledger)
+    if _may_have_lost_options(config, member, ledger):
+        yield _describe_cut(
+            f"{config.last_table} at the end of a file that differs from the last one of member {member}"
+        )
+    had = (*ledger.route_layouts.of_member(member), *ledger.unstored_routes.of_member(member))
+    paths = _absorbed_routes([path for path, _ in had], config)
+    if paths and not is_accepted_file(config, ledger):
+        yield _describe_cut(f"no route {abbreviate_names(paths)}, which member {member} last had")
+
+
+def _replaces_or_joins(node: str, ledger: Ledger) -> bool:
+    """Return False for the first file of a founding member, which may differ from the others'."""
+    added_at = {name: each.since for name, each in ledger.members.items()}
+    return node in ledger.revisions.files or added_at.get(node, 0) > min(added_at.values())
+
+
+def _may_have_lost_options(config: Configuration, member: str, ledger: Ledger) -> bool:
+    label = config.last_table
+    layouts = ledger.route_layouts.of_member(member), layouts_of(config)
+    old, new = (
+        next((x for path, x in each if route_label(path) == label), None) for each in layouts
+    )
+    if is_accepted_file(config, ledger):  # probably a rollback
+        return bool(old and new and has_producers(old) and not has_producers(new))
+    if old is None or new is None:
+        # The ledger has no options of a route that is not stored.
+        return any(route_label(x) == label for x, _ in ledger.unstored_routes.of_member(member))
+    return (
+        old != new
+        or ledger.revisions.digests_of(member).get(label) != digest_routes(config.routes)[label]
+    )
+
+
+def _absorbed_routes(old_paths: Iterable[str], config: Configuration) -> list[str]:
+    """Return those whose requests a less specific route now takes, whether or not it stores them."""
+    old, new = (dict.fromkeys(each, RouteShape(())) for each in (old_paths, route_shapes(config)))
+    return sorted({path for path, _ in merged_routes(old, new)})
+
+
+def new_disk_notes(config: Configuration) -> Iterator[str]:
+    """Say so if `cuts_on_new_disk` can refuse this file in some cluster."""
+    paths = (
+        route_shapes(config) if config.cluster and config.has_routes and config.last_table else ()
+    )
+    if any(route_label(x) == config.last_table or parse_route_pattern(x).names for x in paths):
+        yield f"if this file changes the routes of a running cluster, a node on a new disk may require its last line to be `{END_MARKER}`"
 
 
 def _unsafe_lost_keys(checked: CheckedConfiguration, previous: WrittenKeys) -> list[str]:

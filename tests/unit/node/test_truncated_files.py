@@ -5,15 +5,18 @@ from __future__ import annotations
 import pytest
 
 from crowd.config.loader import load_with_defaults_and_warnings
+from crowd.model.command import AddMember
 from crowd.model.errors import ConfigurationError
 from crowd.node.config_edits import digest_tables
-from crowd.node.truncated_files import require_complete_file
+from crowd.node.truncated_files import cuts_on_new_disk, require_complete_file
+from tests.unit.node.test_revisions import start
 from tests.unit.node.test_route_edits import keys
 
 ROUTES = '[[route]]\npath = "/a"\n[[route]]\npath = "/b"\n'
 CRM = f'{ROUTES}[[consumer]]\nname = "crm"\nurl = "http://crm"\n'
 LIMITED = 'routes = ["/a"]\n'
 EXCLUDE = '[[consumer.exclude]]\n"json:/test" = "{}"\n'
+PROXY = '[[route]]\npath = "/<x>"\nstore = false\nupstream = "http://api"\n'
 AUDIT = '[[consumer]]\nname = "audit"\nurl = "http://audit"\n'
 
 
@@ -40,6 +43,8 @@ def refuses(request, tmp_path):
     ("kept", "lost"),
     [
         (CRM, LIMITED),
+        (PROXY, keys(shop=1)),
+        (ROUTES + 'reply.body = """\n[[route]]\n"""\n', 'allow_from = ["10.0.0.0/8"]\n'),
         (CRM.replace("[[consumer]]", '[limits]\n[["consumer"]]'), LIMITED),
         (CRM + 'backlog_messages = 5\nwhen_full = "skip"\n', "concurrency = 200\n"),
         ('[[route]]\npath = "/<x>"\n', ROUTES + 'store = false\nupstream = "http://api"\n'),
@@ -86,3 +91,30 @@ def test_file_with_the_marker_is_protected_from_a_cut_in_a_new_table(refuses):
 )
 def test_other_removals_need_no_confirmation(refuses, old, new):
     assert not refuses(old, new)
+
+
+@pytest.mark.parametrize(
+    ("kept", "lost"),
+    [
+        (ROUTES, 'allow_from = ["10.0.0.0/8"]\n' + AUDIT),
+        (ROUTES, 'store = false\nupstream = "http://api"\n'),
+        ('[[route]]\npath = "/k"\n', keys(shop=1).partition('"/k"')[2]),
+        ('[[route]]\npath = "/<x>"\n' + AUDIT, keys(shop=1)),
+        (ROUTES + PROXY, keys(shop=1).partition('"/k"')[2]),
+        (ROUTES, 'idempotency = "json:/id"'),
+    ],
+)
+def test_new_disk_compares_with_the_ledger(tmp_path, kept, lost):
+    cluster = start(kept + lost)
+    ledger = cluster.ledger
+
+    def is_cut(text, node="a"):
+        (path := tmp_path / "crowd.toml").write_text(f'[node]\nname = "{node}"\n{text}')
+        return any(cuts_on_new_disk(load_with_defaults_and_warnings(path).configuration, ledger))
+
+    assert is_cut(kept)
+    assert not is_cut(kept + "# end")
+    assert not is_cut(kept + lost + '\n[[route]]\npath = "/new"')
+    assert not is_cut(kept, "founder")
+    cluster._command(AddMember("d", "d:1", ledger.last_membership_change_index))
+    assert is_cut(kept, "d")

@@ -34,6 +34,7 @@ from crowd.admin.overview import ClusterOverview
 from crowd.admin.site import create_admin_site
 from crowd.admin.traffic import RejectedRequestsApi
 from crowd.config.value_types import split_address
+from crowd.node.renamed_fields import misfits_of_command
 from crowd.sockets.child_process import spawn_helper_process
 
 if TYPE_CHECKING:
@@ -145,6 +146,7 @@ class AdminServer:
                     progress,
                     config.route_paths_in_file,
                     lambda: config.route_shapes,
+                    lambda old, new: misfits_of_command(config.configuration, old, new),
                 ),
                 auth,
                 refresh,

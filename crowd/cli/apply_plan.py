@@ -94,6 +94,11 @@ def _require_same_checks(name: str, each: CommandEffects, foreign_to: str) -> No
             "from each other, or from those in this file",
             "Give every member the same routes first",
         )
+    if each.schema_misfits:
+        raise _refusal(
+            each.schema_misfits[0],
+            "Check the spelling. For a rename, keep the old name beside the new one until every member has the schema",
+        )
     if each.changes_old_backlog:
         raise _refusal(
             f"the new table of consumer {name} would also apply to a backlog that was admitted before "

@@ -99,6 +99,8 @@ def _report_effects(poller: ClusterChangePoller, name: str, effects: CommandEffe
             f"WARNING: the members have different checks or credentials, so {name} may get requests "
             "that some of them reject. Give a member that is down the current file before it starts"
         )
+    for misfit in effects.schema_warnings:
+        print_error(f"WARNING: {misfit}. Unless you are renaming it, correct the table")
     if effects.discarding_options:
         print_error(f"WARNING: {discard_warning(name, effects.discarding_options)}")
     if paths := ", ".join(effects.diverted_routes):

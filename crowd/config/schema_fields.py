@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter, deque
+from collections.abc import Mapping  # noqa: TC003  needed to decode the record
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote
 
+from crowd.config.schema_values import FieldValues, Place, field_values
 from crowd.model.selector import ANY_ITEM
 
 if TYPE_CHECKING:
@@ -20,8 +22,17 @@ SUBSCHEMAS_MAX: Final = 4_096
 """References can multiply a schema's fields. The outermost ones are visited first."""
 _POINTER_LENGTH_MAX: Final = 256
 
-_SAME_VALUE: Final = ("allOf", "anyOf", "oneOf", "then", "else")
-_ITEMS: Final = ("items", "prefixItems", "contains")
+_SAME_VALUE: Final = {
+    "allOf": Place.ALL, "anyOf": Place.ALTERNATIVE, "oneOf": Place.ALTERNATIVE,
+    "then": Place.CONDITIONAL, "else": Place.CONDITIONAL,
+}  # fmt: skip
+_ITEMS: Final = {
+    "items": Place.ALL,
+    "prefixItems": Place.CONDITIONAL,
+    "contains": Place.CONDITIONAL,
+}
+_LISTED_LENGTH_MAX: Final = 131_072
+"""Limits the values of one schema, because a node records them."""
 _INDEX: Final = re.compile(r"(?<=/)\d+(?=/|$)")
 _REQUIRED: Final = object()
 
@@ -31,6 +42,11 @@ class SchemaFields(NamedTuple):
 
     described: tuple[str, ...] = ()
     required: tuple[str, ...] = ()
+    values: Mapping[str, FieldValues] = {}
+
+    def values_of(self, pointer: str) -> FieldValues:
+        """Return those of its items for an array, as a selector does."""
+        return self.values.get(f"{pointer}/{ANY_ITEM}") or self.values.get(pointer, FieldValues())
 
     @property
     def pointers(self) -> set[str]:
@@ -39,7 +55,7 @@ class SchemaFields(NamedTuple):
     def replaced_in(self, new: SchemaFields) -> set[str]:
         """Return the fields that `new` lacks, or that give up a place while a new field gains one of that kind."""
         found, added = self.pointers - new.pointers, new.pointers - self.pointers
-        for before, after in zip(self, new, strict=True):
+        for before, after in ((self.described, new.described), (self.required, new.required)):
             if added.intersection(after):
                 found.update(Counter(before) - Counter(after))
         return found
@@ -61,25 +77,45 @@ def fields_by_schema(policies: Iterable[AdmissionPolicy]) -> dict[str, SchemaFie
 def declared_fields(root: object) -> SchemaFields:
     """Follow a recursive reference only once."""
     described, required = list[str](), list[str]()
-    pending = deque([("", "", root, frozenset[str]())])
+    pending = deque([("", "", root, Place.ALL, frozenset[str]())])
+    by_pointer: dict[str, list[tuple[Place, dict[str, Any]]]] = {}
     room = SUBSCHEMAS_MAX
     while pending:
-        parent, step, schema, followed = pending.popleft()
+        parent, step, schema, place, followed = pending.popleft()
         pointer = parent + step
         if schema is False or len(pointer) > _POINTER_LENGTH_MAX:
             continue
         if step:
             (required if schema is _REQUIRED else described).append(with_any_index(pointer))
         if room and isinstance(schema, dict):
-            children = [(pointer, *each, followed) for each in _subschemas(schema)]
+            by_pointer.setdefault(with_any_index(pointer), []).append((place, schema))
+            children = [
+                (pointer, x, y, max(place, own), followed) for x, y, own in _subschemas(schema)
+            ]
             if isinstance(reference := schema.get("$ref"), str) and reference not in followed:
-                children.append((pointer, "", _resolve(reference, root), followed | {reference}))
+                children.append(
+                    (pointer, "", _resolve(reference, root), place, followed | {reference})
+                )
             pending.extend(children[:room])
             room = max(0, room - len(children))
-    return SchemaFields(tuple(sorted(described)), tuple(sorted(required)))
+    # An alternative that was not visited may admit any value.
+    values = dict(_limited_values(by_pointer)) if room else {}
+    return SchemaFields(tuple(sorted(described)), tuple(sorted(required)), values)
 
 
-def _subschemas(schema: dict[str, Any]) -> Iterator[tuple[str, object]]:
+def _limited_values(
+    by_pointer: dict[str, list[tuple[Place, dict[str, Any]]]],
+) -> Iterator[tuple[str, FieldValues]]:
+    room = _LISTED_LENGTH_MAX
+    for pointer, schemas in by_pointer.items():
+        values = field_values(schemas)
+        if (room := room - sum(len(x) or 1 for x in values.listed)) < 0:
+            return
+        if values != FieldValues():
+            yield pointer, values
+
+
+def _subschemas(schema: dict[str, Any]) -> Iterator[tuple[str, object, Place]]:
     properties = schema.get("properties")
     fields = {x: _REQUIRED for x in _as_list(schema.get("required")) if isinstance(x, str)}
     for name, each in (
@@ -87,9 +123,9 @@ def _subschemas(schema: dict[str, Any]) -> Iterator[tuple[str, object]]:
         *(properties.items() if isinstance(properties, dict) else ()),
     ):
         if name.isprintable():  # or else no selector can name it
-            yield "/" + name.replace("~", "~0").replace("/", "~1"), each
+            yield "/" + name.replace("~", "~0").replace("/", "~1"), each, Place.ALL
     for step, keywords in (("", _SAME_VALUE), (f"/{ANY_ITEM}", _ITEMS)):
-        yield from ((step, each) for x in keywords for each in _as_list(schema.get(x)))
+        yield from ((step, each, keywords[x]) for x in keywords for each in _as_list(schema.get(x)))
 
 
 def _as_list(value: object) -> list[object]:

@@ -6,6 +6,7 @@ it: a released format cannot change, and this rule covers every future option.
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -16,6 +17,7 @@ from crowd.config.destinations import destination_of
 from crowd.config.selector_uses import consumer_selectors
 from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.filter_rollouts import takes_route
+from crowd.model.definition import CONSUMERS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -25,6 +27,9 @@ if TYPE_CHECKING:
 
 SELECTION_KEYS: Final = {"routes", "filter", "exclude"}
 """These have their own rules, under which a wider selection need not wait."""
+
+EXPIRY_NOTICE_US: Final = 86_400_000_000
+"""A dead letter that remains for a day can still be saved after a warning."""
 
 _PACE: Final = {
     "adaptive", "backlog", "backlog_messages", "batch.bytes", "batch.count", "batch.linger",
@@ -42,11 +47,16 @@ _DISCARDING: Final = {
     "on_status.success",
     "when_full",
 }
-_OMITTING: Final = {"batch", "forward_headers", "transform"}
+_OMITTING: Final = {"batch", "batch.format", "forward_headers", "transform"}
+
+
+@lru_cache(2 * CONSUMERS_MAX)
+def _option_values(table: ConsumerDefinition) -> dict[str, object]:
+    return toml_values(decode_consumer(table))
 
 
 def _changed_options(old: ConsumerDefinition, new: ConsumerDefinition) -> set[str]:
-    before, after = (toml_values(decode_consumer(each)) for each in (old, new))
+    before, after = _option_values(old), _option_values(new)
     return {key for key in before | after if before.get(key) != after.get(key)}
 
 
@@ -99,6 +109,28 @@ def discarding_options(current: ConsumerDefinition, table: ConsumerDefinition) -
     return sorted((keys - _OMITTING).union(omitting))
 
 
+def options_discarding_backlog(
+    current: ConsumerDefinition, table: ConsumerDefinition, *, is_rollback: bool
+) -> list[str]:
+    """Return those by which a pending message, or a part of it, may never be sent.
+
+    A rollback may omit a part, because it must be able to end an exposure at once.
+    """
+    old, new = decode_consumer(current), decode_consumer(table)
+    limits = {
+        "backlog": (old.backlog_bytes, new.backlog_bytes),
+        "backlog_messages": (old.backlog_messages, new.backlog_messages),
+    }
+    keys = {"when_full", *(key for key, (x, y) in limits.items() if (y or 0) < (x or 0))}
+    keys.update(["dead_letter.max_age"] if new.dead_letter.max_age_us < EXPIRY_NOTICE_US else ())
+    keys.update(() if is_rollback else _OMITTING)
+    return [key for key in discarding_options(current, table) if key in keys]
+
+
+def omits_parts(keys: Iterable[str]) -> bool:
+    return not _OMITTING.isdisjoint(keys)
+
+
 def _omits(old: set[str], new: set[str]) -> bool:
     """Allow another name for a path variable, which `crowd.node.variable_edits` judges."""
     before, after = ({x for x in each if x.startswith("path:")} for each in (old, new))
@@ -128,6 +160,8 @@ def revealing_options(current: ConsumerDefinition, table: ConsumerDefinition) ->
 def _limited_parts(consumer: ConsumerSettings) -> dict[str, set[str]]:
     """Return the values that are sent, by each option that withholds all others."""
     parts = {"batch": set[str]()} if consumer.batch else {}
+    if consumer.batch and consumer.batch.format == "cloudevents":
+        parts["batch"] = {"attributes"}
     if isinstance(consumer.transform, dict):
         parts["transform"] = {
             str(x) for key, x in consumer_selectors(consumer) if key == "transform"

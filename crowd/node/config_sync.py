@@ -33,9 +33,11 @@ from crowd.node.config_edits import (
 from crowd.node.config_outdated import abandoned_tables, outdated_tables, with_promised_routes
 from crowd.node.config_record import FileDigests
 from crowd.node.definition_log import DefinitionChangeLogger
+from crowd.node.discarding_edits import Moment
 from crowd.node.file_warnings import warnings_since
 from crowd.node.foreign_selections import routes_with_foreign_selections
 from crowd.node.lasting_conflicts import find_conflicts
+from crowd.node.recent_positions import RecentPositions
 from crowd.node.revision_proposer import RevisionProposer
 from crowd.node.route_gate import (
     BrokenPromises,
@@ -91,6 +93,7 @@ class ConfigFileProposer:
         )  # fmt: skip
         self._objections: list[Objection] = []
         self._are_objections_current = False
+        self._recent = RecentPositions()
         self._members: set[str] = set()
         self._withheld_files: dict[str, tuple[bytes, int]] = {}
         self._broken: BrokenPromises | None = None  # cache
@@ -162,7 +165,12 @@ class ConfigFileProposer:
         if logged and files[0].file_hash != logged.file_hash:
             # The record lost that file, so any option may be left over.
             files = FileDigests(logged.file_hash, {x: b"" for x, _ in logged.tables}), *files
-        return list(find_objections(configuration, self._engine.ledger, self._record, files))
+        engine, ledger = self._engine, self._engine.ledger
+        now = Moment(
+            max(engine.wall_us(), ledger.log_time_us),
+            self._recent.last_old_position(engine.clock.seconds(), ledger.last_position),
+        )
+        return list(find_objections(configuration, ledger, self._record, files, now))
 
     def require_log_format_supports_config(self, configuration: Configuration) -> None:
         """Raise ConfigurationError if `configuration` needs a newer Raft log format than the cluster's.
@@ -420,6 +428,8 @@ class ConfigFileProposer:
         succession.
         """
         own = self.configuration
+        if self._is_caught_up:
+            self._recent.on_applied(self._engine.clock.seconds(), self._engine.ledger.last_position)
         if self._engine.ledger.members.keys() != self._members:  # a removal takes a file with it
             self._members = set(self._engine.ledger.members)
             self._forget_broken_promises()

@@ -1,22 +1,96 @@
-"""Warns of a table that can discard accepted messages, or parts of them. No I/O.
+"""Detects a table that can discard accepted messages, or parts of them. No I/O.
 
-Such an edit is not refused, because it is often meant for the backlog, as when a consumer rejects a field.
+Invariant: a file does not do that to a backlog, or to dead letters, that precede it; `crowd.node.withheld_file`
+refuses it. An operator who intends it names the consumer in a command. Any other such edit warns.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final, NamedTuple
 
+from crowd.config.codec import decode_consumer
 from crowd.ledger.revisions import consumer_label
-from crowd.ledger.table_changes import discarding_options, may_discard, unsafe_among
-from crowd.node.config_edits import digest_tables
+from crowd.ledger.table_changes import (
+    EXPIRY_NOTICE_US,
+    discarding_options,
+    may_discard,
+    omits_parts,
+    options_discarding_backlog,
+    unsafe_among,
+)
+from crowd.node.config_edits import digest_tables, edited_tables
+from crowd.node.exposed_routes import backlog_ends, changes_nothing
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Sequence
 
     from crowd.config.loader import Configuration
+    from crowd.ledger import Ledger
+    from crowd.ledger.consumers import Consumer
+    from crowd.ledger.dead_letters import DeadLetterEntry
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
+
+_LETTERS_EXAMINED_MAX: Final = 1_000
+
+
+class Moment(NamedTuple):
+    log_time_us: int
+    last_old_position: int
+    """See `crowd.node.recent_positions`."""
+
+
+class Discard(NamedTuple):
+    """It concerns either the backlog up to `position`, or the dead letters up to `letter`."""
+
+    consumer: str
+    options: Sequence[str]
+    position: int = 0
+    letter: DeadLetterEntry | None = None
+
+
+def find_discards(
+    config: Configuration, ledger: Ledger, since_logged: Sequence[FileDigests], now: Moment
+) -> Iterator[Discard]:
+    edited = edited_tables(since_logged)
+    tables = {x.name: x for x in config.consumers if consumer_label(x.name) in edited}
+    for consumer in ledger.non_replay_consumers():
+        table = tables.get(consumer.definition.name, consumer.definition)
+        if changes_nothing(table, consumer, config.node.name, ledger):
+            continue
+        is_rollback = ledger.revisions.was_in_force(table)
+        if keys := options_discarding_backlog(consumer.definition, table, is_rollback=is_rollback):
+            through = ledger.last_position if consumer.paused else now.last_old_position
+            if any(x <= through for x in consumer.pending_positions(consumer.watermark, 1)):
+                end = consumer.end_of_backlog_on(consumer.route_mask_with_backlog, through)
+                yield Discard(table.name, keys, position=end)
+        if omits_parts(keys):
+            yield from _redeliveries(consumer, keys, ledger)
+        if letter := _last_expiring_letter(consumer, table, ledger, now.log_time_us):
+            yield Discard(table.name, ["dead_letter.max_age"], letter=ledger.dead_letters[letter])
+
+
+def _redeliveries(consumer: Consumer, keys: Sequence[str], ledger: Ledger) -> Iterator[Discard]:
+    name = consumer.definition.name
+    for replay, end in backlog_ends(consumer, ledger.route_bitmask_for_paths(()), ledger).items():
+        if replay != name:
+            yield Discard(replay, keys, position=end)
+    for letter in ledger.dead_letters.dead_letters_to_redeliver(
+        consumer.id, 0, _LETTERS_EXAMINED_MAX
+    )[-1:]:
+        yield Discard(name, keys, letter=ledger.dead_letters[letter])
+
+
+def _last_expiring_letter(
+    consumer: Consumer, table: ConsumerDefinition, ledger: Ledger, now_us: int
+) -> int:
+    letters, age_us = ledger.dead_letters, decode_consumer(table).dead_letter.max_age_us
+    if age_us >= consumer.settings.dead_letter.max_age_us:
+        return 0
+    oldest = letters.dead_letter_numbers_of(consumer.id, 0, _LETTERS_EXAMINED_MAX)
+    return max(
+        (x for x in oldest if letters[x].created_us + age_us < now_us + EXPIRY_NOTICE_US), default=0
+    )
 
 
 def discarding_edit_warnings(
@@ -45,5 +119,6 @@ def discarding_edit_notes(previous: FileDigests, config: Configuration) -> Itera
             if keys := ", ".join(filter(may_discard, changed)):
                 yield (
                     f"this file changes {keys} of consumer {table.name}, also for its backlog, its dead letters and "
-                    "the other members' messages. If that could discard them or their fields, deliver them first, or add a new consumer instead"
+                    "the other members' messages. If that could discard them or their fields, a node may refuse it: deliver them first, "
+                    "or add a new consumer instead. If it is meant for them, first run `crowd consumer apply` with the table"
                 )

@@ -1,4 +1,4 @@
-"""Detects an edit after which a selector and its route's schema have different names for a field. No I/O.
+"""Detects an edit after which a selector and its route's schema have different names for a field or value. No I/O.
 
     1. A route's schema requires ``mail``, and a consumer's filter selects by it.
     2. Either of them changes to ``email``. The filter would drop every message.
@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from crowd.config.field_readers import FieldReader, field_readers
+from crowd.config.field_readers import FieldReader, Pattern, field_readers
+from crowd.config.renamed_values import renamed_values
 from crowd.config.schema_fields import SchemaFields
 from crowd.config.stored_values import layouts_of
 from crowd.ledger.revisions import consumer_label
@@ -28,7 +29,11 @@ if TYPE_CHECKING:
     from crowd.model.definition import RouteDefinition
     from crowd.node.config_record import FileDigests
 
-FIELD_REMEDY: Final = (
+_VALUE_REMEDY: Final = (
+    'check that this node has the current schema. For a rename, list both values, as in {"json:/state" = ["old", "new"]}. '
+    "If the field becomes an object, give it a new name. Otherwise remove an obsolete value from the option, or keep it in the schema. If you edit only the table, `crowd consumer apply --force` applies it"
+)
+_FIELD_REMEDY: Final = (
     "check that this node has the current schema. For a rename, give a `transform` both fields, and a `filter` or `exclude` a table for each, as in "
     '[{"json:/old" = "x"}, {"json:/new" = "x"}]; set `order` to "all", and replace the field in `idempotency`. '
     "If the selector is right, list its field in the schema's `properties`, and add other fields in another edit"
@@ -41,11 +46,18 @@ class Misfit(NamedTuple):
     fields: Collection[str]
     successors: Sequence[str] = ()
     """The new fields that `reader` may have to read instead."""
+    remedy: str = _FIELD_REMEDY
+
+    @classmethod
+    def of_values(
+        cls, path: str, reader: str, patterns: Collection[Pattern], successors: Sequence[str] = ()
+    ) -> Misfit:
+        return cls(path, reader, {*map(str, patterns)}, [*map(repr, successors)], _VALUE_REMEDY)
 
     def __str__(self) -> str:
-        text = f"{self.reader} reads {abbreviate_names(sorted(self.fields))}, which requests may lack under this file's schema of {self.path}"
+        text = f"{self.reader} reads {abbreviate_names(sorted(self.fields))}, which requests may lack under this node's schema of {self.path}"
         if self.successors:
-            text += f", and not its new {abbreviate_names(self.successors)} on its own"
+            text += f", and not its new {abbreviate_names(self.successors)}"
         return f"{text}, so messages could be dropped, exposed, repeated, reordered or incomplete"
 
 
@@ -56,14 +68,46 @@ def misfit_warnings(previous: FileDigests, config: Configuration) -> Iterator[st
     own, tables = digest_tables(config), config.consumer_settings
     found = {x[:2]: x for x in _misfits_of_schemas([previous], own, config, tables)}
     edited = _edited_tables(previous, own, config)
-    for route, fields in _routes_with_fields(own, config):
-        old = _schema_of(previous, route.path).pointers
-        is_new = route.path in previous.restrictions and fields != old
+    for route, schema in _routes_with_fields(own, config):
+        old = _schema_of(previous, route.path)
+        is_new = route.path in previous.restrictions and schema != old
         for name, each in field_readers(route, tables if is_new else edited).items():
-            if missing := each.undeclared(fields):
-                found.setdefault((route.path, name), Misfit(route.path, name, missing))
+            for misfit in _undeclared(route.path, name, each, schema):
+                found.setdefault(misfit[:2], misfit)
+            if (route.path, name) not in found and (changed := _with_new_form(each, old, schema)):
+                yield (
+                    f"{name} reads {abbreviate_names(changed)}, whose type, pattern or format changes in the schema of {route.path}. "
+                    "If its values change too, messages could be dropped, exposed, repeated or reordered; check that the option fits both forms"
+                )
     for misfit in found.values():
-        yield f"{misfit}. That is expected while it reads both names of a field. Otherwise a node may refuse the edit; {FIELD_REMEDY}"
+        yield f"{misfit}. That is expected while it has both the old and the new name. Otherwise a node may refuse the edit; {misfit.remedy}"
+
+
+def _undeclared(
+    path: str, name: str, reader: FieldReader, schema: SchemaFields
+) -> Iterator[Misfit]:
+    if missing := reader.undeclared(schema.pointers):
+        yield Misfit(path, name, missing)
+    if impossible := reader.impossible_patterns(schema):
+        yield Misfit.of_values(path, name, impossible)
+
+
+def _with_new_form(reader: FieldReader, old: SchemaFields, new: SchemaFields) -> list[str]:
+    read = reader.pointers & old.values.keys()
+    return sorted(x for x in read if old.values_of(x).form != new.values_of(x).form)
+
+
+def misfits_of_command(
+    config: Configuration, old: ConsumerSettings, new: ConsumerSettings
+) -> tuple[list[Misfit], list[Misfit]]:
+    """Return those for which a node would refuse the same edit of its file, and those of which it would warn."""
+    refused, warned = list[Misfit](), list[Misfit]()
+    routes = _routes_with_fields(digest_tables(config), config) if config.schema_fields else ()
+    for route, schema in routes:
+        refused += _misfits_of_tables(route, schema, [old], [new])
+        for name, each in field_readers(route, [new]).items():
+            warned += _undeclared(route.path, name, each, schema)
+    return refused, warned
 
 
 def find_misfits(
@@ -80,8 +124,8 @@ def find_misfits(
     tables = list((current | {each.name: each for each in edited}).values())
     history = recorded[: recorded.index(previous) + 1] if previous in recorded else [previous]
     yield from _misfits_of_schemas(history, own, config, tables)
-    for route, fields in _routes_with_fields(own, config):
-        yield from _misfits_of_tables(route, fields, current.values(), edited)
+    for route, schema in _routes_with_fields(own, config):
+        yield from _misfits_of_tables(route, schema, current.values(), edited)
     if config.node.name in ledger.revisions.files:
         adopted = [each for each in edited if each == current.get(each.name)]
         yield from _foreign_misfits(own, config, ledger, adopted if previous.routes else tables)
@@ -97,10 +141,11 @@ def routes_with_misfitting_tables(config: Configuration, ledger: Ledger) -> set[
     tables, current = config.consumer_settings, [x.settings for x in ledger.non_replay_consumers()]
     return {
         route.path
-        for route, fields in (
+        for route, schema in (
             _routes_with_fields(digest_tables(config), config) if differing else ()
         )
-        if route.path in differing and any(_misfits_of_tables(route, fields, tables, current))
+        if route.path in differing
+        and any(_misfits_of_tables(route, schema, tables, current, is_foreign=True))
     }
 
 
@@ -112,13 +157,16 @@ def _edited_tables(
 
 
 def _misfits_of_tables(
-    route: RouteDefinition, fields: Collection[str],
-    old: Collection[ConsumerSettings], new: Collection[ConsumerSettings],
+    route: RouteDefinition, schema: SchemaFields,
+    old: Collection[ConsumerSettings], new: Collection[ConsumerSettings], *, is_foreign: bool = False,
 ) -> Iterator[Misfit]:  # fmt: skip
-    before = field_readers(route, old)
+    before, fields = field_readers(route, old), schema.pointers
     for name, each in field_readers(route, new).items():
-        if each.fits_worse_than(before.get(name, each), fields):
+        replaced = before.get(name, each)
+        if each.fits_worse_than(replaced, fields, is_foreign=is_foreign):
             yield Misfit(route.path, name, each.undeclared(fields))
+        if patterns := each.impossible_replacements(replaced, schema, is_foreign=is_foreign):
+            yield Misfit.of_values(route.path, name, patterns)
 
 
 def _foreign_misfits(
@@ -127,10 +175,14 @@ def _foreign_misfits(
     """Check `tables` that may be written for another member's schema, of which the log has only a digest."""
     layouts, members = ledger.route_layouts, ledger.revisions.files
     differing = layouts.routes_with_other_requirements(layouts_of(config), members)
-    for route, fields in _routes_with_fields(own, config) if tables else ():
+    for route, schema in _routes_with_fields(own, config) if tables else ():
         for name, each in field_readers(route, tables).items():
-            if route.path in differing and each.finds_nothing(fields):
-                yield Misfit(route.path, name, each.undeclared(fields))
+            if route.path not in differing:
+                continue
+            if each.finds_nothing(schema.pointers):
+                yield Misfit(route.path, name, each.undeclared(schema.pointers))
+            if patterns := each.patterns_without_alternative(schema):
+                yield Misfit.of_values(route.path, name, patterns)
 
 
 def _misfits_of_schemas(
@@ -140,17 +192,29 @@ def _misfits_of_schemas(
     """Compare with the last file of `history`. An earlier edit may have added the new name."""
     routes = {each.path: each for each in config.routes}
     for old_path, path, _, _ in restricted_routes(history[-1], own, config):
-        schema = _schema_of(own, path)
-        new, removed = schema.pointers, _schema_of(history[-1], old_path).replaced_in(schema)
-        if not (new and removed):
-            continue
-        earlier = (_schema_of(each, old_path).pointers for each in reversed(history))
-        added = next((new - each for each in earlier if each & removed and new - each), set())
-        for name, each in field_readers(routes[path], consumers).items():
-            stale = {x for x in each.pointers if any(_overlaps(x, y) for y in removed)}
-            successors = _successors(len(stale), each.fitting(new), added)
-            if successors or (stale and each.finds_nothing(new)):
-                yield Misfit(path, name, stale, successors)
+        schema, earlier = _schema_of(own, path), [_schema_of(each, old_path) for each in history]
+        readers = field_readers(routes[path], consumers) if schema.pointers else {}
+        yield from _renamed_fields(path, readers, earlier, schema)
+        for name, each in readers.items():
+            yield from (
+                Misfit.of_values(path, name, *x) for x in renamed_values(each, earlier, schema)
+            )
+
+
+def _renamed_fields(
+    path: str,
+    readers: dict[str, FieldReader],
+    history: Sequence[SchemaFields],
+    schema: SchemaFields,
+) -> Iterator[Misfit]:
+    new, removed = schema.pointers, history[-1].replaced_in(schema)
+    earlier = (each.pointers for each in reversed(history))
+    added = next((new - each for each in earlier if each & removed and new - each), set())
+    for name, each in readers.items() if removed else ():
+        stale = {x for x in each.pointers if any(_overlaps(x, y) for y in removed)}
+        successors = _successors(len(stale), each.fitting(new), added)
+        if successors or (stale and each.finds_nothing(new)):
+            yield Misfit(path, name, stale, successors)
 
 
 def _successors(count: int, reader: FieldReader, added: set[str]) -> list[str]:
@@ -166,9 +230,9 @@ def _overlaps(one: str, other: str) -> bool:
 
 def _routes_with_fields(
     own: FileDigests, config: Configuration
-) -> Iterator[tuple[RouteDefinition, set[str]]]:
+) -> Iterator[tuple[RouteDefinition, SchemaFields]]:
     return (
-        (each, fields) for each in config.routes if (fields := _schema_of(own, each.path).pointers)
+        (each, schema) for each in config.routes if (schema := _schema_of(own, each.path)).pointers
     )
 
 

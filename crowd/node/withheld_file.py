@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
+from crowd.node.discarding_edits import Discard, Moment, find_discards
 from crowd.node.exposed_routes import Exposure, find_exposures
 from crowd.node.missed_routes import (
     OtherName,
@@ -23,7 +24,7 @@ from crowd.node.relaxing_edits import (
     find_relaxing_edits,
     find_widened_consumers,
 )
-from crowd.node.renamed_fields import FIELD_REMEDY, find_misfits
+from crowd.node.renamed_fields import find_misfits
 from crowd.node.renamed_senders import Sender, find_changed_senders
 from crowd.node.restricting_edits import RestrictingEdit, find_restricting_edits
 from crowd.node.route_edits import PRODUCER, UNKNOWN_VALUE
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
+    from crowd.ledger.dead_letters import DeadLetterEntry
     from crowd.node.config_record import ConfigRecord, FileDigests
     from crowd.node.route_edits import Bypass
 
@@ -59,8 +61,13 @@ class Objection(NamedTuple):
     """By consumer, the position at which its deliveries may end the objection."""
     ends_with_rollout: bool = False
     """Whether it can end once every member runs the file."""
+    awaited_letter: DeadLetterEntry | None = None
+    """The dead letter whose removal or next state may end it."""
 
     def may_have_ended(self, ledger: Ledger) -> bool:
+        if letter := self.awaited_letter:
+            letters = ledger.dead_letters
+            return letter.number not in letters or letters[letter.number].state != letter.state
         return any(
             (consumer := ledger.consumer_id(name)) is None
             or ledger.delivery_watermark(consumer) >= position
@@ -72,7 +79,11 @@ class Objection(NamedTuple):
 
 
 def find_objections(
-    config: Configuration, ledger: Ledger, record: ConfigRecord, since_logged: Sequence[FileDigests]
+    config: Configuration,
+    ledger: Ledger,
+    record: ConfigRecord,
+    since_logged: Sequence[FileDigests],
+    now: Moment,
 ) -> Iterator[Objection]:
     """Yield the reasons to withhold `config`. The ledger must have caught up with the cluster."""
     by_consumer: dict[str, list[Bypass]] = {}
@@ -128,6 +139,22 @@ def find_objections(
             f"if this file is outdated, load the current one. Otherwise {remedy}",
             frozenset({path}),
         )
+    yield from map(_discard_objection, find_discards(config, ledger, since_logged, now))
+
+
+def _discard_objection(discard: Discard) -> Objection:
+    name, keys = discard.consumer, ", ".join(discard.options)
+    command = "If the change is meant for them, run `crowd consumer apply` with the table, and then load the file"
+    if discard.letter:
+        cause = f"consumer {name} has dead letters that its new {keys} would delete within a day, or send incomplete"
+        return Objection(
+            cause, f"deliver or purge them first. {command}", awaited_letter=discard.letter
+        )
+    return Objection(
+        f"consumer {name} has a backlog, and its new {keys} could discard those messages or parts of them",
+        f"wait until they are delivered. {command}",
+        awaited={name: discard.position},
+    )
 
 
 def _mismatches(
@@ -147,7 +174,7 @@ def _mismatches(
         cause = f"this file restores earlier checks on {path}, but not the later table of consumer {name}, which could expose or drop those requests, or lose their fields"
         yield path, cause, OUTSIDE_TABLE_REMEDY
     for each in find_misfits(config, ledger, files):
-        yield each.path, str(each), FIELD_REMEDY
+        yield each.path, str(each), each.remedy
 
 
 def _restriction_objection(edit: RestrictingEdit) -> Objection:
@@ -282,7 +309,7 @@ def _misreading_objection(route: MisreadRoute) -> Objection:
 def withheld_file_warning(node: str, objection: Objection) -> ConfigWarning:
     return ConfigWarning(
         WarningKind.FILE_WITHHELD,
-        "A node's file would bypass a consumer, undo a command, or expose or misread a route",
+        "A node's file would bypass a consumer, undo a command, or expose or discard messages",
         f"node {node} withholds its file: {objection.cause}",
         objection.remedy,
     )

@@ -258,3 +258,24 @@ def test_invalid_config_file_is_reported_until_fixed(shop, capsys):
     agree = "all nodes have the same configuration"
     eventually(agree, lambda: ready(shop, name, "configuration") == agree)
     eventually("the alert clears", lambda: title not in status())
+
+
+def test_command_is_compared_with_the_schema(shop, tmp_path, capsys):
+    (schema := tmp_path / "lead.json").write_text(
+        '{"properties": {"state": {"enum": ["new", "won"]}}}'
+    )
+    table = '[[consumer]]\nname = "won"\nurl = "http://127.0.0.1:9"\nroutes = ["/s"]\nfilter."json:/state" = "won"\n'
+    for node in shop.nodes.values():
+        with Path(node.config).open("a", encoding="utf-8") as file:
+            file.write(f'\n[[route]]\npath = "/s"\ncontent.schema = "{schema}"\n{table}')
+        assert main(["reload", str(node.pid)]) == 0
+    for name in shop.nodes:
+        eventually(
+            "the same file",
+            lambda name=name: "all nodes have" in ready(shop, name, "configuration"),
+        )
+    (edited := tmp_path / "won.txt").write_text(table.replace("/state", "/status"))
+    command = ["consumer", "apply", str(edited), "--directory", str(shop.directory / "nodes")]
+    assert main(command) == 1
+    assert "reads /status" in capsys.readouterr().err
+    assert main([*command, "--force"]) == 0

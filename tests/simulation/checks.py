@@ -16,6 +16,7 @@ import msgspec
 from crowd.model.command import AcceptMessages, decode_logged_command, split_timestamp_and_command
 from tests.simulation import (
     accounting_checks,
+    backlog_checks,
     content_checks,
     dead_letter_checks,
     delivery_checks,
@@ -55,6 +56,7 @@ CHECK_MODULES = (
     relocation_checks,
     filter_checks,
     accounting_checks,
+    backlog_checks,
     exposure_checks,
 )
 CHECKS = tuple(

@@ -32,6 +32,11 @@ DEFINITIONS = (
         profile="files", seeds=40,
     ),
     Mutation(
+        "backlog: every message is recent", "only a command discards a backlog",
+        "crowd/node/recent_positions.py", " if now_s - at_s < RECENT_S", "",
+        profile="files", seeds=50,
+    ),
+    Mutation(
         "restriction: no member is awaited", "a table waits for the restriction that it relies on",
         "crowd/node/restricting_edits.py", "if serving or awaited:", "if awaited:",
         profile="files", seeds=150,
@@ -68,7 +73,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "restriction: a schema renames a field", "no filter drops messages by a field's old name",
-        "crowd/node/withheld_file.py", "yield each.path, str(each), FIELD_REMEDY", "yield from ()",
+        "crowd/node/withheld_file.py", "yield each.path, str(each), each.remedy", "yield from ()",
         test="tests/unit/node/test_renamed_fields.py::test_restarted_node_does_not_accept_what_the_filter_would_drop",
     ),
     Mutation(

@@ -11,6 +11,7 @@ import hashlib
 import json
 import os
 import random
+from functools import lru_cache
 from unittest import mock
 
 import msgspec
@@ -121,7 +122,12 @@ class Machine:
 
 def load(text, node="a", environment=ENVIRONMENT):
     """Parse a file with crowd's loader, in a node's environment."""
-    with mock.patch.dict(os.environ, {**dict.fromkeys(ENVIRONMENT, ""), **environment}):
+    return _load(text, node, tuple(environment.items()))
+
+
+@lru_cache(256)
+def _load(text, node, variables):
+    with mock.patch.dict(os.environ, dict.fromkeys(ENVIRONMENT, "") | dict(variables)):
         head = f'[node]\nname = "{node}"\ndata_dir = "{DIRECTORY}"\n'
         return from_text(head + text, "cluster.toml")
 

@@ -31,10 +31,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from crowd.admin.ops.proposals import OperatorCommandProposer
+    from crowd.config.settings import ConsumerSettings
     from crowd.delivery.status import DeliveryProgress
     from crowd.ledger import Consumer, Ledger
     from crowd.ledger.command_effects import CommandEffects
     from crowd.node.config_record import RouteShape
+    from crowd.node.renamed_fields import Misfit
 
 
 @dataclass(frozen=True)
@@ -46,6 +48,7 @@ class ConsumerAdmin:
     UnknownConsumerError if the consumer does not exist.
 
     `own_routes` returns the routes in this node's configuration file, and `own_shapes` their producers.
+    `find_misfits` compares an old and a new table with its schemas.
     """
 
     commands: OperatorCommandProposer
@@ -53,6 +56,9 @@ class ConsumerAdmin:
     delivery_progress: Callable[[], Iterable[DeliveryProgress]]
     own_routes: Callable[[], Iterable[str]]
     own_shapes: Callable[[], Mapping[str, RouteShape]] = dict
+    find_misfits: Callable[
+        [ConsumerSettings, ConsumerSettings], tuple[list[Misfit], list[Misfit]]
+    ] = lambda *_: ([], [])
 
     def describe_consumers(self) -> list[dict[str, Any]]:
         delivering = {progress.consumer: progress for progress in self.delivery_progress()}
@@ -99,10 +105,14 @@ class ConsumerAdmin:
         self.commands.require_proposable(command)
         ledger, new = self.commands.ledger, command.consumers[0]
         old = consumers_in_force(ledger).get(new.name, new)
-        names = undefined_replacements(
-            decode_consumer(old), decode_consumer(new), self.own_shapes().values()
+        tables = decode_consumer(old), decode_consumer(new)
+        refused, warned = self.find_misfits(*tables)
+        return replace(
+            ledger.effects_of_command(new),
+            undefined_producers=tuple(undefined_replacements(*tables, self.own_shapes().values())),
+            schema_misfits=tuple(map(str, refused)),
+            schema_warnings=tuple(map(str, warned)),
         )
-        return replace(ledger.effects_of_command(new), undefined_producers=tuple(names))
 
     def _defining_command(self, *tables: dict[str, Any]) -> ApplyConfig:
         require_cluster_bootstrapped(self.commands.ledger)

@@ -189,7 +189,7 @@ def _reload(pid: int) -> bytes:
         )
     if result == WITHHELD:
         raise CrowdError(
-            "the node rejected the file, and keeps its previous configuration: the edit would expose or misread "
+            "the node rejected the file, and keeps its previous configuration: the edit would discard a backlog, its fields or dead letters, expose or misread "
             "a route, restrict a route and send more of it, change what a filter, `transform`, `order` or `idempotency` reads, or conflict with a newer file or with the definition "
             "in `crowd consumer show NAME`. `crowd check` and the node's log now name the consumer and the steps"
         )

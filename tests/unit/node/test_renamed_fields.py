@@ -133,7 +133,7 @@ def test_fields_follow_references_arrays_and_alternatives():
         "anyOf": [{"properties": {"lines": {"items": {"$ref": "#/$defs/line"}}}}],
         "description": "mail",
     }
-    assert declared_fields(schema) == (("/lines", "/lines/*"), ("/lines/*/a~1b",))
+    assert declared_fields(schema)[:2] == (("/lines", "/lines/*"), ("/lines/*/a~1b",))
 
 
 def test_fields_of_any_document_are_bounded():
@@ -142,12 +142,14 @@ def test_fields_of_any_document_are_bounded():
     def value(depth):
         if not depth or rng.random() < 0.2:
             return rng.choice([None, False, 1, "#", "#/properties", "#/items/x", [[], "a"]])
-        keys = rng.sample(["properties", "required", "$ref", "items", "allOf", "a"], 4)
+        keys = rng.sample(
+            ["properties", "required", "$ref", "items", "allOf", "a", "enum", "type"], 4
+        )
         return {each: value(depth - 1) for each in keys}
 
     wide = {"properties": {f"f{x}": {"$ref": "#"} for x in range(200)}}
     for each in (wide, *(value(4) for _ in range(200))):
-        assert sum(map(len, declared_fields(each))) <= SUBSCHEMAS_MAX
+        assert sum(map(len, declared_fields(each)[:2])) <= SUBSCHEMAS_MAX
 
 
 @pytest.mark.parametrize(("required", "replaced"), [([], set()), (["b"], {"/a"})])

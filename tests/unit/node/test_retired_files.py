@@ -45,7 +45,8 @@ def test_only_the_earlier_messages_are_awaited(table):
     with pytest.raises(CrowdError, match="a backlog that was admitted before"):
         plan(cluster, ONE + table)
     assert restored(cluster.ledger).retired_files.by_hash == cluster.ledger.retired_files.by_hash
-    assert not objection(settle_first(cluster), ONE + table)
+    remaining = objection(settle_first(cluster), ONE + table)
+    assert remaining.partition(",")[0] == ("" if table == MOVED else "consumer shop has a backlog")
     assert plan(cluster, ONE + table) == [["shop"]]
 
 

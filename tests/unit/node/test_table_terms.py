@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from crowd.model.command import MarkMessagesDelivered
 from crowd.node.config_warnings import ConfigMonitor
 from tests.unit.node.test_conflicts import NARROW, WIDE, refused
 from tests.unit.node.test_outdated_tables import SLOWER
@@ -48,6 +49,8 @@ def test_edit_on_a_new_disk_is_refused_and_stops_the_rollout(old, new, path, rem
     if remedy.startswith("apply"):
         cluster.apply(new if remedy == "apply new" else old)
     else:
+        shop, last = cluster.ledger.consumer_id("shop"), cluster.ledger.last_position
+        cluster._command(MarkMessagesDelivered(shop, ((1, last),)))  # no file alters a backlog
         roll_out(cluster, *((old, "c") if remedy == "load old" else (new, "a")))
     assert refused(cluster, "c") == []
     assert is_ready(cluster, "c")

@@ -1,0 +1,31 @@
+"""The invariant that no file discards a backlog, whatever its node has been through."""
+
+from __future__ import annotations
+
+from crowd.node.recent_positions import RECENT_S
+from tests.simulation.check import Check
+from tests.simulation.files import load
+
+
+class FilesKeepBacklogs(Check):
+    """A node objects to ``when_full = "skip"`` while a message stays pending. Each process is asked once."""
+
+    def __init__(self, checks):
+        super().__init__(checks)
+        self._oldest, self._asked = {}, set()
+
+    def polled(self, process):
+        config, ledger = getattr(process, "config", None), process.engine.ledger
+        if config is None or process in self._asked or not config.is_file_applied():
+            return
+        edition = process.editions[-1]
+        name = list(edition.consumers)[-1]
+        if (consumer := ledger.consumer_id(name)) is None:
+            return
+        now_s = process.engine.clock.seconds()
+        for position in ledger.pending_positions(consumer, 0, 1):
+            if now_s - self._oldest.setdefault((process, position), now_s) > RECENT_S:
+                self._asked.add(process)
+                edited = load(edition.text() + '\nwhen_full = "skip"', process.name)
+                if not any("has a backlog" in x.cause for x in config._find_objections(edited)):
+                    self.fail(f"{process.name} would let a file skip {position} for {name}")

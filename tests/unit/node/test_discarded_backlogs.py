@@ -1,0 +1,119 @@
+"""Only a command discards a backlog, its fields, or existing dead letters."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.config.replays import build_replay_consumer
+from crowd.model.command import (
+    FORMAT,
+    NO_FILE_HASH,
+    PREVIOUS_FORMAT,
+    ApplyConfig,
+    CreateDeadLetters,
+    MarkMessagesDelivered,
+    PauseOrResumeConsumer,
+    PurgeDeadLetters,
+    ReplayDeadLetters,
+)
+from tests.unit.delivery.test_old_messages import crm
+from tests.unit.ledger.history import dead_letter_payload
+from tests.unit.node.test_exposed_routes import objection
+from tests.unit.node.test_revisions import RESTART, post, roll_out, start
+
+SKIP, NARROW = 'when_full = "skip"\n', 'transform.a = "json:/a"\n'
+WIDE = NARROW + 'transform.b = "json:/b"\n'
+
+
+def file(options=""):
+    return '[[route]]\npath = "/a"\n' + crm(options, name="shop")
+
+
+def with_backlog(cluster):
+    post(cluster, "b", "/a")
+    return cluster.run(1.5)
+
+
+def deliver(cluster):
+    return cluster._command(MarkMessagesDelivered(1, ((1, cluster.ledger.last_position),)))
+
+
+@pytest.mark.parametrize("log_format", [PREVIOUS_FORMAT, FORMAT])
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("", SKIP),
+        (SKIP, SKIP + "backlog_messages = 5"),
+        (WIDE, NARROW),
+        ('batch.format = "cloudevents"', 'batch.format = "ndjson"'),
+        ("", 'dead_letter.max_age = "1 h"'),
+        ("", NARROW),
+        ("", 'forward_headers = ["A"]'),
+        ("", "batch.format = 'ndjson'"),
+    ],
+)
+def test_edit_waits_for_the_backlog(old, new, log_format):
+    cluster = with_backlog(start(file(old), first_format=log_format))
+    assert "has a backlog" in objection(cluster, file(new))
+    assert not objection(deliver(cluster), file(new))
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (SKIP, ""),
+        (NARROW, WIDE),
+        (SKIP + "backlog_messages = 5", SKIP),
+        ("", "backlog_messages = 5"),
+        ("", "on_status.success = [409]"),
+    ],
+)
+def test_edit_that_sends_the_whole_backlog_applies(old, new):
+    assert not objection(with_backlog(start(file(old))), file(new))
+
+
+def test_command_confirms_the_edit():
+    cluster = with_backlog(start(file())).apply(file(SKIP))
+    assert not objection(cluster, file(SKIP))
+
+
+def test_messages_in_flight_are_no_backlog_unless_the_consumer_is_paused():
+    cluster = with_backlog(start(file()))
+    for _ in range(8):
+        post(deliver(cluster), "a", "/a")
+        assert not objection(cluster, file(NARROW))
+    assert objection(cluster._command(PauseOrResumeConsumer(1, "pause")), file(NARROW))
+
+
+@pytest.mark.parametrize(("first", "is_refused"), [(NARROW, False), (SKIP, True)])
+def test_rollback_may_omit_fields_but_no_message(first, is_refused):
+    cluster = with_backlog(roll_out(start(file(first)), file()))
+    assert bool(objection(cluster, file(first))) == is_refused
+
+
+def test_restarted_node_applies_its_file_after_the_backlog():
+    cluster = RESTART(with_backlog(start(file())), "a", file(SKIP)).run(5)
+    assert cluster.ledger.consumers[1].settings.when_full != "skip"
+    assert deliver(cluster).sync().ledger.consumers[1].settings.when_full == "skip"
+
+
+def test_shorter_age_waits_for_the_dead_letters_that_it_would_soon_delete():
+    cluster = with_backlog(start(file()))._command(CreateDeadLetters(1, (dead_letter_payload(1),)))
+    short = file('dead_letter.max_age = "1 h"')
+    assert not objection(cluster, file('dead_letter.max_age = "2 d"'))
+    assert "has dead letters" in objection(cluster, short)
+    assert not RESTART(cluster, "a", short).run(5).is_applied("a")
+    assert cluster._command(PurgeDeadLetters("operator", (1,))).run(2).is_applied("a")
+
+
+@pytest.mark.parametrize("source", ["log", "dead letters"])
+def test_replay_keeps_its_fields(source):
+    cluster = with_backlog(start(file(WIDE)))
+    cluster._command(CreateDeadLetters(1, (dead_letter_payload(1),)))
+    assert not objection(cluster, file(NARROW))
+    replay = build_replay_consumer(
+        cluster.ledger.consumers[1].definition, "x", ("/a",), "1/s", 1, 1
+    )
+    from_log = ApplyConfig("a", NO_FILE_HASH, (), (replay,))
+    cluster._command(from_log if source == "log" else ReplayDeadLetters(1, (1,)))
+    assert "its new transform" in objection(cluster, file(NARROW))

@@ -190,12 +190,12 @@ class RetriesBounded(Check):
         )
 
     def _precedes_keys_and_url(self, consumer, position):
-        """Return whether a message is anonymous, and both producers and another URL came later."""
+        """Return whether producers were introduced or removed after a message, and the URL changed."""
         positions = self.truth.positions
         later = range(position, len(self.truth.model.messages) + 1)
         names = (producer_name(decode_message(positions[each][1])) for each in later)
         urls = {each.url for through, each in consumer.replaced if through >= position}
-        return bool(urls - {consumer.definition.url}) and not next(names) and any(names)
+        return bool(urls - {consumer.definition.url}) and len({*map(bool, names)}) > 1
 
     def _is_diverted(self, consumer, position):
         model = self.truth.model

@@ -103,8 +103,7 @@ class FilePromises:
                     self.tables[position, name] = table
         for (_, name), (process, table) in self._refusing.items():
             is_promised = process is attempt.process and name in self.recipients[position]
-            # The process may serve a later file, which it withholds from the log.
-            if is_promised and not all(each.consumers[name].keys for each in editions):
+            if is_promised and not self._serves_a_later_filter(position, name):
                 self.tables[position, name] = table
 
         self.shortened += [
@@ -114,6 +113,12 @@ class FilePromises:
             and table
             in attempt.process.config.configuration.consumers  # a later file may be withheld
         ]
+
+    def _serves_a_later_filter(self, position, name):
+        """The process may withhold that file. A request that overlaps its reload gets the 200 under it."""
+        served = self.served_tables(position, name)
+        is_in_force = _filter_of(served[-1]) == _filter_of(self._in_force[name])
+        return is_in_force or all(map(_has_filter, served))
 
     def served_tables(self, position, name):
         """Return the consumer's tables in those editions; none if they promise it nothing."""

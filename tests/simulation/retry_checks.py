@@ -13,6 +13,7 @@ from crowd.config.settings import DEFAULT_MAX_DURATION_US
 from crowd.delivery.progress_reporter import SETTLE_PROPOSED_MAX
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.http.client.failure import FailureKind
+from crowd.model.command import ProposeDetailedRevision
 from crowd.model.message import decode_message, producer_name
 from tests.simulation import bugs
 from tests.simulation.check import Check
@@ -114,6 +115,10 @@ class RetriesBounded(Check):
         """
         self._unreachable = set()
         """Pipelines whose last attempt failed to connect. A new message triggers early retries."""
+        self._files = []
+        """Each logged file, after the last position before it, and with the consumers and paths that
+        only it subscribes, to another URL than the one in force.
+        """
         self._appends = {}
         self._replicated_until_s = {}
         """By term: the time up to which the leader's observations are replicated."""
@@ -190,16 +195,28 @@ class RetriesBounded(Check):
         )
 
     def _precedes_keys_and_url(self, consumer, position):
-        """Return whether producers were introduced or removed after a message, and the URL changed."""
-        positions = self.truth.positions
-        later = range(position, len(self.truth.model.messages) + 1)
-        names = (producer_name(decode_message(positions[each][1])) for each in later)
+        """Return whether a later file introduced or removed the producers, and the URL changed."""
+        sender = producer_name(decode_message(self.truth.positions[position][1]))
         urls = {each.url for through, each in consumer.replaced if through >= position}
-        return bool(urls - {consumer.definition.url}) and len({*map(bool, names)}) > 1
+        later = (file for at, file, _ in self._files if at >= position)
+        is_replaced = any(bool(each.credentials) != bool(sender) for each in later)
+        return bool(urls - {consumer.definition.url}) and is_replaced
+
+    def command_applied(self, command, ledger):
+        if isinstance(command, ProposeDetailedRevision):
+            others = {file.node: file for _, file, _ in self._files if file.node in ledger.members}
+            stored = {route.path for each in others.values() for route in each.routes}
+            added = {each.path for each in command.routes} - stored
+            urls = {x.definition.name: x.definition.url for x in ledger.non_replay_consumers()}
+            outdated = (x for x in command.consumers if urls.get(x.name, x.url) != x.url)
+            diverted = {(x.name, path) for x in outdated for path in added & {*(x.routes or added)}}
+            self._files.append((ledger.last_position, command, diverted))
 
     def _is_diverted(self, consumer, position):
         model = self.truth.model
         path = model.messages[position - 1][0]
+        if any(at < position and (consumer.name, path) in x for at, _, x in self._files):
+            return True
         if consumer.replay_of:
             if len({each.url for _, each in consumer.defined}) == 1:
                 return False

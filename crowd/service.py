@@ -592,7 +592,7 @@ class Node(Service):
         # restart.
         name = b"%016x" % self._rng.getrandbits(64)
         self._waits.configure(configuration)
-        log = LocalMessageLog(engine)
+        log = LocalMessageLog(engine, self._record)
         if not configuration.node.workers:
             backend = RequestHandlerDependencies(
                 log, log, partial(ConsumerResponseRelay, self._waits)
@@ -614,7 +614,7 @@ class Node(Service):
             services=MainProcessServices(
                 engine.proposer.accept_requests, log, self._waits, self._traffic
             ),
-            build_state=partial(build_route_table_update, engine, self._waits),
+            build_state=partial(build_route_table_update, engine, log, self._waits),
             node_id=name,
             tls=self._tls,
         )

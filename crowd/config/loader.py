@@ -35,7 +35,7 @@ from crowd.config import (
 from crowd.config.environment import VariableUse  # noqa: TC001  needed to decode a Configuration
 from crowd.config.file_hash import digest_message_shape, hash_definitions
 from crowd.config.files import parse_toml, read_config_text, read_toml_file
-from crowd.config.outline import Outline, outline_of
+from crowd.config.outline import END_MARKER, Outline, outline_of
 from crowd.config.policy import AdmissionPolicy  # noqa: TC001  needed to decode a Configuration
 from crowd.config.schema_fields import SchemaFields, fields_by_schema
 from crowd.config.shared_file import NO_SELECTION, NodeSelection
@@ -105,6 +105,10 @@ class Configuration(msgspec.Struct, frozen=True):
     inherited_kept_keys: dict[str, tuple[str, ...]] = {}
     schema_fields: dict[str, SchemaFields] = {}
     last_table: str = ""
+
+    @property
+    def has_end_marker(self) -> bool:
+        return self.last_table == END_MARKER
 
     @property
     def set_variables(self) -> tuple[str, ...]:

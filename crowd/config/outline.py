@@ -30,7 +30,7 @@ _STATEMENT: Final = re.compile(
 class Outline(NamedTuple):
     keys: WrittenKeys
     last_table: str = ""
-    """The route or consumer in which the file ends; empty if there is none, or `END_MARKER` follows."""
+    """What the file ends in: a route, a consumer or `END_MARKER`. Empty for any other table."""
 
     def lost_keys(self, previous: WrittenKeys) -> list[str]:
         """Return the keys that the last table has lost, if a cut can explain that."""
@@ -55,7 +55,7 @@ def outline_of(text: str, content: dict[str, Any]) -> Outline:
         if not (label.startswith("route ") and key in listed):
             listed.append(key)
     if text.rstrip().rpartition("\n")[2].strip() == END_MARKER:
-        keys[END_MARKER], label = [], ""
+        keys[END_MARKER], label = [], END_MARKER
     return Outline({x: tuple(keys[x]) for x in keys if x}, label)
 
 

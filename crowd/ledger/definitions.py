@@ -18,6 +18,7 @@ from crowd.config.codec import decode_consumer
 from crowd.ledger.conflicts import ConflictTable
 from crowd.ledger.consumers import ALL_ROUTES, Consumer
 from crowd.ledger.diverted_routes import adds_destination, diverts, routes_taken_by
+from crowd.ledger.end_markers import EndMarkers
 from crowd.ledger.filter_history import NO_FILTER, FilterText, changes_filter, may_exclude_more
 from crowd.ledger.filter_rollouts import FilterRollouts
 from crowd.ledger.producer_names import ProducerNames
@@ -94,6 +95,7 @@ class RoutesAndConsumers:
         self.route_layouts = RouteLayouts()
         self.unstored_routes = UnstoredRoutes()
         self.withheld_files = WithheldFiles()
+        self.end_markers = EndMarkers()
         self.retired_files = RetiredFiles()
         self.conflicts = ConflictTable(self.revisions)
         self._served_routes: dict[str, frozenset[RouteId]] = {}  # cache, by member
@@ -486,7 +488,7 @@ class RoutesAndConsumers:
         rollouts = self.revisions.rollouts.snapshot_state()
         details = [*self.producer_names.snapshot_state(), self.unstored_routes.snapshot_state()]
         details += [*self.route_layouts.snapshot_state(), self.withheld_files.snapshot_state()]
-        details.append(self.retired_files.snapshot_state())
+        details += [self.retired_files.snapshot_state(), *self.end_markers.snapshot_state()]
         revisions += [*(rollouts or [[]]), *details] if any(details) else rollouts
         if self._route_mask_by_node or self._last_route != len(self.routes) or any(revisions):
             masks = [[node, f"{mask:x}"] for node, mask in sorted(self._route_mask_by_node.items())]
@@ -553,6 +555,7 @@ class RoutesAndConsumers:
             self.route_layouts.restore(revisions)
             self.withheld_files.restore(revisions)
             self.retired_files.restore(revisions)
+            self.end_markers.restore(revisions)
 
     def _restore_removed_consumers(self, header: SnapshotHeader) -> None:
         before = Index(0)

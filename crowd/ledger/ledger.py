@@ -55,6 +55,7 @@ from crowd.model.codec import pack
 from crowd.model.command import (
     DIVERTED_ROUTES_SINCE,
     DROPPED_MESSAGES_SINCE,
+    END_MARKERS_SINCE,
     ERASE_SINCE,
     FORMAT,
     FORMER_FILTERS_SINCE,
@@ -85,6 +86,7 @@ from crowd.model.command import (
     ProposeRevision,
     PurgeDeadLetters,
     RecordConsumerRejections,
+    RecordEndMarker,
     RelocateMessages,
     RemoveConsumer,
     RemoveDeliveredDeadLetters,
@@ -192,7 +194,7 @@ class Ledger(LedgerQueries):
             self._bootstrap_cluster(command)
         elif self.tag is None:
             return
-        elif isinstance(command, OpenProposalSession | AnnounceWithheldFile):
+        elif isinstance(command, OpenProposalSession | AnnounceWithheldFile | RecordEndMarker):
             self._update_session(command)
         elif isinstance(command, EraseMessages):
             self._erase_messages([each for each in command.positions if each <= self.last_position])
@@ -213,10 +215,15 @@ class Ledger(LedgerQueries):
         ):
             self._update_consumer(command)
 
-    def _update_session(self, command: OpenProposalSession | AnnounceWithheldFile) -> None:
+    def _update_session(
+        self, command: OpenProposalSession | AnnounceWithheldFile | RecordEndMarker
+    ) -> None:
         if isinstance(command, AnnounceWithheldFile):
             if self.format >= WITHHELD_FILES_SINCE:
                 self.withheld_files.record(command, self.sessions, self.last_position)
+        elif isinstance(command, RecordEndMarker):
+            if self.format >= END_MARKERS_SINCE:
+                self.end_markers.record(command, self.sessions)
         elif command.node in self.members:
             self.withheld_files.forget(command.node)
             self.sessions.open(SessionId(self.applied_index), command.node, command.nonce)
@@ -573,6 +580,7 @@ class Ledger(LedgerQueries):
             self._retire_file(file.file_hash, [RouteChecks.of_member(name, self)], checks)
         self.sessions.remove_node_sessions(name)
         self.withheld_files.forget(name)
+        self.end_markers.members.discard(name)
         self.route_layouts.returned_members.discard(name)
         self._definitions.forget_config_file_of_node(name)
         self.producer_names.forget_member(name, self.last_position, self.log_time_us)

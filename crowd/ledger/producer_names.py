@@ -208,6 +208,7 @@ class ProducerNames:
                 or snapshot.layouts
                 or snapshot.withheld
                 or snapshot.retired
+                or snapshot.end_markers
             ),
             self._by_member.keys() <= {LAST_MEMBER, *dict(snapshot.files)},
             part="producer names",

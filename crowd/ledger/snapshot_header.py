@@ -391,7 +391,7 @@ _ConsumerNames = Annotated[tuple[Name, ...], Meta(max_length=CONSUMERS_MAX)]
 class RevisionsSnapshot(CborStruct, frozen=True):
     """Snapshot of `RevisionTable`, `PromiseTable` and `ConflictTable` (log format 5).
 
-    The fields after ``rollouts`` are the state of `ProducerNames`, `UnstoredRoutes`, `RouteLayouts`, `WithheldFiles` and `RetiredFiles`,
+    The fields after ``rollouts`` are the state of `ProducerNames`, `UnstoredRoutes`, `RouteLayouts`, `WithheldFiles`, `RetiredFiles` and `EndMarkers`,
     absent while all are empty (log format 6).
     """
 
@@ -426,6 +426,7 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     retired: Annotated[
         tuple[tuple[Bytes32, _Position, _Mask, Amount], ...], Meta(max_length=REVISIONS_MAX)
     ] = ()
+    end_markers: Annotated[tuple[Name, ...], Meta(max_length=MEMBERS_MAX)] = ()
 
 
 class RemovedConsumersSnapshot(CborStruct, frozen=True):

@@ -17,7 +17,7 @@ Invariants:
 from __future__ import annotations
 
 from itertools import chain, pairwise
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NewType, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NewType, TypeAlias, get_args
 
 import msgspec
 from msgspec import Meta
@@ -114,6 +114,9 @@ FORMER_FILTERS_SINCE: Final = 6
 
 WITHHELD_FILES_SINCE: Final = 6
 """The format that introduced `AnnounceWithheldFile`."""
+
+END_MARKERS_SINCE: Final = 6
+"""The format that introduced `RecordEndMarker`."""
 
 PRODUCER_NAMES_SINCE: Final = 6
 """The format that introduced `ProposeDetailedRevision`."""
@@ -351,6 +354,16 @@ class AnnounceWithheldFile(CborStruct, frozen=True, tag=31):
 
     session: _SessionId
     file_hash: Bytes32
+
+
+class RecordEndMarker(CborStruct, frozen=True, tag=32):
+    """Log command by which a member says whether its file ends with ``# end`` (format 6).
+
+    That line is not part of the file's hash, so adding or removing it makes no revision.
+    """
+
+    session: _SessionId
+    is_present: bool
 
 
 class PromoteLearner(CborStruct, frozen=True, tag=6):
@@ -629,6 +642,7 @@ Command: TypeAlias = (
     | ProposeRevision
     | ProposeDetailedRevision
     | AnnounceWithheldFile
+    | RecordEndMarker
     | AcceptBulkRequest
     | IdempotentOperatorCommand
 )
@@ -637,7 +651,7 @@ CONFIG_WITH_OPTIONS_TAG: Final = 21
 """The type tag of an `ApplyConfig` that does not fit log format 1. Introduced in format 2."""
 _CONFIG_TAG: Final = 5
 _OPERATOR_TAG: Final = 20
-_TAG_MAX: Final = 31
+_TAG_MAX: Final[int] = max(each.__struct_config__.tag for each in get_args(Command))
 
 _STAMP_HEAD: Final = b"\x82\x1b"  # CBOR: array of two items, then an 8-byte unsigned integer
 _STAMP_BYTES: Final = len(_STAMP_HEAD) + 8

@@ -114,6 +114,7 @@ class _Contents(msgspec.Struct, frozen=True):
     predecessor: FileDigests | None = None
     objections: dict[bytes, tuple[str, ...]] = {}
     written_keys: dict[str, tuple[str, ...]] = {}
+    awaits_first_check: bool = False
 
 
 def _read(filesystem: FileSystem, directory: str) -> _Contents:
@@ -221,6 +222,18 @@ class ConfigRecord:
     def predecessor(self) -> FileDigests | None:
         """The old cluster's file, from a restore or recovery until this node has logged its own."""
         return self._contents.predecessor
+
+    @property
+    def awaits_first_check(self) -> bool:
+        """Whether no file on this disk has passed a comparison with the cluster yet."""
+        return self._contents.awaits_first_check
+
+    def on_new_disk(self) -> None:
+        """Call before the first file is added, which saves this too."""
+        self._contents = msgspec.structs.replace(self._contents, awaits_first_check=True)
+
+    def on_first_check_passed(self) -> None:
+        self._save(msgspec.structs.replace(self._contents, awaits_first_check=False))
 
     def on_file_logged(self, conflicts: Conflicts) -> None:
         self._save(msgspec.structs.replace(self._contents, conflicts=conflicts, predecessor=None))

@@ -88,7 +88,7 @@ class ConfigFileProposer:
         self._may_be_upgrade = False  # the data directory had a log, but no record
         self._is_rollback = False  # the node started with a file that it had loaded before
         self._revisions = RevisionProposer(
-            engine, configuration, self._labels_of_first_revision,
+            engine, configuration, record, self._labels_of_first_revision,
             lambda: bool(self.objections()),
         )  # fmt: skip
         self._objections: list[Objection] = []
@@ -117,6 +117,8 @@ class ConfigFileProposer:
                 self._log.warn("configuration warning: {warning}", warning=warning)
         else:
             self._may_be_upgrade = engine.journal.last_index > 1
+            if not self._may_be_upgrade:
+                record.on_new_disk()
         record.on_saved = self._propose_edits
         self._record_file()
         changes = DefinitionChangeLogger(engine.ledger, record, engine.journal.last_index)

@@ -11,13 +11,15 @@ from crowd.producers.status_api import NotFoundReason
 
 if TYPE_CHECKING:
     from crowd.model.message import MessageIdCodec, Position
+    from crowd.node.config_record import ConfigRecord
     from crowd.replica.engine import RaftEngine
 
 
 class LocalMessageLog:
     """The producer API's access to this process's Raft log: appends, and delivery status lookups."""
 
-    def __init__(self, engine: RaftEngine) -> None:
+    def __init__(self, engine: RaftEngine, record: ConfigRecord | None = None) -> None:
+        self._record = record
         self._ledger = engine.ledger
         self.accept: Any = engine.proposer.accept_message
         self.accept_bulk_request: Any = engine.proposer.accept_bulk_request
@@ -30,6 +32,10 @@ class LocalMessageLog:
     @property
     def log_format_version(self) -> int:
         return self._ledger.format
+
+    @property
+    def awaits_first_check(self) -> bool:
+        return self._record is not None and self._record.awaits_first_check
 
     def find_status(
         self, position: Position

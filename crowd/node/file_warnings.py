@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.config.codec import decode_upstream
 from crowd.config.destinations import error_text_if_library_missing, sqs_over_http_warning
+from crowd.config.doubtful_routes import new_disk_notes
 from crowd.config.options import DEFAULT_CONCURRENCY, KEEPALIVE, THANKS
 from crowd.credentials.secrets import load_secret_key
 from crowd.delivery.renamed_variables import renamed_variable_notes
@@ -43,7 +44,7 @@ from crowd.node.route_warnings import no_consumer_warning_text
 from crowd.node.selector_edits import changed_body_notes
 from crowd.node.selector_warnings import selector_warnings
 from crowd.node.startup_refusals import refusals_from_record
-from crowd.node.truncated_files import new_disk_notes, require_complete_since_last_load
+from crowd.node.truncated_files import require_complete_since_last_load
 from crowd.node.value_warnings import changed_value_warnings
 from crowd.producers.idempotency import routes_that_compare_users
 from crowd.storage.journal import DiskFileSystem

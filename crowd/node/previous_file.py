@@ -53,6 +53,12 @@ def is_accepted_file(config: Configuration, ledger: Ledger) -> bool:
     return not accepted.isdisjoint({config.file_hash, config.legacy_file_hash})
 
 
+def replaces_or_joins(node: str, ledger: Ledger) -> bool:
+    """Return False for the first file of a founding member, which may differ from the others'."""
+    added_at = {name: each.since for name, each in ledger.members.items()}
+    return node in ledger.revisions.files or added_at.get(node, 0) > min(added_at.values())
+
+
 def current_member(ledger: Ledger) -> str:
     """Return a member with the revision in force, or else the newest one; "" if none has any."""
     revisions = ledger.revisions

@@ -186,8 +186,9 @@ class ConfigReloader:
             )
             effective = inherit_kept_keys(old, effective)
             raises_format = self.prevents_downgrade(effective)
+            is_edited = (read.file_hash, read.has_end_marker) != (old.file_hash, old.has_end_marker)
             # Secrets are in separate files, which can change while the configuration does not.
-            if read.file_hash != old.file_hash or _routes_have_secrets(read):
+            if is_edited or _routes_have_secrets(read):
                 await self.apply(effective)
         except ConfigurationError as error:
             self.failure = type(error)

@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from crowd.config.field_readers import FieldReader, Pattern, field_readers
 from crowd.config.renamed_values import renamed_values
 from crowd.config.schema_fields import SchemaFields
-from crowd.config.stored_values import layouts_of
+from crowd.config.stored_values import layouts_of, requirements_of
 from crowd.ledger.revisions import consumer_label
 from crowd.node.config_edits import digest_tables
-from crowd.node.previous_file import logged_file
+from crowd.node.previous_file import is_accepted_file, logged_file, replaces_or_joins
 from crowd.node.restricted_routes import restricted_routes
 from crowd.node.route_warnings import abbreviate_names
+from crowd.node.stale_selectors import previous_member
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -37,6 +38,10 @@ _FIELD_REMEDY: Final = (
     "check that this node has the current schema. For a rename, give a `transform` both fields, and a `filter` or `exclude` a table for each, as in "
     '[{"json:/old" = "x"}, {"json:/new" = "x"}]; set `order` to "all", and replace the field in `idempotency`. '
     "If the selector is right, list its field in the schema's `properties`, and add other fields in another edit"
+)
+_NEW_DISK_REMEDY: Final = (
+    "this node has no record of the previous schema, which would show a rename. First load the file on a member "
+    "that has kept its disk, or start this node with the previous file, and then reload"
 )
 
 
@@ -129,6 +134,23 @@ def find_misfits(
     if config.node.name in ledger.revisions.files:
         adopted = [each for each in edited if each == current.get(each.name)]
         yield from _foreign_misfits(own, config, ledger, adopted if previous.routes else tables)
+    if not previous.routes and replaces_or_joins(config.node.name, ledger):
+        yield from _misfits_without_record(own, config, ledger, tables)
+
+
+def _misfits_without_record(
+    own: FileDigests, config: Configuration, ledger: Ledger, tables: Collection[ConsumerSettings]
+) -> Iterator[Misfit]:
+    """Treat every undeclared field or value as renamed, on each route whose checks may have changed."""
+    before = dict(ledger.route_layouts.of_member(previous_member(config, ledger)))
+    if not before or is_accepted_file(config, ledger):
+        return
+    after = dict(layouts_of(config))
+    for route, schema in _routes_with_fields(own, config):
+        if requirements_of(before.get(route.path, ())) != requirements_of(after[route.path]):
+            for name, reader in field_readers(route, tables).items():
+                for each in _undeclared(route.path, name, reader, schema):
+                    yield each._replace(remedy=_NEW_DISK_REMEDY)
 
 
 def routes_with_misfitting_tables(config: Configuration, ledger: Ledger) -> set[str]:

@@ -23,12 +23,14 @@ from crowd.ledger.filter_rollouts import takes_route
 from crowd.ledger.table_changes import changed_delivery_options, may_lose_messages
 from crowd.model.command import (
     CREDENTIALS_MAX,
+    END_MARKERS_SINCE,
     PRODUCER_NAMES_SINCE,
     REVISIONS_SINCE,
     WITHHELD_FILES_SINCE,
     AnnounceWithheldFile,
     ProposeDetailedRevision,
     ProposeRevision,
+    RecordEndMarker,
     SessionId,
 )
 from crowd.model.units import format_utc_time
@@ -43,11 +45,13 @@ if TYPE_CHECKING:
     from crowd.ledger import Ledger
     from crowd.ledger.snapshot_header import MemberFile
     from crowd.model.message import RouteId
+    from crowd.node.config_record import ConfigRecord
     from crowd.replica.engine import RaftEngine
 
 _PROPOSAL: Final = "revision"
 _ROLLBACK: Final = "revision of an unchanged file"
 _WITHHELD: Final = "withheld file"
+_END_MARKER: Final = "last line of the file"
 _PRODUCERS: Final = "producers of an unchanged file"
 
 
@@ -64,11 +68,12 @@ class RevisionProposer:
         self,
         engine: RaftEngine,
         configuration: Configuration,
+        record: ConfigRecord,
         first_labels: Callable[[], tuple[Iterable[str], Iterable[str]]],
         is_withheld: Callable[[], bool],
     ) -> None:
         self.is_withheld = is_withheld
-        self._engine, self._first_labels = engine, first_labels
+        self._engine, self._record, self._first_labels = engine, record, first_labels
         self._reloaded_after: int | None = None
         self._is_reported = False
         self._unedited = {each.name: each for each in configuration.consumers}
@@ -95,6 +100,7 @@ class RevisionProposer:
             self._is_reported = False
         if self._engine.ledger.format >= REVISIONS_SINCE and (is_edited or not self._is_logged):
             self._engine.proposer.replace_session()
+        self._log_end_marker()
 
     def build_command(self, configuration: Configuration) -> ProposeRevision:
         engine = self._engine
@@ -186,6 +192,11 @@ class RevisionProposer:
         return self._engine.ledger.served_routes(self._configuration.node.name)
 
     def _on_entries_applied(self) -> None:
+        if self._record.awaits_first_check and self._engine.proposer.session is not None:
+            if self._is_due and self._exit_if_refused():
+                return
+            self._record.on_first_check_passed()
+        self._log_end_marker()
         if self._is_due:
             self._propose()
         elif not self._is_reported and self._is_current:
@@ -200,6 +211,22 @@ class RevisionProposer:
                 self._are_producers_logged,
                 lambda: self.build_command(self._configuration),
             )
+
+    def _log_end_marker(self) -> None:
+        engine = self._engine
+        if not self._is_end_marker_logged(engine.ledger):
+            engine.housekeeper.propose_until(
+                _END_MARKER,
+                self._is_end_marker_logged,
+                lambda: RecordEndMarker(
+                    engine.proposer.session or SessionId(0), self._configuration.has_end_marker
+                ),
+            )
+
+    def _is_end_marker_logged(self, ledger: Ledger) -> bool:
+        own = self._configuration
+        differs = own.has_end_marker != (own.node.name in ledger.end_markers.members)
+        return not (differs and ledger.format >= END_MARKERS_SINCE and self._is_current)
 
     def _are_producers_logged(self, ledger: Ledger) -> bool:
         """Return False only if the file was logged before the format could record them."""
@@ -228,8 +255,7 @@ class RevisionProposer:
     def _propose(self) -> None:
         engine, own = self._engine, self._configuration
         is_start = self._reloaded_after is None  # a reload has its own checks
-        if is_start and (refusals := self._refusals()):
-            engine.scheduler.on_fatal_error(RefusedConfigurationError("; ".join(refusals)))
+        if is_start and self._exit_if_refused():
             return
         if self.is_withheld():
             self._announce_withheld_file()
@@ -244,10 +270,12 @@ class RevisionProposer:
             lambda: self.build_command(self._configuration),
         )
 
-    def _refusals(self) -> list[str]:
+    def _exit_if_refused(self) -> bool:
         own, ledger = self._configuration, self._engine.ledger
         cuts = () if self.logged_file else cuts_on_new_disk(own, ledger)
-        return list(refusals_from_ledger(own, ledger)) or list(cuts)
+        if refusals := list(refusals_from_ledger(own, ledger)) or list(cuts):
+            self._engine.scheduler.on_fatal_error(RefusedConfigurationError("; ".join(refusals)))
+        return bool(refusals)
 
     def _announce_withheld_file(self) -> None:
         engine, own = self._engine, self._configuration

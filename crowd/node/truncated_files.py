@@ -13,9 +13,8 @@ from crowd.config.stored_values import has_producers, layouts_of
 from crowd.ledger.revisions import consumer_label, digest_routes, route_label
 from crowd.ledger.table_changes import sets_pace, unsafe_among
 from crowd.model.errors import ConfigurationError
-from crowd.model.route_pattern import parse_route_pattern
 from crowd.node.config_record import RouteShape, read_recorded_files, read_written_keys
-from crowd.node.previous_file import is_accepted_file
+from crowd.node.previous_file import is_accepted_file, replaces_or_joins
 from crowd.node.relaxing_edits import merged_routes
 from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import abbreviate_names
@@ -37,7 +36,7 @@ def require_complete_file(
     """Raise ConfigurationError if the file may have lost its end. Only the marker distinguishes that from a rollback."""
     outline, config = checked.outline, checked.configuration
     is_known = any(each.file_hash == config.file_hash for each in recorded)
-    lost_marker = END_MARKER in previous and END_MARKER not in outline.keys
+    lost_marker = END_MARKER in previous and not config.has_end_marker
     lost = _unsafe_lost_keys(checked, previous)
     if recorded and (tables := outline.lost_tables(previous)):
         merged = {
@@ -64,10 +63,16 @@ def _describe_cut(found: str) -> str:
 
 def cuts_on_new_disk(config: Configuration, ledger: Ledger) -> Iterator[str]:
     """Yield the signs of a cut that the ledger shows. A consumer's table does not apply from a new disk."""
-    is_served = config.file_hash in ledger.config_hash_by_node.values()
-    if not config.last_table or is_served or not _replaces_or_joins(config.node.name, ledger):
+    if config.has_end_marker or not replaces_or_joins(config.node.name, ledger):
         return
-    member = previous_member(config, ledger)
+    member, hashes = previous_member(config, ledger), ledger.config_hash_by_node
+    if member in ledger.end_markers.members and config.file_hash != hashes.get(member):
+        yield _describe_cut(f"no final `{END_MARKER}`, which the last file of member {member} had")
+    elif config.last_table and config.file_hash not in hashes.values():
+        yield from _cut_routes(config, member, ledger)
+
+
+def _cut_routes(config: Configuration, member: str, ledger: Ledger) -> Iterator[str]:
     if _may_have_lost_options(config, member, ledger):
         yield _describe_cut(
             f"{config.last_table} at the end of a file that differs from the last one of member {member}"
@@ -76,12 +81,6 @@ def cuts_on_new_disk(config: Configuration, ledger: Ledger) -> Iterator[str]:
     paths = _absorbed_routes([path for path, _ in had], config)
     if paths and not is_accepted_file(config, ledger):
         yield _describe_cut(f"no route {abbreviate_names(paths)}, which member {member} last had")
-
-
-def _replaces_or_joins(node: str, ledger: Ledger) -> bool:
-    """Return False for the first file of a founding member, which may differ from the others'."""
-    added_at = {name: each.since for name, each in ledger.members.items()}
-    return node in ledger.revisions.files or added_at.get(node, 0) > min(added_at.values())
 
 
 def _may_have_lost_options(config: Configuration, member: str, ledger: Ledger) -> bool:
@@ -105,15 +104,6 @@ def _absorbed_routes(old_paths: Iterable[str], config: Configuration) -> list[st
     """Return those whose requests a less specific route now takes, whether or not it stores them."""
     old, new = (dict.fromkeys(each, RouteShape(())) for each in (old_paths, route_shapes(config)))
     return sorted({path for path, _ in merged_routes(old, new)})
-
-
-def new_disk_notes(config: Configuration) -> Iterator[str]:
-    """Say so if `cuts_on_new_disk` can refuse this file in some cluster."""
-    paths = (
-        route_shapes(config) if config.cluster and config.has_routes and config.last_table else ()
-    )
-    if any(route_label(x) == config.last_table or parse_route_pattern(x).names for x in paths):
-        yield f"if this file changes the routes of a running cluster, a node on a new disk may require its last line to be `{END_MARKER}`"
 
 
 def _unsafe_lost_keys(checked: CheckedConfiguration, previous: WrittenKeys) -> list[str]:

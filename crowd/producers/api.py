@@ -21,6 +21,7 @@ from crowd.http.server.headers import accepts_gzip, preflight_method
 from crowd.http.server.problems import (
     BODY_TOO_LARGE,
     LOOP,
+    NO_QUORUM,
     failure_value,
     is_expected_error,
     problem_reply,
@@ -135,6 +136,12 @@ ACCEPTED_GZIP: Final = make_reply(
 # Response to a conditional write that is stored, but that no consumer is known to have applied.
 _UNCONFIRMED: Final = make_reply(202, ACCEPTED_HEADERS, _BODY)
 
+_AWAITS_FIRST_CHECK: Final = problem_reply(
+    NO_QUORUM,
+    "This node is on a new disk, and must reach its cluster once before it proxies this route",
+    retry_after_s=1,
+)
+
 
 class MessageLog(Protocol):
     """Durable store for producers' messages, backed by the Raft log. Reactor thread only."""
@@ -146,6 +153,10 @@ class MessageLog(Protocol):
     @property
     def log_format_version(self) -> int:
         """Version of the cluster's Raft log encoding. Newer features need a minimum version."""
+
+    @property
+    def awaits_first_check(self) -> bool:
+        """Whether the node is on a new disk, and has not compared its file with the cluster yet."""
 
     def route_id(self, path: str) -> RouteId | None:
         """Return the id of the route at `path`; None until the cluster has committed that route."""
@@ -195,14 +206,17 @@ class ProducerAPI:
         compared_routes: Container[str] = (),
         node_hosts: Container[bytes] = (),
         selection_marks: Mapping[str, bytes] | None = None,
+        doubtful_routes: Container[str] = (),
     ) -> None:
         """Register the handlers of `routes`. Raises ValueError for an invalid upstream.
 
         Without `upstreams`, reads are rejected. Without `response_relay`, producers cannot wait for
         a consumer's response. `replies` and `handshakes` are by route path. `compared_routes` is the
         result of `routes_that_compare_users`. For `node_hosts`, see `hash_user`.
+        `doubtful_routes` is the result of `doubtful_proxied_routes`.
         """
         self.app = Klein()
+        self._message_log, self._doubtful_routes = message_log, doubtful_routes
         if admissions is None:
             admissions = AdmissionChecksByRoute({}, wall_us, lambda: 0.0)
         self._admissions = admissions
@@ -220,7 +234,8 @@ class ProducerAPI:
             )  # fmt: skip
             proxy = None
             if upstreams is not None and route.reads == "proxy":
-                proxy = ReverseProxyRoute(route, upstreams, admissions).handle_request
+                reads = ReverseProxyRoute(route, upstreams, admissions)
+                proxy = self._after_first_check(route.path, reads.handle_request)
             self._register_ingest_route(route, ingest, proxy, (handshakes or {}).get(route.path))
 
     def add_pass_through(self, path: str, methods: Sequence[str] | None, handler: _Handler) -> None:
@@ -228,9 +243,19 @@ class ProducerAPI:
 
         If other routes match the same path, `handler` still gets the CORS preflights for `methods`.
         """
+        handler = self._after_first_check(path, handler)
         handler = self._admissions.restrict_to_allowed_clients(path, handler)
         self._register_handler(path, methods, path, handler)
         self._options_handlers[path] = handler
+
+    def _after_first_check(self, path: str, proxy_handler: _Handler) -> _Handler:
+        def handle_request(request: Request) -> None:
+            if self._message_log.awaits_first_check:
+                request.reply(_AWAITS_FIRST_CHECK)
+            else:
+                proxy_handler(request)
+
+        return handle_request if path in self._doubtful_routes else proxy_handler
 
     def _register_ingest_route(
         self, route: RouteDefinition, ingest: _IngestRequestHandler,

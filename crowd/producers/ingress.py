@@ -13,6 +13,7 @@ from twisted.application.service import Service
 from twisted.logger import Logger
 
 from crowd.config import options
+from crowd.config.doubtful_routes import doubtful_proxied_routes
 from crowd.config.selection_marks import selection_marks
 from crowd.config.value_types import parse_listener
 from crowd.credentials.secrets import SecretKeyring
@@ -267,6 +268,7 @@ class RouterBuilder:
                 message_log, routes, wall_us, self._upstreams, admissions, relay, status_api,
                 replies, handshakes, routes_that_compare_users(configuration),
                 node_hosts(configuration), selection_marks(configuration),
+                doubtful_proxied_routes(configuration),
             )  # fmt: skip
             for route, policy in _pass_through_routes_and_policies(configuration):
                 proxy = PassThroughRoute(

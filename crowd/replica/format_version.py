@@ -22,6 +22,7 @@ from twisted.logger import Logger
 from crowd.config.codec import features_by_log_format, route_features_by_log_format
 from crowd.ledger.filter_history import NO_FILTER, FilterText
 from crowd.model.command import (
+    END_MARKERS_SINCE,
     ERASE_SINCE,
     FILTER_HISTORY_SINCE,
     FORMAT,
@@ -38,6 +39,7 @@ from crowd.model.command import (
     ProposeDetailedRevision,
     ProposeRevision,
     RecordConsumerRejections,
+    RecordEndMarker,
     RelocateMessages,
     UpgradeLogFormat,
 )
@@ -61,6 +63,7 @@ _REQUIREMENTS: Final[dict[type[Command], FormatRequirement]] = {
     ProposeRevision: (REVISIONS_SINCE, "a configuration revision"),
     ProposeDetailedRevision: (PRODUCER_NAMES_SINCE, "a configuration revision"),
     AnnounceWithheldFile: (WITHHELD_FILES_SINCE, "announcing a withheld file"),
+    RecordEndMarker: (END_MARKERS_SINCE, "recording the last line of a file"),
 }
 
 

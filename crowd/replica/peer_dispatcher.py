@@ -16,6 +16,7 @@ from crowd.model.command import (
     ApplyConfig,
     IdempotentOperatorCommand,
     OpenProposalSession,
+    RecordEndMarker,
     RemoveMember,
     UpgradeLogFormat,
     decode_command,
@@ -46,6 +47,7 @@ FORWARDABLE_COMMANDS: Final = (
     IdempotentOperatorCommand,
     UpgradeLogFormat,
     AnnounceWithheldFile,
+    RecordEndMarker,
 )
 """Commands that a follower may forward. Only the leader proposes the others."""
 

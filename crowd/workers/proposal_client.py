@@ -139,6 +139,7 @@ class ProposalClient:
         self._refusal: ProposalError | None = None
         self._refusals: dict[RouteId, ProposalError] = {}
         self.log_format_version = 0
+        self.awaits_first_check = True
         self.refused_count = 0
         """Number of requests rejected locally, without contacting the main process."""
         self._exit_error: DrainingError | None = None
@@ -242,6 +243,7 @@ class ProposalClient:
         }
         self.message_id_codec = state.ids
         self.log_format_version = state.log_format
+        self.awaits_first_check = state.awaits_first_check
         self._routes = {path: route for path, route, _ in state.routes}
         self._refusal, self._refusals = refusal, refusals
 

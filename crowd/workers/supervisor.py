@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from crowd.http.server.tls import ProducerTLS
     from crowd.model.clock import Clock, Timer
     from crowd.model.instance_status import InstanceStatus
+    from crowd.producers.api import MessageLog
     from crowd.producers.ingress import ActivateRoutesCallback
     from crowd.replica.engine import RaftEngine
     from crowd.waiting.registry import WaitingClientRegistry
@@ -363,7 +364,10 @@ def restart_delay_s(failures: int) -> float:
 
 
 def build_route_table_update(
-    engine: RaftEngine, waiting_clients: WaitingClientRegistry, configuration: Configuration
+    engine: RaftEngine,
+    log: MessageLog,
+    waiting_clients: WaitingClientRegistry,
+    configuration: Configuration,
 ) -> RouteTableUpdate:
     """Return the state that workers need: route ids, and the errors to reject requests with."""
     ledger, proposer = engine.ledger, engine.proposer
@@ -376,6 +380,7 @@ def build_route_table_update(
     return RouteTableUpdate(
         ids=ledger.ids,
         log_format=ledger.format,
+        awaits_first_check=log.awaits_first_check,
         routes=tuple(routes),
         refusal=None if refusal is None else error_to_wire(refusal),
         refusals=tuple((route, error_to_wire(error)) for route, error in proposer.refusals.items()),

@@ -216,6 +216,7 @@ class RouteTableUpdate(CborStruct, frozen=True, tag=17):
     refusal: WireError | None
     refusals: tuple[tuple[_RouteId, WireError], ...]
     log_format: Amount = 0
+    awaits_first_check: bool = False
 
 
 class MessagesStored(CborStruct, frozen=True, tag=18):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -16,6 +18,7 @@ from urllib.request import urlopen
 import pytest
 
 from crowd.cli import main
+from crowd.config.loader import load_file
 from tests.integration.cluster import Nodes, eventually, free_ports
 
 CONFIG_POLL_WAIT_S = 1.0
@@ -125,6 +128,37 @@ def test_file_that_is_cut_inside_a_table_neither_reloads_nor_starts(shop, capsys
             return shop.post("c", path="/old")[0] == 200
 
     eventually("the node serves", is_serving)
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_new_disk_proxies_only_after_it_has_reached_the_cluster(shop, workers):
+    file = Path(shop.nodes["c"].config)
+    config = load_file(file)
+    route = f'\n[[route]]\npath = "/api"\nstore = false\nupstream = "{config.consumers[0].url}"\n'
+    text = re.sub(r"(?m)^workers .*", "", file.read_text())
+    file.write_text(text.replace("[node]\n", f"[node]\nworkers = {workers}\n") + route)
+    assert main(["reload", str(shop.nodes["c"].pid)]) == 0
+
+    def status():
+        with suppress(ConnectionError):
+            return shop.post("c", path="/api")[0]
+
+    def status_without_quorum():
+        node = shop.spawn("run", "--config", file)
+        result = eventually("a response", status)
+        node.terminate()
+        node.wait(60)
+        return result
+
+    shop.term("c")
+    shop.kill("a", "b")
+    shutil.rmtree(config.node.directory)
+    assert [status_without_quorum(), status_without_quorum()] == [503, 503]
+    shop.start()
+    eventually("the node proxies", lambda: status() == 200)
+    shop.term("c")
+    shop.kill("a", "b")
+    assert status_without_quorum() == 200
 
 
 def test_absent_member_does_not_feed_a_forced_table(shop, tmp_path, capsys):

@@ -68,6 +68,8 @@ class Accounting(Check):
     def command_applied(self, command, ledger):
         if self._files is not None:
             self._files.command_applied(command, ledger)
+            if getattr(command, "file_hash", None) in self.cluster.files.cut_hashes:
+                self.fail("a node serves a file that has lost its last lines")
 
     def acknowledged(self, attempt, response):
         self._acknowledged.update(response.positions)

@@ -543,7 +543,16 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a new disk forgets the refusals", "the cluster remembers a member's routes and variables",
-        PROPOSER, "if is_start and (refusals", "if False and (refusals", profile="files", seeds=150,
+        PROPOSER, "list(refusals_from_ledger(own, ledger)) or ", "", profile="files", seeds=150,
+    ),
+    Mutation(
+        "revision: a new disk forgets the marker", "the cluster remembers that a member's file had its last line",
+        "crowd/node/truncated_files.py", "if member in ledger.end_markers.members and", "if False and", profile="files", seeds=150,
+    ),
+    Mutation(
+        "revision: a reload skips the first check", "a new disk compares whichever file it runs by then",
+        PROPOSER, "if self._is_due and self._exit_if_refused():", "if False:",
+        test="tests/unit/node/test_truncated_files.py::test_reload_does_not_skip_the_first_check",
     ),
     Mutation(
         "revision: a joining member missed nothing", "a first revision does not undo a later edit",

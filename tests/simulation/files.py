@@ -17,6 +17,7 @@ from unittest import mock
 import msgspec
 
 from crowd.config.loader import from_text
+from crowd.config.outline import END_MARKER
 from crowd.model.command import NO_FILE_HASH, ApplyConfig
 from crowd.model.errors import ConfigurationError
 from crowd.node.config_record import ConfigRecord
@@ -118,6 +119,8 @@ class Machine:
     def __init__(self, edition):
         self.edition = edition
         self.is_truncated = self.has_lost_variable = False
+        self.is_cut = False
+        """Whether the file ends inside its last table."""
 
 
 def load(text, node="a", environment=ENVIRONMENT):
@@ -149,6 +152,7 @@ class Files:
         """By a command's table: the hashes of the open file, and of the one whose keys it relies on."""
         self.restricting, self.second_steps = {}, {}
         """By the hashes of two files: the consumer whose new URL relies on the second one's keys."""
+        self.cut_hashes = set()
         self.loaded = set()
         """Each node's name with the hash of every file that it has run."""
         self._publish(Edition(stored, (), tables))
@@ -168,6 +172,10 @@ class Files:
         machine = self._machine(process.node)
         text = "" if machine.is_truncated else machine.edition.text()
         configuration = load(text, process.name, {} if machine.has_lost_variable else ENVIRONMENT)
+        configuration = self._with_last_line(configuration)
+        if machine.is_cut:
+            configuration = load(machine.edition.text().rpartition("\non_status")[0], process.name)
+            self.cut_hashes.add(configuration.file_hash)
         process.editions = [machine.edition]
         try:
             require_safe_start(configuration, process.node.system)
@@ -175,6 +183,11 @@ class Files:
             self.on_refused(process, error)
             return None
         return configuration
+
+    def _with_last_line(self, configuration):
+        """End the files of a quarter of the seeds with the marker."""
+        last = "" if self._cluster.plan.seed % 4 else END_MARKER
+        return msgspec.structs.replace(configuration, last_table=last)
 
     def start_proposing(self, process, configuration):
         self.loaded.add((process.name, configuration.file_hash))
@@ -185,9 +198,9 @@ class Files:
     def on_refused(self, process, error):
         """Repair the machine of a node that refused to serve, and start it again."""
         node, machine = process.node, self._machine(process.node)
-        if not (machine.is_truncated or machine.has_lost_variable):
+        if not (machine.is_truncated or machine.has_lost_variable or machine.is_cut):
             node.world.fail("IntactFilesStart", f"{node.name} refuses to start: {error}")
-        machine.is_truncated = machine.has_lost_variable = False
+        machine.is_truncated = machine.has_lost_variable = machine.is_cut = False
         node.died(process, "refuses its configuration", power=False)
         node.start_in(REPAIR_S)
 
@@ -198,7 +211,8 @@ class Files:
 
     def _load_again(self, process, edition):
         process.node.world.trace(f"{process.name} reloads")
-        configuration = load(edition.text(), process.name)
+        configuration = self._with_last_line(load(edition.text(), process.name))
+        self._machine(process.node).is_cut = False
         process.editions.append(edition)
         self.loaded.add((process.name, configuration.file_hash))
         process.serve(configuration)
@@ -519,14 +533,16 @@ class Files:
             self._restart(node)
 
     def _restore_old_image(self, fault, node, rng):
-        """Replace a machine with one that has an empty disk, and any earlier edition."""
-        disk = node.system
+        """Replace a machine with one that has an empty disk, and any earlier edition, which may be cut off."""
+        disk, leader = node.system, self._cluster.leader
+        is_marked = leader and {*self._cluster.names} <= leader.engine.ledger.end_markers.members
         self._cluster.injector.inject(
             msgspec.structs.replace(fault, kind="replace-disk", node=node.name)
         )
         if node.system is disk:
             return False
         self._machine(node).edition = rng.choice(self.editions)
+        self._machine(node).is_cut = bool(is_marked)
         return None
 
     # --- Recovery phase ---------------------------------------------------------------------------

@@ -85,6 +85,15 @@ def test_new_disk_does_not_serve_a_rename(file):
     assert refused(replace_disk(start(file("ab", "a")), "a", file("Ab", "a")).run(5), "a")
 
 
+def test_new_disk_does_not_serve_a_rename_of_one_of_two_values(file):
+    assert refused(replace_disk(start(file("abc", "ab")), "a", file("aBc", "ab")).run(5), "a")
+
+
+def test_new_disk_serves_a_rename_that_a_member_has_checked(file):
+    cluster = replace_disk(start(file("abc", "abB")), "a", file("aBc", "abB")).run(5)
+    assert not refused(roll_out(cluster, file("aBc", "abB"), "b"), "a")
+
+
 def test_new_pattern_warns(file):
     old, new = (parse(file({"pattern": each}, "a")) for each in ("[a-z]", "[A-Z]"))
     assert "fits both forms" in next(changed_value_warnings(digest_tables(old), new))

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from crowd.config.loader import load_with_defaults_and_warnings
+from crowd.config.outline import END_MARKER
 from crowd.model.command import AddMember
 from crowd.model.errors import ConfigurationError
 from crowd.node.config_edits import digest_tables
 from crowd.node.truncated_files import cuts_on_new_disk, require_complete_file
-from tests.unit.node.test_revisions import start
+from tests.unit.node.configured_cluster import parse
+from tests.unit.node.test_former_filters import restored
+from tests.unit.node.test_revisions import replace_disk, start
 from tests.unit.node.test_route_edits import keys
 
 ROUTES = '[[route]]\npath = "/a"\n[[route]]\npath = "/b"\n'
@@ -118,3 +122,25 @@ def test_new_disk_compares_with_the_ledger(tmp_path, kept, lost):
     assert not is_cut(kept, "founder")
     cluster._command(AddMember("d", "d:1", ledger.last_membership_change_index))
     assert is_cut(kept, "d")
+
+
+def set_last_line(cluster, last):
+    for each in cluster.proposers.values():
+        each.replace_configuration(replace(each.configuration, last_table=last))
+    return cluster.run(1)
+
+
+def test_new_disk_requires_the_marker_until_it_is_removed():
+    cluster = set_last_line(start(CRM), END_MARKER)
+    cut, ledger = parse(CRM + AUDIT), restored(cluster.ledger)
+    assert "no final `# end`" in next(cuts_on_new_disk(cut, ledger))
+    assert not any(cuts_on_new_disk(replace(cut, last_table=END_MARKER), ledger))
+    assert not any(cuts_on_new_disk(parse(CRM), ledger))
+    assert not any(cuts_on_new_disk(cut, set_last_line(cluster, "").ledger))
+
+
+def test_reload_does_not_skip_the_first_check():
+    cluster = set_last_line(start(CRM), END_MARKER)
+    replace_disk(cluster, "a", CRM).reload("a", CRM + AUDIT)
+    cluster.run_until(lambda: cluster.fatal, 20)
+    assert "may be truncated" in str(cluster.fatal)

@@ -115,14 +115,10 @@ def options_discarding_backlog(
     """Return those by which a pending message, or a part of it, may never be sent.
 
     A rollback may omit a part, because it must be able to end an exposure at once.
+    ``when_full`` and the backlog's limits affect only later messages.
     """
-    old, new = decode_consumer(current), decode_consumer(table)
-    limits = {
-        "backlog": (old.backlog_bytes, new.backlog_bytes),
-        "backlog_messages": (old.backlog_messages, new.backlog_messages),
-    }
-    keys = {"when_full", *(key for key, (x, y) in limits.items() if (y or 0) < (x or 0))}
-    keys.update(["dead_letter.max_age"] if new.dead_letter.max_age_us < EXPIRY_NOTICE_US else ())
+    expires_soon = decode_consumer(table).dead_letter.max_age_us < EXPIRY_NOTICE_US
+    keys = {"dead_letter.max_age"} if expires_soon else set()
     keys.update(() if is_rollback else _OMITTING)
     return [key for key in discarding_options(current, table) if key in keys]
 
@@ -140,7 +136,11 @@ def _omits(old: set[str], new: set[str]) -> bool:
 def deletes_unsent_messages(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
     """Return whether `table` may skip a message that should become a dead letter, or expire that early."""
     keys = altering_options(current, table)
-    return any(key in {"when_full", "dead_letter.max_age"} or sets_pace(key) for key in keys)
+    return "dead_letter.max_age" in keys or any(map(skips_new_messages, keys))
+
+
+def skips_new_messages(unsafe_key: str) -> bool:
+    return unsafe_key == "when_full" or sets_pace(unsafe_key)
 
 
 def sets_pace(key: str) -> bool:

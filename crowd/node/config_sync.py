@@ -141,7 +141,7 @@ class ConfigFileProposer:
         if configuration.file_hash == self.configuration.file_hash or not self._is_caught_up:
             return
         refused = {path for each in self.objections() for path in each.paths}
-        found = self._find_objections(configuration)
+        found = self.objections_to(configuration)
         if not all(each.ends_with_rollout and each.paths <= refused for each in found):
             self._record.set_objections(configuration.file_hash, found)
             raise WithheldFileError(tuple(map(str, found)))
@@ -151,7 +151,7 @@ class ConfigFileProposer:
         if self.is_file_applied() or not self._is_caught_up:
             return []
         if not self._are_objections_current:
-            found = self._find_objections(self.configuration)
+            found = self.objections_to(self.configuration)
             for each in found if found != self._objections else ():
                 self._log.error("this node withholds its file: {reason}", reason=str(each))
             self._objections, self._are_objections_current, self._broken = found, True, None
@@ -162,7 +162,7 @@ class ConfigFileProposer:
         """Return whether the file is withheld for a reason that always fails a reload."""
         return not all(each.ends_with_rollout for each in self.objections())
 
-    def _find_objections(self, configuration: Configuration) -> list[Objection]:
+    def objections_to(self, configuration: Configuration) -> list[Objection]:
         files, logged = self._files_since_applied(configuration), self._revisions.logged_file
         if logged and files[0].file_hash != logged.file_hash:
             # The record lost that file, so any option may be left over.

@@ -16,6 +16,7 @@ from crowd.ledger.table_changes import (
     may_discard,
     omits_parts,
     options_discarding_backlog,
+    skips_new_messages,
     unsafe_among,
 )
 from crowd.node.config_edits import digest_tables, edited_tables
@@ -102,12 +103,18 @@ def discarding_edit_warnings(
             yield discard_warning(table.name, keys)
 
 
-def discard_warning(name: str, keys: Iterable[str]) -> str:
+def discard_warning(name: str, keys: Sequence[str]) -> str:
     return (
         f"consumer {name} can lose messages or parts of them by the change of {', '.join(keys)}, "
-        "which applies to every member's messages, the backlog and the dead letters. If that is not "
+        f"which applies to {_affected(keys)}. If that is not "
         f"intended, undo it, and run `crowd replay {name}` for the messages that are still in the log"
     )
+
+
+def _affected(keys: Sequence[str]) -> str:
+    if all(map(skips_new_messages, keys)):
+        return "every member's new messages while the backlog is full"
+    return "every member's messages, the backlog and the dead letters"
 
 
 def discarding_edit_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
@@ -116,9 +123,9 @@ def discarding_edit_notes(previous: FileDigests, config: Configuration) -> Itera
     for table in config.consumer_settings:
         if before := previous.options.get(label := consumer_label(table.name)):
             changed = unsafe_among(dict(before.items() ^ own.options[label].items()), table)
-            if keys := ", ".join(filter(may_discard, changed)):
+            if keys := list(filter(may_discard, changed)):
                 yield (
-                    f"this file changes {keys} of consumer {table.name}, also for its backlog, its dead letters and "
-                    "the other members' messages. If that could discard them or their fields, a node may refuse it: deliver them first, "
+                    f"this file changes {', '.join(keys)} of consumer {table.name}, for {_affected(keys)}. "
+                    "If that could discard accepted messages or their fields, a node may refuse it: deliver them first, "
                     "or add a new consumer instead. If it is meant for them, first run `crowd consumer apply` with the table"
                 )

@@ -8,7 +8,7 @@ from tests.simulation.files import load
 
 
 class FilesKeepBacklogs(Check):
-    """A node objects to ``when_full = "skip"`` while a message stays pending. Each process is asked once."""
+    """A node objects to a first ``transform`` while a message stays pending. Each process is asked once."""
 
     def __init__(self, checks):
         super().__init__(checks)
@@ -26,6 +26,8 @@ class FilesKeepBacklogs(Check):
         for position in ledger.pending_positions(consumer, 0, 1):
             if now_s - self._oldest.setdefault((process, position), now_s) > RECENT_S:
                 self._asked.add(process)
-                edited = load(edition.text() + '\nwhen_full = "skip"', process.name)
-                if not any("has a backlog" in x.cause for x in config._find_objections(edited)):
-                    self.fail(f"{process.name} would let a file skip {position} for {name}")
+                edited = load(edition.text() + '\ntransform.no = "json:/no"', process.name)
+                if not any("has a backlog" in x.cause for x in config.objections_to(edited)):
+                    self.fail(
+                        f"{process.name} would let a file omit fields of {position} for {name}"
+                    )

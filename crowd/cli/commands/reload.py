@@ -71,8 +71,8 @@ _WARNINGS: Final = {
         "node's log names it. Check its routes and filter"
     ),
     DISCARDING: (
-        "a consumer's new table can discard messages or fields, including those that are already "
-        "accepted; once that table applies, the node's log names the option and the remedy"
+        "a consumer's new table can discard messages or fields; "
+        "once that table applies, the node's log names the option and the remedy"
     ),
     NEEDING_RESTART: "some changes apply only after a restart; the node's log names them",
     RAISING_FORMAT: "this change raises the log format, which rules out a downgrade",

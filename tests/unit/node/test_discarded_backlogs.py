@@ -42,8 +42,6 @@ def deliver(cluster):
 @pytest.mark.parametrize(
     ("old", "new"),
     [
-        ("", SKIP),
-        (SKIP, SKIP + "backlog_messages = 5"),
         (WIDE, NARROW),
         ('batch.format = "cloudevents"', 'batch.format = "ndjson"'),
         ("", 'dead_letter.max_age = "1 h"'),
@@ -72,9 +70,20 @@ def test_edit_that_sends_the_whole_backlog_applies(old, new):
     assert not objection(with_backlog(start(file(old))), file(new))
 
 
+@pytest.mark.parametrize("old", ["", SKIP])
+def test_skipping_applies_at_once_and_keeps_the_backlog(old):
+    cluster, full = (
+        with_backlog(with_backlog(start(file(old)))),
+        file(SKIP + "backlog_messages = 1"),
+    )
+    assert not objection(cluster, full)
+    shop = with_backlog(roll_out(cluster, full)).ledger.consumers[1]
+    assert (list(shop.pending_positions(0, 9)), shop.skipped) == ([1, 2], 1)
+
+
 def test_command_confirms_the_edit():
-    cluster = with_backlog(start(file())).apply(file(SKIP))
-    assert not objection(cluster, file(SKIP))
+    cluster = with_backlog(start(file())).apply(file(NARROW))
+    assert not objection(cluster, file(NARROW))
 
 
 def test_messages_in_flight_are_no_backlog_unless_the_consumer_is_paused():
@@ -85,16 +94,18 @@ def test_messages_in_flight_are_no_backlog_unless_the_consumer_is_paused():
     assert objection(cluster._command(PauseOrResumeConsumer(1, "pause")), file(NARROW))
 
 
-@pytest.mark.parametrize(("first", "is_refused"), [(NARROW, False), (SKIP, True)])
+@pytest.mark.parametrize(
+    ("first", "is_refused"), [(NARROW, False), ('dead_letter.max_age = "1 h"', True)]
+)
 def test_rollback_may_omit_fields_but_no_message(first, is_refused):
     cluster = with_backlog(roll_out(start(file(first)), file()))
     assert bool(objection(cluster, file(first))) == is_refused
 
 
 def test_restarted_node_applies_its_file_after_the_backlog():
-    cluster = RESTART(with_backlog(start(file())), "a", file(SKIP)).run(5)
-    assert cluster.ledger.consumers[1].settings.when_full != "skip"
-    assert deliver(cluster).sync().ledger.consumers[1].settings.when_full == "skip"
+    cluster = RESTART(with_backlog(start(file())), "a", file(NARROW)).run(5)
+    assert cluster.ledger.consumers[1].settings.transform == "original"
+    assert deliver(cluster).sync().ledger.consumers[1].settings.transform != "original"
 
 
 def test_shorter_age_waits_for_the_dead_letters_that_it_would_soon_delete():

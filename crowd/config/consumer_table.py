@@ -35,6 +35,12 @@ def toml_values(consumer: ConsumerSettings) -> dict[str, Any]:
     return values
 
 
+def non_default_keys(consumer: ConsumerSettings) -> set[str]:
+    """Return the options that a table must have to define this consumer."""
+    declared = dict(options.CONSUMER.options_by_key())
+    return {key for key, x in toml_values(consumer).items() if not _is_default(declared[key], x)}
+
+
 def format_table(consumer: ConsumerSettings) -> list[str]:
     """Return the lines of a consumer's table. Defaults are omitted, and so follow later releases."""
     declared, lines = dict(options.CONSUMER.options_by_key()), ["[[consumer]]"]

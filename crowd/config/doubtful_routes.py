@@ -10,7 +10,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from crowd.config.outline import END_MARKER
-from crowd.model.route_pattern import parse_route_pattern
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -21,31 +20,23 @@ if TYPE_CHECKING:
 def doubtful_proxied_routes(config: Configuration) -> set[str]:
     if config.cluster is None or len(config.cluster.peers) == 1:
         return set()
-    proxied = {x.path for x in config.pass_through} | {
-        x.path for x in config.routes if x.reads == "proxy"
-    }
-    has_default = any(each.is_default for each in config.variables)
-    return {path for path in proxied if has_default or _may_be_cut(path, config)}
-
-
-def _may_be_cut(path: str, config: Configuration) -> bool:
-    """Return whether a cut can remove the route's options, or give it another route's requests."""
-    is_last = config.last_table == f"route {path}"
-    return not config.has_end_marker and (is_last or bool(parse_route_pattern(path).names))
+    if config.has_end_marker and all(each.has_value for each in config.variables):
+        return set()
+    reads = (each for each in config.routes if each.reads == "proxy")
+    return {each.path for each in (*config.pass_through, *reads)}
 
 
 def new_disk_notes(config: Configuration) -> Iterator[str]:
     """Say what a node without a record may do with this file."""
     if config.cluster is None:
         return
-    routes = (
-        (*config.routes, *config.pass_through) if config.has_routes and config.last_table else ()
-    )
-    if any(_may_be_cut(each.path, config) for each in routes):
-        yield f"if this file changes the routes of a running cluster, a node on a new disk may require its last line to be `{END_MARKER}`"
+    if config.last_table and not config.has_end_marker:
+        yield f"if this file changes a running or restored cluster, a node on a new disk may require its last line to be `{END_MARKER}`"
+    if not all(each.has_value for each in config.variables):
+        yield "a new or restored member does not start without an environment variable that the revision in force has; set it to its default, or write the value in its place"
     if doubtful_proxied_routes(config):
         yield (
-            "a node on a new disk may respond 503 to proxied requests until it first reaches its cluster. To serve "
+            "a node on a new disk responds 503 to proxied requests until it first reaches its cluster. To serve "
             f"them at once, end the file with the line `{END_MARKER}`, and set each environment variable that it uses"
         )
     if config.schema_fields:

@@ -27,10 +27,15 @@ class InterpolationError(ValueError):
 
 
 class VariableUse(NamedTuple):
-    """One expansion of a variable, and whether it gave the default."""
+    """One expansion of a variable, and whether it gave the default or, lacking one, was empty."""
 
     name: str
     is_default: bool
+    is_empty: bool = False
+
+    @property
+    def has_value(self) -> bool:
+        return not (self.is_default or self.is_empty)
 
 
 def expand_variables(
@@ -45,7 +50,13 @@ def expand_variables(
         if is_escaped:
             return match[0][1:]
         value = getenv(name)
-        on_use(VariableUse(name, is_default=default is not None and not value))
+        on_use(
+            VariableUse(
+                name,
+                is_default=default is not None and not value,
+                is_empty=default is None and not value,
+            )
+        )
         if default is not None:
             return value or default
         if value is None:

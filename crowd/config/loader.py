@@ -112,8 +112,8 @@ class Configuration(msgspec.Struct, frozen=True):
 
     @property
     def set_variables(self) -> tuple[str, ...]:
-        """The names of the ``variables`` that were set, in ascending order."""
-        defaulted = {each.name for each in self.variables if each.is_default}
+        """The names of the ``variables`` that had a value, in ascending order."""
+        defaulted = {each.name for each in self.variables if not each.has_value}
         return tuple(sorted({each.name for each in self.variables} - defaulted))
 
     @property

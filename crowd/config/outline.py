@@ -13,6 +13,8 @@ WrittenKeys: TypeAlias = dict[str, tuple[str, ...]]
 """By route or consumer, its dotted keys in the order of the file. `END_MARKER` has an entry if it ends the file."""
 
 END_MARKER: Final = "# end"
+INNER_MARKER: Final = f"inner {END_MARKER}"
+"""The entry of a file that ends with the marker, and also has it on an earlier line."""
 
 _NAME_KEYS: Final = {"route": "path", "consumer": "name"}
 _DOTTED_KEY: Final = r"""(?:[\w.\- \t]|"[^"\n]*"|'[^'\n]*')++"""
@@ -56,6 +58,8 @@ def outline_of(text: str, content: dict[str, Any]) -> Outline:
             listed.append(key)
     if text.rstrip().rpartition("\n")[2].strip() == END_MARKER:
         keys[END_MARKER], label = [], END_MARKER
+        if sum(each.strip() == END_MARKER for each in text.splitlines()) > 1:
+            keys[INNER_MARKER] = []
     return Outline({x: tuple(keys[x]) for x in keys if x}, label)
 
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from crowd.ledger.sessions import ProposalSessionTable
     from crowd.ledger.snapshot_header import RevisionsSnapshot, SnapshotFields
     from crowd.model.command import RecordEndMarker
@@ -17,10 +19,14 @@ class EndMarkers:
     def __init__(self) -> None:
         self.members: set[str] = set()
 
-    def record(self, command: RecordEndMarker, sessions: ProposalSessionTable) -> None:
+    def record(
+        self, command: RecordEndMarker, sessions: ProposalSessionTable, members: Iterable[str]
+    ) -> None:
+        """Only this forgets the members from before a restore, so that the first file needs the line too."""
         node = sessions.node_name(command.session)
         if node is None or not sessions.is_session_open(command.session):
             return
+        self.members.intersection_update(members)
         if command.is_present:
             self.members.add(node)
         else:

@@ -223,7 +223,7 @@ class Ledger(LedgerQueries):
                 self.withheld_files.record(command, self.sessions, self.last_position)
         elif isinstance(command, RecordEndMarker):
             if self.format >= END_MARKERS_SINCE:
-                self.end_markers.record(command, self.sessions)
+                self.end_markers.record(command, self.sessions, self.members)
         elif command.node in self.members:
             self.withheld_files.forget(command.node)
             self.sessions.open(SessionId(self.applied_index), command.node, command.nonce)
@@ -569,6 +569,7 @@ class Ledger(LedgerQueries):
         changed = self._members.try_apply_change(command, self.applied_index)
         if changed and isinstance(command, RemoveMember):
             self._forget_member(command.name)
+            self.end_markers.members.discard(command.name)
             if self.format >= REVISIONS_SINCE:  # end the subscriptions that were kept for its file
                 before = self._definitions_and_route_masks()
                 self._definitions.update_subscriptions(self.format)
@@ -580,7 +581,6 @@ class Ledger(LedgerQueries):
             self._retire_file(file.file_hash, [RouteChecks.of_member(name, self)], checks)
         self.sessions.remove_node_sessions(name)
         self.withheld_files.forget(name)
-        self.end_markers.members.discard(name)
         self.route_layouts.returned_members.discard(name)
         self._definitions.forget_config_file_of_node(name)
         self.producer_names.forget_member(name, self.last_position, self.log_time_us)

@@ -158,7 +158,7 @@ def read_written_keys(filesystem: FileSystem, directory: str) -> WrittenKeys:
 
 def write_first_record(filesystem: FileSystem, directory: str, file: FileDigests) -> None:
     """Durably replace a stopped node's record with one that has only `file`."""
-    _write(filesystem, directory, _Contents((file,), conflicts={}))
+    _write(filesystem, directory, _Contents((file,), conflicts={}, awaits_first_check=True))
 
 
 def read_predecessor(filesystem: FileSystem, directory: str) -> FileDigests | None:

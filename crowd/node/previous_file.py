@@ -54,9 +54,20 @@ def is_accepted_file(config: Configuration, ledger: Ledger) -> bool:
 
 
 def replaces_or_joins(node: str, ledger: Ledger) -> bool:
-    """Return False for the first file of a founding member, which may differ from the others'."""
+    """Return False for the first file of a new cluster's founder, which may differ from the others'."""
+    if node in ledger.config_hash_by_node:
+        return node in ledger.revisions.files
     added_at = {name: each.since for name, each in ledger.members.items()}
-    return node in ledger.revisions.files or added_at.get(node, 0) > min(added_at.values())
+    is_restored = bool(ledger.ids.origins)
+    return is_restored or added_at.get(node, 0) > min(added_at.values())
+
+
+def replaced_member(node: str, ledger: Ledger) -> str:
+    """Return the member whose layouts a file replaces. After a restore, that is one of the old cluster."""
+    if ledger.revisions.files:
+        return node if node in ledger.revisions.files else current_member(ledger)
+    former = {name for each in ledger.route_layouts.uses for name in each.members}
+    return node if node in former else min(former, default="")
 
 
 def current_member(ledger: Ledger) -> str:

@@ -16,10 +16,14 @@ from crowd.config.schema_fields import SchemaFields
 from crowd.config.stored_values import layouts_of, requirements_of
 from crowd.ledger.revisions import consumer_label
 from crowd.node.config_edits import digest_tables
-from crowd.node.previous_file import is_accepted_file, logged_file, replaces_or_joins
+from crowd.node.previous_file import (
+    is_accepted_file,
+    logged_file,
+    replaced_member,
+    replaces_or_joins,
+)
 from crowd.node.restricted_routes import restricted_routes
 from crowd.node.route_warnings import abbreviate_names
-from crowd.node.stale_selectors import previous_member
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -42,6 +46,10 @@ _FIELD_REMEDY: Final = (
 _NEW_DISK_REMEDY: Final = (
     "this node has no record of the previous schema, which would show a rename. First load the file on a member "
     "that has kept its disk, or start this node with the previous file, and then reload"
+)
+_RESTORE_REMEDY: Final = (
+    "the restored cluster had other checks on that route. Load its file first, or a schema that declares "
+    "both the old and the new name, and then reload this one"
 )
 
 
@@ -121,10 +129,13 @@ def find_misfits(
     previous = logged_file(config.node.name, ledger, recorded)
     # If a member has the file, this node may have missed the edit that confirmed it.
     is_served = config.file_hash in ledger.config_hash_by_node.values()
-    if previous is None or not config.schema_fields or is_served:
+    if not config.schema_fields or is_served:
         return
     own = digest_tables(config)
     current = {x.settings.name: x.settings for x in ledger.non_replay_consumers()}
+    if previous is None:
+        yield from _misfits_without_record(own, config, ledger, current.values())
+        return
     edited = _edited_tables(previous, own, config)
     tables = list((current | {each.name: each for each in edited}).values())
     history = recorded[: recorded.index(previous) + 1] if previous in recorded else [previous]
@@ -134,23 +145,30 @@ def find_misfits(
     if config.node.name in ledger.revisions.files:
         adopted = [each for each in edited if each == current.get(each.name)]
         yield from _foreign_misfits(own, config, ledger, adopted if previous.routes else tables)
-    if not previous.routes and replaces_or_joins(config.node.name, ledger):
+    if not previous.routes:
         yield from _misfits_without_record(own, config, ledger, tables)
 
 
 def _misfits_without_record(
     own: FileDigests, config: Configuration, ledger: Ledger, tables: Collection[ConsumerSettings]
 ) -> Iterator[Misfit]:
-    """Treat every undeclared field or value as renamed, on each route whose checks may have changed."""
-    before = dict(ledger.route_layouts.of_member(previous_member(config, ledger)))
-    if not before or is_accepted_file(config, ledger):
+    """Treat every field as renamed, on each route whose checks may have changed.
+
+    A restored cluster has no member that could compare the schemas, so only what is undeclared counts.
+    """
+    node = config.node.name
+    before = dict(ledger.route_layouts.of_member(replaced_member(node, ledger)))
+    if not before or not replaces_or_joins(node, ledger) or is_accepted_file(config, ledger):
         return
     after = dict(layouts_of(config))
     for route, schema in _routes_with_fields(own, config):
-        if requirements_of(before.get(route.path, ())) != requirements_of(after[route.path]):
-            for name, reader in field_readers(route, tables).items():
-                for each in _undeclared(route.path, name, reader, schema):
-                    yield each._replace(remedy=_NEW_DISK_REMEDY)
+        is_same = requirements_of(before.get(route.path, ())) == requirements_of(after[route.path])
+        for name, reader in () if is_same else field_readers(route, tables).items():
+            if ledger.revisions.files:
+                yield Misfit(route.path, name, reader.pointers, remedy=_NEW_DISK_REMEDY)
+            else:
+                found = _undeclared(route.path, name, reader, schema)
+                yield from (each._replace(remedy=_RESTORE_REMEDY) for each in found)
 
 
 def routes_with_misfitting_tables(config: Configuration, ledger: Ledger) -> set[str]:

@@ -13,6 +13,7 @@ from crowd.config.loader import CATCH_ALL_PATH
 from crowd.ledger.revisions import route_label
 from crowd.model.errors import ConfigurationError, FatalError
 from crowd.node.config_record import read_recorded_files
+from crowd.node.previous_file import replaces_or_joins
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -40,24 +41,29 @@ def refusals_from_record(configuration: Configuration, last: FileDigests) -> Ite
     # start after an upgrade only warns of a lost variable, as that release did, and keeps the table.
     labels = {each for each in last.tables if each.startswith(route_label(""))}
     had_routes = last.has_routes or bool(labels - {route_label(CATCH_ALL_PATH)})
-    return _refusals(configuration, last.set_variables, had_routes=had_routes)
+    return _refusals(configuration, last.set_variables, last.file_hash, had_routes=had_routes)
 
 
 def refusals_from_ledger(configuration: Configuration, ledger: Ledger) -> Iterator[str]:
     """Yield the reasons not to serve `configuration` in this cluster."""
     name, revisions = configuration.node.name, ledger.revisions
     if (previous := revisions.files.get(name)) is not None:
-        yield from _refusals(configuration, previous.variables, had_routes=previous.has_routes)
+        yield from _refusals(
+            configuration, previous.variables, previous.file_hash, had_routes=previous.has_routes
+        )
     elif revisions.in_force is not None and name not in ledger.config_hash_by_node:
-        # A new member. Its routes' variables may differ from the others', such as a local
-        # upstream's URL. A consumer has one definition for the cluster.
-        shared = {each.name for _, uses in configuration.consumer_variables for each in uses}
-        were_set = shared.intersection(revisions.in_force.variables)
-        yield from _refusals(configuration, were_set, had_routes=revisions.in_force.has_routes)
+        in_force = revisions.in_force
+        were_set = {*in_force.variables}
+        if not replaces_or_joins(name, ledger):
+            # The founders' routes may differ, as in a local upstream. A consumer has one definition.
+            were_set &= {each.name for _, uses in configuration.consumer_variables for each in uses}
+        yield from _refusals(
+            configuration, were_set, in_force.file_hash, had_routes=in_force.has_routes
+        )
 
 
 def _refusals(
-    configuration: Configuration, were_set: Collection[str], *, had_routes: bool
+    configuration: Configuration, were_set: Collection[str], file_hash: bytes, *, had_routes: bool
 ) -> Iterator[str]:
     if had_routes and not configuration.has_routes:
         yield (
@@ -71,4 +77,11 @@ def _refusals(
                 f"found the environment variable {name} unset or empty, but it was set in the previous "
                 "configuration; expected it to be set. To use its default, confirm it by setting "
                 f"{name} to that value, or by writing the value in place of ${{{name}}} in the file"
+            )
+    # 0.5.0 lists an empty variable as set, but then the file is unchanged.
+    for name in sorted({each.name for each in configuration.variables if each.is_empty}):
+        if name in were_set and file_hash != configuration.file_hash:
+            yield (
+                f"found the environment variable {name} empty, but it was set in the previous "
+                f"configuration; expected a value. To use none, confirm it by deleting ${{{name}}} from the file"
             )

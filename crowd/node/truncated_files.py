@@ -8,17 +8,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from crowd.config.outline import END_MARKER
+from crowd.config.codec import decode_consumer
+from crowd.config.consumer_table import non_default_keys
+from crowd.config.outline import END_MARKER, INNER_MARKER
 from crowd.config.stored_values import has_producers, layouts_of
-from crowd.ledger.revisions import consumer_label, digest_routes, route_label
+from crowd.ledger.revisions import consumer_label, digest_consumer, digest_routes, route_label
 from crowd.ledger.table_changes import sets_pace, unsafe_among
 from crowd.model.errors import ConfigurationError
+from crowd.node.config_edits import consumers_in_force
 from crowd.node.config_record import RouteShape, read_recorded_files, read_written_keys
-from crowd.node.previous_file import is_accepted_file, replaces_or_joins
+from crowd.node.previous_file import is_accepted_file, replaced_member, replaces_or_joins
 from crowd.node.relaxing_edits import merged_routes
 from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import abbreviate_names
-from crowd.node.stale_selectors import previous_member
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -35,6 +37,12 @@ def require_complete_file(
 ) -> None:
     """Raise ConfigurationError if the file may have lost its end. Only the marker distinguishes that from a rollback."""
     outline, config = checked.outline, checked.configuration
+    if END_MARKER in previous and INNER_MARKER in outline.keys.keys() - previous:
+        raise ConfigurationError(
+            (
+                f"found `{END_MARKER}` before the last line too, which would hide a cut there; expected it only as the last line",
+            )
+        )
     is_known = any(each.file_hash == config.file_hash for each in recorded)
     lost_marker = END_MARKER in previous and not config.has_end_marker
     lost = _unsafe_lost_keys(checked, previous)
@@ -62,42 +70,62 @@ def _describe_cut(found: str) -> str:
 
 
 def cuts_on_new_disk(config: Configuration, ledger: Ledger) -> Iterator[str]:
-    """Yield the signs of a cut that the ledger shows. A consumer's table does not apply from a new disk."""
-    if config.has_end_marker or not replaces_or_joins(config.node.name, ledger):
+    """Yield the signs of a cut that the ledger shows."""
+    node, hashes, in_force = config.node.name, ledger.config_hash_by_node, ledger.revisions.in_force
+    if config.has_end_marker or in_force is None or not replaces_or_joins(node, ledger):
         return
-    member, hashes = previous_member(config, ledger), ledger.config_hash_by_node
-    if member in ledger.end_markers.members and config.file_hash != hashes.get(member):
-        yield _describe_cut(f"no final `{END_MARKER}`, which the last file of member {member} had")
+    if config.file_hash == hashes.get(node, in_force.file_hash):
+        return
+    member, marked = replaced_member(node, ledger), ledger.end_markers.members
+    if node in marked or (marked and node not in hashes):
+        yield _describe_cut(f"no final `{END_MARKER}`, which the previous file had")
     elif config.last_table and config.file_hash not in hashes.values():
         yield from _cut_routes(config, member, ledger)
+        yield from _cut_consumer(config, member, ledger)
 
 
 def _cut_routes(config: Configuration, member: str, ledger: Ledger) -> Iterator[str]:
-    if _may_have_lost_options(config, member, ledger):
+    # After a restore, the ledger no longer knows which member had which file.
+    may_be_own = config.node.name not in ledger.revisions.files and is_accepted_file(config, ledger)
+    if _may_have_lost_options(config, member, ledger, may_be_own=may_be_own):
         yield _describe_cut(
             f"{config.last_table} at the end of a file that differs from the last one of member {member}"
         )
     had = (*ledger.route_layouts.of_member(member), *ledger.unstored_routes.of_member(member))
     paths = _absorbed_routes([path for path, _ in had], config)
-    if paths and not is_accepted_file(config, ledger):
+    if paths and not may_be_own:
         yield _describe_cut(f"no route {abbreviate_names(paths)}, which member {member} last had")
 
 
-def _may_have_lost_options(config: Configuration, member: str, ledger: Ledger) -> bool:
+def _may_have_lost_options(
+    config: Configuration, member: str, ledger: Ledger, *, may_be_own: bool
+) -> bool:
     label = config.last_table
     layouts = ledger.route_layouts.of_member(member), layouts_of(config)
     old, new = (
         next((x for path, x in each if route_label(path) == label), None) for each in layouts
     )
-    if is_accepted_file(config, ledger):  # probably a rollback
+    if may_be_own:
         return bool(old and new and has_producers(old) and not has_producers(new))
     if old is None or new is None:
         # The ledger has no options of a route that is not stored.
         return any(route_label(x) == label for x, _ in ledger.unstored_routes.of_member(member))
-    return (
-        old != new
-        or ledger.revisions.digests_of(member).get(label) != digest_routes(config.routes)[label]
-    )
+    digest = digest_routes(config.routes)[label]
+    return old != new or ledger.revisions.digests_of(member).get(label, digest) != digest
+
+
+def _cut_consumer(config: Configuration, member: str, ledger: Ledger) -> Iterator[str]:
+    """Such a table does not apply at once, but it would once more members have it."""
+    logged, tables = ledger.revisions.digests_of(member).get(config.last_table), config.consumers
+    current = consumers_in_force(ledger).get(tables[-1].name) if tables else None
+    if current is None or logged != digest_consumer(current) or is_accepted_file(config, ledger):
+        return
+    table = decode_consumer(tables[-1])
+    lost = non_default_keys(decode_consumer(current)) - non_default_keys(table)
+    if keys := unsafe_among(lost, table):
+        yield _describe_cut(
+            f"{config.last_table} at the end of the file, without its {abbreviate_names(keys)}"
+        )
 
 
 def _absorbed_routes(old_paths: Iterable[str], config: Configuration) -> list[str]:

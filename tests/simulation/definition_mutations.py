@@ -547,7 +547,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a new disk forgets the marker", "the cluster remembers that a member's file had its last line",
-        "crowd/node/truncated_files.py", "if member in ledger.end_markers.members and", "if False and", profile="files", seeds=150,
+        "crowd/node/truncated_files.py", "if node in marked or (marked and node not in hashes):", "if False:", profile="files", seeds=150,
     ),
     Mutation(
         "revision: a reload skips the first check", "a new disk compares whichever file it runs by then",

@@ -13,7 +13,7 @@ from crowd.node.config_edits import digest_tables
 from crowd.node.truncated_files import cuts_on_new_disk, require_complete_file
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_former_filters import restored
-from tests.unit.node.test_revisions import replace_disk, start
+from tests.unit.node.test_revisions import replace_disk, roll_out, start
 from tests.unit.node.test_route_edits import keys
 
 ROUTES = '[[route]]\npath = "/a"\n[[route]]\npath = "/b"\n'
@@ -144,3 +144,24 @@ def test_reload_does_not_skip_the_first_check():
     replace_disk(cluster, "a", CRM).reload("a", CRM + AUDIT)
     cluster.run_until(lambda: cluster.fatal, 20)
     assert "may be truncated" in str(cluster.fatal)
+
+
+def ending_in(label, text):
+    return replace(parse(text), last_table=label)
+
+
+def test_new_disk_refuses_a_cut_consumer():
+    ledger = start(CRM + LIMITED).ledger
+    assert "without its routes" in next(cuts_on_new_disk(ending_in("consumer crm", CRM), ledger))
+    assert not any(cuts_on_new_disk(ending_in("consumer crm", CRM + 'routes = ["/b"]'), ledger))
+
+
+def test_new_disk_refuses_a_cut_that_equals_an_earlier_file():
+    ledger = roll_out(start(CRM + PROXY), CRM + PROXY + 'allow_from = ["10.0.0.0/8"]').ledger
+    assert any(cuts_on_new_disk(ending_in("route /<x>", CRM + PROXY), ledger))
+
+
+def test_second_marker_is_refused(refuses):
+    twice = f"{CRM}# end\n{LIMITED}# end"
+    assert refuses(f"{CRM}# end", twice)
+    assert not refuses(twice, twice)

@@ -31,7 +31,9 @@ from crowd.node.config_record import (
 from crowd.node.definition_diff import changed_options
 from crowd.node.previous_file import keeps_message_shape, predecessor_of
 from crowd.node.route_gate import routes_with_broken_promises
+from crowd.node.startup_refusals import refusals_from_ledger
 from crowd.node.table_terms import paths_by_broken_term
+from crowd.node.truncated_files import cuts_on_new_disk
 from crowd.storage.journal import DiskFileSystem
 
 if TYPE_CHECKING:
@@ -141,6 +143,11 @@ def report_definitions(
         )
     for warning in _undone_restrictions(configuration, ledger):
         report(f"WARNING: {warning}.")
+    for each in (
+        *refusals_from_ledger(configuration, ledger),
+        *cuts_on_new_disk(configuration, ledger),
+    ):
+        report(f"WARNING: the node may not start with this file and environment: {each}.")
     expired = _count_expired_dead_letters(ledger, at_startup)
     for name, count in expired.items():
         remedy = (

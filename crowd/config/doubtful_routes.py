@@ -27,9 +27,7 @@ def doubtful_proxied_routes(config: Configuration) -> set[str]:
 
 
 def new_disk_notes(config: Configuration) -> Iterator[str]:
-    """Say what a node without a record may do with this file."""
-    if config.cluster is None:
-        return
+    """Say what a node that replaces another, or is restored, may do with this file."""
     if config.last_table and not config.has_end_marker:
         yield f"if this file changes a running or restored cluster, a node on a new disk may require its last line to be `{END_MARKER}`"
     if not all(each.has_value for each in config.variables):

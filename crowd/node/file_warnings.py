@@ -28,7 +28,11 @@ from crowd.node.api_warnings import replaced_api_warnings
 from crowd.node.auth_warnings import lost_auth_warnings, shared_credential_warnings
 from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import digest_tables, edited_tables
-from crowd.node.config_record import read_objections, read_predecessor, read_recorded_files
+from crowd.node.config_record import (
+    read_objections,
+    read_predecessor,
+    read_recorded_files,
+)
 from crowd.node.discarding_edits import discarding_edit_notes
 from crowd.node.exposed_routes import exposure_notes
 from crowd.node.guard_notes import guard_notes
@@ -112,7 +116,9 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     They are not warnings, because ``--strict`` would then fail for nearly every file.
     """
     files = read_recorded_files(DiskFileSystem(), configuration.node.directory)
-    yield from () if files else new_disk_notes(configuration)
+    is_restored = read_predecessor(DiskFileSystem(), configuration.node.directory) is not None
+    is_first_file = is_restored or (configuration.cluster and not files)
+    yield from new_disk_notes(configuration) if is_first_file else ()
     if files and _edits_a_consumer(files[-1], configuration):
         yield (
             "this file edits a consumer, so reload it on every node; the node refuses it if it undoes "

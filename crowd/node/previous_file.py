@@ -59,7 +59,7 @@ def replaces_or_joins(node: str, ledger: Ledger) -> bool:
         return node in ledger.revisions.files
     added_at = {name: each.since for name, each in ledger.members.items()}
     is_restored = bool(ledger.ids.origins)
-    return is_restored or added_at.get(node, 0) > min(added_at.values())
+    return is_restored or added_at.get(node, 0) > min(added_at.values(), default=0)
 
 
 def replaced_member(node: str, ledger: Ledger) -> str:

@@ -7,6 +7,7 @@ import json
 import pytest
 from msgspec.structs import replace
 
+from crowd.cli.restored_definitions import report_definitions
 from crowd.config.outline import END_MARKER
 from crowd.model.command import BootstrapFromExistingLog
 from crowd.node.config_edits import digest_tables
@@ -35,6 +36,14 @@ def test_restored_member_needs_the_marker(node):
     ledger = restore(set_last_line(start(CRM + AUDIT), END_MARKER))
     assert any(cuts_on_new_disk(parse(CRM, node), ledger))
     assert not any(cuts_on_new_disk(parse(CRM + AUDIT, node), ledger))
+
+
+def test_restore_says_that_the_node_may_not_start():
+    ledger, lines = set_last_line(start(CRM + AUDIT), END_MARKER).ledger, []
+    report_definitions(parse(CRM + AUDIT), ledger, lines.append)
+    assert not lines
+    report_definitions(parse(CRM), ledger, lines.append)
+    assert "may be truncated" in lines[-1]
 
 
 def test_restored_member_needs_the_variable_of_a_route(monkeypatch):

@@ -592,7 +592,7 @@ class Node(Service):
         # restart.
         name = b"%016x" % self._rng.getrandbits(64)
         self._waits.configure(configuration)
-        log = LocalMessageLog(engine, self._record)
+        log = LocalMessageLog(engine, self._record, self._config.revoked_access.closed_paths)
         if not configuration.node.workers:
             backend = RequestHandlerDependencies(
                 log, log, partial(ConsumerResponseRelay, self._waits)

@@ -273,6 +273,14 @@ class AdmissionPolicy(msgspec.Struct, frozen=True):
         return () if isinstance(self.idempotency, str) else self.idempotency
 
     @property
+    def required_credentials(self) -> tuple[str, ...]:
+        """The kinds that every request must have. The configuration record stores these names."""
+        names = "key", "certificate", "signature", "jwt"
+        settings = self.keys, self.certificates, self.signature, self.jwt
+        used = tuple(name for name, each in zip(names, settings, strict=True) if each)
+        return () if self.require == "any" and len(used) > 1 else used
+
+    @property
     def requires_auth(self) -> bool:
         return bool(self.keys or self.signature or self.certificates or self.jwt)
 

@@ -23,14 +23,20 @@ SCHEMA: Final = {"content.schema", "content.json"}
 CONTENT: Final = {*SCHEMA, "content.types"}
 
 
-def route_requirements(policy: AdmissionPolicy, methods: Iterable[str]) -> Restrictions:
-    """Return the methods, and the rules for tokens, content and clients. Layouts log their digest."""
-    rules: dict[str, Iterable[str] | None] = {"methods": methods, "allow_from": policy.allow_from}
-    rules["cors.origins"] = policy.cors.origins if policy.cors else None
+def client_requirements(policy: AdmissionPolicy) -> Restrictions:
+    """Return the rules for a client's address and token."""
+    rules: dict[str, Iterable[str] | None] = {"allow_from": policy.allow_from}
     if jwt := policy.jwt:
         rules |= {"jwt.audience": jwt.audience, "jwt.allowed_clients": jwt.allowed_clients}
         rules |= {f"jwt.scopes {each}": [each] for each in jwt.scopes or ()}
         rules |= {f"jwt.claims {name}": values for name, values in jwt.claims or ()}
+    return {option: tuple(values) for option, values in rules.items() if values}
+
+
+def route_requirements(policy: AdmissionPolicy, methods: Iterable[str]) -> Restrictions:
+    """Return the methods, and the rules for tokens, content and clients. Layouts log their digest."""
+    rules: dict[str, Iterable[str] | None] = {"methods": methods, **client_requirements(policy)}
+    rules["cors.origins"] = policy.cors.origins if policy.cors else None
     if content := policy.content:
         schema = content.schema_text
         rules |= {

@@ -33,7 +33,7 @@ class EndMarkers:
             self.members.discard(node)
 
     def snapshot_state(self) -> SnapshotFields:
-        return [sorted(self.members)] if self.members else []
+        return [sorted(self.members)]
 
     def restore(self, snapshot: RevisionsSnapshot) -> None:
         self.members = {*snapshot.end_markers}

@@ -305,10 +305,14 @@ class Ledger(LedgerQueries):
         plan, revision = self.plan_revision(proposal), self.revisions.of_member(node)
         if not self._try_merge(plan.changes):
             return None
+        baseline = self.revisions.baseline_number(node, proposal.journal_id)
         self.revisions.record(proposal, plan, self.log_time_us)
         self.revisions.record_rollouts(plan, self.config_hash_by_node, self.log_time_us)
         if self.format >= PRODUCER_NAMES_SINCE and isinstance(proposal, ProposeDetailedRevision):
             self._record_checks(proposal, revision)
+            own = self.revisions.history[proposal.file_hash]
+            numbers = baseline, own.number, (self.revisions.in_force or own).number
+            self.revocations.record_file(node, proposal.access, *numbers)
         if self.format >= DIVERTED_ROUTES_SINCE:
             self._definitions.record_removed_routes(proposal, self.format)
             self._definitions.divert_returning_routes(proposal)
@@ -581,6 +585,7 @@ class Ledger(LedgerQueries):
             self._retire_file(file.file_hash, [RouteChecks.of_member(name, self)], checks)
         self.sessions.remove_node_sessions(name)
         self.withheld_files.forget(name)
+        self.revocations.forget_member(name)
         self.route_layouts.returned_members.discard(name)
         self._definitions.forget_config_file_of_node(name)
         self.producer_names.forget_member(name, self.last_position, self.log_time_us)

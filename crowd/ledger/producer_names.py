@@ -209,6 +209,8 @@ class ProducerNames:
                 or snapshot.withheld
                 or snapshot.retired
                 or snapshot.end_markers
+                or snapshot.access
+                or snapshot.removed_grants
             ),
             self._by_member.keys() <= {LAST_MEMBER, *dict(snapshot.files)},
             part="producer names",

@@ -135,6 +135,11 @@ class RevisionTable:
         file = self.files.get(node)
         return None if file is None else self.history[file.file_hash]
 
+    def baseline_number(self, node: str, journal_id: bytes) -> int:
+        """Return the number of the file that a member last logged, or 0 unless it did from this disk."""
+        file = self.files.get(node)
+        return self.history[file.file_hash].number if file and file.journal_id == journal_id else 0
+
     def digests_of(self, node: str) -> Mapping[str, bytes]:
         """Return the digests of a member's tables by label, in the file's order; none without a file."""
         return self._digests.get(node, {})

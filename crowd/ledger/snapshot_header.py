@@ -23,9 +23,11 @@ from crowd.model.command import (
     FORMAT,
     MEMBERS_MAX,
     TABLES_MAX,
+    AccessRules,
     Address,
     ClusterTag,
     Credentials,
+    GrantDigests,
     Index,
     Layout,
     PathAndMethods,
@@ -60,6 +62,9 @@ REVISIONS_MAX: Final = 128
 
 TABLE_VERSIONS_MAX: Final = 4 * CONSUMERS_MAX
 """Maximum versions of consumers and limits remembered: 80 KiB. An older one counts as new."""
+
+REMOVED_GRANTS_MAX: Final = 4_096
+"""Maximum removals in `crowd.ledger.revocations`. It forgets the oldest."""
 
 FORMER_NAMES_MAX: Final = 4_096
 """Maximum former names of producers remembered. A forgotten one may have become any other."""
@@ -386,12 +391,13 @@ _Unstored = Annotated[tuple[tuple[PathAndMethods, _Index], ...], Meta(max_length
 _Rollouts = Annotated[tuple[FilterRollout, ...], Meta(max_length=EARLIER_FILTERS_MAX)]
 _MaskByConsumer = Annotated[tuple[tuple[Name, _SignedMask], ...], Meta(max_length=CONSUMERS_MAX)]
 _ConsumerNames = Annotated[tuple[Name, ...], Meta(max_length=CONSUMERS_MAX)]
+_MemberNames = Annotated[tuple[Name, ...], Meta(max_length=MEMBERS_MAX)]
 
 
 class RevisionsSnapshot(CborStruct, frozen=True):
     """Snapshot of `RevisionTable`, `PromiseTable` and `ConflictTable` (log format 5).
 
-    The fields after ``rollouts`` are the state of `ProducerNames`, `UnstoredRoutes`, `RouteLayouts`, `WithheldFiles`, `RetiredFiles` and `EndMarkers`,
+    The fields after ``rollouts`` are the state of `ProducerNames`, `UnstoredRoutes`, `RouteLayouts`, `WithheldFiles`, `RetiredFiles`, `EndMarkers` and `Revocations`,
     absent while all are empty (log format 6).
     """
 
@@ -426,7 +432,12 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     retired: Annotated[
         tuple[tuple[Bytes32, _Position, _Mask, Amount], ...], Meta(max_length=REVISIONS_MAX)
     ] = ()
-    end_markers: Annotated[tuple[Name, ...], Meta(max_length=MEMBERS_MAX)] = ()
+    end_markers: _MemberNames = ()
+    access: Annotated[tuple[tuple[Name, AccessRules], ...], Meta(max_length=MEMBERS_MAX)] = ()
+    removed_grants: Annotated[
+        tuple[tuple[GrantDigests, Counted, _MemberNames, bool], ...],
+        Meta(max_length=REMOVED_GRANTS_MAX),
+    ] = ()
 
 
 class RemovedConsumersSnapshot(CborStruct, frozen=True):

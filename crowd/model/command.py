@@ -340,13 +340,26 @@ Layout = Annotated[
 ]
 """Sorted digests of each value that a route changes, and of its setting (`crowd.config.stored_values`)."""
 
+ACCESS_DIGESTS_MAX: Final = 65_536
+"""Maximum routes, options and values in the `AccessRules` of a file: about 0.5 MiB."""
+_AllowedValues = Annotated[tuple[_ValueDigest, ...], Meta(max_length=ACCESS_DIGESTS_MAX)]
+RouteRules = Annotated[
+    tuple[tuple[_ValueDigest, _AllowedValues], ...], Meta(max_length=ACCESS_DIGESTS_MAX)
+]
+AccessRules = Annotated[
+    tuple[tuple[_ValueDigest, _ValueDigest, RouteRules], ...], Meta(max_length=ACCESS_DIGESTS_MAX)
+]
+"""Each route, the one that takes its requests in its absence, and its checks (`crowd.config.access_rules`)."""
+GrantDigests = tuple[_ValueDigest, _ValueDigest, _ValueDigest, _ValueDigest]
+
 
 class ProposeDetailedRevision(ProposeRevision, frozen=True, tag=30):
-    """Log command with a file's producers, unstored routes and layouts too. It replaces its base in format 6."""
+    """Log command with a file's producers, unstored routes, layouts and access rules too. It replaces its base in format 6."""
 
     credentials: Credentials = ()
     unstored: Annotated[tuple[PathAndMethods, ...], Meta(max_length=ROUTES_MAX)] = ()
     layouts: Annotated[tuple[tuple[Text, Layout], ...], Meta(max_length=ROUTES_MAX)] = ()
+    access: AccessRules = ()
 
 
 class AnnounceWithheldFile(CborStruct, frozen=True, tag=31):

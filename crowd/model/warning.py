@@ -31,6 +31,8 @@ class WarningKind(StrEnum):
     ROUTE_REFUSED = auto()
     FILE_WITHHELD = auto()
     EDIT_ON_NEW_DISK = auto()
+    ACCESS_CLOSED = auto()
+    ACCESS_OUTDATED = auto()
 
     # Readiness checks.
     REJECTING_MESSAGES = auto()
@@ -44,7 +46,11 @@ class WarningKind(StrEnum):
     @property
     def fails_readiness(self) -> bool:
         """Whether a rollout must stop at this node, because every other one would fail too."""
-        return self in {WarningKind.FILE_WITHHELD, WarningKind.EDIT_ON_NEW_DISK}
+        return self in {
+            WarningKind.FILE_WITHHELD,
+            WarningKind.EDIT_ON_NEW_DISK,
+            WarningKind.ACCESS_CLOSED,
+        }
 
 
 class ConfigWarning(NamedTuple):

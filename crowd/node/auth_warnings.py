@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
     from crowd.config.policy import AdmissionPolicy
     from crowd.config.settings import ConsumerSettings
+    from crowd.node.config_record import FileDigests
 
 RequiredAuth: TypeAlias = dict[str, tuple[str, ...]]
 """For the path of each restricted route, the credentials that every request must have."""
@@ -40,10 +41,7 @@ def required_auth(configuration: Configuration) -> RequiredAuth:
 
 
 def _required_credentials(policy: AdmissionPolicy) -> tuple[str, ...]:
-    settings = policy.keys, policy.certificates, policy.signature, policy.jwt
-    used = tuple(name for name, each in zip(_CREDENTIAL_NAMES, settings, strict=True) if each)
-    if policy.require == "any" and len(used) > 1:
-        used = (_ANY,)
+    used = policy.required_credentials or ((_ANY,) if policy.requires_auth else ())
     return (*used, _ADDRESS) if policy.allow_from else used
 
 
@@ -64,6 +62,17 @@ def lost_auth_warnings(before: RequiredAuth, configuration: Configuration) -> It
             for each in credentials:
                 if each in _CREDENTIAL_NAMES and each not in after[path]:
                     yield f"route {path} no longer requires {_CREDENTIAL_NAMES[each]}"
+
+
+def revocation_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
+    """Cover every edit that might revoke access, because the record does not show which ones do."""
+    is_guarded = previous.required_auth or required_auth(config)
+    has_peers = config.cluster is not None and len(config.cluster.peers) > 1
+    if is_guarded and has_peers and previous.file_hash != config.file_hash:
+        yield (
+            "if this file removes a credential or network, or adds such a check, give it to every member: one that starts without "
+            "the edit may respond 503 on that route. To keep the access on one member, load this file there too, and then its previous one"
+        )
 
 
 def _renamed(path: str, candidates: set[str]) -> str:

@@ -98,6 +98,7 @@ class ConfigFileProposer:
         self._withheld_files: dict[str, tuple[bytes, int]] = {}
         self._broken: BrokenPromises | None = None  # cache
         self._in_conflict: set[str] | None = None  # cache
+        self.revoked_access = self._revisions.revoked_access
         self.route_gate = FileRouteGate(engine, self._revisions, self._own_broken_promises)
 
     def start(self) -> None:

@@ -66,11 +66,16 @@ class ConfigMonitor:
         return [*refusals, *kept, *about_routes, *keys, *about_consumers, *overridden]
 
     def refusals(self) -> list[ConfigWarning]:
-        """Warn of this node's refused routes. Other members cannot find them all in the ledger."""
+        """Warn of the routes that this node refuses, or soon will. Other members cannot find them all in the ledger."""
+        return [*self._file.revoked_access.warnings(), *self._undelivered_routes()]
+
+    def _undelivered_routes(self) -> list[ConfigWarning]:
         own, gate = self._file.configuration, self._file.route_gate
         is_settled = self._engine.proposer.has_open_session and gate.is_open
         served = gate.served_routes() if is_settled else None
-        found = refusal_warnings(self._engine.ledger, own.node.name, own.routes, served)
+        closed = self._file.revoked_access.closed_paths()
+        routes = [each for each in own.routes if each.path not in closed]
+        found = refusal_warnings(self._engine.ledger, own.node.name, routes, served)
         objections = self._file.objections()
         if objections:
             return [each._replace(do=objections[0].remedy) for each in found]
@@ -83,7 +88,7 @@ class ConfigMonitor:
         node = self._file.configuration.node.name
         if objections := self._file.objections():
             return [withheld_file_warning(node, objections[0])]
-        is_refused = self._file.is_edit_on_new_disk() and self.refusals()
+        is_refused = self._file.is_edit_on_new_disk() and self._undelivered_routes()
         return [_new_disk_warning(node)] if is_refused else []
 
     def warnings_including_drift(self) -> list[ConfigWarning]:

@@ -143,6 +143,7 @@ class _MemoryLog:
     message_id_codec = SAMPLE_IDS
     log_format_version = FORMAT
     awaits_first_check = False
+    closed_paths = frozenset[str]()
 
     def __init__(self) -> None:
         self.messages: list[AcceptedMessage] = []

@@ -10,6 +10,8 @@ from crowd.ledger import message_status
 from crowd.producers.status_api import NotFoundReason
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from crowd.model.message import MessageIdCodec, Position
     from crowd.node.config_record import ConfigRecord
     from crowd.replica.engine import RaftEngine
@@ -18,8 +20,13 @@ if TYPE_CHECKING:
 class LocalMessageLog:
     """The producer API's access to this process's Raft log: appends, and delivery status lookups."""
 
-    def __init__(self, engine: RaftEngine, record: ConfigRecord | None = None) -> None:
-        self._record = record
+    def __init__(
+        self,
+        engine: RaftEngine,
+        record: ConfigRecord | None = None,
+        closed_paths: Callable[[], frozenset[str]] = frozenset,
+    ) -> None:
+        self._record, self._closed_paths = record, closed_paths
         self._ledger = engine.ledger
         self.accept: Any = engine.proposer.accept_message
         self.accept_bulk_request: Any = engine.proposer.accept_bulk_request
@@ -36,6 +43,10 @@ class LocalMessageLog:
     @property
     def awaits_first_check(self) -> bool:
         return self._record is not None and self._record.awaits_first_check
+
+    @property
+    def closed_paths(self) -> frozenset[str]:
+        return self._closed_paths()
 
     def find_status(
         self, position: Position

@@ -25,7 +25,11 @@ from crowd.model.message_filter import form_only_fields
 from crowd.model.route_overlap import OverlapIndex
 from crowd.model.url_scheme import scheme_of
 from crowd.node.api_warnings import replaced_api_warnings
-from crowd.node.auth_warnings import lost_auth_warnings, shared_credential_warnings
+from crowd.node.auth_warnings import (
+    lost_auth_warnings,
+    revocation_notes,
+    shared_credential_warnings,
+)
 from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import digest_tables, edited_tables
 from crowd.node.config_record import (
@@ -171,6 +175,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         )
     if files:
         yield from _route_edit_notes(files[-1], configuration)
+        yield from revocation_notes(files[-1], configuration)
         yield from discarding_edit_notes(files[-1], configuration)
         yield from earlier_restriction_notes(files, configuration)
         yield from partial_rollback_notes(files, configuration)

@@ -16,12 +16,14 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import asdict, replace
 from twisted.logger import Logger
 
+from crowd.config.access_rules import access_of
 from crowd.config.credentials import credentials_of
 from crowd.config.stored_values import layouts_of
 from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.filter_rollouts import takes_route
 from crowd.ledger.table_changes import changed_delivery_options, may_lose_messages
 from crowd.model.command import (
+    ACCESS_DIGESTS_MAX,
     CREDENTIALS_MAX,
     END_MARKERS_SINCE,
     PRODUCER_NAMES_SINCE,
@@ -34,6 +36,7 @@ from crowd.model.command import (
     SessionId,
 )
 from crowd.model.units import format_utc_time
+from crowd.node.revoked_access import RevokedAccess
 from crowd.node.startup_refusals import RefusedConfigurationError, refusals_from_ledger
 from crowd.node.truncated_files import cuts_on_new_disk
 from crowd.replica.revision_guard import PARTIAL_SHAPE
@@ -80,8 +83,10 @@ class RevisionProposer:
         """Each table as this node had it before the edits that have not come into force."""
         self._checked_members: set[str] = set()
         self._set_configuration(configuration)
+        self.revoked_access = RevokedAccess(engine, configuration.node.name, self._access)
 
     def start(self) -> None:
+        self._engine.applied_hooks.append(self.revoked_access.on_entries_applied)
         self._engine.applied_hooks.append(self._on_entries_applied)
         self._engine.applier.define_hooks.append(self._retry_at_once)
 
@@ -95,6 +100,7 @@ class RevisionProposer:
         loaded = filter(self._engine.ledger.revisions.was_in_force, self._configuration.consumers)
         self._unedited |= {each.name: each for each in loaded}
         self._set_configuration(configuration)
+        self.revoked_access.replace_file(self._access)
         if is_edited:
             self._reloaded_after = self._engine.ledger.revisions.last_number
             self._is_reported = False
@@ -119,11 +125,13 @@ class RevisionProposer:
             return command
         is_own = configuration is self._configuration
         credentials = self._credentials if is_own else credentials_of(configuration.policies)
+        access = self._access if is_own else access_of(configuration)
         return ProposeDetailedRevision(
             **asdict(command),
             credentials=credentials[:CREDENTIALS_MAX],
             unstored=tuple((each.path, each.methods) for each in configuration.pass_through),
             layouts=self._layouts if is_own else layouts_of(configuration),
+            access=() if access.exceeds_limit else access.rules,
         )
 
     def _reverts_missed_edit(self, command: ProposeRevision) -> bool:
@@ -152,6 +160,13 @@ class RevisionProposer:
                 "when you rename a producer, keep its old name in `exclude`",
                 count=len(self._credentials), limit=CREDENTIALS_MAX,
             )  # fmt: skip
+        self._access = access_of(configuration)
+        if self._access.exceeds_limit:
+            self._log.warn(
+                "the file has over {limit} access rules, so the cluster cannot record a revocation; "
+                "check that every member has the current file",
+                limit=ACCESS_DIGESTS_MAX,
+            )
         self._exceeds_limits: bool | None = None  # None until it is known
 
     @property

@@ -97,8 +97,9 @@ class FileRouteGate:
 
     def served_routes(self) -> Container[RouteId] | None:
         served, broken = self._revisions.served_routes(), self._broken_promises()
-        if broken is None:
+        closed = self._revisions.revoked_access.closed_paths()
+        if broken is None and not closed:
             return served
-        routes = self._engine.ledger.routes
-        kept = {each.id for path, each in routes.items() if path not in broken.paths}
+        refused = closed.union(broken.paths if broken else ())
+        kept = {each.id for path, each in self._engine.ledger.routes.items() if path not in refused}
         return {each for each in kept if served is None or each in served}

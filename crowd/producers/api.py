@@ -21,7 +21,7 @@ from crowd.http.server.headers import accepts_gzip, preflight_method
 from crowd.http.server.problems import (
     BODY_TOO_LARGE,
     LOOP,
-    NO_QUORUM,
+    NOT_PROXIED,
     failure_value,
     is_expected_error,
     problem_reply,
@@ -137,8 +137,13 @@ ACCEPTED_GZIP: Final = make_reply(
 _UNCONFIRMED: Final = make_reply(202, ACCEPTED_HEADERS, _BODY)
 
 _AWAITS_FIRST_CHECK: Final = problem_reply(
-    NO_QUORUM,
+    NOT_PROXIED,
     "This node is on a new disk, and must reach its cluster once before it proxies this route",
+    retry_after_s=1,
+)
+_REVOKED_ACCESS: Final = problem_reply(
+    NOT_PROXIED,
+    "This node's configuration of the route is outdated; try another node",
     retry_after_s=1,
 )
 
@@ -157,6 +162,10 @@ class MessageLog(Protocol):
     @property
     def awaits_first_check(self) -> bool:
         """Whether the node is on a new disk, and has not compared its file with the cluster yet."""
+
+    @property
+    def closed_paths(self) -> frozenset[str]:
+        """The routes on which the node's file admits what the cluster has revoked."""
 
     def route_id(self, path: str) -> RouteId | None:
         """Return the id of the route at `path`; None until the cluster has committed that route."""
@@ -235,7 +244,7 @@ class ProducerAPI:
             proxy = None
             if upstreams is not None and route.reads == "proxy":
                 reads = ReverseProxyRoute(route, upstreams, admissions)
-                proxy = self._after_first_check(route.path, reads.handle_request)
+                proxy = self._while_open(route.path, reads.handle_request)
             self._register_ingest_route(route, ingest, proxy, (handshakes or {}).get(route.path))
 
     def add_pass_through(self, path: str, methods: Sequence[str] | None, handler: _Handler) -> None:
@@ -243,19 +252,21 @@ class ProducerAPI:
 
         If other routes match the same path, `handler` still gets the CORS preflights for `methods`.
         """
-        handler = self._after_first_check(path, handler)
+        handler = self._while_open(path, handler)
         handler = self._admissions.restrict_to_allowed_clients(path, handler)
         self._register_handler(path, methods, path, handler)
         self._options_handlers[path] = handler
 
-    def _after_first_check(self, path: str, proxy_handler: _Handler) -> _Handler:
+    def _while_open(self, path: str, proxy_handler: _Handler) -> _Handler:
         def handle_request(request: Request) -> None:
-            if self._message_log.awaits_first_check:
+            if path in self._doubtful_routes and self._message_log.awaits_first_check:
                 request.reply(_AWAITS_FIRST_CHECK)
+            elif path in self._message_log.closed_paths:
+                request.reply(_REVOKED_ACCESS)
             else:
                 proxy_handler(request)
 
-        return handle_request if path in self._doubtful_routes else proxy_handler
+        return handle_request
 
     def _register_ingest_route(
         self, route: RouteDefinition, ingest: _IngestRequestHandler,

@@ -140,6 +140,7 @@ class ProposalClient:
         self._refusals: dict[RouteId, ProposalError] = {}
         self.log_format_version = 0
         self.awaits_first_check = True
+        self.closed_paths = frozenset[str]()
         self.refused_count = 0
         """Number of requests rejected locally, without contacting the main process."""
         self._exit_error: DrainingError | None = None
@@ -244,6 +245,7 @@ class ProposalClient:
         self.message_id_codec = state.ids
         self.log_format_version = state.log_format
         self.awaits_first_check = state.awaits_first_check
+        self.closed_paths = frozenset(state.closed_paths)
         self._routes = {path: route for path, route, _ in state.routes}
         self._refusal, self._refusals = refusal, refusals
 

@@ -381,6 +381,7 @@ def build_route_table_update(
         ids=ledger.ids,
         log_format=ledger.format,
         awaits_first_check=log.awaits_first_check,
+        closed_paths=tuple(sorted(log.closed_paths)),
         routes=tuple(routes),
         refusal=None if refusal is None else error_to_wire(refusal),
         refusals=tuple((route, error_to_wire(error)) for route, error in proposer.refusals.items()),

@@ -217,6 +217,7 @@ class RouteTableUpdate(CborStruct, frozen=True, tag=17):
     refusals: tuple[tuple[_RouteId, WireError], ...]
     log_format: Amount = 0
     awaits_first_check: bool = False
+    closed_paths: tuple[str, ...] = ()
 
 
 class MessagesStored(CborStruct, frozen=True, tag=18):

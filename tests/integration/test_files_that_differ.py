@@ -313,3 +313,40 @@ def test_command_is_compared_with_the_schema(shop, tmp_path, capsys):
     assert main(command) == 1
     assert "reads /status" in capsys.readouterr().err
     assert main([*command, "--force"]) == 0
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_returning_member_does_not_admit_a_revoked_network(shop, workers, capsys):
+    url, paths = load_file(Path(shop.nodes["c"].config)).consumers[0].url, ("/old", "/api")
+    for node in shop.nodes.values():
+        text = re.sub(r"(?m)^workers .*", "", Path(node.config).read_text("utf-8"))
+        text += f'\n[[route]]\npath = "/api"\nstore = false\nupstream = "{url}"\n'
+        Path(node.config).write_text(
+            text.replace("[node]\n", f"[node]\nworkers = {workers}\n"), "utf-8"
+        )
+        assert main(["reload", str(node.pid)]) == 0
+
+    def restrict(name, pid):
+        file = Path(shop.nodes[name].config)
+        rule = r'\g<0>\nallow_from = ["192.0.2.0/24"]'
+        file.write_text(re.sub(r'path = "/(old|api)"', rule, file.read_text("utf-8")), "utf-8")
+        assert main(["reload", str(pid)]) == 0
+
+    def status():
+        main(["status", "--admin", shop.nodes["a"].admin])
+        return " ".join(capsys.readouterr().out.split())
+
+    def responses():
+        with suppress(ConnectionError):
+            return {shop.post("c", path=each)[0] for each in paths}
+
+    for name in "ab":
+        restrict(name, shop.nodes[name].pid)
+    eventually("the warning", lambda: "node c still has a credential" in status())
+    assert responses() == {200}
+    shop.term("c")
+    node = shop.spawn("run", "--config", shop.nodes["c"].config)
+    eventually("the reason", lambda: "node c responds 503 on /api, /old" in status())
+    eventually("closed routes", lambda: responses() == {503})
+    restrict("c", node.pid)
+    eventually("the restriction", lambda: responses() == {403})

@@ -15,6 +15,7 @@ import msgspec
 
 from crowd.model.command import AcceptMessages, decode_logged_command, split_timestamp_and_command
 from tests.simulation import (
+    access_checks,
     accounting_checks,
     backlog_checks,
     content_checks,
@@ -55,6 +56,7 @@ CHECK_MODULES = (
     replay_checks,
     relocation_checks,
     filter_checks,
+    access_checks,
     accounting_checks,
     backlog_checks,
     exposure_checks,

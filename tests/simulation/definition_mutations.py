@@ -550,6 +550,15 @@ DEFINITIONS = (
         "crowd/node/truncated_files.py", "if node in marked or (marked and node not in hashes):", "if False:", profile="files", seeds=150,
     ),
     Mutation(
+        "revision: revoked access returns", "a node that starts with a revoked grant closes its route",
+        "crowd/node/revoked_access.py", "        if was_serving:", "        if True:", profile="files", seeds=150,
+    ),
+    Mutation(
+        "revision: an old image revokes", "an earlier file on a new disk removes no grant",
+        "crowd/ledger/revocations.py", " if baseline or revision >= in_force else ()", "",
+        test="tests/unit/node/test_revoked_access.py::test_old_images_do_not_revoke_a_later_key",
+    ),
+    Mutation(
         "revision: a reload skips the first check", "a new disk compares whichever file it runs by then",
         PROPOSER, "if self._is_due and self._exit_if_refused():", "if False:",
         test="tests/unit/node/test_truncated_files.py::test_reload_does_not_skip_the_first_check",

@@ -446,6 +446,22 @@ class Files:
         cluster.world.after(0.9, self._load_on, nodes, moved)
         return None
 
+    def _miss_a_revocation(self, fault, node, rng):
+        """Open the routes. Require keys on all machines but one, and then restart or replace that."""
+        cluster, nodes = self._cluster, self._cluster.present()
+        if cluster.plan.keys or cluster.plan.relays:
+            return False
+        first, keyed = (msgspec.structs.replace(self.editions[-1], hr_name=x) for x in ("", "hr"))
+
+        def start_again():
+            if cluster.world.now < START_S + FAULTS_S and not node.is_gone:
+                self._restart_or_replace(fault, node)
+
+        self._load_on(nodes, first)
+        cluster.world.after(0.2, self._load_on, [x for x in nodes if x is not node], keyed)
+        cluster.world.after(0.4, start_again)
+        return None
+
     def _rename_route_and_widen(self, fault, node, rng):
         """Roll out a filter on all routes. Then remove it on one machine, and rename a route there."""
         last = self.editions[-1]
@@ -595,6 +611,7 @@ FAULTS = {
     "file-producer": Files._exclude_renamed_producer,
     "file-restriction": Files._require_keys_and_move,
     "file-forced-url": Files._force_url_without_member,
+    "file-revocation": Files._miss_a_revocation,
     "file-truncated": Files._truncate,
     "file-variable": Files._lose_variable,
     "file-new-image": Files._widen_on_new_disk,

@@ -129,7 +129,7 @@ FILES = (
     "file-new-image", "file-outdated-edit", "file-outdated-move", "file-outdated-rollback",
     "file-command", "file-command-route", "file-conflict", "file-command-filter", "file-new-terms",
     "file-kept-route", "file-renamed-route", "file-destination", "file-replay", "file-old-letters",
-    "file-producer", "file-restriction", "file-forced-url",
+    "file-producer", "file-restriction", "file-forced-url", "file-revocation",
 )  # fmt: skip
 TARGETED_KINDS = (
     "split-change",

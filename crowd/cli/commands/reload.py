@@ -23,6 +23,7 @@ from crowd.node.reload_result import (
     DISCARDING,
     DIVERTING_ROUTE,
     KEEPING_CREDENTIAL,
+    KEEPING_REVOKED_ACCESS,
     NEEDING_RESTART,
     NEEDS_EVERY_MEMBER,
     NOT_COMMITTED,
@@ -82,6 +83,7 @@ _WARNINGS: Final = {
     ),
     CHANGING_SELECTOR: "this edit may change what a consumer gets or a selector reads, so events can be "
     "discarded, be reordered, or lose fields; the node's log names the routes and the remedy",
+    KEEPING_REVOKED_ACCESS: "this file admits clients whose access other members have revoked; the node's log names the routes",
     REMOVING_AUTH: "this change removes authentication; the node's log names the routes",
     REPLACING_API: "a route's clients now get another consumer's response; the node's log names both",
     DIVERTING_ROUTE: "a consumer lost a route and changed its destination or fields, so that route's last messages "

@@ -35,7 +35,8 @@ each_edit = pytest.mark.parametrize(("old", "new", "path"), EDITS.values(), ids=
 
 
 def is_ready(cluster, name):
-    reasons = ConfigMonitor(cluster.engines[name], cluster.proposers[name]).reasons_not_ready()
+    monitor = ConfigMonitor(cluster.engines[name], cluster.proposers[name])
+    reasons = *monitor.refusals(), *monitor.reasons_not_ready()
     return not any(each.kind.fails_readiness for each in reasons)
 
 

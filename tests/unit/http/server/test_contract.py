@@ -50,6 +50,7 @@ class ContractMessageLog:
 
     message_id_codec = MessageIdCodec("0123abcd")
     log_format_version = 1
+    closed_paths = frozenset()
     errors = (
         BacklogFullError, DrainingError, KeyReusedError, NoQuorumError, OutcomeUnknownError
     )  # fmt: skip

@@ -91,6 +91,7 @@ class HostileMessageLog:
 
     message_id_codec = MessageIdCodec("0123abcd")
     log_format_version = 1
+    closed_paths = frozenset()
 
     def __init__(self) -> None:
         self.stored: list[bytes] = []

@@ -1,0 +1,99 @@
+"""Who may use each route of a file, as the digests that `crowd.ledger.revocations` compares. No I/O.
+
+The digests are logged, so the texts from which they are made must never change.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from crowd.config.loader import CATCH_ALL_PATH
+from crowd.config.restrictions import client_requirements
+from crowd.model.command import ACCESS_DIGESTS_MAX, VALUE_DIGEST_BYTES
+from crowd.model.route_overlap import OverlapIndex
+from crowd.model.route_pattern import parse_route_pattern
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from crowd.config.loader import Configuration
+    from crowd.config.policy import AdmissionPolicy
+    from crowd.config.restrictions import Restrictions
+    from crowd.model.command import AccessRules, RouteRules
+
+WHOLE_FILE: Final = b""
+"""In place of a route. It lists every credential, so that one is also revoked together with its route."""
+
+_CREDENTIAL: Final = "credential"
+
+
+class FileAccess(NamedTuple):
+    rules: AccessRules
+    paths: Mapping[bytes, set[str]]
+    """By the digest of a route or a credential."""
+
+    @property
+    def exceeds_limit(self) -> bool:
+        count = sum(1 + len(values) for _, _, each in self.rules for _, values in each)
+        return len(self.rules) + count > ACCESS_DIGESTS_MAX
+
+
+def access_of(config: Configuration) -> FileAccess:
+    restrictions = {each.path: _restrictions(each) for each in config.policies}
+    routes = sorted((*config.routes, *config.pass_through), key=lambda x: (x.methods, x.path))
+    patterns = OverlapIndex(each.path for each in routes if "<" in each.path)
+    rules, credentials = [], set[str]()
+    paths: dict[bytes, set[str]] = {}
+    for each in routes:
+        own, route = restrictions.get(each.path, {}), _digest_route(each.path)
+        if route in paths:  # the same requests, with other methods
+            route = _digest(each.path)
+        fallback = _digest_route(_fallback(each.path, patterns)) if own else route
+        rules.append((route, fallback, _digest_rules(own)))
+        credentials.update(own.get(_CREDENTIAL, ()))
+        for digest in (route, *map(_digest, own.get(_CREDENTIAL, ()))):
+            paths.setdefault(digest, set()).add(each.path)
+    whole = WHOLE_FILE, WHOLE_FILE, _digest_rules({_CREDENTIAL: credentials})
+    return FileAccess((*rules, whole), paths)
+
+
+def _restrictions(policy: AdmissionPolicy) -> Restrictions:
+    by_kind = {
+        "key": [x for each in policy.keys for x in each.sha256],
+        "certificate": [x for each in policy.certificates for x in each.names],
+        "signature": [*policy.signature.secrets] if policy.signature else [],  # only references
+        "jwt": [policy.jwt.issuer] if policy.jwt else [],
+    }
+    found = client_requirements(policy)
+    found |= {f"require {each}": () for each in policy.required_credentials}
+    if policy.requires_auth:
+        found[_CREDENTIAL] = tuple(f"{kind} {x}" for kind, each in by_kind.items() for x in each)
+    return found
+
+
+def _fallback(path: str, patterns: OverlapIndex) -> str:
+    """Return the route that would take the requests of `path` in its absence."""
+    own = parse_route_pattern(path)
+    ranked = (
+        (pattern.specificity, each)
+        for each in patterns.overlapping(path)
+        if own.specificity < (pattern := parse_route_pattern(each)).specificity
+        and pattern.covers(own.example_path(pattern))
+    )
+    return min(ranked, default=((), CATCH_ALL_PATH))[1]
+
+
+def _digest_rules(restrictions: Mapping[str, Iterable[str]]) -> RouteRules:
+    return tuple(
+        (_digest(option), tuple(sorted({*map(_digest, values)})))
+        for option, values in sorted(restrictions.items())
+    )
+
+
+def _digest_route(path: str) -> bytes:
+    return _digest(f"route {parse_route_pattern(path).shape}")
+
+
+def _digest(text: str) -> bytes:
+    return hashlib.sha256(text.encode()).digest()[:VALUE_DIGEST_BYTES]

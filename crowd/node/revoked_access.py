@@ -1,0 +1,90 @@
+"""Closes the routes on which this node's file admits what the cluster has revoked (`crowd.ledger.revocations`).
+
+A node that was already serving at the revocation only warns. It is usually the next one in a rolling
+reload, and its 503s would reach every client of the route.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from twisted.logger import Logger
+
+from crowd.config.access_rules import WHOLE_FILE
+from crowd.ledger.revocations import Grant, Grants
+from crowd.model.warning import ConfigWarning, WarningKind
+from crowd.node.route_warnings import abbreviate_names
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from crowd.config.access_rules import FileAccess
+    from crowd.replica.engine import RaftEngine
+
+_CAUSE: Final = "has a credential or network that other members have removed, or lacks a check that they have added"
+_REMEDY: Final = (
+    "give the node the current file, and reload. To restore that access instead, reload this file "
+    "on a member that runs the current one"
+)
+
+
+class RevokedAccess:
+    _log = Logger()
+
+    def __init__(self, engine: RaftEngine, node: str, access: FileAccess) -> None:
+        self._engine, self._node = engine, node
+        self._access, self._grants = access, Grants(access.rules)
+        self._token: object = None
+        self._has_caught_up = False
+        self._revoked: set[Grant] = set()
+        self._tolerated: set[Grant] = set()
+        self._closed: frozenset[str] = frozenset()
+
+    def replace_file(self, access: FileAccess) -> None:
+        self._access, self._grants = access, Grants(access.rules)
+        self._compare(was_serving=False)
+
+    def on_entries_applied(self) -> None:
+        self.closed_paths()
+        if not self._has_caught_up and self._engine.proposer.has_open_session:
+            self._has_caught_up = True
+            self._log_closed_routes()
+
+    def closed_paths(self) -> frozenset[str]:
+        if self._token is not self._engine.ledger.revocations.change_token:
+            self._compare(was_serving=self._has_caught_up)
+        return self._closed
+
+    def _compare(self, *, was_serving: bool) -> None:
+        ledger = self._engine.ledger
+        baseline = ledger.revisions.baseline_number(self._node, self._engine.journal.journal_id)
+        revoked = ledger.revocations.revoked_among(self._node, self._grants, baseline)
+        self._tolerated &= revoked
+        if was_serving:
+            self._tolerated |= revoked - self._revoked
+        self._token, self._revoked = ledger.revocations.change_token, revoked
+        self._closed = self._paths_of(revoked - self._tolerated)
+
+    def _paths_of(self, grants: Iterable[Grant]) -> frozenset[str]:
+        digests = {x.value if x.route == WHOLE_FILE else self._grants.route_of(x) for x in grants}
+        return frozenset(path for each in digests for path in self._access.paths[each])
+
+    def _log_closed_routes(self) -> None:
+        for each in self.warnings():
+            self._log.error("{warning}", warning=each.one_line_text)
+
+    def warnings(self) -> Iterator[ConfigWarning]:
+        if closed := self.closed_paths():
+            yield ConfigWarning(
+                WarningKind.ACCESS_CLOSED,
+                "A node's file would restore revoked access",
+                f"node {self._node} responds 503 on {abbreviate_names(sorted(closed))}, because its file {_CAUSE}",
+                _REMEDY,
+            )
+        if paths := self._paths_of(self._tolerated) - closed:
+            yield ConfigWarning(
+                WarningKind.ACCESS_OUTDATED,
+                "A node still admits clients whose access is revoked",
+                f"on {abbreviate_names(sorted(paths))}, node {self._node} still {_CAUSE}, and will respond 503 after a restart",
+                _REMEDY,
+            )

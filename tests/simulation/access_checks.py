@@ -1,0 +1,51 @@
+"""A file that missed a revocation admits nobody."""
+
+from __future__ import annotations
+
+from crowd.model.command import ProposeDetailedRevision
+from tests.simulation.check import Check
+
+
+class RevokedStaysRevoked(Check):
+    """Once a majority has added keys to a route, no later process accepts a message there without them.
+
+    That ends when a member edits its file into an open one, which may be a rollback.
+    """
+
+    def __init__(self, checks):
+        super().__init__(checks)
+        self._files, self._members = {}, set()
+        self._restricted_by = {}
+        self._earlier_processes = {}
+        """By each path that a majority has restricted."""
+
+    def command_applied(self, command, ledger):
+        if ledger.members.keys() != self._members:
+            self._members, self._files, self._restricted_by = {*ledger.members}, {}, {}
+        if not isinstance(command, ProposeDetailedRevision) or ledger.is_void_revision(command):
+            return
+        old, self._files[command.node] = self._files.get(command.node), command
+        is_edit = old is None or (
+            old.journal_id == command.journal_id and old.file_hash != command.file_hash
+        )
+        if not command.credentials:
+            self._restricted_by = {}
+            if is_edit:
+                self._earlier_processes = {}
+        elif old and is_edit and not old.credentials:
+            for path in {x.path for x in old.routes} & {x.path for x in command.routes}:
+                self._restricted_by.setdefault(path, set()).add(command.node)
+                if 2 * len(self._restricted_by[path]) > len(self._members):
+                    self._earlier_processes.setdefault(path, list(self.cluster.processes()))
+
+    def accepted(self, token, position):
+        if not self._earlier_processes:
+            return
+        attempt = self.cluster.producers.attempts[token.partition("/")[0]]
+        process, path = attempt.process, attempt.post.spec.path
+        if process in self._earlier_processes.get(path, [process]):
+            return
+        logged = self._files.get(process.name)
+        is_logged = logged and logged.file_hash == process.config.configuration.file_hash
+        if is_logged and len(process.editions) == 1 and not logged.credentials:
+            self.fail(f"{process.name} accepted {position} on {path} without a key")

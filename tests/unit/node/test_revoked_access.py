@@ -1,0 +1,122 @@
+"""An outdated file does not restore the access that the cluster has revoked."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.config.access_rules import access_of
+from crowd.ledger.revocations import Grants, Revocations
+from crowd.ledger.snapshot_header import REMOVED_GRANTS_MAX
+from crowd.model.errors import RouteNotReplicatedError
+from crowd.model.warning import WarningKind
+from tests.unit.node.configured_cluster import parse
+from tests.unit.node.test_former_filters import restored
+from tests.unit.node.test_revisions import RELOAD, RESTART, post, replace_disk, roll_out, start
+from tests.unit.node.test_route_edits import keys, route, table
+from tests.unit.node.test_table_terms import is_ready
+
+OPEN, ONE, TWO = route("/k"), keys(shop=1), keys(shop=1, hr=2)
+PROXIED = 'store = false\nupstream = "http://api"\n'
+TOKEN = 'jwt.issuer = "https://a.test"\njwt.audience = "a"\n'
+SIGNED = 'signature = {{ type = "github", secrets = ["env:{}"] }}\n'
+BOTH = ONE + SIGNED.format("OLD")
+OTHER = route("/other")
+
+
+def replace_machine(cluster, name, text):
+    """Wait until it votes, so that the next replacement leaves a quorum."""
+    return replace_disk(cluster, name, text).run(10)
+
+
+def closed(cluster, name="c"):
+    return cluster.proposers[name].revoked_access.closed_paths()
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "paths"),
+    [
+        (TWO, ONE, {"/k"}),
+        (OPEN, ONE, {"/k"}),
+        (ONE, "", {"/k"}),
+        (TWO, ONE.replace("/k", "/renamed"), {"/k"}),
+        (TWO + TWO.replace("/k", "/j"), ONE + TWO.replace("/k", "/j"), {"/k"}),
+        (OPEN + PROXIED, ONE + PROXIED, {"/k"}),
+        (OPEN, OPEN + 'allow_from = ["10.0.0.0/8"]\n', {"/k"}),
+        (OPEN + TOKEN, OPEN + TOKEN + 'jwt.scopes = ["write"]\n', {"/k"}),
+        (BOTH + 'require = "any"\n', BOTH, {"/k"}),
+        (OPEN + SIGNED.format("OLD"), OPEN + SIGNED.format("NEW"), {"/k"}),
+        (route("/<x>"), route("/<x>") + ONE, {"/<x>"}),
+        (route("/<path:all>"), ONE, {"/<path:all>"}),
+        (route("/k/<a>"), ONE.replace("/k", "/k/<b>"), {"/k/<a>"}),
+        (ONE, TWO, set()),
+        (ONE, keys(store=1), set()),
+        (ONE, ONE.replace("/k", "/renamed"), set()),
+        (route("/a/<x>"), route("/a/<x>") + ONE, set()),
+        (OPEN + 'allow_from = ["10.0.0.0/8"]\n', OPEN, set()),
+        (OPEN, "", set()),
+    ],
+)
+def test_member_that_missed_an_edit_closes_only_what_it_restricts(old, new, paths):
+    cluster = start(old + OTHER)
+    cluster.crash("c")
+    roll_out(cluster, new + OTHER, "ab").start("c").sync()
+    assert closed(cluster) == paths
+    assert is_ready(cluster, "c") == (not paths)
+    assert not closed(roll_out(cluster, new + OTHER, "c"))
+
+
+@pytest.mark.parametrize("load", [RELOAD, RESTART, replace_machine])
+def test_old_images_stay_closed_even_as_a_majority(load):
+    old, new = (each + OTHER + table() for each in (TWO, ONE))
+    cluster = roll_out(start(old), new, load=load)
+    roll_out(cluster, old, "bc", replace_machine)
+    assert post(cluster, "c", "/k") is RouteNotReplicatedError
+    assert post(cluster, "c", "/other") is True
+    assert closed(roll_out(cluster, old + route("/new"), "c"))
+    assert closed(cluster.restart("c").sync())
+    assert not closed(roll_out(cluster, old, "a"))
+
+
+def test_old_images_do_not_revoke_a_later_key():
+    cluster = roll_out(roll_out(start(ONE), TWO), ONE, "bc", replace_machine)
+    assert not closed(cluster.restart("a").sync(), "a")
+
+
+def test_superseded_file_restores_nothing():
+    cluster = start(ONE)
+    cluster.crash("c")
+    roll_out(roll_out(cluster, TWO, "ab"), ONE + OTHER, "ab")
+    cluster.files["c"] = TWO
+    assert closed(cluster.start("c").sync())
+
+
+@pytest.mark.parametrize("load", [RELOAD, RESTART])
+def test_rollout_and_rollback_close_nothing(load):
+    cluster = start(TWO)
+    for text in (ONE, TWO, ONE):
+        for name in "abc":
+            assert not closed(load(cluster, name, text), name)
+            assert not any(closed(cluster.sync(), each) for each in "abc")
+
+
+def test_running_member_warns_once_most_have_removed_the_key():
+    cluster = roll_out(start(TWO), ONE, "a")
+    assert not closed(cluster.restart("c").sync())
+    (warning,) = roll_out(cluster, ONE, "b").proposers["c"].revoked_access.warnings()
+    assert warning.kind == WarningKind.ACCESS_OUTDATED
+    assert is_ready(cluster, "c")
+
+
+def test_checkpoint_has_the_revocations():
+    ledger = restored(roll_out(start(TWO), ONE).ledger)
+    assert ledger.revocations.revoked_among("d", Grants(access_of(parse(TWO)).rules), 0)
+
+
+def test_only_the_last_removals_are_kept():
+    def rules(count):
+        return ((b"r", b"r", ((b"o", tuple(b"%05d" % x for x in range(count))),)),)
+
+    table, many = Revocations(), rules(REMOVED_GRANTS_MAX + 1)
+    table.record_file("a", many, 0, 1, 1)
+    table.record_file("a", rules(0), 1, 2, 2)
+    assert len(table.revoked_among("b", Grants(many), 0)) == REMOVED_GRANTS_MAX

@@ -122,10 +122,20 @@ def _subschemas(schema: dict[str, Any]) -> Iterator[tuple[str, object, Place]]:
         *fields.items(),
         *(properties.items() if isinstance(properties, dict) else ()),
     ):
-        if name.isprintable():  # or else no selector can name it
+        is_retired = isinstance(properties, dict) and _admits_no_value(properties.get(name))
+        if name.isprintable() and not is_retired:  # or else no selector finds it
             yield "/" + name.replace("~", "~0").replace("/", "~1"), each, Place.ALL
     for step, keywords in (("", _SAME_VALUE), (f"/{ANY_ITEM}", _ITEMS)):
         yield from ((step, each, keywords[x]) for x in keywords for each in _as_list(schema.get(x)))
+
+
+def _admits_no_value(schema: object) -> bool:
+    """Return whether a field is forbidden, or can only be null."""
+    if not isinstance(schema, dict):
+        return schema is False
+    values = [schema["const"]] if "const" in schema else schema.get("enum")
+    is_null = _as_list(schema.get("type")) == ["null"] or values in ([], [None])
+    return is_null or schema.get("not") in ({}, True)
 
 
 def _as_list(value: object) -> list[object]:

@@ -157,3 +157,14 @@ def test_field_that_becomes_optional_is_only_replaced_by_a_required_one(required
     old = declared_fields({"properties": {"a": {}}, "required": ["a"]})
     new = declared_fields({"properties": {"a": {}, "b": {}}, "required": required})
     assert old.replaced_in(new) == replaced
+
+
+@pytest.mark.parametrize("required", [[], ["mail"]])
+@pytest.mark.parametrize(
+    "retired", [{"type": "null"}, {"not": {}}, {"const": None}, {"enum": [None]}]
+)
+def test_field_without_a_possible_value_counts_as_removed(route, tmp_path, retired, required):
+    schema = {"properties": {"id": {}, "mail": retired, "email": {}}, "required": required}
+    (path := tmp_path / "retired").write_text(json.dumps(schema))
+    edited = f'{PLAIN}content.schema = "{path}"\n{crm(FILTER)}'
+    assert CAUSE in objection(start(route("mail") + crm(FILTER)), edited)

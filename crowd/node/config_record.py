@@ -142,11 +142,15 @@ def read_recorded_files(filesystem: FileSystem, directory: str) -> tuple[FileDig
         return ()
 
 
-def read_objections(filesystem: FileSystem, directory: str, file_hash: bytes) -> tuple[str, ...]:
+def read_objections(
+    filesystem: FileSystem, directory: str, file_hash: bytes | None = None
+) -> tuple[str, ...]:
+    """Return those to one file, by default the last that the node refused."""
     try:
-        return _read(filesystem, directory).objections.get(file_hash, ())
+        objections = _read(filesystem, directory).objections
     except _READ_ERRORS:
         return ()
+    return next((each for x, each in objections.items() if file_hash in {None, x}), ())
 
 
 def read_written_keys(filesystem: FileSystem, directory: str) -> WrittenKeys:

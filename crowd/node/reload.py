@@ -119,6 +119,7 @@ class ConfigReloader:
     recorded_files: Callable[[], tuple[FileDigests, ...]] = tuple
     record_keys: Callable[[WrittenKeys], None] = lambda _: None
     """Keeps the keys of an accepted file for the next start."""
+    is_record_saved: Callable[[], bool] = lambda: True
 
     def __post_init__(self) -> None:
         self._reload_lock = DeferredLock()
@@ -202,6 +203,9 @@ class ConfigReloader:
                     "a node reads its environment at startup; restart it to change that"
                 )
             if isinstance(error, WithheldFileError):
+                await self._wait_until(
+                    self.is_record_saved
+                )  # `crowd reload` reads the reasons there
                 return WITHHELD
             return NEEDS_EVERY_MEMBER if isinstance(error, UpgradeRequiredError) else REJECTED
         self._file = read
@@ -231,13 +235,16 @@ class ConfigReloader:
         result += await self._report_effect_on_cluster()
         return result + REMOVING_AUTH if lost_auth else result
 
+    async def _wait_until(self, condition: Callable[[], bool]) -> bool:
+        for _ in range(_COMMIT_POLLS_MAX):
+            if condition():
+                return True
+            await deferLater(self.reactor, _COMMIT_POLL_S)
+        return False
+
     async def _report_effect_on_cluster(self) -> bytes:
         """Log where the cluster falls short of the file, and return those warnings of the result."""
-        for _ in range(_COMMIT_POLLS_MAX):
-            if self.is_committed():
-                break
-            await deferLater(self.reactor, _COMMIT_POLL_S)
-        else:
+        if not await self._wait_until(self.is_committed):
             if withheld := [
                 x for x in self.cluster_warnings() if x.kind == WarningKind.FILE_WITHHELD
             ]:

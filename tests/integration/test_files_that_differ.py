@@ -308,6 +308,10 @@ def test_command_is_compared_with_the_schema(shop, tmp_path, capsys):
             "the same file",
             lambda name=name: "all nodes have" in ready(shop, name, "configuration"),
         )
+    file = Path(shop.nodes["a"].config)
+    file.write_text(file.read_text("utf-8").replace("json:/state", "json:/status"), "utf-8")
+    assert main(["reload", str(shop.nodes["a"].pid)]) == 1
+    assert "consumer won reads /status" in capsys.readouterr().err
     (edited := tmp_path / "won.txt").write_text(table.replace("/state", "/status"))
     command = ["consumer", "apply", str(edited), "--directory", str(shop.directory / "nodes")]
     assert main(command) == 1

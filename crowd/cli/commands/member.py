@@ -180,6 +180,6 @@ def _describe_pending_member_change(node: JsonObject, change: MemberChange) -> s
     if not member["votes"]:
         return (
             f"{change.name} is a learner and becomes a voter once it has caught up; "
-            "make sure that the node is running"
+            "make sure that the node is running; if it has exited, its log says why"
         )
     return None

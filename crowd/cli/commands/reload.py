@@ -190,11 +190,8 @@ def _reload(pid: int) -> bytes:
             "member that is unreachable or too old. The node's log names it"
         )
     if result == WITHHELD:
-        raise CrowdError(
-            "the node rejected the file, and keeps its previous configuration: the edit would discard a backlog, its fields or dead letters, expose or misread "
-            "a route, restrict a route and send more of it, change what a filter, `transform`, `order` or `idempotency` reads, or conflict with a newer file or with the definition "
-            "in `crowd consumer show NAME`. `crowd check` and the node's log now name the consumer and the steps"
-        )
+        for each in _objections_of(pid):
+            print_error(each)
     if not result.startswith(RELOADED):
         raise CrowdError(
             "the node rejected the file, and keeps its previous configuration; its log says why"
@@ -204,6 +201,20 @@ def _reload(pid: int) -> bytes:
         if part in result:
             print_error(f"WARNING: {text}")
     return result
+
+
+def _objections_of(pid: int) -> tuple[str, ...]:
+    """Read them from the node's data directory, because any user can receive its datagram."""
+    from crowd.node.config_record import read_objections  # noqa: PLC0415  as above
+    from crowd.storage.journal import DiskFileSystem  # noqa: PLC0415
+    from crowd.storage.journal.opening import LOCK_NAME  # noqa: PLC0415
+
+    with suppress(OSError):
+        for descriptor in Path("/proc", str(pid), "fd").iterdir():
+            with suppress(FileNotFoundError):  # closed since the listing
+                if (path := descriptor.readlink()).name == LOCK_NAME:
+                    return read_objections(DiskFileSystem(), str(path.parent))
+    return ()
 
 
 def _signal_and_wait(pid: int) -> bytes:

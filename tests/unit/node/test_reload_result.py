@@ -50,11 +50,11 @@ def test_reload_without_a_quorum_ends_with_a_warning(node, capsys):
     assert "not committed" in capsys.readouterr().err
 
 
-def test_withheld_file_is_reported(node, capsys):
+def test_withheld_file_is_reported_without_a_readable_record(node, capsys):
     node.reload.path.write_text(FILE + MORE)
     node.refusal = WithheldFileError(("it undoes a command",))
     assert main(["reload", str(os.getpid())]) == 1
-    assert "crowd consumer show" in capsys.readouterr().err
+    assert "its log says why" in capsys.readouterr().err
 
 
 def test_file_that_needs_an_absent_member_is_reported(node, capsys):

@@ -210,12 +210,19 @@ class RetriesBounded(Check):
             urls = {x.definition.name: x.definition.url for x in ledger.non_replay_consumers()}
             outdated = (x for x in command.consumers if urls.get(x.name, x.url) != x.url)
             diverted = {(x.name, path) for x in outdated for path in added & {*(x.routes or added)}}
+            diverted |= self._files[-1][2] if self._files else set()
+            in_force = {each.definition for each in ledger.non_replay_consumers()}
+            own = [each.path for each in command.routes]
+            diverted -= {
+                (x.name, y) for x in in_force & {*command.consumers} for y in x.routes or own
+            }
             self._files.append((ledger.last_position, command, diverted))
 
     def _is_diverted(self, consumer, position):
         model = self.truth.model
         path = model.messages[position - 1][0]
-        if any(at < position and (consumer.name, path) in x for at, _, x in self._files):
+        diverted = next((x for at, _, x in reversed(self._files) if at < position), ())
+        if (consumer.name, path) in diverted:
             return True
         if consumer.replay_of:
             if len({each.url for _, each in consumer.defined}) == 1:

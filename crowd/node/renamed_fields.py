@@ -154,21 +154,31 @@ def _misfits_without_record(
 ) -> Iterator[Misfit]:
     """Treat every field as renamed, on each route whose checks may have changed.
 
-    A restored cluster has no member that could compare the schemas, so only what is undeclared counts.
+    A restored cluster has no member that could compare the schemas, so only what is undeclared counts,
+    unless a command has applied the file's table.
     """
     node = config.node.name
     before = dict(ledger.route_layouts.of_member(replaced_member(node, ledger)))
     if not before or not replaces_or_joins(node, ledger) or is_accepted_file(config, ledger):
         return
     after = dict(layouts_of(config))
+    new = (x.definition for x in ledger.non_replay_consumers() if x.definition in config.consumers)
+    confirmed = {each.name for each in new if not ledger.revisions.was_in_force(each)}
     for route, schema in _routes_with_fields(own, config):
         is_same = requirements_of(before.get(route.path, ())) == requirements_of(after[route.path])
+        unconfirmed = field_readers(route, (x for x in tables if x.name not in confirmed))
         for name, reader in () if is_same else field_readers(route, tables).items():
             if ledger.revisions.files:
                 yield Misfit(route.path, name, reader.pointers, remedy=_NEW_DISK_REMEDY)
-            else:
+            elif name in unconfirmed or _selects_nothing(reader, schema):
                 found = _undeclared(route.path, name, reader, schema)
                 yield from (each._replace(remedy=_RESTORE_REMEDY) for each in found)
+
+
+def _selects_nothing(reader: FieldReader, schema: SchemaFields) -> bool:
+    return reader.finds_nothing(schema.pointers) or bool(
+        reader.patterns_without_alternative(schema)
+    )
 
 
 def routes_with_misfitting_tables(config: Configuration, ledger: Ledger) -> set[str]:

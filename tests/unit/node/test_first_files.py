@@ -85,3 +85,9 @@ def test_restored_member_withholds_a_rename(file):
 
 def test_new_disk_withholds_a_rename_that_still_declares_the_field(file):
     assert refused(replace_disk(start(file("a")), "a", file("b", "a")).run(5), "a")
+
+
+def test_command_confirms_a_table_with_both_names_after_a_restore(file):
+    both = file("b").replace('filter."json:/a" = 1', 'filter = [{"json:/a" = 1}, {"json:/b" = 1}]')
+    assert any(find_misfits(parse(both), restore(start(file("a"))), ()))
+    assert not any(find_misfits(parse(both), restore(start(file("a")).apply(both)), ()))

@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from twisted.application.service import Service
+from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from crowd.config import options
@@ -68,6 +69,8 @@ if TYPE_CHECKING:
     from crowd.producers.status_api import MessageStatusSource
     from crowd.producers.traffic.recorder import TrafficSink
     from crowd.producers.waiting_hooks import RouteWaitsFactory
+
+_CLOSED_PATHS_POLL_S: Final = 0.5
 
 DRAIN_S: Final = 10.0
 """How long shutdown waits for pending responses. Longer than the default ``ack_timeout``."""
@@ -329,6 +332,10 @@ class InProcessIngress(Service):
             spool_storage=self._spool_storage,
         )  # fmt: skip
         self._routes = RouterBuilder(backend, self._upstreams, self._limiter)
+        self._message_log, _, _ = backend
+        self._closed_paths = frozenset[str]()
+        self._closed_paths_timer = LoopingCall(self._check_closed_paths)
+        self._closed_paths_timer.clock = reactor
         router = self._routes.build_router(configuration)
         self._producers = HTTPChannelFactory(
             reactor, router, per_process_limits(configuration, process_count), time.time
@@ -396,11 +403,21 @@ class InProcessIngress(Service):
             self._upstreams.close_unused_upstreams(
                 (*configuration.routes, *configuration.pass_through)
             )
-            self._limiter.close_streams_of_obsolete_routes(
-                _pass_through_routes_and_policies(configuration)
-            )
+            self._close_obsolete_streams()
 
         return activate
+
+    def _check_closed_paths(self) -> None:
+        """End the streams that began before the node had learned of a revocation."""
+        if self._closed_paths != self._message_log.closed_paths:
+            self._closed_paths = self._message_log.closed_paths
+            self._close_obsolete_streams()
+
+    def _close_obsolete_streams(self) -> None:
+        routes = _pass_through_routes_and_policies(self._configuration)
+        self._limiter.close_streams_of_obsolete_routes(
+            (route, policy) for route, policy in routes if route.path not in self._closed_paths
+        )
 
     def reload_tls(self) -> bool:
         return self._tls is None or self._tls.reload()
@@ -408,6 +425,7 @@ class InProcessIngress(Service):
     def startService(self) -> None:  # noqa: N802  Twisted's name
         super().startService()  # type: ignore[no-untyped-call]  # Twisted's
         self._traffic.start()
+        self._closed_paths_timer.start(_CLOSED_PATHS_POLL_S, now=False)
         self._routes.signing_keys.activate(self._configuration, self._key_file_thread)
         self._listener.startService()
 
@@ -423,6 +441,8 @@ class InProcessIngress(Service):
         return self._listener.shut_down_within(timeout_s).addCallback(self._on_drained)
 
     def _on_drained(self, _result: None) -> None:
+        if self._closed_paths_timer.running:
+            self._closed_paths_timer.stop()
         self._upstreams.abort()
         self._routes.signing_keys.stop()
         self._traffic.stop()

@@ -63,7 +63,7 @@ def _restrictions(policy: AdmissionPolicy) -> Restrictions:
         "key": [x for each in policy.keys for x in each.sha256],
         "certificate": [x for each in policy.certificates for x in each.names],
         "signature": [*policy.signature.secrets] if policy.signature else [],  # only references
-        "jwt": [policy.jwt.issuer] if policy.jwt else [],
+        "jwt": [f"{policy.jwt.issuer} {policy.jwt.jwks_url}"] if policy.jwt else [],
     }
     found = client_requirements(policy)
     found |= {f"require {each}": () for each in policy.required_credentials}

@@ -40,6 +40,7 @@ from crowd.ledger.queries import LedgerQueries
 from crowd.ledger.relocations import Relocation
 from crowd.ledger.retired_files import UNKNOWN_HASH, RetiredFile
 from crowd.ledger.revisions import DefinitionsInForce, RevisionPlan
+from crowd.ledger.revocations import FileOrigin
 from crowd.ledger.route_checks import RouteChecks, members_with_replaced_checks
 from crowd.ledger.snapshot_header import (
     DIGEST_EVERY,
@@ -310,9 +311,7 @@ class Ledger(LedgerQueries):
         self.revisions.record_rollouts(plan, self.config_hash_by_node, self.log_time_us)
         if self.format >= PRODUCER_NAMES_SINCE and isinstance(proposal, ProposeDetailedRevision):
             self._record_checks(proposal, revision)
-            own = self.revisions.history[proposal.file_hash]
-            numbers = baseline, own.number, (self.revisions.in_force or own).number
-            self.revocations.record_file(node, proposal.access, *numbers)
+            self._record_access(proposal, baseline, had_file=had_file)
         if self.format >= DIVERTED_ROUTES_SINCE:
             self._definitions.record_removed_routes(proposal, self.format)
             self._definitions.divert_returning_routes(proposal)
@@ -321,6 +320,19 @@ class Ledger(LedgerQueries):
         )
         self._definitions.record_agreed_filters(proposal)
         return plan.changes
+
+    def _record_access(
+        self, file: ProposeDetailedRevision, baseline: int, *, had_file: bool
+    ) -> None:
+        own = self.revisions.history[file.file_hash]
+        origin = FileOrigin(
+            baseline,
+            own.number,
+            is_superseded=own.number < (self.revisions.in_force or own).number,
+            is_joining=not had_file and self.is_added_or_restored(file.node),
+            is_only_file=len(self.revisions.files) == 1,
+        )
+        self.revocations.record_file(file.node, file.access, origin)
 
     def _record_checks(self, file: ProposeDetailedRevision, previous: Revision | None) -> None:
         node, layouts, now = file.node, self.route_layouts, (self.last_position, self.log_time_us)
@@ -574,6 +586,7 @@ class Ledger(LedgerQueries):
         if changed and isinstance(command, RemoveMember):
             self._forget_member(command.name)
             self.end_markers.members.discard(command.name)
+            self.revocations.on_member_removed(command.name)
             if self.format >= REVISIONS_SINCE:  # end the subscriptions that were kept for its file
                 before = self._definitions_and_route_masks()
                 self._definitions.update_subscriptions(self.format)
@@ -585,7 +598,6 @@ class Ledger(LedgerQueries):
             self._retire_file(file.file_hash, [RouteChecks.of_member(name, self)], checks)
         self.sessions.remove_node_sessions(name)
         self.withheld_files.forget(name)
-        self.revocations.forget_member(name)
         self.route_layouts.returned_members.discard(name)
         self._definitions.forget_config_file_of_node(name)
         self.producer_names.forget_member(name, self.last_position, self.log_time_us)

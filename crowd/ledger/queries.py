@@ -151,6 +151,11 @@ class LedgerQueries:
             config, self.compactable_position, self.members
         )
 
+    def is_added_or_restored(self, node: str) -> bool:
+        """Return False for a founder of a new cluster. This rule is part of log format 6."""
+        added_at = {name: each.since for name, each in self.members.items()}
+        return bool(self.ids.origins) or added_at.get(node, 0) > min(added_at.values(), default=0)
+
     def route_id(self, path: str) -> RouteId | None:
         route = self._definitions.routes.get(path)
         return None if route is None else route.id

@@ -4,8 +4,11 @@
     2. c returns with its old file, or is replaced from an old image. It would accept that key.
 
 A *grant* is one value that a route allows, such as a key or a network, or the absence of a check. It is
-*revoked* once more members have removed it than still have it. That lasts until a member restores it:
-on its own disk, and in place of a file that is at least as recent as the removal.
+*revoked* once more members have removed it than still have it. A member that is added without it
+counts as having removed it, from the time when one that has it leaves.
+
+A member *restores* a grant for itself by an edit on its own disk, of a file that is at least as recent as
+the removal and has nothing revoked. The revocation ends once a majority has done so.
 `crowd.node.revoked_access` enforces it. These rules are part of the log format.
 """
 
@@ -14,6 +17,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.ledger.snapshot_header import REMOVED_GRANTS_MAX
+from crowd.model.command import MEMBERS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -35,8 +39,21 @@ class Grant(NamedTuple):
 class _Removal(NamedTuple):
     revision: int
     """The number of the earliest file by which a member removed it."""
-    members: tuple[str, ...] = ()
+    removed_by: tuple[str, ...] = ()
     is_revoked: bool = False
+    restored_by: tuple[str, ...] = ()
+
+
+class FileOrigin(NamedTuple):
+    """Where a logged file stands among the cluster's revisions."""
+
+    baseline: int
+    """`RevisionTable.baseline_number` before it was logged."""
+    revision: int
+    is_superseded: bool = False
+    is_joining: bool = False
+    """Whether it is the first file of an added or restored member."""
+    is_only_file: bool = False
 
 
 class Grants:
@@ -60,6 +77,10 @@ class Grants:
                 for option, values in options:
                     removed = sorted(old.get(option, {_UNCHECKED}).difference(values))
                     yield from (Grant(route, fallback, option, each) for each in removed)
+        kept = {route for route, _, _ in new}
+        if kept and kept < self._by_route.keys():  # a new route could be a new name
+            guarded = (x for x, options in self._by_route.items() if options and x not in kept)
+            yield from (Grant(each, each, _UNCHECKED, _UNCHECKED) for each in guarded)
 
 
 class Revocations:
@@ -68,52 +89,74 @@ class Revocations:
         self._removals: dict[Grant, _Removal] = {}  # least recently changed first
         self.change_token = object()
 
-    def revoked_among(self, node: str, grants: Grants, baseline: int) -> set[Grant]:
-        """Return those that stay revoked when the member logs `grants`.
+    def revoked_among(self, grants: Grants) -> set[Grant]:
+        return {x for x, each in self._removals.items() if each.is_revoked and x in grants}
 
-        `baseline` is `RevisionTable.baseline_number` before it does.
-        """
-        old = self._by_member.get(node, Grants())
-        return {
-            grant
-            for grant, each in self._removals.items()
-            if each.is_revoked and grant in grants and (grant in old or baseline < each.revision)
-        }
+    def denied_to(self, node: str, grants: Grants, baseline: int) -> set[Grant]:
+        """Return the revoked `grants` that the member has not restored, and does not by logging them."""
+        old, new = (
+            {x for x in self.revoked_among(each) if node not in self._removals[x].restored_by}
+            for each in (self._by_member.get(node, Grants()), grants)
+        )
+        return {each for each in new if old or baseline < self._removals[each].revision}
 
-    def record_file(
-        self, node: str, rules: AccessRules, baseline: int, revision: int, in_force: int
-    ) -> None:
-        old, new = self._by_member.get(node, Grants()), Grants(rules)
-        still_revoked = self.revoked_among(node, new, baseline)
-        for grant in [x for x in self._removals if x in new and x not in still_revoked]:
-            if self._removals[grant].is_revoked:
-                del self._removals[grant]
-            else:
-                self._forget_removal(grant, node)
+    def record_file(self, node: str, rules: AccessRules, origin: FileOrigin) -> None:
+        new, removed = Grants(rules), self._removed_by(node, rules, origin)
+        restored = self.revoked_among(new) - self.denied_to(node, new, origin.baseline)
+        if origin.is_only_file:
+            self._by_member.clear()  # the others are from before a restore
         self._by_member[node], self.change_token = new, object()
-        # An earlier file on a new disk lacks the later grants, but nobody has removed them.
-        for grant in old.removed_by(rules) if baseline or revision >= in_force else ():
-            self._record_removal(grant, node, revision)
+        for grant, each in list(self._removals.items()):
+            if each.is_revoked:
+                self._set_restored(
+                    grant, node, is_restored=grant in restored, may_end=bool(origin.baseline)
+                )
+            elif grant in new:
+                self._removals[grant] = each._replace(removed_by=_without(each.removed_by, node))
+                if not self._removals[grant].removed_by:
+                    del self._removals[grant]
+        for grant in removed:
+            self._record_removal(grant, node, origin.revision)
+            if origin.is_only_file or not origin.is_joining:
+                self._revoke_if_outnumbered(grant)
         self._removals = dict([*self._removals.items()][-REMOVED_GRANTS_MAX:])
 
-    def _record_removal(self, grant: Grant, node: str, revision: int) -> None:
-        old = self._removals.pop(grant, _Removal(revision))
-        members = tuple(sorted({node, *old.members}))
-        remaining = sum(grant in each for each in self._by_member.values())
-        new = _Removal(min(revision, old.revision), members, len(members) > remaining)
-        self._removals[grant] = old if old.is_revoked else new
+    def _removed_by(self, node: str, rules: AccessRules, origin: FileOrigin) -> list[Grant]:
+        if origin.is_superseded and not origin.baseline:
+            return []  # an old image lacks the later grants, but nobody has removed them
+        if node in self._by_member or not origin.is_joining:
+            return list(self._by_member.get(node, Grants()).removed_by(rules))
+        lacking = {x for each in self._by_member.values() for x in each.removed_by(rules)}
+        # The grants of a minority may be meant only for those members.
+        return sorted(
+            x for x in lacking if x in self._removals or 2 * self._count(x) > len(self._by_member)
+        )
 
-    def _forget_removal(self, grant: Grant, node: str) -> None:
-        old = self._removals[grant]
-        self._removals[grant] = old._replace(members=tuple(x for x in old.members if x != node))
-        if not (old.is_revoked or self._removals[grant].members):
+    def _count(self, grant: Grant) -> int:
+        return sum(grant in each for each in self._by_member.values())
+
+    def _record_removal(self, grant: Grant, node: str, revision: int) -> None:
+        removal = self._removals.pop(grant, _Removal(revision))
+        if not removal.is_revoked:
+            removal = _Removal(min(revision, removal.revision), _with(removal.removed_by, node))
+        self._removals[grant] = removal
+
+    def _revoke_if_outnumbered(self, grant: Grant) -> None:
+        if len((removal := self._removals[grant]).removed_by) > self._count(grant):
+            self._removals[grant] = _Removal(removal.revision, is_revoked=True)
+
+    def _set_restored(self, grant: Grant, node: str, *, is_restored: bool, may_end: bool) -> None:
+        members = (_with if is_restored else _without)(self._removals[grant].restored_by, node)
+        self._removals[grant] = self._removals[grant]._replace(restored_by=members)
+        if may_end and 2 * len(self._by_member.keys() & members) > len(self._by_member):
             del self._removals[grant]
 
-    def forget_member(self, node: str) -> None:
-        self._by_member.pop(node, None)
-        self.change_token = object()
-        for grant in list(self._removals):
-            self._forget_removal(grant, node)
+    def on_member_removed(self, node: str) -> None:
+        """Do not call this for a restore, because its first file is compared with the old members'."""
+        grants, self.change_token = self._by_member.pop(node, Grants()), object()
+        for grant in [each for each in self._removals if each in grants]:
+            self._set_restored(grant, node, is_restored=False, may_end=False)
+            self._revoke_if_outnumbered(grant)
 
     def snapshot_state(self) -> SnapshotFields:
         files = [[node, each.rules] for node, each in sorted(self._by_member.items())]
@@ -123,3 +166,11 @@ class Revocations:
         self._by_member = {node: Grants(rules) for node, rules in snapshot.access}
         self._removals = {Grant(*each[0]): _Removal(*each[1:]) for each in snapshot.removed_grants}
         self.change_token = object()
+
+
+def _without(members: tuple[str, ...], node: str) -> tuple[str, ...]:
+    return tuple(each for each in members if each != node)
+
+
+def _with(members: tuple[str, ...], node: str) -> tuple[str, ...]:
+    return (*_without(members, node), node)[-MEMBERS_MAX:]

@@ -435,7 +435,7 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     end_markers: _MemberNames = ()
     access: Annotated[tuple[tuple[Name, AccessRules], ...], Meta(max_length=MEMBERS_MAX)] = ()
     removed_grants: Annotated[
-        tuple[tuple[GrantDigests, Counted, _MemberNames, bool], ...],
+        tuple[tuple[GrantDigests, Counted, _MemberNames, bool, _MemberNames], ...],
         Meta(max_length=REMOVED_GRANTS_MAX),
     ] = ()
 

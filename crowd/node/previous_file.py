@@ -57,9 +57,7 @@ def replaces_or_joins(node: str, ledger: Ledger) -> bool:
     """Return False for the first file of a new cluster's founder, which may differ from the others'."""
     if node in ledger.config_hash_by_node:
         return node in ledger.revisions.files
-    added_at = {name: each.since for name, each in ledger.members.items()}
-    is_restored = bool(ledger.ids.origins)
-    return is_restored or added_at.get(node, 0) > min(added_at.values(), default=0)
+    return ledger.is_added_or_restored(node)
 
 
 def replaced_member(node: str, ledger: Ledger) -> str:

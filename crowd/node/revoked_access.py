@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _CAUSE: Final = "has a credential or network that other members have removed, or lacks a check that they have added"
 _REMEDY: Final = (
     "give the node the current file, and reload. To restore that access instead, reload this file "
-    "on a member that runs the current one"
+    "on a majority of the members, each while it runs the current one"
 )
 
 
@@ -38,6 +38,7 @@ class RevokedAccess:
         self._has_caught_up = False
         self._revoked: set[Grant] = set()
         self._tolerated: set[Grant] = set()
+        self._restored: set[Grant] = set()
         self._closed: frozenset[str] = frozenset()
 
     def replace_file(self, access: FileAccess) -> None:
@@ -58,7 +59,8 @@ class RevokedAccess:
     def _compare(self, *, was_serving: bool) -> None:
         ledger = self._engine.ledger
         baseline = ledger.revisions.baseline_number(self._node, self._engine.journal.journal_id)
-        revoked = ledger.revocations.revoked_among(self._node, self._grants, baseline)
+        revoked = ledger.revocations.denied_to(self._node, self._grants, baseline)
+        self._restored = ledger.revocations.revoked_among(self._grants) - revoked
         self._tolerated &= revoked
         if was_serving:
             self._tolerated |= revoked - self._revoked
@@ -71,7 +73,8 @@ class RevokedAccess:
 
     def _log_closed_routes(self) -> None:
         for each in self.warnings():
-            self._log.error("{warning}", warning=each.one_line_text)
+            if each.kind.fails_readiness:  # a ready node logs its warnings anyway
+                self._log.error("{warning}", warning=each.one_line_text)
 
     def warnings(self) -> Iterator[ConfigWarning]:
         if closed := self.closed_paths():
@@ -87,4 +90,11 @@ class RevokedAccess:
                 "A node still admits clients whose access is revoked",
                 f"on {abbreviate_names(sorted(paths))}, node {self._node} still {_CAUSE}, and will respond 503 after a restart",
                 _REMEDY,
+            )
+        if paths := self._paths_of(self._restored) - closed:
+            yield ConfigWarning(
+                WarningKind.ACCESS_OUTDATED,
+                "A node's file has restored revoked access",
+                f"on {abbreviate_names(sorted(paths))}, node {self._node} again {_CAUSE}",
+                "if its file is an old copy, give it the current one; to complete a rollback, reload the other members too",
             )

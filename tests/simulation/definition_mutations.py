@@ -555,7 +555,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: an old image revokes", "an earlier file on a new disk removes no grant",
-        "crowd/ledger/revocations.py", " if baseline or revision >= in_force else ()", "",
+        "crowd/ledger/revocations.py", "if origin.is_superseded and not origin.baseline:", "if False:",
         test="tests/unit/node/test_revoked_access.py::test_old_images_do_not_revoke_a_later_key",
     ),
     Mutation(

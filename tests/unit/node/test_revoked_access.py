@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.config.access_rules import access_of
-from crowd.ledger.revocations import Grants, Revocations
+from crowd.ledger.revocations import FileOrigin, Grants, Revocations
 from crowd.ledger.snapshot_header import REMOVED_GRANTS_MAX
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.model.warning import WarningKind
@@ -48,6 +48,8 @@ def closed(cluster, name="c"):
         (route("/<x>"), route("/<x>") + ONE, {"/<x>"}),
         (route("/<path:all>"), ONE, {"/<path:all>"}),
         (route("/k/<a>"), ONE.replace("/k", "/k/<b>"), {"/k/<a>"}),
+        (ONE + ONE.replace("/k", "/j"), ONE, {"/j"}),
+        (OPEN + TOKEN, OPEN + TOKEN + 'jwt.jwks_url = "https://a.test/new"\n', {"/k"}),
         (ONE, TWO, set()),
         (ONE, keys(store=1), set()),
         (ONE, ONE.replace("/k", "/renamed"), set()),
@@ -74,7 +76,7 @@ def test_old_images_stay_closed_even_as_a_majority(load):
     assert post(cluster, "c", "/other") is True
     assert closed(roll_out(cluster, old + route("/new"), "c"))
     assert closed(cluster.restart("c").sync())
-    assert not closed(roll_out(cluster, old, "a"))
+    assert not closed(roll_out(roll_out(cluster, new, "b"), old, "ab"))
 
 
 def test_old_images_do_not_revoke_a_later_key():
@@ -109,7 +111,7 @@ def test_running_member_warns_once_most_have_removed_the_key():
 
 def test_checkpoint_has_the_revocations():
     ledger = restored(roll_out(start(TWO), ONE).ledger)
-    assert ledger.revocations.revoked_among("d", Grants(access_of(parse(TWO)).rules), 0)
+    assert ledger.revocations.revoked_among(Grants(access_of(parse(TWO)).rules))
 
 
 def test_only_the_last_removals_are_kept():
@@ -117,6 +119,47 @@ def test_only_the_last_removals_are_kept():
         return ((b"r", b"r", ((b"o", tuple(b"%05d" % x for x in range(count))),)),)
 
     table, many = Revocations(), rules(REMOVED_GRANTS_MAX + 1)
-    table.record_file("a", many, 0, 1, 1)
-    table.record_file("a", rules(0), 1, 2, 2)
-    assert len(table.revoked_among("b", Grants(many), 0)) == REMOVED_GRANTS_MAX
+    table.record_file("a", many, FileOrigin(0, 1))
+    table.record_file("a", rules(0), FileOrigin(1, 2))
+    assert len(table.revoked_among(Grants(many))) == REMOVED_GRANTS_MAX
+
+
+def test_outdated_member_cannot_restore_an_earlier_key():
+    cluster = roll_out(roll_out(start(ONE), keys(shop=2)), keys(shop=3), "ab")
+    assert closed(roll_out(cluster, ONE, "c"))
+
+
+def test_one_member_restores_access_only_for_itself():
+    cluster = roll_out(start(TWO), ONE, "ab").restart("c").sync()
+    (warning,) = roll_out(cluster, TWO, "a").proposers["a"].revoked_access.warnings()
+    assert "again has a credential" in warning.why
+    assert closed(cluster)
+    assert not closed(replace_machine(cluster, "a", TWO), "a")
+    assert closed(replace_machine(roll_out(cluster, ONE, "a"), "a", TWO), "a")
+
+
+def founded(*texts):
+    table = Revocations()
+    for name, text in zip("abc", texts, strict=True):
+        table.record_file(name, access_of(parse(text)).rules, FileOrigin(0, 1))
+    return table
+
+
+@pytest.mark.parametrize("others", [TWO, ONE])
+def test_new_names_revoke_only_what_a_majority_had(others):
+    table, (old, new) = (
+        founded(TWO, others, others),
+        (access_of(parse(x)).rules for x in (TWO, ONE)),
+    )
+    for added, removed in ("da", "eb"):
+        table.record_file(added, new, FileOrigin(0, 2, is_joining=True))
+        assert not table.revoked_among(Grants(old))
+        table.on_member_removed(removed)
+    assert bool(table.revoked_among(Grants(old))) == (others == TWO)
+
+
+@pytest.mark.parametrize("name", ["a", "d"])
+def test_first_file_after_a_restore_revokes(name):
+    table, first = founded(TWO, TWO, TWO), FileOrigin(0, 2, is_joining=True, is_only_file=True)
+    table.record_file(name, access_of(parse(ONE)).rules, first)
+    assert table.denied_to("c", Grants(access_of(parse(TWO)).rules), 0)

@@ -14,6 +14,7 @@ import socket
 import subprocess
 import sys
 import tomllib
+from contextlib import suppress
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -21,6 +22,7 @@ import aiohttp
 import httpx
 import pytest
 
+from crowd.cli import main
 from tests.integration.cluster import Nodes, eventually, free_ports
 from tests.integration.pass_through_apps import PASSWORD
 from tests.integration.proxies import PLACES
@@ -303,3 +305,37 @@ def test_reload_and_shutdown_close_streams_in_an_orderly_way(apps, tmp_path, wor
         assert "Traceback" not in single.log("a")
     finally:
         single.close()
+
+
+def test_stream_ends_once_its_node_learns_of_a_revocation(apps, tmp_path):
+    routes = [{"path": "/events", "store": False, "upstream": apps.url}]
+    cluster = Nodes(tmp_path, size=3, extra={"route": routes})
+    url = f"{cluster.nodes['c'].http}/events"
+
+    def open_stream():
+        with suppress(httpx.ConnectError):
+            return client.send(client.build_request("GET", url), stream=True)
+
+    try:
+        for node in cluster.nodes.values():  # this waits until its first file is committed
+            assert main(["reload", str(node.pid)]) == 0
+        cluster.term("c")
+        cluster.leader()
+        for node in map(cluster.nodes.get, "ab"):
+            file, path = Path(node.config), 'path = "/events"'
+            file.write_text(
+                file.read_text("utf-8").replace(path, f'{path}\nallow_from = ["192.0.2.0/24"]'),
+                "utf-8",
+            )
+            assert main(["reload", str(node.pid)]) == 0
+        cluster.kill("a", "b")
+        cluster.spawn("run", "--config", cluster.nodes["c"].config)
+        with httpx.Client(timeout=60) as client:
+            events = eventually("the stream", open_stream)
+            assert events.status_code == 200
+            cluster.spawn("run", "--config", cluster.nodes["a"].config)
+            cluster.spawn("run", "--config", cluster.nodes["b"].config)
+            assert events.read() == b"data: hello\n\n"
+            assert client.get(url).status_code == 503
+    finally:
+        cluster.close()

@@ -30,6 +30,7 @@ from crowd.node.config_record import (
 )
 from crowd.node.definition_diff import changed_options
 from crowd.node.previous_file import keeps_message_shape, predecessor_of
+from crowd.node.revoked_access import revocations_after_restore
 from crowd.node.route_gate import routes_with_broken_promises
 from crowd.node.startup_refusals import refusals_from_ledger
 from crowd.node.table_terms import paths_by_broken_term
@@ -93,11 +94,12 @@ def _undone_restrictions(configuration: Configuration, ledger: Ledger) -> Iterat
             f"consumer {name} is not in the file, but the new cluster delivers to it. If it was "
             f"removed since, run `crowd consumer remove {name}` BEFORE traffic returns"
         )
+    yield from revocations_after_restore(configuration, ledger)
     file = _predecessor(configuration, ledger)
     if file.message_shape and not keeps_message_shape(file, configuration):
         yield (
             "the file's keys, authentication or `bulk` differ from the old cluster's. If it is "
-            "outdated, its node accepts revoked keys, or requests without any; use the current file"
+            "outdated, its node may accept revoked keys, or requests without any; use the current file"
         )
 
 

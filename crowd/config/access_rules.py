@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from crowd.config.credentials import TOKEN_PRODUCER
 from crowd.config.loader import CATCH_ALL_PATH
 from crowd.config.restrictions import client_requirements
 from crowd.model.command import ACCESS_DIGESTS_MAX, VALUE_DIGEST_BYTES
@@ -15,7 +16,7 @@ from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import parse_route_pattern
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
 
     from crowd.config.loader import Configuration
     from crowd.config.policy import AdmissionPolicy
@@ -32,6 +33,18 @@ class FileAccess(NamedTuple):
     rules: AccessRules
     paths: Mapping[bytes, set[str]]
     """By the digest of a route or a credential."""
+    producers: Mapping[bytes, str]
+    """By the digest of a credential."""
+
+    def describe(self, option: bytes, value: bytes) -> str:
+        """Name a difference without any value, because warnings need no admin token."""
+        if value in self.producers:
+            return f"a credential of {self.producers[value]}"
+        if option == _digest("allow_from"):
+            return "an entry of `allow_from`" if value else "no `allow_from`"
+        if option == _digest(_CREDENTIAL):
+            return "no authentication"
+        return "weaker requirements for credentials" if option else "a removed route"
 
     @property
     def exceeds_limit(self) -> bool:
@@ -55,20 +68,25 @@ def access_of(config: Configuration) -> FileAccess:
         for digest in (route, *map(_digest, own.get(_CREDENTIAL, ()))):
             paths.setdefault(digest, set()).add(each.path)
     whole = WHOLE_FILE, WHOLE_FILE, _digest_rules({_CREDENTIAL: credentials})
-    return FileAccess((*rules, whole), paths)
+    producers = {_digest(x): name for each in config.policies for x, name in _credentials(each)}
+    return FileAccess((*rules, whole), paths, producers)
+
+
+def _credentials(policy: AdmissionPolicy) -> Iterator[tuple[str, str]]:
+    """Yield each one with its producer. A file has only a reference to a secret."""
+    yield from ((f"key {x}", each.name) for each in policy.keys for x in each.sha256)
+    yield from ((f"certificate {x}", each.name) for each in policy.certificates for x in each.names)
+    if signature := policy.signature:
+        yield from ((f"signature {x}", signature.name) for x in signature.secrets)
+    if jwt := policy.jwt:
+        yield f"jwt {jwt.issuer} {jwt.jwks_url}", TOKEN_PRODUCER
 
 
 def _restrictions(policy: AdmissionPolicy) -> Restrictions:
-    by_kind = {
-        "key": [x for each in policy.keys for x in each.sha256],
-        "certificate": [x for each in policy.certificates for x in each.names],
-        "signature": [*policy.signature.secrets] if policy.signature else [],  # only references
-        "jwt": [f"{policy.jwt.issuer} {policy.jwt.jwks_url}"] if policy.jwt else [],
-    }
     found = client_requirements(policy)
     found |= {f"require {each}": () for each in policy.required_credentials}
     if policy.requires_auth:
-        found[_CREDENTIAL] = tuple(f"{kind} {x}" for kind, each in by_kind.items() for x in each)
+        found[_CREDENTIAL] = tuple(each for each, _ in _credentials(policy))
     return found
 
 

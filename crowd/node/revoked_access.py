@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
 
-from crowd.config.access_rules import WHOLE_FILE
+from crowd.config.access_rules import WHOLE_FILE, access_of
 from crowd.ledger.revocations import Grant, Grants
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.route_warnings import abbreviate_names
@@ -19,13 +19,29 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from crowd.config.access_rules import FileAccess
+    from crowd.config.loader import Configuration
+    from crowd.ledger import Ledger
     from crowd.replica.engine import RaftEngine
 
-_CAUSE: Final = "has a credential or network that other members have removed, or lacks a check that they have added"
 _REMEDY: Final = (
-    "give the node the current file, and reload. To restore that access instead, reload this file "
-    "on a majority of the members, each while it runs the current one"
+    "if the file is outdated, reload the current one. If the access is intended, confirm it on this node: "
+    "reload a file without that access, and then this one. Replace a route's last credential or network, because removing it opens the route"
 )
+
+
+def revocations_after_restore(config: Configuration, ledger: Ledger) -> Iterator[str]:
+    """Warn of access that the data has revoked. It cannot show whether that was restored later."""
+    access = access_of(config)
+    if denied := ledger.revocations.denied_to(config.node.name, Grants(access.rules), 0):
+        yield (
+            f"the file {_describe(denied, access)}, so the node will not be ready, and will respond 503 on those routes. "
+            f"Start it before the other nodes; {_REMEDY}"
+        )
+
+
+def _describe(grants: Iterable[Grant], access: FileAccess) -> str:
+    names = sorted({access.describe(each.option, each.value) for each in grants})
+    return f"has access that the cluster has revoked ({abbreviate_names(names)})"
 
 
 class RevokedAccess:
@@ -81,20 +97,20 @@ class RevokedAccess:
             yield ConfigWarning(
                 WarningKind.ACCESS_CLOSED,
                 "A node's file would restore revoked access",
-                f"node {self._node} responds 503 on {abbreviate_names(sorted(closed))}, because its file {_CAUSE}",
+                f"node {self._node} responds 503 on {abbreviate_names(sorted(closed))}, because its file {_describe(self._revoked - self._tolerated, self._access)}",
                 _REMEDY,
             )
         if paths := self._paths_of(self._tolerated) - closed:
             yield ConfigWarning(
                 WarningKind.ACCESS_OUTDATED,
                 "A node still admits clients whose access is revoked",
-                f"on {abbreviate_names(sorted(paths))}, node {self._node} still {_CAUSE}, and will respond 503 after a restart",
+                f"on {abbreviate_names(sorted(paths))}, node {self._node} still {_describe(self._tolerated, self._access)}, and will respond 503 after a restart",
                 _REMEDY,
             )
         if paths := self._paths_of(self._restored) - closed:
             yield ConfigWarning(
                 WarningKind.ACCESS_OUTDATED,
                 "A node's file has restored revoked access",
-                f"on {abbreviate_names(sorted(paths))}, node {self._node} again {_CAUSE}",
+                f"on {abbreviate_names(sorted(paths))}, node {self._node} again {_describe(self._restored, self._access)}",
                 "if its file is an old copy, give it the current one; to complete a rollback, reload the other members too",
             )

@@ -346,7 +346,7 @@ def test_returning_member_does_not_admit_a_revoked_network(shop, workers, capsys
 
     for name in "ab":
         restrict(name, shop.nodes[name].pid)
-    eventually("the warning", lambda: "node c still has a credential" in status())
+    eventually("the warning", lambda: "node c still has access" in status())
     assert responses() == {200}
     shop.term("c")
     node = shop.spawn("run", "--config", shop.nodes["c"].config)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from crowd.cli.restored_definitions import report_definitions
 from crowd.config.access_rules import access_of
 from crowd.ledger.revocations import FileOrigin, Grants, Revocations
 from crowd.ledger.snapshot_header import REMOVED_GRANTS_MAX
@@ -132,7 +133,7 @@ def test_outdated_member_cannot_restore_an_earlier_key():
 def test_one_member_restores_access_only_for_itself():
     cluster = roll_out(start(TWO), ONE, "ab").restart("c").sync()
     (warning,) = roll_out(cluster, TWO, "a").proposers["a"].revoked_access.warnings()
-    assert "again has a credential" in warning.why
+    assert "again has access that the cluster has revoked (a credential of hr)" in warning.why
     assert closed(cluster)
     assert not closed(replace_machine(cluster, "a", TWO), "a")
     assert closed(replace_machine(roll_out(cluster, ONE, "a"), "a", TWO), "a")
@@ -163,3 +164,12 @@ def test_first_file_after_a_restore_revokes(name):
     table, first = founded(TWO, TWO, TWO), FileOrigin(0, 2, is_joining=True, is_only_file=True)
     table.record_file(name, access_of(parse(ONE)).rules, first)
     assert table.denied_to("c", Grants(access_of(parse(TWO)).rules), 0)
+
+
+def test_restore_says_that_the_file_needs_a_confirmation():
+    limited, lines = OPEN + 'allow_from = ["10.0.0.0/8"]', []
+    ledger = roll_out(start(OPEN), limited).ledger
+    report_definitions(parse(limited), ledger, lines.append)
+    assert not lines
+    report_definitions(parse(OPEN), ledger, lines.append)
+    assert "(no `allow_from`), so the node will not be ready" in lines[0]

@@ -89,7 +89,6 @@ CODING: Final = Problem(501, "unknown-transfer-coding", "Transfer-Encoding must 
 VERSION: Final = Problem(505, "version-not-supported", "Only HTTP/1.0 and HTTP/1.1 are supported")
 NOT_STORED: Final = Problem(503, "not-stored", "The message was not stored")
 NO_QUORUM: Final = Problem(503, "no-quorum", "Not stored: quorum lost")
-NOT_PROXIED: Final = Problem(503, NO_QUORUM.name, "Not proxied: the route is not ready")
 BACKLOG_FULL: Final = Problem(503, "backlog-full", "Not stored: the backlog is full")
 DRAINING: Final = Problem(503, "draining", "Not stored: this node is shutting down")
 TOO_MANY_READS: Final = Problem(503, "too-many-reads", "Too many proxied requests in flight")

@@ -599,7 +599,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a deferred file is served", "a file that waits for a member breaks no promise",
-        "crowd/node/route_gate.py", " if path not in broken.paths}", "}",
+        "crowd/node/route_gate.py", "closed.union(broken.paths if broken else ())", "closed",
         test=CONFLICT_TESTS + "file_that_waits_for_an_absent_member_is_refused_where_it_promises_more",
     ),
     Mutation(

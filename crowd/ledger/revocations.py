@@ -8,7 +8,8 @@ A *grant* is one value that a route allows, such as a key or a network, or the a
 counts as having removed it, from the time when one that has it leaves.
 
 A member *restores* a grant for itself by an edit on its own disk, of a file that is at least as recent as
-the removal and has nothing revoked. The revocation ends once a majority has done so.
+the removal. If that file has another revoked grant, the member must also complete a majority.
+The revocation ends once a majority has restored it.
 `crowd.node.revoked_access` enforces it. These rules are part of the log format.
 """
 
@@ -98,7 +99,11 @@ class Revocations:
             {x for x in self.revoked_among(each) if node not in self._removals[x].restored_by}
             for each in (self._by_member.get(node, Grants()), grants)
         )
-        return {each for each in new if old or baseline < self._removals[each].revision}
+        added = {each for each in new - old if baseline >= self._removals[each].revision}
+        # Otherwise a cluster whose last two files both have revoked grants could return to neither.
+        return new - {
+            x for x in added if not old or 2 * (1 + self._count(x)) > len(self._by_member)
+        }
 
     def record_file(self, node: str, rules: AccessRules, origin: FileOrigin) -> None:
         new, removed = Grants(rules), self._removed_by(node, rules, origin)

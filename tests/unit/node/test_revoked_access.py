@@ -173,3 +173,12 @@ def test_restore_says_that_the_file_needs_a_confirmation():
     assert not lines
     report_definitions(parse(OPEN), ledger, lines.append)
     assert "(no `allow_from`), so the node will not be ready" in lines[0]
+
+
+def test_cluster_can_choose_between_two_files_that_both_have_revoked_access():
+    rotated = keys(shop=2)
+    cluster = roll_out(start(ONE), rotated)
+    roll_out(cluster, ONE + OTHER, "abc", replace_machine)
+    assert all(closed(cluster, each) for each in "abc")
+    roll_out(roll_out(cluster, rotated), ONE + OTHER)
+    assert not any(closed(cluster, each) for each in "abc")

@@ -57,6 +57,7 @@ from crowd.node.config_warnings import ConfigMonitor
 from crowd.node.delivery_starter import DeliveryStarter
 from crowd.node.engine_adapters import LocalMessageLog
 from crowd.node.file_warnings import secret_warning, startup_warnings
+from crowd.node.first_requests import FirstRequestGate
 from crowd.node.history import ThroughputHistory
 from crowd.node.log_writer import ACCESS_LOG_BYTES_MAX, STDOUT_FD, FileOutput, LogWriter
 from crowd.node.node_log import NodeLog
@@ -310,6 +311,9 @@ class Node(Service):
         for opening in (*probes, self.ingress.listening):
             opening.addErrback(self._on_listen_failed, "node.listen", ", ".join(node.http))
         self.ingress.listening.addCallback(self._readiness_reporter.on_ports_open)
+        gate = FirstRequestGate(self._reactor, self.engine, self._configuration)
+        gate.start()
+        self.ingress.delay_accepting(gate.opened)
         self.ingress.startService()
         if self._notifier is not None:
             overview = self._admin.overview

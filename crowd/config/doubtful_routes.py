@@ -17,13 +17,18 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
 
 
-def doubtful_proxied_routes(config: Configuration) -> set[str]:
+def proxied_routes_of_member(config: Configuration) -> set[str]:
+    """Return the routes that proxy requests; none for a single node, which cannot miss an edit."""
     if config.cluster is None or len(config.cluster.peers) == 1:
-        return set()
-    if config.has_end_marker and all(each.has_value for each in config.variables):
         return set()
     reads = (each for each in config.routes if each.reads == "proxy")
     return {each.path for each in (*config.pass_through, *reads)}
+
+
+def doubtful_proxied_routes(config: Configuration) -> set[str]:
+    if config.has_end_marker and all(each.has_value for each in config.variables):
+        return set()
+    return proxied_routes_of_member(config)
 
 
 def new_disk_notes(config: Configuration) -> Iterator[str]:

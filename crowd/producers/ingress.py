@@ -110,6 +110,9 @@ class Ingress(Protocol):
     def reload_tls(self) -> bool:
         """Reload the TLS files. On error, log it, keep the current certificate and return False."""
 
+    def delay_accepting(self, until: Deferred[None]) -> None:
+        """Leave new connections in the kernel's queue until then. Call before `startService`."""
+
     def startService(self) -> None:  # noqa: N802  Twisted's name
         ...
 
@@ -421,6 +424,9 @@ class InProcessIngress(Service):
 
     def reload_tls(self) -> bool:
         return self._tls is None or self._tls.reload()
+
+    def delay_accepting(self, until: Deferred[None]) -> None:
+        self._listener.delay_accepting(until)
 
     def startService(self) -> None:  # noqa: N802  Twisted's name
         super().startService()  # type: ignore[no-untyped-call]  # Twisted's

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from twisted.application.service import Service
-from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.defer import Deferred, gatherResults, succeed
 from twisted.internet.protocol import Factory
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
@@ -146,6 +146,7 @@ class WorkerSupervisor(Service):
         ]
         self._exited_counters: dict[str, float] = {}
         self._ports: list[Any] = []
+        self._may_accept: Deferred[None] = succeed(None)
         self._all_exited: Deferred[None] = Deferred()
         self._push_timer = LoopingCall(self._push_state_to_workers)
         self._liveness_timer = LoopingCall(self._kill_unresponsive_workers)
@@ -241,6 +242,9 @@ class WorkerSupervisor(Service):
             configuration, configuration.node.workers, self._node_id, files
         )
 
+    def delay_accepting(self, until: Deferred[None]) -> None:
+        self._may_accept = until
+
     def startService(self) -> None:  # noqa: N802  Twisted's name
         super().startService()  # type: ignore[no-untyped-call]  # Twisted's
         opening = [endpoint.listen(_NeverAcceptingFactory()) for endpoint in self._endpoints]
@@ -285,13 +289,17 @@ class WorkerSupervisor(Service):
         self._ports.append(port)
         return port
 
-    def _on_all_ports_listening(self, ports: list[Port]) -> list[Port]:
-        """Start all workers once the ports are listening, and pass `ports` to the next callback."""
+    def _on_all_ports_listening(self, ports: list[Port]) -> Deferred[list[Port]]:
+        started = self._may_accept.addCallback(self._start_workers)
+        return started.addCallback(lambda _: ports)
+
+    def _start_workers(self, _result: None) -> None:
+        if self.draining:
+            return
         for slot in self._slots:
             self._start_worker(slot)
         self._push_timer.start(STATE_PUSH_S, now=False)
         self._liveness_timer.start(LIVENESS_CHECK_S, now=False)
-        return ports
 
     def _start_worker(self, slot: _WorkerRestartState) -> None:
         slot.restart_timer = None

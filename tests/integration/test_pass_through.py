@@ -307,15 +307,11 @@ def test_reload_and_shutdown_close_streams_in_an_orderly_way(apps, tmp_path, wor
         single.close()
 
 
-def test_stream_ends_once_its_node_learns_of_a_revocation(apps, tmp_path):
+@pytest.fixture(params=[0, 1], ids=["no workers", "workers"])
+def missed_revocation(apps, tmp_path, request):
+    """A cluster whose member c is stopped, and lacks the `allow_from` of the others."""
     routes = [{"path": "/events", "store": False, "upstream": apps.url}]
-    cluster = Nodes(tmp_path, size=3, extra={"route": routes})
-    url = f"{cluster.nodes['c'].http}/events"
-
-    def open_stream():
-        with suppress(httpx.ConnectError):
-            return client.send(client.build_request("GET", url), stream=True)
-
+    cluster = Nodes(tmp_path, size=3, extra={"node": {"workers": request.param}, "route": routes})
     try:
         for node in cluster.nodes.values():  # this waits until its first file is committed
             assert main(["reload", str(node.pid)]) == 0
@@ -328,14 +324,33 @@ def test_stream_ends_once_its_node_learns_of_a_revocation(apps, tmp_path):
                 "utf-8",
             )
             assert main(["reload", str(node.pid)]) == 0
-        cluster.kill("a", "b")
-        cluster.spawn("run", "--config", cluster.nodes["c"].config)
-        with httpx.Client(timeout=60) as client:
-            events = eventually("the stream", open_stream)
-            assert events.status_code == 200
-            cluster.spawn("run", "--config", cluster.nodes["a"].config)
-            cluster.spawn("run", "--config", cluster.nodes["b"].config)
-            assert events.read() == b"data: hello\n\n"
-            assert client.get(url).status_code == 503
+        yield cluster
     finally:
         cluster.close()
+
+
+def first_response_of_c(cluster, client):
+    def open_stream():
+        with suppress(httpx.ConnectError):
+            return client.send(request, stream=True)
+
+    request = client.build_request("GET", f"{cluster.nodes['c'].http}/events")
+    cluster.spawn("run", "--config", cluster.nodes["c"].config)
+    return eventually("a response", open_stream)
+
+
+def test_returning_member_proxies_nothing_for_a_revoked_client(missed_revocation):
+    with httpx.Client(timeout=60) as client:
+        assert first_response_of_c(missed_revocation, client).status_code == 503
+
+
+def test_stream_ends_once_its_node_learns_of_a_revocation(missed_revocation):
+    cluster = missed_revocation
+    cluster.kill("a", "b")
+    with httpx.Client(timeout=60) as client:
+        events = first_response_of_c(cluster, client)
+        assert events.status_code == 200
+        cluster.spawn("run", "--config", cluster.nodes["a"].config)
+        cluster.spawn("run", "--config", cluster.nodes["b"].config)
+        assert events.read() == b"data: hello\n\n"
+        assert client.get(events.url).status_code == 503

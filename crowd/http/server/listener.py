@@ -310,6 +310,16 @@ class ProducerListener(Service):
         self._endpoints = endpoints
         self._drain_s = drain_s
         self._ports: list[Any] = []
+        self._is_delayed = False
+
+    def delay_accepting(self, until: Deferred[None]) -> None:
+        """Leave new connections in the kernel's queue until then. Call before `startService`."""
+        self._is_delayed = True
+        until.addCallback(self._on_delay_ended)
+
+    def _on_delay_ended(self, _result: None) -> None:
+        self._is_delayed = False
+        self._enforce_connection_limit()
 
     def startService(self) -> None:
         super().startService()  # type: ignore[no-untyped-call]  # Twisted's
@@ -349,7 +359,7 @@ class ProducerListener(Service):
     def _enforce_connection_limit(self) -> None:
         """Pause or resume accepting. While paused, new connections wait in the kernel's queue."""
         for port in self._ports:
-            if self.producers.connection_limit.is_accepting:
+            if self.producers.connection_limit.is_accepting and not self._is_delayed:
                 port.startReading()
             else:
                 port.stopReading()
@@ -361,6 +371,8 @@ class ProducerListener(Service):
 
     def _on_port_opened(self, port: Any) -> Any:
         self._ports.append(port)
+        if self._is_delayed:
+            port.stopReading()
         return port
 
 

@@ -66,7 +66,7 @@ from crowd.node.notify_url import with_resolved_url
 from crowd.node.peer_certificates import PeerCertificates
 from crowd.node.plugin_options import PluginOptions
 from crowd.node.readiness import ReadinessReporter
-from crowd.node.reload import ConfigReloader
+from crowd.node.reload import ConfigReloader, EarlySighup
 from crowd.node.reopen_signal import install_reopen_handler
 from crowd.node.stale_files import PidFile, remove_stale_socket
 from crowd.node.startup_refusals import require_safe_start
@@ -133,8 +133,7 @@ def makeService(options: PluginOptions) -> Service:  # noqa: N802  Twisted's nam
     """Build the node from the options; exit the process if the configuration is invalid."""
     from twisted.internet import reactor  # noqa: PLC0415  installed by now, and not before
 
-    # SIGHUP would kill the process until the reload handler is installed.
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    signal.signal(signal.SIGHUP, EarlySighup())
     try:
         path = None if options["config"] is None else Path(options["config"]).absolute()
         checked = options.load_configuration()

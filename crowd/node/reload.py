@@ -87,6 +87,15 @@ _RESULT_BY_KIND: Final = {
 }
 
 
+class EarlySighup:
+    """The handler until `ConfigReloader.start`. The file may change after startup has read it."""
+
+    is_received = False
+
+    def __call__(self, *_: object) -> None:
+        self.is_received = True
+
+
 @dataclass(eq=False)
 class ConfigReloader:
     """Reloads the configuration file on SIGHUP. Runs in the reactor thread."""
@@ -146,7 +155,9 @@ class ConfigReloader:
 
     def start(self) -> None:
         """Install the SIGHUP handler. Call from the main thread, even before the reactor runs."""
-        signal.signal(signal.SIGHUP, self._on_sighup)
+        previous = signal.signal(signal.SIGHUP, self._on_sighup)
+        if isinstance(previous, EarlySighup) and previous.is_received:
+            self._on_sighup()
 
     def stop(self) -> None:
         """Ignore SIGHUP, whose default action would kill the process while it drains."""

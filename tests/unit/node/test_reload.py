@@ -260,20 +260,23 @@ def test_repeated_sighups_schedule_one_reload(node, file):
 
 
 @pytest.mark.parametrize("path", ["node.toml", None])
-def test_sighup_during_startup_is_ignored(path):
-    before, found = signal.getsignal(signal.SIGHUP), []
+def test_sighup_during_startup_reloads_once_the_node_runs(node, file, path):
+    before = signal.getsignal(signal.SIGHUP)
 
     class FakeOptions(dict):
         def load_configuration(self):
-            found.append(signal.getsignal(signal.SIGHUP))
+            file.write_text(FILE + MORE)
+            signal.raise_signal(signal.SIGHUP)
             raise ConfigurationError(("a problem",))
 
     try:
         with pytest.raises(SystemExit):
             service.makeService(FakeOptions(config=path))
+        node.reload.start()
     finally:
         signal.signal(signal.SIGHUP, before)
-    assert found == [signal.SIG_IGN]
+    node.reactor.turn()
+    assert len(node.used) == 1
 
 
 def test_reloads_run_off_the_reactor_one_at_a_time(file):

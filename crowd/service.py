@@ -517,7 +517,7 @@ class Node(Service):
             prevents_downgrade=self._config.prevents_downgrade, is_refused=self._config.is_file_refused,
             load=lambda file: load_with_defaults_and_warnings(file, self._selection, secret_warning),
             recorded_files=lambda: self._record.files, record_keys=self._record.set_written_keys,
-            is_record_saved=lambda: not self._record.is_saving,
+            record_problems=self._record.set_reload_problems, is_record_saved=lambda: not self._record.is_saving,
         )  # fmt: skip
 
     def _peer_transport_factory(

@@ -215,9 +215,5 @@ class ConfigurationError(CrowdError):
         self.problems = problems
 
 
-class WithheldFileError(ConfigurationError):
-    """The configuration is valid, but would bypass a consumer or undo an operator's command."""
-
-
 class UpgradeRequiredError(ConfigurationError):
     """The configuration is valid, but a member is unreachable or too old to support it."""

@@ -6,7 +6,7 @@ before it is proposed, like a write-ahead log, so a crash at any point leaves th
 
 From log format 5 on, the ledger has those digests itself (`crowd.ledger.revisions`). The record then
 serves a node's first revision, and the checks of a file before it is proposed. It also has the
-conflicts that the ledger forgets, the objections to the last refused file, and after a restore the old cluster's file.
+conflicts that the ledger forgets, the reasons to refuse the last file, and after a restore the old cluster's file.
 
 The record is local, holds no secrets, and may be lost: `crowd.node.config_edits` then
 keeps the cluster's definitions. Releases before 0.4.0 ignore it.
@@ -115,6 +115,7 @@ class _Contents(msgspec.Struct, frozen=True):
     objections: dict[bytes, tuple[str, ...]] = {}
     written_keys: dict[str, tuple[str, ...]] = {}
     awaits_first_check: bool = False
+    reload_problems: tuple[str, ...] = ()
 
 
 def _read(filesystem: FileSystem, directory: str) -> _Contents:
@@ -142,15 +143,18 @@ def read_recorded_files(filesystem: FileSystem, directory: str) -> tuple[FileDig
         return ()
 
 
-def read_objections(
-    filesystem: FileSystem, directory: str, file_hash: bytes | None = None
-) -> tuple[str, ...]:
-    """Return those to one file, by default the last that the node refused."""
+def read_objections(filesystem: FileSystem, directory: str, file_hash: bytes) -> tuple[str, ...]:
     try:
-        objections = _read(filesystem, directory).objections
+        return _read(filesystem, directory).objections.get(file_hash, ())
     except _READ_ERRORS:
         return ()
-    return next((each for x, each in objections.items() if file_hash in {None, x}), ())
+
+
+def read_reload_problems(filesystem: FileSystem, directory: str) -> tuple[str, ...]:
+    try:
+        return _read(filesystem, directory).reload_problems
+    except _READ_ERRORS:
+        return ()
 
 
 def read_written_keys(filesystem: FileSystem, directory: str) -> WrittenKeys:
@@ -247,6 +251,11 @@ class ConfigRecord:
         if reasons or file_hash in self._contents.objections:
             texts = {file_hash: tuple(map(str, reasons[:OBJECTIONS_MAX]))} if reasons else {}
             self._save(msgspec.structs.replace(self._contents, objections=texts))
+
+    def set_reload_problems(self, problems: Sequence[str]) -> None:
+        # A path or variable that is not UTF-8 would make the whole record unwritable.
+        texts = (x.encode(errors="backslashreplace").decode() for x in problems[:OBJECTIONS_MAX])
+        self._save(msgspec.structs.replace(self._contents, reload_problems=tuple(texts)))
 
     def set_written_keys(self, keys: WrittenKeys) -> None:
         """Keep those of the last loaded file, whose hash does not cover their order."""

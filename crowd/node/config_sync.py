@@ -17,7 +17,7 @@ from crowd.ledger.conflicts import drops_promised_messages
 from crowd.ledger.revisions import consumer_label
 from crowd.ledger.table_changes import with_longer_retention
 from crowd.model.command import NO_FILE_HASH, REVISIONS_SINCE, ApplyConfig, UpgradeLogFormat
-from crowd.model.errors import ConfigurationError, UpgradeRequiredError, WithheldFileError
+from crowd.model.errors import ConfigurationError, UpgradeRequiredError
 from crowd.node.api_warnings import replaced_api_warnings
 from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import (
@@ -135,7 +135,7 @@ class ConfigFileProposer:
         self._revisions.start()
 
     def require_no_objection(self, configuration: Configuration) -> None:
-        """Raise WithheldFileError if an edited `configuration` would be withheld.
+        """Raise ConfigurationError if an edited `configuration` would be withheld.
 
         Members that wait for each other with different files must be able to load the same one.
         """
@@ -145,7 +145,7 @@ class ConfigFileProposer:
         found = self.objections_to(configuration)
         if not all(each.ends_with_rollout and each.paths <= refused for each in found):
             self._record.set_objections(configuration.file_hash, found)
-            raise WithheldFileError(tuple(map(str, found)))
+            raise ConfigurationError(tuple(map(str, found)))
 
     def objections(self) -> list[Objection]:
         """Return the reasons why this node withholds its file, and log them when they change."""

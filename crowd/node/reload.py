@@ -18,7 +18,7 @@ from twisted.logger import Logger
 from crowd.config.codec import decode_upstream
 from crowd.config.loader import CATCH_ALL_PATH, ROUTES_PART, load_with_defaults_and_warnings
 from crowd.credentials.files import credential_files
-from crowd.model.errors import ConfigurationError, UpgradeRequiredError, WithheldFileError
+from crowd.model.errors import ConfigurationError, UpgradeRequiredError
 from crowd.model.warning import WarningKind
 from crowd.node.api_warnings import listed_apis, replaced_api_warnings
 from crowd.node.auth_warnings import lost_auth_warnings, required_auth
@@ -49,7 +49,7 @@ from crowd.node.reload_result import (
     REPLACING_API,
     STILL_REFUSED,
     STILL_WITHHELD,
-    WITHHELD,
+    WITH_REASONS,
     WITHOUT_CONSUMER,
     send_reload_result,
 )
@@ -58,7 +58,7 @@ from crowd.node.value_warnings import changed_value_warnings
 from crowd.producers.shared_keys import inherit_kept_keys, kept_keys
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+    from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
     from pathlib import Path
 
     from crowd.config.loader import CheckedConfiguration, Configuration
@@ -128,6 +128,8 @@ class ConfigReloader:
     recorded_files: Callable[[], tuple[FileDigests, ...]] = tuple
     record_keys: Callable[[WrittenKeys], None] = lambda _: None
     """Keeps the keys of an accepted file for the next start."""
+    record_problems: Callable[[Sequence[str]], None] = lambda _: None
+    """Keeps the reasons for a rejection, which `crowd reload` prints."""
     is_record_saved: Callable[[], bool] = lambda: True
 
     def __post_init__(self) -> None:
@@ -213,12 +215,11 @@ class ConfigReloader:
                 self._log.error(
                     "a node reads its environment at startup; restart it to change that"
                 )
-            if isinstance(error, WithheldFileError):
-                await self._wait_until(
-                    self.is_record_saved
-                )  # `crowd reload` reads the reasons there
-                return WITHHELD
-            return NEEDS_EVERY_MEMBER if isinstance(error, UpgradeRequiredError) else REJECTED
+            if isinstance(error, UpgradeRequiredError):
+                return NEEDS_EVERY_MEMBER
+            self.record_problems(error.problems)
+            return WITH_REASONS if await self._wait_until(self.is_record_saved) else REJECTED
+        self.record_problems(())
         self._file = read
         self.record_keys(checked.outline.keys)
         self.loaded, self.failure = checked._replace(configuration=effective), None

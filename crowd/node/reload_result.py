@@ -15,7 +15,7 @@ from typing import Final
 RELOADED: Final = b"reloaded"
 REJECTED: Final = b"rejected"
 NEEDS_EVERY_MEMBER: Final = b"rejected, needing every member"
-WITHHELD: Final = b"rejected, withholding the file"
+WITH_REASONS: Final = b"rejected, with the reasons in the record"
 
 RAISING_FORMAT: Final = b", raising the log format"
 CHANGING_KEYS: Final = b", changing idempotency keys"

@@ -113,6 +113,7 @@ def test_file_that_is_cut_inside_a_table_neither_reloads_nor_starts(shop, capsys
     assert main(["reload", pid]) == 0
     file.write_text(cut)
     assert main(["reload", pid]) == 1
+    assert "may be truncated" in capsys.readouterr().err
     shop.term("c")
     assert main(["check", "--strict", str(file)]) == 1
     assert "may be truncated" in capsys.readouterr().err

@@ -35,7 +35,7 @@ from crowd.node.reload_result import (
     REPLACING_API,
     STILL_REFUSED,
     STILL_WITHHELD,
-    WITHHELD,
+    WITH_REASONS,
     WITHOUT_CONSUMER,
     result_address,
 )
@@ -189,8 +189,8 @@ def _reload(pid: int) -> bytes:
             "the node rejected the file, and keeps its previous configuration: the change needs a "
             "member that is unreachable or too old. The node's log names it"
         )
-    if result == WITHHELD:
-        for each in _objections_of(pid):
+    if result == WITH_REASONS:
+        for each in _problems_of(pid):
             print_error(each)
     if not result.startswith(RELOADED):
         raise CrowdError(
@@ -203,9 +203,9 @@ def _reload(pid: int) -> bytes:
     return result
 
 
-def _objections_of(pid: int) -> tuple[str, ...]:
+def _problems_of(pid: int) -> tuple[str, ...]:
     """Read them from the node's data directory, because any user can receive its datagram."""
-    from crowd.node.config_record import read_objections  # noqa: PLC0415  as above
+    from crowd.node.config_record import read_reload_problems  # noqa: PLC0415  as above
     from crowd.storage.journal import DiskFileSystem  # noqa: PLC0415
     from crowd.storage.journal.opening import LOCK_NAME  # noqa: PLC0415
 
@@ -213,7 +213,7 @@ def _objections_of(pid: int) -> tuple[str, ...]:
         for descriptor in Path("/proc", str(pid), "fd").iterdir():
             with suppress(FileNotFoundError):  # closed since the listing
                 if (path := descriptor.readlink()).name == LOCK_NAME:
-                    return read_objections(DiskFileSystem(), str(path.parent))
+                    return read_reload_problems(DiskFileSystem(), str(path.parent))
     return ()
 
 

@@ -13,7 +13,7 @@ from crowd.model.command import (
     ApplyConfig,
     MarkMessagesFilteredOut,
 )
-from crowd.model.errors import RouteNotReplicatedError, WithheldFileError
+from crowd.model.errors import ConfigurationError, RouteNotReplicatedError
 from crowd.node.config_edits import digest_tables
 from crowd.node.exposed_routes import exposure_notes
 from tests.unit.node.configured_cluster import parse
@@ -57,7 +57,7 @@ def shop_of(cluster):
 def objection(cluster, text, name="a"):
     try:
         cluster.proposers[name].require_no_objection(parse(text, name))
-    except WithheldFileError as error:
+    except ConfigurationError as error:
         return str(error)
     return ""
 

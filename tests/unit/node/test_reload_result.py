@@ -9,7 +9,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from crowd.cli import main
-from crowd.model.errors import UpgradeRequiredError, WithheldFileError
+from crowd.model.errors import ConfigurationError, UpgradeRequiredError
 from crowd.model.warning import ConfigWarning, WarningKind
 from tests.unit.node.test_reload import FILE, MORE, Node
 
@@ -52,7 +52,7 @@ def test_reload_without_a_quorum_ends_with_a_warning(node, capsys):
 
 def test_withheld_file_is_reported_without_a_readable_record(node, capsys):
     node.reload.path.write_text(FILE + MORE)
-    node.refusal = WithheldFileError(("it undoes a command",))
+    node.refusal = ConfigurationError(("it undoes a command",))
     assert main(["reload", str(os.getpid())]) == 1
     assert "its log says why" in capsys.readouterr().err
 

@@ -7,9 +7,9 @@ A *grant* is one value that a route allows, such as a key or a network, or the a
 *revoked* once more members have removed it than still have it. A member that is added without it
 counts as having removed it, from the time when one that has it leaves.
 
-A member *restores* a grant for itself by an edit on its own disk, of a file that is at least as recent as
+A member *reinstates* a grant for itself by an edit on its own disk, of a file that is at least as recent as
 the removal. If that file has another revoked grant, the member must also complete a majority.
-The revocation ends once a majority has restored it.
+The revocation ends once a majority has reinstated it.
 `crowd.node.revoked_access` enforces it. These rules are part of the log format.
 """
 
@@ -42,7 +42,7 @@ class _Removal(NamedTuple):
     """The number of the earliest file by which a member removed it."""
     removed_by: tuple[str, ...] = ()
     is_revoked: bool = False
-    restored_by: tuple[str, ...] = ()
+    reinstated_by: tuple[str, ...] = ()
 
 
 class FileOrigin(NamedTuple):
@@ -94,9 +94,9 @@ class Revocations:
         return {x for x, each in self._removals.items() if each.is_revoked and x in grants}
 
     def denied_to(self, node: str, grants: Grants, baseline: int) -> set[Grant]:
-        """Return the revoked `grants` that the member has not restored, and does not by logging them."""
+        """Return the revoked `grants` that the member has not reinstated, and does not by logging them."""
         old, new = (
-            {x for x in self.revoked_among(each) if node not in self._removals[x].restored_by}
+            {x for x in self.revoked_among(each) if node not in self._removals[x].reinstated_by}
             for each in (self._by_member.get(node, Grants()), grants)
         )
         added = {each for each in new - old if baseline >= self._removals[each].revision}
@@ -107,14 +107,14 @@ class Revocations:
 
     def record_file(self, node: str, rules: AccessRules, origin: FileOrigin) -> None:
         new, removed = Grants(rules), self._removed_by(node, rules, origin)
-        restored = self.revoked_among(new) - self.denied_to(node, new, origin.baseline)
+        reinstated = self.revoked_among(new) - self.denied_to(node, new, origin.baseline)
         if origin.is_only_file:
             self._by_member.clear()  # the others are from before a restore
         self._by_member[node], self.change_token = new, object()
         for grant, each in list(self._removals.items()):
             if each.is_revoked:
-                self._set_restored(
-                    grant, node, is_restored=grant in restored, may_end=bool(origin.baseline)
+                self._set_reinstated(
+                    grant, node, is_reinstated=grant in reinstated, may_end=bool(origin.baseline)
                 )
             elif grant in new:
                 self._removals[grant] = each._replace(removed_by=_without(each.removed_by, node))
@@ -150,9 +150,11 @@ class Revocations:
         if len((removal := self._removals[grant]).removed_by) > self._count(grant):
             self._removals[grant] = _Removal(removal.revision, is_revoked=True)
 
-    def _set_restored(self, grant: Grant, node: str, *, is_restored: bool, may_end: bool) -> None:
-        members = (_with if is_restored else _without)(self._removals[grant].restored_by, node)
-        self._removals[grant] = self._removals[grant]._replace(restored_by=members)
+    def _set_reinstated(
+        self, grant: Grant, node: str, *, is_reinstated: bool, may_end: bool
+    ) -> None:
+        members = (_with if is_reinstated else _without)(self._removals[grant].reinstated_by, node)
+        self._removals[grant] = self._removals[grant]._replace(reinstated_by=members)
         if may_end and 2 * len(self._by_member.keys() & members) > len(self._by_member):
             del self._removals[grant]
 
@@ -160,7 +162,7 @@ class Revocations:
         """Do not call this for a restore, because its first file is compared with the old members'."""
         grants, self.change_token = self._by_member.pop(node, Grants()), object()
         for grant in [each for each in self._removals if each in grants]:
-            self._set_restored(grant, node, is_restored=False, may_end=False)
+            self._set_reinstated(grant, node, is_reinstated=False, may_end=False)
             self._revoke_if_outnumbered(grant)
 
     def snapshot_state(self) -> SnapshotFields:

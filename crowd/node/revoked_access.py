@@ -30,7 +30,7 @@ _REMEDY: Final = (
 
 
 def revocations_after_restore(config: Configuration, ledger: Ledger) -> Iterator[str]:
-    """Warn of access that the data has revoked. It cannot show whether that was restored later."""
+    """Warn of access that the data has revoked. It cannot show whether that was reinstated later."""
     access = access_of(config)
     if denied := ledger.revocations.denied_to(config.node.name, Grants(access.rules), 0):
         yield (
@@ -54,7 +54,7 @@ class RevokedAccess:
         self._has_caught_up = False
         self._revoked: set[Grant] = set()
         self._tolerated: set[Grant] = set()
-        self._restored: set[Grant] = set()
+        self._reinstated: set[Grant] = set()
         self._closed: frozenset[str] = frozenset()
 
     def replace_file(self, access: FileAccess) -> None:
@@ -76,7 +76,7 @@ class RevokedAccess:
         ledger = self._engine.ledger
         baseline = ledger.revisions.baseline_number(self._node, self._engine.journal.journal_id)
         revoked = ledger.revocations.denied_to(self._node, self._grants, baseline)
-        self._restored = ledger.revocations.revoked_among(self._grants) - revoked
+        self._reinstated = ledger.revocations.revoked_among(self._grants) - revoked
         self._tolerated &= revoked
         if was_serving:
             self._tolerated |= revoked - self._revoked
@@ -96,7 +96,7 @@ class RevokedAccess:
         if closed := self.closed_paths():
             yield ConfigWarning(
                 WarningKind.ACCESS_CLOSED,
-                "A node's file would restore revoked access",
+                "A node's file would reinstate revoked access",
                 f"node {self._node} responds 503 on {abbreviate_names(sorted(closed))}, because its file {_describe(self._revoked - self._tolerated, self._access)}",
                 _REMEDY,
             )
@@ -107,10 +107,10 @@ class RevokedAccess:
                 f"on {abbreviate_names(sorted(paths))}, node {self._node} still {_describe(self._tolerated, self._access)}, and will respond 503 after a restart",
                 _REMEDY,
             )
-        if paths := self._paths_of(self._restored) - closed:
+        if paths := self._paths_of(self._reinstated) - closed:
             yield ConfigWarning(
                 WarningKind.ACCESS_OUTDATED,
-                "A node's file has restored revoked access",
-                f"on {abbreviate_names(sorted(paths))}, node {self._node} again {_describe(self._restored, self._access)}",
+                "A node's file has reinstated revoked access",
+                f"on {abbreviate_names(sorted(paths))}, node {self._node} again {_describe(self._reinstated, self._access)}",
                 "if its file is an old copy, give it the current one; to complete a rollback, reload the other members too",
             )

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from crowd.config.credentials import TOKEN_PRODUCER
 from crowd.config.loader import CATCH_ALL_PATH
 from crowd.config.restrictions import client_requirements
-from crowd.model.command import ACCESS_DIGESTS_MAX, VALUE_DIGEST_BYTES
+from crowd.config.route_methods import served_methods
+from crowd.model.command import ACCESS_DIGESTS_MAX, NO_FALLBACK, VALUE_DIGEST_BYTES
 from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import parse_route_pattern
 
@@ -27,6 +28,7 @@ WHOLE_FILE: Final = b""
 """In place of a route. It lists every credential, so that one is also revoked together with its route."""
 
 _CREDENTIAL: Final = "credential"
+_METHODS: Final = "methods"
 
 
 class FileAccess(NamedTuple):
@@ -42,6 +44,8 @@ class FileAccess(NamedTuple):
             return f"a credential of {self.producers[value]}"
         if option == _digest("allow_from"):
             return "an entry of `allow_from`" if value else "no `allow_from`"
+        if option == _digest(_METHODS):
+            return "a removed method"
         if option == _digest(_CREDENTIAL):
             return "no authentication"
         return "weaker requirements for credentials" if option else "a removed route"
@@ -64,6 +68,12 @@ def access_of(config: Configuration) -> FileAccess:
             route = _digest(each.path)
         fallback = _digest_route(_fallback(each.path, patterns)) if own else route
         rules.append((route, fallback, _digest_rules(own)))
+        if own:
+            # A separate entry, because a new route takes no other method from its fallback.
+            entry, methods = _digest(f"methods {route.hex()}"), served_methods(each)
+            limits = {} if methods is None else {_METHODS: methods}
+            rules.append((entry, NO_FALLBACK, _digest_rules(limits)))
+            paths[entry] = {each.path}
         credentials.update(own.get(_CREDENTIAL, ()))
         for digest in (route, *map(_digest, own.get(_CREDENTIAL, ()))):
             paths.setdefault(digest, set()).add(each.path)

@@ -340,6 +340,9 @@ Layout = Annotated[
 ]
 """Sorted digests of each value that a route changes, and of its setting (`crowd.config.stored_values`)."""
 
+NO_FALLBACK: Final = b"-"
+"""In `AccessRules`, marks an entry that is compared only between two files that both have it."""
+
 ACCESS_DIGESTS_MAX: Final = 65_536
 """Maximum routes, options and values in the `AccessRules` of a file: about 0.5 MiB."""
 _AllowedValues = Annotated[tuple[_ValueDigest, ...], Meta(max_length=ACCESS_DIGESTS_MAX)]

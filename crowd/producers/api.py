@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from twisted.logger import Logger
 
 from crowd.config.options import PROVIDER_ID
+from crowd.config.route_methods import READ_METHODS
 from crowd.http.server.headers import accepts_gzip, preflight_method
 from crowd.http.server.problems import (
     BODY_TOO_LARGE,
@@ -71,7 +72,7 @@ from crowd.producers.idempotency import (
     pack_event_id_digests,
     pack_key_and_request_digests,
 )
-from crowd.producers.proxy.reverse_proxy import NO_PATH_REPLY, READ_METHODS, ReverseProxyRoute
+from crowd.producers.proxy.reverse_proxy import NO_PATH_REPLY, ReverseProxyRoute
 from crowd.producers.replies import (
     DEFAULT_REPLIES,
     PIXEL,

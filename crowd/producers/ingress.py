@@ -15,6 +15,7 @@ from twisted.logger import Logger
 
 from crowd.config import options
 from crowd.config.doubtful_routes import doubtful_proxied_routes
+from crowd.config.route_methods import served_methods
 from crowd.config.selection_marks import selection_marks
 from crowd.config.value_types import parse_listener
 from crowd.credentials.secrets import SecretKeyring
@@ -36,7 +37,7 @@ from crowd.producers.api import ProducerAPI
 from crowd.producers.handshakes import challenge_responders_by_route
 from crowd.producers.idempotency import node_hosts, routes_that_compare_users
 from crowd.producers.jwks.cache import SigningKeyRegistry
-from crowd.producers.proxy.pass_through import PassThroughRoute, pass_through_methods
+from crowd.producers.proxy.pass_through import PassThroughRoute
 from crowd.producers.proxy.pass_through_slots import (
     ConnectionLimitKind,
     PassThroughConnectionLimiter,
@@ -280,7 +281,7 @@ class RouterBuilder:
                 proxy = PassThroughRoute(
                     (route, policy), self._upstreams, admissions, self._limiter
                 )
-                api.add_pass_through(route.path, pass_through_methods(route), proxy.handle_request)
+                api.add_pass_through(route.path, served_methods(route), proxy.handle_request)
             hosts = [host.encode("ascii") for host in node.hosts]
             streamed_routes = [route.path for route in configuration.pass_through]
             url_paths, script_names = _url_paths(configuration), allowed_script_names(configuration)

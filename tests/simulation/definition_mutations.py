@@ -554,6 +554,11 @@ DEFINITIONS = (
         "crowd/node/revoked_access.py", "        if was_serving:", "        if True:", profile="files", seeds=150,
     ),
     Mutation(
+        "revision: any new route is a rename", "a removed route is revoked beside an unrelated new one",
+        "crowd/ledger/revocations.py", "added.isdisjoint(_values(options))", "kept < self._by_route.keys()",
+        test="tests/unit/node/test_revoked_access.py::test_member_that_missed_an_edit_closes_only_what_it_restricts",
+    ),
+    Mutation(
         "revision: an old image revokes", "an earlier file on a new disk removes no grant",
         "crowd/ledger/revocations.py", "if origin.is_superseded and not origin.baseline:", "if False:",
         test="tests/unit/node/test_revoked_access.py::test_old_images_do_not_revoke_a_later_key",

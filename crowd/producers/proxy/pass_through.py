@@ -18,7 +18,7 @@ import msgspec
 from twisted.logger import Logger
 
 from crowd.config import options
-from crowd.config.policy import ANY_METHOD
+from crowd.config.route_methods import served_methods
 from crowd.http.client.duplex import (
     EventStreamExchange,
     FullDuplexExchange,
@@ -42,7 +42,7 @@ from crowd.producers.admission.verdict import RequestRejection
 from crowd.producers.proxy.buffered_upload import BufferedUpload, should_buffer
 from crowd.producers.proxy.location import make_location_rewriter
 from crowd.producers.proxy.pass_through_slots import ConnectionLimitKind
-from crowd.producers.proxy.reverse_proxy import READ_METHODS, ProxiedRequest, ReverseProxyRoute
+from crowd.producers.proxy.reverse_proxy import ProxiedRequest, ReverseProxyRoute
 from crowd.producers.replies import allowed_methods_reply
 from crowd.producers.route_table import USUAL_METHODS
 
@@ -57,7 +57,6 @@ if TYPE_CHECKING:
     from crowd.http.server.headers import Header
     from crowd.http.server.request import Request
     from crowd.model.clock import Clock, Timer
-    from crowd.model.definition import RouteDefinition
     from crowd.model.message import Message
     from crowd.producers.admission.verdict import AdmissionResult
     from crowd.producers.proxy.pass_through_slots import (
@@ -83,13 +82,6 @@ _UPLOAD_LOST: Final = problem_reply(
     "The node could not keep the request body on its disk",
     retry_after_s=1,
 )
-
-
-def pass_through_methods(route: RouteDefinition) -> Sequence[str] | None:
-    """Return the HTTP methods that a route with ``store = false`` proxies, or None for all."""
-    if ANY_METHOD in route.methods:
-        return None
-    return (*route.methods, *(READ_METHODS if route.reads == "proxy" else ()))
 
 
 def is_websocket_handshake(request: Request) -> bool:
@@ -134,7 +126,7 @@ class PassThroughRoute(ReverseProxyRoute):
         self.request_storage = upstreams.spool_storage
         self.request_buffering = options.REQUEST_BUFFERING.value_or_default(route_config[0])
         self._options_reply = allowed_methods_reply(USUAL_METHODS)
-        methods = pass_through_methods(route_config[0])
+        methods = served_methods(route_config[0])
         proxies_get = methods is None or "GET" in methods
         self.locations = make_location_rewriter(route_config[0]) if proxies_get else None
         self._is_early_success_logged = False

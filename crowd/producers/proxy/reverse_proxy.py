@@ -14,6 +14,7 @@ from twisted.python.failure import Failure
 from twisted.web.client import ResponseDone
 
 from crowd.config import options
+from crowd.config.route_methods import READ_METHODS
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.proxy_headers import (
     decrement_max_forwards,
@@ -51,8 +52,6 @@ if TYPE_CHECKING:
 
 NO_PATH_REPLY: Final = problem_reply(problems.BAD_TARGET, NO_PATH_DETAIL)
 _ALLOW_ORIGIN: Final = b"\naccess-control-allow-origin:"
-
-READ_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 
 HOPS_MAX: Final = 32
 """Maximum number of nodes that a read may pass through. No real chain is this long."""

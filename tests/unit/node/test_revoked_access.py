@@ -1,4 +1,4 @@
-"""An outdated file does not restore the access that the cluster has revoked."""
+"""An outdated file does not reinstate the access that the cluster has revoked."""
 
 from __future__ import annotations
 
@@ -22,6 +22,8 @@ TOKEN = 'jwt.issuer = "https://a.test"\njwt.audience = "a"\n'
 SIGNED = 'signature = {{ type = "github", secrets = ["env:{}"] }}\n'
 BOTH = ONE + SIGNED.format("OLD")
 OTHER = route("/other")
+POST = 'methods = ["POST"]\n'
+GUARDED_API = ONE.replace("/k", "/<path:all>") + PROXIED
 
 
 def replace_machine(cluster, name, text):
@@ -51,6 +53,15 @@ def closed(cluster, name="c"):
         (route("/k/<a>"), ONE.replace("/k", "/k/<b>"), {"/k/<a>"}),
         (ONE + ONE.replace("/k", "/j"), ONE, {"/j"}),
         (OPEN + TOKEN, OPEN + TOKEN + 'jwt.jwks_url = "https://a.test/new"\n', {"/k"}),
+        (ONE + ONE.replace("/k", "/j"), ONE + route("/new"), {"/j"}),
+        (ONE + ONE.replace("/k", "/j"), ONE + keys(hr=2).replace("/k", "/new"), {"/j"}),
+        (ONE + 'methods = ["POST", "DELETE"]\n', ONE + POST, {"/k"}),
+        (ONE + PROXIED, ONE + PROXIED + POST, {"/k"}),
+        (ONE + PROXIED + POST, ONE + PROXIED + POST + 'reads = "refuse"\n', {"/k"}),
+        (ONE + PROXIED + POST, ONE + PROXIED, set()),
+        (OPEN + PROXIED, OPEN + PROXIED + POST, set()),
+        (GUARDED_API, GUARDED_API + ONE + POST, set()),
+        (ONE, TWO.replace("/k", "/renamed"), set()),
         (ONE, TWO, set()),
         (ONE, keys(store=1), set()),
         (ONE, ONE.replace("/k", "/renamed"), set()),

@@ -289,17 +289,13 @@ class WorkerSupervisor(Service):
         self._ports.append(port)
         return port
 
-    def _on_all_ports_listening(self, ports: list[Port]) -> Deferred[list[Port]]:
-        started = self._may_accept.addCallback(self._start_workers)
-        return started.addCallback(lambda _: ports)
-
-    def _start_workers(self, _result: None) -> None:
-        if self.draining:
-            return
+    def _on_all_ports_listening(self, ports: list[Port]) -> list[Port]:
+        """Start all workers once the ports are listening, and pass `ports` to the next callback."""
         for slot in self._slots:
             self._start_worker(slot)
         self._push_timer.start(STATE_PUSH_S, now=False)
         self._liveness_timer.start(LIVENESS_CHECK_S, now=False)
+        return ports
 
     def _start_worker(self, slot: _WorkerRestartState) -> None:
         slot.restart_timer = None
@@ -314,7 +310,8 @@ class WorkerSupervisor(Service):
             self._on_worker_exit(slot, str(error))
             return
         worker.send_frame(self._configure_frame)
-        worker.push_state(self._build_state(self._configuration))
+        if self._may_accept.called:  # a worker accepts from its first state on
+            worker.push_state(self._build_state(self._configuration))
 
     def _on_worker_exit(self, slot: _WorkerRestartState, exit_reason: str) -> None:
         """Handle a worker's exit: schedule a restart, unless the node is stopping."""
@@ -350,6 +347,8 @@ class WorkerSupervisor(Service):
     # --- Periodic tasks ---
 
     def _push_state_to_workers(self) -> None:
+        if not self._may_accept.called:
+            return
         state = self._build_state(self._configuration)
         for slot in self._slots:
             slot.worker.push_state(state)

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from crowd.cli.admin_client import discover_endpoints
+from crowd.cli.admin_client import CLUSTER_DIRECTORY, discover_endpoints
 from crowd.cli.terminal import ExitStatus, print_error, print_line
 from crowd.model.errors import CrowdError, UsageError
 from crowd.node.reload_result import (
@@ -120,7 +120,7 @@ def run_reload(options: argparse.Namespace) -> ExitStatus:
         raise UsageError(f"found the PID {pid}; expected a positive number")
     if not sys.platform.startswith("linux"):
         raise CrowdError("this command needs Linux; send SIGHUP, and read the node's log")
-    pids = _find_running_nodes(options.directory) if pid is None else [pid]
+    pids, skipped = _find_running_nodes(options.directory) if pid is None else ([pid], [])
     results = []
     for number, each in enumerate(pids, 1):
         try:
@@ -132,11 +132,16 @@ def run_reload(options: argparse.Namespace) -> ExitStatus:
                     f"stopped at node {number} of {len(pids)}; PIDs that are not reloaded: {rest}"
                 )
             raise
-    return 1 if any(STILL_REFUSED in each for each in results) else 0
+    for each in skipped:
+        print_error(
+            f"the node with PID {each} is not reloaded, because no valid file here names its "
+            f"data directory; check its file, and run `crowd reload {each}`"
+        )
+    return 1 if skipped or any(STILL_REFUSED in each for each in results) else 0
 
 
-def _find_running_nodes(directory: str | None) -> list[int]:
-    """Return the PIDs of the nodes on this machine that other commands would select."""
+def _find_running_nodes(directory: str | None) -> tuple[list[int], list[int]]:
+    """Return the PIDs of the nodes that other commands would select, and of others with their data here."""
     # Imported here because a reload by PID needs neither the configuration nor the journal.
     from crowd.config.loader import from_text  # noqa: PLC0415
     from crowd.storage.journal.opening import LOCK_NAME  # noqa: PLC0415
@@ -156,7 +161,9 @@ def _find_running_nodes(directory: str | None) -> list[int]:
             f"found no running node with its data in {', '.join(map(str, data_dirs))}; run this "
             "command on the node's machine, as its user or as root, and pass --directory or a PID"
         )
-    return list(dict.fromkeys(pids))
+    folder = directory or (CLUSTER_DIRECTORY if Path(CLUSTER_DIRECTORY).is_dir() else ".")
+    others = map(_node_holding, filter(os.path.isfile, Path(folder).glob(f"*/{LOCK_NAME}")))
+    return list(dict.fromkeys(pids)), sorted({*filter(None, others)}.difference(pids))
 
 
 def _node_holding(lock: Path) -> int | None:
@@ -166,13 +173,27 @@ def _node_holding(lock: Path) -> int | None:
     """
     with suppress(OSError, ValueError):
         process = Path("/proc", str(int(lock.read_bytes())))
-        caught = (process / "status").read_bytes().partition(b"SigCgt:")[2].partition(b"\n")[0]
-        if int(caught, 16) >> (signal.SIGHUP - 1) & 1:
+        if _handles_sighup(int(process.name)):
             for descriptor in (process / "fd").iterdir():
                 with suppress(FileNotFoundError):  # closed since the listing
                     if descriptor.samefile(lock):
                         return int(process.name)
     return None
+
+
+def _handles_sighup(pid: int) -> bool:
+    status = Path("/proc", str(pid), "status").read_bytes()
+    caught = status.partition(b"SigCgt:")[2].partition(b"\n")[0]
+    return bool(int(caught, 16) >> (signal.SIGHUP - 1) & 1)
+
+
+def _wait_for_sighup_handler(pid: int, deadline_s: float) -> None:
+    """Wait until the signal would neither kill a starting node, nor be ignored."""
+    os.kill(pid, 0)  # raises the usual errors
+    while not _handles_sighup(pid):
+        if time.monotonic() > deadline_s:
+            raise CrowdError(f"process {pid} does not handle SIGHUP; check that it is a node")
+        time.sleep(0.05)
 
 
 def _reload(pid: int) -> bytes:
@@ -219,6 +240,7 @@ def _problems_of(pid: int) -> tuple[str, ...]:
 
 def _signal_and_wait(pid: int) -> bytes:
     deadline_s = time.monotonic() + TIMEOUT_S
+    _wait_for_sighup_handler(pid, deadline_s)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
         listener.bind(result_address(pid))

@@ -11,7 +11,7 @@ import pytest
 from crowd.cli import main
 
 PROCESS = """
-import os, select, signal, sys
+import os, select, signal, sys, time
 from crowd.node.reload_result import REJECTED, RELOADED, send_reload_result
 
 lock = open(sys.argv[1], "w")
@@ -19,6 +19,9 @@ print(os.getpid(), file=lock, flush=True)
 if sys.argv[2] == "unrelated":
     lock.close()
 result = REJECTED if sys.argv[2] == "rejecting" else RELOADED
+if sys.argv[2] == "starting":
+    print(flush=True)
+    time.sleep(1)
 if sys.argv[2] != "repair":
     signal.signal(signal.SIGHUP, lambda *_: send_reload_result(result))
 print(flush=True)
@@ -64,3 +67,19 @@ def test_nodes_that_a_rejection_leaves_out_are_named(tmp_path, monkeypatch, caps
     ):
         assert main(["reload"]) == 1
     assert f"not reloaded: {b.pid}, {c.pid}" in capsys.readouterr().err
+
+
+def test_starting_node_is_not_killed(tmp_path):
+    with process_in(tmp_path / "a", "starting") as process:
+        assert main(["reload", str(process.pid)]) == 0
+
+
+@pytest.mark.parametrize("text", ["", 'a = "'])
+def test_running_node_without_a_valid_file_is_reported(tmp_path, monkeypatch, capsys, text):
+    monkeypatch.chdir(tmp_path)
+    assert main(["init", "."]) == 0
+    (tmp_path / "c.toml").write_text(text)
+    with process_in(tmp_path / "a", "node"), process_in(tmp_path / "c", "node") as c:
+        assert main(["reload"]) == 1
+        assert main(["reload", "--directory", "a"]) == 0
+    assert f"PID {c.pid} is not reloaded" in capsys.readouterr().err

@@ -28,6 +28,7 @@ from crowd.node.discarding_edits import discarding_edit_warnings
 from crowd.node.file_warnings import startup_warnings
 from crowd.node.key_scope_warnings import key_scopes, scope_change_warnings
 from crowd.node.key_warnings import key_change_warnings
+from crowd.node.opened_methods import opened_method_warnings
 from crowd.node.reload_result import (
     BYPASSING_CONSUMER,
     CHANGING_KEYS,
@@ -192,7 +193,7 @@ class ConfigReloader:
             return result
         old = self.loaded.configuration
         try:
-            checked, bypasses, selectors = await self.run_in_thread(
+            checked, bypasses, selectors, opened = await self.run_in_thread(
                 self._load_and_compare, self.path
             )
             require_essential_parts(self.path, self.loaded, checked)
@@ -225,7 +226,7 @@ class ConfigReloader:
         self.loaded, self.failure = checked._replace(configuration=effective), None
         for warning in startup_warnings(checked):
             self._log.warn("configuration warning: {warning}", warning=warning)
-        lost_auth = list(lost_auth_warnings(required_auth(old), read))
+        lost_auth = [*lost_auth_warnings(required_auth(old), read), *opened]
         replaced_apis = list(replaced_api_warnings(listed_apis(old), read))
         # `crowd.node.definition_log` logs these when the table applies.
         discards = list(discarding_edit_warnings(old.consumers, read.consumers))
@@ -269,11 +270,14 @@ class ConfigReloader:
             self._log.warn("configuration reloaded: {words}", words=each.one_line_text)
         return b"".join(sorted({_RESULT_BY_KIND[each.kind] for each in warnings}))
 
-    def _load_and_compare(self, path: Path) -> tuple[CheckedConfiguration, list[str], list[str]]:
-        """Return the file, and the warnings about bypassed consumers and changed selectors. Runs in a thread."""
+    def _load_and_compare(
+        self, path: Path
+    ) -> tuple[CheckedConfiguration, list[str], list[str], list[str]]:
+        """Return the file, and the warnings about bypassed consumers, changed selectors and opened methods. Runs in a thread."""
         checked, previous = self.load(path), digest_tables(self.loaded.configuration)
         edit = previous, checked.configuration
-        return checked, list(bypass_warnings(*edit)), list(changed_value_warnings(*edit))
+        opened = list(opened_method_warnings(self.loaded.configuration, checked.configuration))
+        return checked, list(bypass_warnings(*edit)), list(changed_value_warnings(*edit)), opened
 
     def _warn_of_key_changes(self, old: Configuration, effective: Configuration) -> bool:
         """Log the changes of idempotency keys, and return whether there are any."""

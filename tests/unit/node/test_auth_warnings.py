@@ -151,3 +151,23 @@ def test_route_with_a_renamed_variable_is_compared_with_itself(guards, count):
     before = required_auth(from_text(f'{REST}[[route]]\npath = "/a/<x>"\n{KEY}{JWT}', "test"))
     after = from_text(f'{REST}[[route]]\npath = "/a/<y>"\n{guards}', "test")
     assert len(list(lost_auth_warnings(before, after))) == count
+
+
+@pytest.mark.parametrize("option", ['forward_headers = ["{}"]', 'headers."{}" = ""'])
+def test_error_omits_the_value_of_a_misplaced_header(tmp_path, option):
+    (path := tmp_path / "node.toml").write_text(API + option.format("Authorization: Bearer s3cret"))
+    (problem,) = check_file(str(path)).problems
+    assert "Authorization: …" in problem
+    assert "s3cret" not in problem
+
+
+@pytest.mark.parametrize("edit", ['methods = ["POST"]', 'reads = "proxy"\nupstream = "http://a"'])
+def test_reload_warns_of_a_method_that_loses_its_key(tmp_path, capsys, edit):
+    (path := tmp_path / "node.toml").write_text(REST + ORDERS + KEY)
+    command = [sys.executable, "-c", NODE, path]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
+        assert node.stdout.readline()
+        for text in (edit, ""):
+            path.write_text(f"{REST}{ORDERS}{KEY}{text}\n# end\n")
+            assert main(["reload", str(node.pid)]) == 0
+            assert ("removes authentication" in capsys.readouterr().err) == bool(text)

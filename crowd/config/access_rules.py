@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.credentials import TOKEN_PRODUCER
 from crowd.config.loader import CATCH_ALL_PATH
+from crowd.config.policy import ANY_METHOD
 from crowd.config.restrictions import client_requirements
-from crowd.config.route_methods import served_methods
+from crowd.config.route_methods import READ_METHODS, USUAL_METHODS, served_methods
 from crowd.model.command import ACCESS_DIGESTS_MAX, NO_FALLBACK, VALUE_DIGEST_BYTES
 from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import parse_route_pattern
@@ -29,6 +30,7 @@ WHOLE_FILE: Final = b""
 
 _CREDENTIAL: Final = "credential"
 _METHODS: Final = "methods"
+_OPEN_METHODS: Final = "open methods"
 
 
 class FileAccess(NamedTuple):
@@ -39,13 +41,14 @@ class FileAccess(NamedTuple):
     """By the digest of a credential."""
 
     def describe(self, option: bytes, value: bytes) -> str:
-        """Name a difference without any value, because warnings need no admin token."""
+        """Name a difference without any secret or address, because warnings need no admin token."""
         if value in self.producers:
             return f"a credential of {self.producers[value]}"
         if option == _digest("allow_from"):
             return "an entry of `allow_from`" if value else "no `allow_from`"
-        if option == _digest(_METHODS):
-            return "a removed method"
+        if option in {_digest(_METHODS), _digest(_OPEN_METHODS)}:
+            method = next((x for x in USUAL_METHODS if _digest(x) == value), "other methods")
+            return method if option == _digest(_METHODS) else f"{method} without authentication"
         if option == _digest(_CREDENTIAL):
             return "no authentication"
         return "weaker requirements for credentials" if option else "a removed route"
@@ -68,18 +71,49 @@ def access_of(config: Configuration) -> FileAccess:
             route = _digest(each.path)
         fallback = _digest_route(_fallback(each.path, patterns)) if own else route
         rules.append((route, fallback, _digest_rules(own)))
-        if own:
-            # A separate entry, because a new route takes no other method from its fallback.
-            entry, methods = _digest(f"methods {route.hex()}"), served_methods(each)
-            limits = {} if methods is None else {_METHODS: methods}
-            rules.append((entry, NO_FALLBACK, _digest_rules(limits)))
-            paths[entry] = {each.path}
         credentials.update(own.get(_CREDENTIAL, ()))
         for digest in (route, *map(_digest, own.get(_CREDENTIAL, ()))):
             paths.setdefault(digest, set()).add(each.path)
+    for name, limits, served_by in _method_rules(config, patterns):
+        rules.append((_digest(name), NO_FALLBACK, _digest_rules(limits)))
+        paths[_digest(name)] = served_by
     whole = WHOLE_FILE, WHOLE_FILE, _digest_rules({_CREDENTIAL: credentials})
     producers = {_digest(x): name for each in config.policies for x, name in _credentials(each)}
     return FileAccess((*rules, whole), paths, producers)
+
+
+def _method_rules(
+    config: Configuration, patterns: OverlapIndex
+) -> Iterator[tuple[str, dict[str, set[str]], set[str]]]:
+    """Yield the methods of each guarded path, and those that need no credential, with their routes.
+
+    They are separate entries, because a new route leaves its other methods to its fallback.
+    """
+    keyed = {each.path for each in config.policies if each.requires_auth}
+    guarded = keyed | {each.path for each in config.policies if each.allow_from}
+    open_reads = {each.path for each in config.routes if each.reads == "proxy"}
+    by_shape: dict[str, dict[str, str]] = {}
+    for each in (*config.routes, *config.pass_through):
+        methods = served_methods(each)
+        served = dict.fromkeys(
+            (*USUAL_METHODS, ANY_METHOD) if methods is None else methods, each.path
+        )
+        by_shape.setdefault(parse_route_pattern(each.path).shape, {}).update(served)
+    for shape, path in {parse_route_pattern(x).shape: x for x in sorted(guarded)}.items():
+        own = by_shape[shape]
+        yield (
+            f"methods {shape}",
+            {} if ANY_METHOD in own else {_METHODS: {*own}},
+            {path, *own.values()},
+        )
+        if keyed & {*own.values()}:
+            served = by_shape.get(parse_route_pattern(_fallback(path, patterns)).shape, {}) | own
+            unchecked = {
+                method: x
+                for method, x in served.items()
+                if x not in keyed or (x in open_reads and method in READ_METHODS)
+            }
+            yield f"open methods {shape}", {_OPEN_METHODS: {*unchecked}}, {*unchecked.values()}
 
 
 def _credentials(policy: AdmissionPolicy) -> Iterator[tuple[str, str]]:

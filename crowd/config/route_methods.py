@@ -11,6 +11,9 @@ if TYPE_CHECKING:
 
     from crowd.model.definition import RouteDefinition
 
+USUAL_METHODS: Final = ("DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT")
+"""The methods that ``Allow`` lists for a route that accepts every method. Access rules log their digests."""
+
 READ_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 
 

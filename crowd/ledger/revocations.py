@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from crowd.ledger.snapshot_header import RevisionsSnapshot, SnapshotFields
-    from crowd.model.command import AccessRules, RouteRules
+    from crowd.model.command import AccessRules
 
 _UNCHECKED: Final = b""
 """The value that only a route without the option allows."""
@@ -78,21 +78,11 @@ class Grants:
                 for option, values in options:
                     removed = sorted(old.get(option, {_UNCHECKED}).difference(values))
                     yield from (Grant(route, fallback, option, each) for each in removed)
-        if new:
-            yield from (Grant(x, x, _UNCHECKED, _UNCHECKED) for x in self._removed_routes(new))
-
-    def _removed_routes(self, new: AccessRules) -> Iterator[bytes]:
-        """Yield those with checks. One that shares an allowed value with a new route may be renamed."""
         kept = {route for route, _, _ in new}
-        added = {x for route, _, each in new if route not in self._by_route for x in _values(each)}
-        for route, fallback, options in self.rules:
-            is_removed = route not in kept and fallback != NO_FALLBACK
-            if is_removed and options and added.isdisjoint(_values(options)):
-                yield route
-
-
-def _values(options: RouteRules) -> Iterator[tuple[bytes, bytes]]:
-    return ((option, each) for option, values in options for each in values)
+        for route, fallback, options in self.rules if new else ():
+            # Even if it is renamed, because the new route may have fewer paths or methods.
+            if options and route not in kept and fallback != NO_FALLBACK:
+                yield Grant(route, route, _UNCHECKED, _UNCHECKED)
 
 
 class Revocations:

@@ -11,10 +11,11 @@ from urllib.parse import quote
 
 from werkzeug.exceptions import HTTPException
 
+from crowd.config.route_methods import USUAL_METHODS
 from crowd.model.request_path import BadPathError
 from crowd.model.route_pattern import parse_route_pattern
 from crowd.producers.route_matcher import OTHER_METHOD
-from crowd.producers.route_table import OPTIONS_SUFFIX, USUAL_METHODS
+from crowd.producers.route_table import OPTIONS_SUFFIX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

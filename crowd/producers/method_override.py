@@ -12,12 +12,12 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
+from crowd.config.route_methods import USUAL_METHODS
 from crowd.model.content_encoding import DECODED_BYTES_MAX, TooLargeError, coding_of, decompress
 from crowd.model.form_data import header_parameters, percent_decode
 from crowd.model.header_classes import normalize_name
 from crowd.model.request_path import BadPathError
 from crowd.model.work_budget import WorkBudget, WorkLimitError, work_limit_for
-from crowd.producers.route_table import USUAL_METHODS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from werkzeug.exceptions import HTTPException, MethodNotAllowed, NotFound
 
+from crowd.config.route_methods import USUAL_METHODS
 from crowd.model.request_path import fold_text, with_one_leading_slash
 from crowd.model.route_pattern import parse_route_pattern
 
@@ -34,8 +35,6 @@ READS_SUFFIX: Final = " reads"
 OPTIONS_SUFFIX: Final = " options"
 """Endpoint suffix of a route's OPTIONS requests."""
 
-USUAL_METHODS: Final = ("DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT")
-"""The methods that ``Allow`` lists for a route that accepts every method."""
 
 STATUS_API: Final = "/.crowd"
 

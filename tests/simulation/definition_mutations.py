@@ -555,7 +555,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: any new route is a rename", "a removed route is revoked beside an unrelated new one",
-        "crowd/ledger/revocations.py", "added.isdisjoint(_values(options))", "kept < self._by_route.keys()",
+        "crowd/ledger/revocations.py", "self.rules if new else ()", "self.rules if kept < self._by_route.keys() else ()",
         test="tests/unit/node/test_revoked_access.py::test_member_that_missed_an_edit_closes_only_what_it_restricts",
     ),
     Mutation(

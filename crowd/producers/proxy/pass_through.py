@@ -18,7 +18,7 @@ import msgspec
 from twisted.logger import Logger
 
 from crowd.config import options
-from crowd.config.route_methods import served_methods
+from crowd.config.route_methods import USUAL_METHODS, served_methods
 from crowd.http.client.duplex import (
     EventStreamExchange,
     FullDuplexExchange,
@@ -44,7 +44,6 @@ from crowd.producers.proxy.location import make_location_rewriter
 from crowd.producers.proxy.pass_through_slots import ConnectionLimitKind
 from crowd.producers.proxy.reverse_proxy import ProxiedRequest, ReverseProxyRoute
 from crowd.producers.replies import allowed_methods_reply
-from crowd.producers.route_table import USUAL_METHODS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

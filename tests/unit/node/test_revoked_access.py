@@ -23,6 +23,7 @@ SIGNED = 'signature = {{ type = "github", secrets = ["env:{}"] }}\n'
 BOTH = ONE + SIGNED.format("OLD")
 OTHER = route("/other")
 POST = 'methods = ["POST"]\n'
+API, BY_ID = route("/<path:all>") + PROXIED, ONE.replace("/k", "/k/<id>")
 GUARDED_API = ONE.replace("/k", "/<path:all>") + PROXIED
 
 
@@ -61,10 +62,17 @@ def closed(cluster, name="c"):
         (ONE + PROXIED + POST, ONE + PROXIED, set()),
         (OPEN + PROXIED, OPEN + PROXIED + POST, set()),
         (GUARDED_API, GUARDED_API + ONE + POST, set()),
-        (ONE, TWO.replace("/k", "/renamed"), set()),
+        (GUARDED_API, ONE + PROXIED, {"/<path:all>"}),
+        (API + ONE + PROXIED + POST, API + ONE + PROXIED, {"/<path:all>"}),
+        (ONE + 'reads = "proxy"\nupstream = "http://api"\n', ONE + PROXIED, {"/k"}),
+        (
+            BY_ID + 'methods = ["POST", "PUT"]\n',
+            BY_ID + POST + BY_ID.replace("<id>", "<x>") + 'methods = ["PUT"]\n',
+            set(),
+        ),
         (ONE, TWO, set()),
         (ONE, keys(store=1), set()),
-        (ONE, ONE.replace("/k", "/renamed"), set()),
+        (ONE, ONE.replace("/k", "/renamed"), {"/k"}),
         (route("/a/<x>"), route("/a/<x>") + ONE, set()),
         (OPEN + 'allow_from = ["10.0.0.0/8"]\n', OPEN, set()),
         (OPEN, "", set()),

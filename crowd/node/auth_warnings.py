@@ -70,7 +70,7 @@ def revocation_notes(previous: FileDigests, config: Configuration) -> Iterator[s
     has_peers = config.cluster is not None and len(config.cluster.peers) > 1
     if is_guarded and has_peers and previous.file_hash != config.file_hash:
         yield (
-            "if this file removes a credential or network, or adds such a check, give it to every member: one that starts without "
+            "if this file removes a credential or network, adds such a check, or changes the path or methods of a route with one, give it to every member: one that starts without "
             "the edit may respond 503 on that route. To keep the access on one member, load this file there too, and then its previous one"
         )
 

@@ -580,7 +580,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a conflict is served", "a filter drops nothing that a newer file promises",
-        "crowd/ledger/conflicts.py", "conflicts.add(table.name)", "pass", profile="files", seeds=60,
+        "crowd/ledger/conflicts.py", "conflicts.add(table.name)", "pass", profile="files", seeds=200,
     ),
     Mutation(
         "revision: a retired route is served", "an absent member's route without a consumer responds 503",

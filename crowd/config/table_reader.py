@@ -419,5 +419,7 @@ def format_url_redacted(value: object) -> str:
 
 def _truncate(text: str) -> str:
     """Also cut off what looks like a header's value, which may be a credential in the wrong place."""
-    text = re.sub(r'("[\w-]+: )(?:[^"\\]|\\.)+"', r'\1…"', text)
+    text = re.sub(
+        r'(?i)("[\w-]+: |"[\w-]*(?:authorization|-key|-token)[:=])(?:[^"\\]|\\.)+"', r'\1…"', text
+    )
     return text if len(text) <= _FORMATTED_MAX else text[:_FORMATTED_MAX] + "…"

@@ -154,10 +154,11 @@ def test_route_with_a_renamed_variable_is_compared_with_itself(guards, count):
 
 
 @pytest.mark.parametrize("option", ['forward_headers = ["{}"]', 'headers."{}" = ""'])
-def test_error_omits_the_value_of_a_misplaced_header(tmp_path, option):
-    (path := tmp_path / "node.toml").write_text(API + option.format("Authorization: Bearer s3cret"))
+@pytest.mark.parametrize("name", ["Authorization: ", "Authorization:", "X-Api-Key="])
+def test_error_omits_the_value_of_a_misplaced_header(tmp_path, option, name):
+    (path := tmp_path / "node.toml").write_text(API + option.format(f"{name}Bearer s3cret"))
     (problem,) = check_file(str(path)).problems
-    assert "Authorization: …" in problem
+    assert f"{name}…" in problem
     assert "s3cret" not in problem
 
 

@@ -80,9 +80,9 @@ def excludes_sender(definition, message):
     return is_from_hr and "producer" in dict(definition.options).get("unless", "")
 
 
-def may_exclude_sender(definition, message):
-    """Like `excludes_sender`. A message from before the route had keys may be any sender's."""
-    if b"Crowd-Producer" in dict(message.headers):
+def may_exclude_sender(definition, message, logged_names):
+    """Like `excludes_sender`. A message may be any sender's if no logged file has its producer."""
+    if dict(message.headers).get(b"Crowd-Producer", b"").decode() in logged_names:
         return excludes_sender(definition, message)
     return "producer" in dict(definition.options).get("unless", "")
 

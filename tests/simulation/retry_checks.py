@@ -184,7 +184,8 @@ class RetriesBounded(Check):
             self.truth.model.names.get(consumer.replay_of), consumer
         )
         tables = (each for _, each in (*owner.defined, *owner.replaced))
-        if any(may_exclude_sender(each, message) for each in tables):
+        logged = {name for _, file, _ in self._files for _, name in file.credentials}
+        if any(may_exclude_sender(each, message, logged) for each in tables):
             return True
         found = {verdict(definition, message) for _, definition in consumer.defined}
         # The ledger does not record an earlier filter's character set.

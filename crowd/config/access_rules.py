@@ -12,9 +12,8 @@ from crowd.config.credentials import TOKEN_PRODUCER
 from crowd.config.loader import CATCH_ALL_PATH
 from crowd.config.policy import ANY_METHOD
 from crowd.config.restrictions import client_requirements
-from crowd.config.route_methods import READ_METHODS, USUAL_METHODS, served_methods
+from crowd.config.route_methods import USUAL_METHODS, MethodTable
 from crowd.model.command import ACCESS_DIGESTS_MAX, NO_FALLBACK, VALUE_DIGEST_BYTES
-from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import parse_route_pattern
 
 if TYPE_CHECKING:
@@ -62,19 +61,19 @@ class FileAccess(NamedTuple):
 def access_of(config: Configuration) -> FileAccess:
     restrictions = {each.path: _restrictions(each) for each in config.policies}
     routes = sorted((*config.routes, *config.pass_through), key=lambda x: (x.methods, x.path))
-    patterns = OverlapIndex(each.path for each in routes if "<" in each.path)
+    table = MethodTable(config)
     rules, credentials = [], set[str]()
     paths: dict[bytes, set[str]] = {}
     for each in routes:
         own, route = restrictions.get(each.path, {}), _digest_route(each.path)
         if route in paths:  # the same requests, with other methods
             route = _digest(each.path)
-        fallback = _digest_route(_fallback(each.path, patterns)) if own else route
-        rules.append((route, fallback, _digest_rules(own)))
+        fallbacks = {*map(_digest_route, _fallbacks(each.path, own, table))} if own else {route}
+        rules += [(route, fallback, _digest_rules(own)) for fallback in sorted(fallbacks)]
         credentials.update(own.get(_CREDENTIAL, ()))
         for digest in (route, *map(_digest, own.get(_CREDENTIAL, ()))):
             paths.setdefault(digest, set()).add(each.path)
-    for name, limits, served_by in _method_rules(config, patterns):
+    for name, limits, served_by in _method_rules(config, table):
         rules.append((_digest(name), NO_FALLBACK, _digest_rules(limits)))
         paths[_digest(name)] = served_by
     whole = WHOLE_FILE, WHOLE_FILE, _digest_rules({_CREDENTIAL: credentials})
@@ -83,7 +82,7 @@ def access_of(config: Configuration) -> FileAccess:
 
 
 def _method_rules(
-    config: Configuration, patterns: OverlapIndex
+    config: Configuration, table: MethodTable
 ) -> Iterator[tuple[str, dict[str, set[str]], set[str]]]:
     """Yield the methods of each guarded path, and those that need no credential, with their routes.
 
@@ -91,29 +90,20 @@ def _method_rules(
     """
     keyed = {each.path for each in config.policies if each.requires_auth}
     guarded = keyed | {each.path for each in config.policies if each.allow_from}
-    open_reads = {each.path for each in config.routes if each.reads == "proxy"}
-    by_shape: dict[str, dict[str, str]] = {}
-    for each in (*config.routes, *config.pass_through):
-        methods = served_methods(each)
-        served = dict.fromkeys(
-            (*USUAL_METHODS, ANY_METHOD) if methods is None else methods, each.path
-        )
-        by_shape.setdefault(parse_route_pattern(each.path).shape, {}).update(served)
     for shape, path in {parse_route_pattern(x).shape: x for x in sorted(guarded)}.items():
-        own = by_shape[shape]
+        own = table.first_serving(table.of_same_shape(path))
         yield (
             f"methods {shape}",
             {} if ANY_METHOD in own else {_METHODS: {*own}},
             {path, *own.values()},
         )
         if keyed & {*own.values()}:
-            served = by_shape.get(parse_route_pattern(_fallback(path, patterns)).shape, {}) | own
-            unchecked = {
-                method: x
-                for method, x in served.items()
-                if x not in keyed or (x in open_reads and method in READ_METHODS)
-            }
+            served = table.open_routes(path)
+            unchecked = {method: route for method, route in served.items() if route}
             yield f"open methods {shape}", {_OPEN_METHODS: {*unchecked}}, {*unchecked.values()}
+            if route := unchecked.get(ANY_METHOD):
+                named = served.keys() - {*unchecked, *USUAL_METHODS}
+                yield f"other methods {shape}", {each: set() for each in named}, {route}
 
 
 def _credentials(policy: AdmissionPolicy) -> Iterator[tuple[str, str]]:
@@ -134,16 +124,18 @@ def _restrictions(policy: AdmissionPolicy) -> Restrictions:
     return found
 
 
-def _fallback(path: str, patterns: OverlapIndex) -> str:
-    """Return the route that would take the requests of `path` in its absence."""
-    own = parse_route_pattern(path)
-    ranked = (
-        (pattern.specificity, each)
-        for each in patterns.overlapping(path)
-        if own.specificity < (pattern := parse_route_pattern(each)).specificity
-        and pattern.covers(own.example_path(pattern))
-    )
-    return min(ranked, default=((), CATCH_ALL_PATH))[1]
+def _fallbacks(path: str, restrictions: Restrictions, table: MethodTable) -> set[str]:
+    """Return the routes that would take the requests of `path` in its absence.
+
+    The nearest one always counts, because it may have had more methods in an earlier file.
+    """
+    own, found = table.first_serving([path]), set()
+    for chain in table.fallback_chains(path):
+        serving = table.first_serving(chain)
+        guarded = serving if ANY_METHOD in own or "allow_from" in restrictions else own
+        taking = (serving.get(each) or serving.get(ANY_METHOD) for each in guarded)
+        found |= {chain[0] if chain else CATCH_ALL_PATH, *filter(None, taking)}
+    return found
 
 
 def _digest_rules(restrictions: Mapping[str, Iterable[str]]) -> RouteRules:

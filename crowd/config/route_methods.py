@@ -1,14 +1,17 @@
-"""The HTTP methods that a route serves. No I/O."""
+"""The HTTP methods that a route serves, and the routes that get the others. No I/O."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.policy import ANY_METHOD
+from crowd.model.route_overlap import OverlapIndex
+from crowd.model.route_pattern import parse_route_pattern
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
+    from crowd.config.loader import Configuration
     from crowd.model.definition import RouteDefinition
 
 USUAL_METHODS: Final = ("DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT")
@@ -22,3 +25,62 @@ def served_methods(route: RouteDefinition) -> Sequence[str] | None:
     if ANY_METHOD in route.methods:
         return None
     return (*route.methods, *(READ_METHODS if route.reads == "proxy" else ()))
+
+
+class MethodTable:
+    """Results are by method. In them, `ANY_METHOD` stands for the methods without an entry.
+
+    A router takes too long to build for this. ``test_route_methods.py`` compares the two.
+    """
+
+    def __init__(self, config: Configuration) -> None:
+        routes = *config.routes, *config.pass_through
+        self._methods = {each.path: served_methods(each) for each in routes}
+        self._patterns = OverlapIndex(each for each in self._methods if "<" in each)
+        self._authenticated = {each.path for each in config.policies if each.requires_auth}
+        self._open_reads = {each.path for each in config.routes if each.reads == "proxy"}
+        self._by_shape: dict[str, list[str]] = {}
+        for path in self._methods:
+            self._by_shape.setdefault(parse_route_pattern(path).shape, []).append(path)
+
+    def of_same_shape(self, path: str) -> list[str]:
+        """Return `path`, and the routes that differ from it only in their variables' names."""
+        return self._by_shape[parse_route_pattern(path).shape]
+
+    def fallback_chains(self, path: str) -> list[list[str]]:
+        """Return the less specific routes that match the requests of `path`, in order of precedence.
+
+        The first chain has those that match all of them. Each other one adds a route that matches some.
+        """
+        own = parse_route_pattern(path)
+        ranked = sorted(
+            (pattern.specificity, each)
+            for each in self._patterns.overlapping(path)
+            if own.specificity < (pattern := parse_route_pattern(each)).specificity
+            and pattern.covers(own.example_path(pattern))
+        )
+        examples = own.example_paths() if ranked else []
+        full = [x for x in ranked if all(map(parse_route_pattern(x[1]).covers, examples))]
+        chains = full, *(sorted([*full, each]) for each in ranked if each not in full)
+        return [[route for _, route in each] for each in chains]
+
+    def first_serving(self, routes: Iterable[str]) -> dict[str, str]:
+        found: dict[str, str] = {}
+        for each in routes:
+            if (methods := self._methods[each]) is None:
+                return dict.fromkeys((*USUAL_METHODS, ANY_METHOD), each) | found
+            implied = ("HEAD",) if "GET" in methods else ()  # Werkzeug adds it
+            found = dict.fromkeys((*methods, *implied), each) | found
+        return found
+
+    def open_routes(self, path: str) -> dict[str, str]:
+        """Return the route that serves `path` without a credential, or "" if the method needs one."""
+        found: dict[str, str] = {}
+        for chain in self.fallback_chains(path):
+            for method, route in self.first_serving((*self.of_same_shape(path), *chain)).items():
+                found[method] = found.get(method) or (route if self._is_open(route, method) else "")
+        return found
+
+    def _is_open(self, route: str, method: str) -> bool:
+        is_open_read = route in self._open_reads and method in READ_METHODS
+        return is_open_read or route not in self._authenticated

@@ -199,6 +199,12 @@ class RoutePattern:
             for segment in chosen
         )
 
+    def example_paths(self) -> list[str]:
+        """Return `example_path`, and for a final ``<path:>`` one that is deeper than other routes."""
+        short = self.example_path()
+        deep = short + "/x" * 16
+        return [short, deep] if self.names and self.covers(deep) else [short]
+
     def _matches(self, path: str) -> Iterator[re.Match[str] | None]:
         written = with_one_leading_slash(path)
         yield from (rule.regex.fullmatch(_SESSION_ID.sub("", written)) for rule in self.rules)

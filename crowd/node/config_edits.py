@@ -36,6 +36,7 @@ from crowd.node.api_warnings import listed_apis
 from crowd.node.auth_warnings import required_auth
 from crowd.node.config_record import FileDigests
 from crowd.node.key_scope_warnings import key_scopes
+from crowd.node.opened_methods import open_methods_of
 from crowd.node.route_edits import route_shapes
 from crowd.producers.shared_keys import kept_keys
 from crowd.replica.format_version import required_log_format
@@ -89,7 +90,7 @@ def digest_tables(config: Configuration, earlier: Sequence[FileDigests] = ()) ->
         config.node.admin, config.message_shape,
         {f"consumer {each.name}": digest_options(each) for each in config.consumers},
         route_shapes(config), listed_apis(config), restrictions_by_route(config),
-        config.schema_fields,
+        config.schema_fields, open_methods_of(config),
     )  # fmt: skip
 
 

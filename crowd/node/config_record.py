@@ -105,6 +105,8 @@ class FileDigests(msgspec.Struct, frozen=True):
     restrictions: dict[str, dict[str, tuple[str, ...]]] = {}
     """By stored route, as in `crowd.config.restrictions`."""
     schema_fields: dict[str, SchemaFields] = {}
+    open_methods: dict[str, dict[str, str]] = {}
+    """As in `crowd.node.opened_methods`."""
 
 
 class _Contents(msgspec.Struct, frozen=True):

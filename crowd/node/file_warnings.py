@@ -42,6 +42,7 @@ from crowd.node.exposed_routes import exposure_notes
 from crowd.node.guard_notes import guard_notes
 from crowd.node.key_scope_warnings import first_claims_warnings, scope_change_warnings
 from crowd.node.key_warnings import key_change_warnings, shared_key_warnings, unreplaced_keys
+from crowd.node.opened_methods import opened_method_warnings
 from crowd.node.partial_rollbacks import partial_rollback_notes
 from crowd.node.producer_filters import defined_producers, named_producers
 from crowd.node.record_warnings import lost_header_warnings
@@ -252,6 +253,7 @@ def _edits_a_consumer(old: FileDigests, new: Configuration) -> bool:
 def warnings_since(last: FileDigests, configuration: Configuration) -> Iterator[str]:
     """Warn of what changes if a node that loaded `last` starts with `configuration`."""
     yield from lost_auth_warnings(last.required_auth, configuration)
+    yield from opened_method_warnings(last.open_methods, configuration)
     if last.kept_keys is None:  # 0.4.0 wrote the record, and earlier releases have none
         yield from _lost_burst_warnings(configuration)
         yield from _keepalive_warnings(configuration)

@@ -2,24 +2,36 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeAlias
 
-from crowd.node.dry_run import find_guard_gaps
+from crowd.config.policy import ANY_METHOD
+from crowd.config.route_methods import MethodTable
+from crowd.model.route_pattern import parse_route_pattern
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from crowd.config.loader import Configuration
 
+OpenMethods: TypeAlias = dict[str, dict[str, str]]
+"""`MethodTable.open_routes` of each route with a credential."""
 
-def opened_method_warnings(old: Configuration, new: Configuration) -> Iterator[str]:
-    """Build both files' routers, and compare them. That is too slow for the reactor thread."""
-    before, after = ({x.path for x in each.policies if x.requires_auth} for each in (old, new))
-    if not before & after or old.file_hash == new.file_hash:
-        return
-    are_open = find_guard_gaps(new).open_methods
-    were_open = find_guard_gaps(old).open_methods if are_open else {}
-    for path in sorted(before & after & are_open.keys()):
-        if opened := [each for each in are_open[path] if each not in were_open.get(path, ())]:
-            methods = ", ".join(opened).replace("*", "other methods")
+
+def open_methods_of(config: Configuration) -> OpenMethods:
+    if not (paths := [each.path for each in config.policies if each.requires_auth]):
+        return {}
+    table = MethodTable(config)
+    return {each: table.open_routes(each) for each in paths}
+
+
+def opened_method_warnings(before: OpenMethods, config: Configuration) -> Iterator[str]:
+    by_shape = {parse_route_pattern(path).shape: each for path, each in before.items()}
+    for path, new in sorted(open_methods_of(config).items()):
+        old = by_shape.get(parse_route_pattern(path).shape, new)
+        if opened := [x for x in sorted(old | new) if _is_open(new, x) and not _is_open(old, x)]:
+            methods = ", ".join(opened).replace(ANY_METHOD, "unlisted methods")
             yield f"route {path} is now open without authentication to {methods}; `crowd check` names the routes that serve them"
+
+
+def _is_open(routes: dict[str, str], method: str) -> bool:
+    return bool(routes.get(method, routes.get(ANY_METHOD)))

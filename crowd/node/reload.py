@@ -276,7 +276,7 @@ class ConfigReloader:
         """Return the file, and the warnings about bypassed consumers, changed selectors and opened methods. Runs in a thread."""
         checked, previous = self.load(path), digest_tables(self.loaded.configuration)
         edit = previous, checked.configuration
-        opened = list(opened_method_warnings(self.loaded.configuration, checked.configuration))
+        opened = list(opened_method_warnings(previous.open_methods, checked.configuration))
         return checked, list(bypass_warnings(*edit)), list(changed_value_warnings(*edit)), opened
 
     def _warn_of_key_changes(self, old: Configuration, effective: Configuration) -> bool:

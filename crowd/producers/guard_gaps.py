@@ -28,7 +28,10 @@ OTHER_METHODS: Final = "*"
 
 def open_methods(matcher: RouteMatcher, route: str) -> dict[str, str]:
     """Return the methods that are open on the path of `route`, each with the route that serves it."""
-    return _open_methods_of_path(matcher, route, parse_route_pattern(route).example_path())
+    found: dict[str, str] = {}
+    for path in parse_route_pattern(route).example_paths():
+        found = _open_methods_of_path(matcher, route, path) | found
+    return found
 
 
 def open_routes_within(matcher: RouteMatcher, route: str, others: Iterable[str]) -> list[str]:

@@ -14,6 +14,7 @@ from crowd.config.loader import from_text, load_file
 from crowd.node.auth_warnings import lost_auth_warnings, required_auth, shared_credential_warnings
 from crowd.node.config_edits import digest_tables
 from crowd.node.config_record import write_first_record
+from crowd.node.file_warnings import warnings_since
 from crowd.storage.journal import DiskFileSystem
 from tests.unit.node.configured_cluster import ConfiguredCluster
 
@@ -172,3 +173,16 @@ def test_reload_warns_of_a_method_that_loses_its_key(tmp_path, capsys, edit):
             path.write_text(f"{REST}{ORDERS}{KEY}{text}\n# end\n")
             assert main(["reload", str(node.pid)]) == 0
             assert ("removes authentication" in capsys.readouterr().err) == bool(text)
+
+
+@pytest.mark.parametrize(("method", "variable"), [("PUT", "x"), ("PUT", "y"), ("PURGE", "x")])
+def test_start_warns_of_a_method_that_loses_its_key(method, variable):
+    proxied = 'store = false\nupstream = "http://a"\n'
+    text = (
+        f'{REST}{proxied}[[route]]\npath = "/a/<x>"\n{proxied}{KEY}methods = ["POST", "{method}"]\n'
+    )
+    edited = text.replace(f', "{method}"', "").replace("<x>", f"<{variable}>")
+    old, new = (from_text(each, "test") for each in (text, edited))
+    (warning,) = warnings_since(digest_tables(old), new)
+    assert f"without authentication to {method};" in warning
+    assert not list(warnings_since(digest_tables(new), old))

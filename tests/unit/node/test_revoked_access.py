@@ -25,6 +25,9 @@ OTHER = route("/other")
 POST = 'methods = ["POST"]\n'
 API, BY_ID = route("/<path:all>") + PROXIED, ONE.replace("/k", "/k/<id>")
 GUARDED_API = ONE.replace("/k", "/<path:all>") + PROXIED
+PURGE = 'methods = ["POST", "PURGE"]\n'
+CROSSING = API + ONE.replace("/k", "/<x>/a") + PROXIED
+NESTED, INNER = API + BY_ID + POST, ONE.replace("/k", "/k/a") + PROXIED
 
 
 def replace_machine(cluster, name, text):
@@ -70,6 +73,13 @@ def closed(cluster, name="c"):
             BY_ID + POST + BY_ID.replace("<id>", "<x>") + 'methods = ["PUT"]\n',
             set(),
         ),
+        (NESTED + INNER + POST, NESTED + INNER, {"/<path:all>"}),
+        (CROSSING, CROSSING + BY_ID, {"/<path:all>"}),
+        (CROSSING + BY_ID + POST, CROSSING + BY_ID, {"/<path:all>"}),
+        (NESTED, NESTED + INNER, {"/<path:all>"}),
+        (NESTED, NESTED + INNER + POST + 'reads = "refuse"\n', set()),
+        (API + ONE + PROXIED + POST, API + ONE + PROXIED + PURGE, {"/<path:all>"}),
+        (ONE + PROXIED + POST, API + ONE + PROXIED + PURGE, set()),
         (ONE, TWO, set()),
         (ONE, keys(store=1), set()),
         (ONE, ONE.replace("/k", "/renamed"), {"/k"}),

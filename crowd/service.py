@@ -301,6 +301,7 @@ class Node(Service):
         self.dispatcher.start_watchdog()
         self._config.start()
         self._record.set_written_keys(self._reload.loaded.outline.keys)
+        self._record.set_config_path(str(self._reload.path or ""))
         self._config_monitor.start()
         starter = DeliveryStarter(self._reactor, self.dispatcher, self._config.is_file_applied)
         self.engine.applied_hooks.append(starter.on_entries_applied)

@@ -209,8 +209,8 @@ def discover_endpoints(
     if admin is not None:
         addresses = [admin] if isinstance(admin, str) else admin
         return [AdminEndpoint(address, token_path, cacert) for address in addresses]
-    folder = Path(directory or CLUSTER_DIRECTORY)
-    if directory is None and not folder.is_dir():
+    folder = config_directory(directory)
+    if directory is None and folder == Path():
         endpoints = _endpoints_from_config_files(sorted(Path().glob("*.toml")), ignore_foreign=True)
         endpoints = endpoints or [AdminEndpoint(DEFAULT_ADMIN_URL, None)]
     else:
@@ -224,6 +224,12 @@ def discover_endpoints(
             for each in endpoints
         ]
     return [AdminEndpoint(each.admin, token_path) if token_path else each for each in endpoints]
+
+
+def config_directory(option: str | None) -> Path:
+    """Return the directory whose files a command uses, given its ``--directory``."""
+    folder = Path(option or CLUSTER_DIRECTORY)
+    return folder if option is not None or folder.is_dir() else Path()
 
 
 def endpoints_from_config_directory(directory: Path) -> list[AdminEndpoint]:

@@ -14,6 +14,7 @@ keeps the cluster's definitions. Releases before 0.4.0 ignore it.
 
 from __future__ import annotations
 
+import os
 from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias
@@ -118,6 +119,7 @@ class _Contents(msgspec.Struct, frozen=True):
     written_keys: dict[str, tuple[str, ...]] = {}
     awaits_first_check: bool = False
     reload_problems: tuple[str, ...] = ()
+    config_path: bytes = b""
 
 
 def _read(filesystem: FileSystem, directory: str) -> _Contents:
@@ -157,6 +159,14 @@ def read_reload_problems(filesystem: FileSystem, directory: str) -> tuple[str, .
         return _read(filesystem, directory).reload_problems
     except _READ_ERRORS:
         return ()
+
+
+def read_config_path(filesystem: FileSystem, directory: str) -> str:
+    """Return the absolute path of the file with which the node last started, or "" if unknown."""
+    try:
+        return os.fsdecode(_read(filesystem, directory).config_path)
+    except _READ_ERRORS:
+        return ""
 
 
 def read_written_keys(filesystem: FileSystem, directory: str) -> WrittenKeys:
@@ -258,6 +268,9 @@ class ConfigRecord:
         # A path or variable that is not UTF-8 would make the whole record unwritable.
         texts = (x.encode(errors="backslashreplace").decode() for x in problems[:OBJECTIONS_MAX])
         self._save(msgspec.structs.replace(self._contents, reload_problems=tuple(texts)))
+
+    def set_config_path(self, path: str) -> None:
+        self._save(msgspec.structs.replace(self._contents, config_path=os.fsencode(path)))
 
     def set_written_keys(self, keys: WrittenKeys) -> None:
         """Keep those of the last loaded file, whose hash does not cover their order."""

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from crowd.cli.admin_client import CLUSTER_DIRECTORY, discover_endpoints
+from crowd.cli.admin_client import config_directory, discover_endpoints
 from crowd.cli.terminal import ExitStatus, print_error, print_line
 from crowd.model.errors import CrowdError, UsageError
 from crowd.node.reload_result import (
@@ -141,7 +141,7 @@ def run_reload(options: argparse.Namespace) -> ExitStatus:
 
 
 def _find_running_nodes(directory: str | None) -> tuple[list[int], list[int]]:
-    """Return the PIDs of the nodes that other commands would select, and of others with their data here."""
+    """Return the PIDs of the nodes that other commands would select, and of others that have their file here."""
     # Imported here because a reload by PID needs neither the configuration nor the journal.
     from crowd.config.loader import from_text  # noqa: PLC0415
     from crowd.storage.journal.opening import LOCK_NAME  # noqa: PLC0415
@@ -161,9 +161,22 @@ def _find_running_nodes(directory: str | None) -> tuple[list[int], list[int]]:
             f"found no running node with its data in {', '.join(map(str, data_dirs))}; run this "
             "command on the node's machine, as its user or as root, and pass --directory or a PID"
         )
-    folder = directory or (CLUSTER_DIRECTORY if Path(CLUSTER_DIRECTORY).is_dir() else ".")
-    others = map(_node_holding, filter(os.path.isfile, Path(folder).glob(f"*/{LOCK_NAME}")))
+    folder = config_directory(directory)
+    locks = filter(os.path.isfile, folder.glob(f"*/{LOCK_NAME}"))
+    others = (_node_holding(each) for each in locks if _has_file_in(folder, each.parent))
     return list(dict.fromkeys(pids)), sorted({*filter(None, others)}.difference(pids))
+
+
+def _has_file_in(folder: Path, data_dir: Path) -> bool:
+    """Return whether the node's file would select it, if that file still existed and were valid."""
+    from crowd.node.config_record import read_config_path  # noqa: PLC0415  as above
+    from crowd.storage.journal import DiskFileSystem  # noqa: PLC0415
+
+    if not (recorded := read_config_path(DiskFileSystem(), str(data_dir))):
+        return Path(f"{data_dir}.toml").exists()  # the layout that `crowd init` creates
+    file, real = Path(recorded), os.path.realpath
+    is_here = file.suffix == ".toml" and real(file.parent) == real(folder)
+    return is_here or real(file) in map(real, folder.glob("*.toml"))
 
 
 def _node_holding(lock: Path) -> int | None:

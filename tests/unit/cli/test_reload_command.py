@@ -6,6 +6,7 @@ import subprocess
 import sys
 from contextlib import contextmanager
 
+import msgspec
 import pytest
 
 from crowd.cli import main
@@ -83,3 +84,13 @@ def test_running_node_without_a_valid_file_is_reported(tmp_path, monkeypatch, ca
         assert main(["reload"]) == 1
         assert main(["reload", "--directory", "a"]) == 0
     assert f"PID {c.pid} is not reloaded" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("file", "status"), [("", 0), ("other/x.toml", 0), ("deleted.toml", 1)])
+def test_only_a_node_with_its_file_here_counts_as_skipped(tmp_path, monkeypatch, file, status):
+    monkeypatch.chdir(tmp_path)
+    assert main(["init", "."]) == 0
+    with process_in(tmp_path / "a", "node"), process_in(tmp_path / "other", "node"):
+        record = {"config_path": bytes(tmp_path / file)} if file else {}
+        (tmp_path / "other/config-record.json").write_bytes(msgspec.json.encode(record))
+        assert main(["reload"]) == status

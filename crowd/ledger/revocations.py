@@ -17,8 +17,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from crowd.ledger.snapshot_header import REMOVED_GRANTS_MAX
-from crowd.model.command import MEMBERS_MAX, NO_FALLBACK
+from crowd.model.command import MEMBERS_MAX, NO_FALLBACK, REMOVED_GRANTS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -96,13 +95,16 @@ class Revocations:
 
     def denied_to(self, node: str, grants: Grants, baseline: int) -> set[Grant]:
         """Return the revoked `grants` that the member has not reinstated, and does not by logging them."""
-        old, new = (
-            {x for x in self.revoked_among(each) if node not in self._removals[x].reinstated_by}
-            for each in (self._by_member.get(node, Grants()), grants)
-        )
-        added = {each for each in new - old if baseline >= self._removals[each].revision}
+        return {each for each in self.all_denied_to(node, baseline) if each in grants}
+
+    def all_denied_to(self, node: str, baseline: int) -> set[Grant]:
+        """Do `denied_to` for a file that has every grant."""
+        logged, removals = self._by_member.get(node, Grants()), self._removals.items()
+        revoked = {x for x, each in removals if each.is_revoked and node not in each.reinstated_by}
+        old = {each for each in revoked if each in logged}
+        added = {each for each in revoked - old if baseline >= self._removals[each].revision}
         # Otherwise a cluster whose last two files both have revoked grants could return to neither.
-        return new - {
+        return revoked - {
             x for x in added if not old or 2 * (1 + self._count(x)) > len(self._by_member)
         }
 

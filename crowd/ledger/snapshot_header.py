@@ -22,6 +22,7 @@ from crowd.model.codec import unpack
 from crowd.model.command import (
     FORMAT,
     MEMBERS_MAX,
+    REMOVED_GRANTS_MAX,
     TABLES_MAX,
     AccessRules,
     Address,
@@ -63,8 +64,6 @@ REVISIONS_MAX: Final = 128
 TABLE_VERSIONS_MAX: Final = 4 * CONSUMERS_MAX
 """Maximum versions of consumers and limits remembered: 80 KiB. An older one counts as new."""
 
-REMOVED_GRANTS_MAX: Final = 4_096
-"""Maximum removals in `crowd.ledger.revocations`. It forgets the oldest."""
 
 FORMER_NAMES_MAX: Final = 4_096
 """Maximum former names of producers remembered. A forgotten one may have become any other."""

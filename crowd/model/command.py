@@ -333,6 +333,9 @@ Credentials = Annotated[
 
 PathAndMethods = tuple[Text, Annotated[tuple[Name, ...], Meta(max_length=LIST_ITEMS_MAX)]]
 
+REMOVED_GRANTS_MAX: Final = 4_096
+"""Maximum removals in `crowd.ledger.revocations`. It forgets the oldest."""
+
 VALUE_DIGEST_BYTES: Final = 6
 _ValueDigest = Annotated[bytes, Meta(max_length=VALUE_DIGEST_BYTES)]
 Layout = Annotated[

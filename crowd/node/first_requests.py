@@ -2,7 +2,7 @@
 
 A proxied request does not pass through the log, so only this wait keeps it from preceding the
 revocations that the node has missed (`crowd.node.revoked_access`). The wait is limited, because
-proxying needs no quorum.
+proxying needs no quorum. A node that is still behind then relies on `crowd.node.revocation_notices`.
 """
 
 from __future__ import annotations
@@ -42,11 +42,13 @@ class FirstRequestGate:
             self.opened.callback(None)
 
     def _on_timeout(self) -> None:
-        if not self.opened.called:
+        if self.opened.called:
+            return
+        if self._engine.raft.leader is None:
             self._log.warn(
-                "accepting connections after {seconds:g} s without having caught up with the cluster; "
+                "accepting connections after {seconds:g} s without contact with a leader; "
                 "proxied routes may admit clients whose access was revoked while this node was "
                 "stopped. Check that its file is current",
                 seconds=CATCH_UP_TIMEOUT_S,
             )
-            self.opened.callback(None)
+        self.opened.callback(None)

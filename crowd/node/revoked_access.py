@@ -13,6 +13,7 @@ from twisted.logger import Logger
 from crowd.config.access_rules import WHOLE_FILE, access_of
 from crowd.ledger.revocations import Grant, Grants
 from crowd.model.warning import ConfigWarning, WarningKind
+from crowd.node.revocation_notices import RevocationNotices
 from crowd.node.route_warnings import abbreviate_names
 
 if TYPE_CHECKING:
@@ -50,7 +51,9 @@ class RevokedAccess:
     def __init__(self, engine: RaftEngine, node: str, access: FileAccess) -> None:
         self._engine, self._node = engine, node
         self._access, self._grants = access, Grants(access.rules)
+        self._notices = RevocationNotices(engine)
         self._token: object = None
+        self._announced: tuple[Grant, ...] = ()
         self._has_caught_up = False
         self._revoked: set[Grant] = set()
         self._tolerated: set[Grant] = set()
@@ -65,10 +68,12 @@ class RevokedAccess:
         self.closed_paths()
         if not self._has_caught_up and self._engine.proposer.has_open_session:
             self._has_caught_up = True
+            self._notices.on_caught_up()
             self._log_closed_routes()
 
     def closed_paths(self) -> frozenset[str]:
-        if self._token is not self._engine.ledger.revocations.change_token:
+        is_current = self._token is self._engine.ledger.revocations.change_token
+        if not is_current or self._announced is not self._notices.unapplied:
             self._compare(was_serving=self._has_caught_up)
         return self._closed
 
@@ -76,6 +81,8 @@ class RevokedAccess:
         ledger = self._engine.ledger
         baseline = ledger.revisions.baseline_number(self._node, self._engine.journal.journal_id)
         revoked = ledger.revocations.denied_to(self._node, self._grants, baseline)
+        self._announced = self._notices.unapplied
+        revoked.update(each for each in self._announced if each in self._grants)
         self._reinstated = ledger.revocations.revoked_among(self._grants) - revoked
         self._tolerated &= revoked
         if was_serving:

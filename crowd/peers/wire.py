@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Meta
 
 from crowd.model.codec import pack, unpack
+from crowd.model.command import REMOVED_GRANTS_MAX, GrantDigests
 from crowd.model.errors import MalformedError, MalformedFrameError, PeerRejectedError
 from crowd.model.struct import (
     PASSTHROUGH_TYPES,
@@ -282,6 +283,16 @@ class ClientClosedNotice(CborStruct, frozen=True, tag=43):
     consumer: Amount
 
 
+class RevocationNotice(CborStruct, frozen=True, tag=44):
+    """The grants that the sender's ledger denies to the receiver, as of the entry at `index`.
+
+    The receiver must support log format 6.
+    """
+
+    index: Amount
+    grants: Annotated[tuple[GrantDigests, ...], Meta(max_length=REMOVED_GRANTS_MAX)]
+
+
 class AdminStatusQuery(CborStruct, frozen=True, tag=34):
     """Request to the leader for the delivery status of the message at `position`.
 
@@ -336,6 +347,7 @@ PeerMessage = (
     | ResponseBodyChunk
     | ResponseBodyChunkAck
     | ClientClosedNotice
+    | RevocationNotice
     | AdminStatusQuery
     | AdminStatusReply
     | AdminRetryRequest

@@ -76,6 +76,9 @@ class PeerDispatcher:
         """Called with a peer's message about a consumer response that a producer is waiting for."""
         self.status_hooks: list[Callable[[str, wire.AdminMessage], None]] = []
         """Called with a peer's admin query or request, or its reply to one."""
+        self.hello_hooks: list[Callable[[str, wire.Hello], None]] = []
+        """Called for an accepted peer. What they send precedes all entries."""
+        self.revocation_hooks: list[Callable[[wire.RevocationNotice], None]] = []
 
     def send(self, peer: str, message: wire.PeerMessage) -> bool:
         """Queue a message. Return False if the peer is disconnected or its buffer is full."""
@@ -195,6 +198,7 @@ class PeerDispatcher:
             return
         replica.formats.record_peer_format(peer, hello.format)
         self._send_wall_clock(peer)
+        call_hooks(self.hello_hooks, peer, hello)
         replica.raft.on_peer_connected(peer)
         if membership.is_switching:
             self._disconnect_unverified_peers()
@@ -274,17 +278,19 @@ class PeerDispatcher:
                 replica.letters.on_fetch_request(peer, message)
             case wire.DeadLetterFetched():
                 replica.letters.on_fetch_response(peer, message)
-            case (
-                wire.SubscribeToDelivery()
-                | wire.DeliveryResultNotice()
-                | wire.ResponseBodyChunkAck()
-                | wire.ClientClosedNotice()
-            ):
-                call_hooks(self.await_hooks, peer, message)
-            case wire.AdminStatusQuery() | wire.AdminStatusReply() | wire.AdminRetryRequest():
-                call_hooks(self.status_hooks, peer, message)
             case _:
-                return raft.receive_message(peer, message)
+                return self._dispatch_to_hooks_or_raft(peer, message)
+        return False
+
+    def _dispatch_to_hooks_or_raft(self, peer: str, message: wire.PeerMessage) -> MustScheduleTick:
+        if isinstance(message, DeliveryWaitMessage):
+            call_hooks(self.await_hooks, peer, message)
+        elif isinstance(message, wire.AdminMessage):
+            call_hooks(self.status_hooks, peer, message)
+        elif isinstance(message, wire.RevocationNotice):
+            call_hooks(self.revocation_hooks, message)
+        else:
+            return self._replica.raft.receive_message(peer, message)
         return False
 
     def _on_snapshot_chunk(self, peer: str, chunk: wire.SnapshotChunk) -> None:

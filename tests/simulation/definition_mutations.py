@@ -554,6 +554,11 @@ DEFINITIONS = (
         "crowd/node/revoked_access.py", "        if was_serving:", "        if True:", profile="files", seeds=150,
     ),
     Mutation(
+        "revision: a revocation waits for the log", "a member that is behind applies its peers' revocations",
+        "crowd/node/revocation_notices.py", "if notice.index > self._index:", "if False:",
+        test="tests/unit/node/test_revoked_access.py::test_member_learns_of_a_revocation_before_any_entry",
+    ),
+    Mutation(
         "revision: any new route is a rename", "a removed route is revoked beside an unrelated new one",
         "crowd/ledger/revocations.py", "self.rules if new else ()", "self.rules if kept < self._by_route.keys() else ()",
         test="tests/unit/node/test_revoked_access.py::test_member_that_missed_an_edit_closes_only_what_it_restricts",

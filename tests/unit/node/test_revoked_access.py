@@ -7,10 +7,10 @@ import pytest
 from crowd.cli.restored_definitions import report_definitions
 from crowd.config.access_rules import access_of
 from crowd.ledger.revocations import FileOrigin, Grants, Revocations
-from crowd.ledger.snapshot_header import REMOVED_GRANTS_MAX
+from crowd.model.command import REMOVED_GRANTS_MAX
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.model.warning import WarningKind
-from tests.unit.node.configured_cluster import parse
+from tests.unit.node.configured_cluster import ConfiguredCluster, parse
 from tests.unit.node.test_former_filters import restored
 from tests.unit.node.test_revisions import RELOAD, RESTART, post, replace_disk, roll_out, start
 from tests.unit.node.test_route_edits import keys, route, table
@@ -211,3 +211,31 @@ def test_cluster_can_choose_between_two_files_that_both_have_revoked_access():
     assert all(closed(cluster, each) for each in "abc")
     roll_out(roll_out(cluster, rotated), ONE + OTHER)
     assert not any(closed(cluster, each) for each in "abc")
+
+
+@pytest.mark.parametrize(
+    ("last", "is_new_disk", "paths"),
+    [(TWO, False, {"/k"}), (ONE, True, {"/k"}), (ONE, False, set())],
+)
+def test_member_learns_of_a_revocation_before_any_entry(last, is_new_disk, paths):
+    cluster = roll_out(start(TWO), last, "c")
+    cluster.crash("c")
+    roll_out(cluster, ONE, "ab").files["c"] = TWO
+    if is_new_disk:
+        cluster.wipe("c")
+    cluster.start("c")
+    cluster.run_until(lambda: cluster.engines["c"].raft.leader, 10)
+    assert cluster.engines["c"].ledger.applied_index < cluster.ledger.applied_index
+    assert closed(cluster) == paths
+    assert closed(cluster.sync()) == paths
+    assert not closed(roll_out(roll_out(cluster, ONE, "c"), TWO, "c"))
+
+
+def test_member_learns_of_a_revocation_without_a_quorum():
+    cluster = ConfiguredCluster(5)
+    cluster.files = dict.fromkeys(cluster.names, TWO)
+    cluster.start().sync().crash("c")
+    roll_out(cluster, ONE, "abde")
+    for name in sorted({*"abde"}, key=lambda x: x != cluster.leader)[:3]:
+        cluster.crash(name)
+    assert closed(cluster.start("c").run(2)) == {"/k"}

@@ -27,6 +27,7 @@ from crowd.peers.wire import (
     RequestVote,
     ResponseBodyChunk,
     ResponseBodyChunkAck,
+    RevocationNotice,
     SnapshotAck,
     SnapshotChunk,
     SubscribeToDelivery,
@@ -88,6 +89,7 @@ PEER_MESSAGES = st.one_of(
     st.builds(FetchDeadLetter, numbers, digests),
     st.builds(DeadLetterFetched, numbers, st.binary(max_size=100)),
     st.builds(ClientClosedNotice, numbers, numbers),
+    st.builds(RevocationNotice, numbers, st.tuples(st.tuples(*[st.binary(max_size=6)] * 4))),
     st.builds(AdminRetryRequest, numbers, numbers, numbers),
     st.builds(AdminStatusQuery, numbers, numbers),
     st.builds(AdminStatusReply, numbers, st.binary(max_size=40)),
@@ -162,6 +164,7 @@ EXAMPLES = (
     ResponseBodyChunk(9, 1, "rejected", 422, (), b"part", 2_000_000, 262_144),
     ResponseBodyChunkAck(9, 1, 0),
     ClientClosedNotice(9, 1),
+    RevocationNotice(9, ((b"route.", b"", b"option", b"value."),)),
 )
 """One or two of each kind."""
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from crowd.model.command import ProposeDetailedRevision
+from crowd.peers.wire import AppendResponse
 from tests.simulation.check import Check
 
 
 class RevokedStaysRevoked(Check):
     """Once a majority has added keys to a route, no later process accepts a message there without them.
 
+    A proxied request needs no log entry, so the route must be closed from the first contact with a leader.
     That ends when a member edits its file into an open one, which may be a rollback.
     """
 
@@ -18,12 +20,16 @@ class RevokedStaysRevoked(Check):
         self._restricted_by = {}
         self._earlier_processes = {}
         """By each path that a majority has restricted."""
+        self._last_file_index = 0
+        self._informed = {}
+        """By process: the others that had applied every file when it started."""
 
     def command_applied(self, command, ledger):
         if ledger.members.keys() != self._members:
             self._members, self._files, self._restricted_by = {*ledger.members}, {}, {}
         if not isinstance(command, ProposeDetailedRevision) or ledger.is_void_revision(command):
             return
+        self._last_file_index = ledger.applied_index
         old, self._files[command.node] = self._files.get(command.node), command
         is_edit = old is None or (
             old.journal_id == command.journal_id and old.file_hash != command.file_hash
@@ -43,9 +49,26 @@ class RevokedStaysRevoked(Check):
             return
         attempt = self.cluster.producers.attempts[token.partition("/")[0]]
         process, path = attempt.process, attempt.post.spec.path
-        if process in self._earlier_processes.get(path, [process]):
+        if self._must_close(process, path):
+            self.fail(f"{process.name} accepted {position} on {path} without a key")
+
+    def opened(self, process, journal):
+        others = (each for each in self.cluster.processes() if each is not process)
+        index = self._last_file_index
+        self._informed[process] = [x for x in others if x.engine.ledger.applied_index >= index]
+
+    def sent(self, process, peer, message):
+        if not self._earlier_processes or type(message) is not AppendResponse:
             return
+        if self.cluster.nodes[peer].process in self._informed.pop(process, ()):
+            closed = process.config.revoked_access.closed_paths()
+            for path in sorted(self._earlier_processes.keys() & process.stored_paths):
+                if path not in closed and self._must_close(process, path):
+                    self.fail(f"{process.name} would proxy {path} without a key")
+
+    def _must_close(self, process, path):
+        if process in self._earlier_processes.get(path, [process]):
+            return False
         logged = self._files.get(process.name)
         is_logged = logged and logged.file_hash == process.config.configuration.file_hash
-        if is_logged and len(process.editions) == 1 and not logged.credentials:
-            self.fail(f"{process.name} accepted {position} on {path} without a key")
+        return is_logged and len(process.editions) == 1 and not logged.credentials

@@ -556,7 +556,7 @@ DEFINITIONS = (
     Mutation(
         "revision: a revocation waits for the log", "a member that is behind applies its peers' revocations",
         "crowd/node/revocation_notices.py", "if notice.index > self._index:", "if False:",
-        test="tests/unit/node/test_revoked_access.py::test_member_learns_of_a_revocation_before_any_entry",
+        profile="files", seeds=150,
     ),
     Mutation(
         "revision: any new route is a rename", "a removed route is revoked beside an unrelated new one",

@@ -20,6 +20,7 @@ from crowd.node.config_edits import (
     digest_tables,
     edited_tables,
     is_served_file,
+    record_entry,
     with_new_routes,
 )
 from crowd.node.config_record import (
@@ -58,7 +59,7 @@ def record_file_as_baseline(configuration: Configuration, ledger: Ledger, direct
     """
     disk, predecessor = DiskFileSystem(), _predecessor(configuration, ledger)
     if not read_recorded_files(disk, str(directory)):
-        write_first_record(disk, str(directory), digest_tables(configuration))
+        write_first_record(disk, str(directory), record_entry(configuration))
     write_predecessor(disk, str(directory), predecessor)
 
 

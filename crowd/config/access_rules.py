@@ -68,8 +68,9 @@ def access_of(config: Configuration) -> FileAccess:
         own, route = restrictions.get(each.path, {}), _digest_route(each.path)
         if route in paths:  # the same requests, with other methods
             route = _digest(each.path)
-        fallbacks = {*map(_digest_route, _fallbacks(each.path, own, table))} if own else {route}
-        rules += [(route, fallback, _digest_rules(own)) for fallback in sorted(fallbacks)]
+        others = _fallbacks(each.path, restrictions, table) if own else ()
+        options = _digest_rules(own)
+        rules += [(route, x, options) for x in sorted({*map(_digest_route, others)} or {route})]
         credentials.update(own.get(_CREDENTIAL, ()))
         for digest in (route, *map(_digest, own.get(_CREDENTIAL, ()))):
             paths.setdefault(digest, set()).add(each.path)
@@ -124,17 +125,18 @@ def _restrictions(policy: AdmissionPolicy) -> Restrictions:
     return found
 
 
-def _fallbacks(path: str, restrictions: Restrictions, table: MethodTable) -> set[str]:
-    """Return the routes that would take the requests of `path` in its absence.
+def _fallbacks(path: str, restrictions: Mapping[str, Restrictions], table: MethodTable) -> set[str]:
+    """Return the routes that would take the requests of `path` in its absence, under other checks.
 
     The nearest one always counts, because it may have had more methods in an earlier file.
     """
-    own, found = table.first_serving([path]), set()
-    for chain in table.fallback_chains(path):
-        serving = table.first_serving(chain)
-        guarded = serving if ANY_METHOD in own or "allow_from" in restrictions else own
-        taking = (serving.get(each) or serving.get(ANY_METHOD) for each in guarded)
-        found |= {chain[0] if chain else CATCH_ALL_PATH, *filter(None, taking)}
+    methods, own = table.first_serving([path]), restrictions[path]
+    chains = table.fallback_chains(path)
+    found = {chains[0][0] if chains[0] else CATCH_ALL_PATH}
+    for serving in map(table.first_serving, chains):
+        guarded = serving if ANY_METHOD in methods or "allow_from" in own else methods
+        taking = {serving.get(each) or serving.get(ANY_METHOD) for each in guarded}
+        found.update(each for each in taking if each and restrictions.get(each) != own)
     return found
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.policy import ANY_METHOD
@@ -9,7 +10,7 @@ from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import parse_route_pattern
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from crowd.config.loader import Configuration
     from crowd.model.definition import RouteDefinition
@@ -36,7 +37,7 @@ class MethodTable:
     def __init__(self, config: Configuration) -> None:
         routes = *config.routes, *config.pass_through
         self._methods = {each.path: served_methods(each) for each in routes}
-        self._patterns = OverlapIndex(each for each in self._methods if "<" in each)
+        self.fallback_chains = _cached_chains(tuple(self._methods))
         self._authenticated = {each.path for each in config.policies if each.requires_auth}
         self._open_reads = {each.path for each in config.routes if each.reads == "proxy"}
         self._by_shape: dict[str, list[str]] = {}
@@ -46,23 +47,6 @@ class MethodTable:
     def of_same_shape(self, path: str) -> list[str]:
         """Return `path`, and the routes that differ from it only in their variables' names."""
         return self._by_shape[parse_route_pattern(path).shape]
-
-    def fallback_chains(self, path: str) -> list[list[str]]:
-        """Return the less specific routes that match the requests of `path`, in order of precedence.
-
-        The first chain has those that match all of them. Each other one adds a route that matches some.
-        """
-        own = parse_route_pattern(path)
-        ranked = sorted(
-            (pattern.specificity, each)
-            for each in self._patterns.overlapping(path)
-            if own.specificity < (pattern := parse_route_pattern(each)).specificity
-            and pattern.covers(own.example_path(pattern))
-        )
-        examples = own.example_paths() if ranked else []
-        full = [x for x in ranked if all(map(parse_route_pattern(x[1]).covers, examples))]
-        chains = full, *(sorted([*full, each]) for each in ranked if each not in full)
-        return [[route for _, route in each] for each in chains]
 
     def first_serving(self, routes: Iterable[str]) -> dict[str, str]:
         found: dict[str, str] = {}
@@ -84,3 +68,27 @@ class MethodTable:
     def _is_open(self, route: str, method: str) -> bool:
         is_open_read = route in self._open_reads and method in READ_METHODS
         return is_open_read or route not in self._authenticated
+
+
+@lru_cache(maxsize=2)
+def _cached_chains(paths: tuple[str, ...]) -> Callable[[str], list[list[str]]]:
+    """Return a cache that a reload fills in its thread, which spares the reactor most of the work."""
+    return cache(partial(_fallback_chains, OverlapIndex(each for each in paths if "<" in each)))
+
+
+def _fallback_chains(patterns: OverlapIndex, path: str) -> list[list[str]]:
+    """Return the less specific routes that match the requests of `path`, in order of precedence.
+
+    The first chain has those that match all of them. Each other one adds a route that matches some.
+    """
+    own = parse_route_pattern(path)
+    ranked = sorted(
+        (pattern.specificity, each)
+        for each in patterns.overlapping(path)
+        if own.specificity < (pattern := parse_route_pattern(each)).specificity
+        and pattern.covers(own.example_path(pattern))
+    )
+    examples = own.example_paths() if ranked else []
+    full = [x for x in ranked if all(map(parse_route_pattern(x[1]).covers, examples))]
+    chains = full, *(sorted([*full, each]) for each in ranked if each not in full)
+    return [[route for _, route in each] for each in chains]

@@ -24,6 +24,7 @@ from itertools import chain, combinations, islice
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from crowd.config.codec import decode_consumer, with_legacy_key_quoting
 from crowd.config.consumer_table import toml_values
@@ -90,8 +91,13 @@ def digest_tables(config: Configuration, earlier: Sequence[FileDigests] = ()) ->
         config.node.admin, config.message_shape,
         {f"consumer {each.name}": digest_options(each) for each in config.consumers},
         route_shapes(config), listed_apis(config), restrictions_by_route(config),
-        config.schema_fields, open_methods_of(config),
+        config.schema_fields,
     )  # fmt: skip
+
+
+def record_entry(config: Configuration, earlier: Sequence[FileDigests] = ()) -> FileDigests:
+    """Add the open methods to `digest_tables`. They are slow, and only the next start needs them."""
+    return replace(digest_tables(config, earlier), open_methods=open_methods_of(config))
 
 
 def edited_tables(versions: Sequence[FileDigests]) -> set[str]:

@@ -29,6 +29,7 @@ from crowd.node.config_edits import (
     known_consumer_names,
     needs_rollout,
     reconstruct_baseline,
+    record_entry,
 )
 from crowd.node.config_outdated import abandoned_tables, outdated_tables, with_promised_routes
 from crowd.node.config_record import FileDigests
@@ -206,7 +207,7 @@ class ConfigFileProposer:
 
     def _record_file(self) -> None:
         own, hashes = self.configuration, self._engine.ledger.config_hash_by_node
-        digests = digest_tables(own, self._record.files)
+        digests = record_entry(own, self._record.files)
         self._record.add_newest(digests, hashes.get(own.node.name), hashes.values())
 
     def is_file_applied(self) -> bool:

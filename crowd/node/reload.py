@@ -23,7 +23,7 @@ from crowd.model.warning import WarningKind
 from crowd.node.api_warnings import listed_apis, replaced_api_warnings
 from crowd.node.auth_warnings import lost_auth_warnings, required_auth
 from crowd.node.bypassed_consumers import bypass_warnings
-from crowd.node.config_edits import digest_tables
+from crowd.node.config_edits import record_entry
 from crowd.node.discarding_edits import discarding_edit_warnings
 from crowd.node.file_warnings import startup_warnings
 from crowd.node.key_scope_warnings import key_scopes, scope_change_warnings
@@ -274,7 +274,7 @@ class ConfigReloader:
         self, path: Path
     ) -> tuple[CheckedConfiguration, list[str], list[str], list[str]]:
         """Return the file, and the warnings about bypassed consumers, changed selectors and opened methods. Runs in a thread."""
-        checked, previous = self.load(path), digest_tables(self.loaded.configuration)
+        checked, previous = self.load(path), record_entry(self.loaded.configuration)
         edit = previous, checked.configuration
         opened = list(opened_method_warnings(previous.open_methods, checked.configuration))
         return checked, list(bypass_warnings(*edit)), list(changed_value_warnings(*edit)), opened

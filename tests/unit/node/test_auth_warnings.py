@@ -14,9 +14,9 @@ from crowd.config.loader import from_text, load_file
 from crowd.node.auth_warnings import lost_auth_warnings, required_auth, shared_credential_warnings
 from crowd.node.config_edits import digest_tables
 from crowd.node.config_record import write_first_record
-from crowd.node.file_warnings import warnings_since
 from crowd.storage.journal import DiskFileSystem
 from tests.unit.node.configured_cluster import ConfiguredCluster
+from tests.unit.node.test_revisions import start
 
 ORDERS, CONTACT, REST = (
     f'[[route]]\npath = "{path}"\n' for path in ("/orders", "/contact", "/<path:rest>")
@@ -182,7 +182,9 @@ def test_start_warns_of_a_method_that_loses_its_key(method, variable):
         f'{REST}{proxied}[[route]]\npath = "/a/<x>"\n{proxied}{KEY}methods = ["POST", "{method}"]\n'
     )
     edited = text.replace(f', "{method}"', "").replace("<x>", f"<{variable}>")
-    old, new = (from_text(each, "test") for each in (text, edited))
-    (warning,) = warnings_since(digest_tables(old), new)
-    assert f"without authentication to {method};" in warning
-    assert not list(warnings_since(digest_tables(new), old))
+    cluster = start(text)
+    for each, count in ((edited, 1), (text, 0)):
+        with capturedLogs() as events:
+            cluster.restart("a", each).sync()
+        warnings = [event.get("warning", "") for event in events]
+        assert sum(f"without authentication to {method};" in x for x in warnings) == count

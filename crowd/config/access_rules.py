@@ -6,14 +6,17 @@ The digests are logged, so the texts from which they are made must never change.
 from __future__ import annotations
 
 import hashlib
+from itertools import product
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.credentials import TOKEN_PRODUCER
 from crowd.config.loader import CATCH_ALL_PATH
 from crowd.config.policy import ANY_METHOD
 from crowd.config.restrictions import client_requirements
-from crowd.config.route_methods import USUAL_METHODS, MethodTable
+from crowd.config.route_methods import ALL_METHODS, USUAL_METHODS, MethodTable
+from crowd.config.route_uses import ADDRESS, CREDENTIAL, RouteUses, use_name
 from crowd.model.command import ACCESS_DIGESTS_MAX, NO_FALLBACK, VALUE_DIGEST_BYTES
+from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import parse_route_pattern
 
 if TYPE_CHECKING:
@@ -27,9 +30,8 @@ if TYPE_CHECKING:
 WHOLE_FILE: Final = b""
 """In place of a route. It lists every credential, so that one is also revoked together with its route."""
 
-_CREDENTIAL: Final = "credential"
 _METHODS: Final = "methods"
-_OPEN_METHODS: Final = "open methods"
+_TAKEN: Final = "taken by a guarded route"
 
 
 class FileAccess(NamedTuple):
@@ -38,19 +40,26 @@ class FileAccess(NamedTuple):
     """By the digest of a route or a credential."""
     producers: Mapping[bytes, str]
     """By the digest of a credential."""
+    uses: RouteUses
+
+    def paths_to_close(self, route: bytes, option: bytes, value: bytes) -> set[str]:
+        """For a network, include the routes of a path's other methods, which its list guards too."""
+        own, table = self.paths[route], self.uses.table
+        if option != _digest(ADDRESS) or not value:
+            return own
+        return own.union(*(table.serving(x, method) for x in own for method in ALL_METHODS))
 
     def describe(self, option: bytes, value: bytes) -> str:
         """Name a difference without any secret or address, because warnings need no admin token."""
         if value in self.producers:
             return f"a credential of {self.producers[value]}"
-        if option == _digest("allow_from"):
+        if option == _digest(ADDRESS):
             return "an entry of `allow_from`" if value else "no `allow_from`"
-        if option in {_digest(_METHODS), _digest(_OPEN_METHODS)}:
-            method = next((x for x in USUAL_METHODS if _digest(x) == value), "other methods")
-            return method if option == _digest(_METHODS) else f"{method} without authentication"
-        if option == _digest(_CREDENTIAL):
+        if option == _digest(_METHODS):
+            return next((x for x in USUAL_METHODS if _digest(x) == value), "other methods")
+        if option == _digest(CREDENTIAL):
             return "no authentication"
-        return "weaker requirements for credentials" if option else "a removed route"
+        return "weaker checks for some requests" if option else "a removed route"
 
     @property
     def exceeds_limit(self) -> bool:
@@ -61,7 +70,8 @@ class FileAccess(NamedTuple):
 def access_of(config: Configuration) -> FileAccess:
     restrictions = {each.path: _restrictions(each) for each in config.policies}
     routes = sorted((*config.routes, *config.pass_through), key=lambda x: (x.methods, x.path))
-    table = MethodTable(config)
+    uses = RouteUses(config)
+    table = uses.table
     rules, credentials = [], set[str]()
     paths: dict[bytes, set[str]] = {}
     for each in routes:
@@ -71,26 +81,54 @@ def access_of(config: Configuration) -> FileAccess:
         others = _fallbacks(each.path, restrictions, table) if own else ()
         options = _digest_rules(own)
         rules += [(route, x, options) for x in sorted({*map(_digest_route, others)} or {route})]
-        credentials.update(own.get(_CREDENTIAL, ()))
-        for digest in (route, *map(_digest, own.get(_CREDENTIAL, ()))):
+        credentials.update(own.get(CREDENTIAL, ()))
+        for digest in (route, *map(_digest, own.get(CREDENTIAL, ()))):
             paths.setdefault(digest, set()).add(each.path)
     for name, limits, served_by in _method_rules(config, table):
         rules.append((_digest(name), NO_FALLBACK, _digest_rules(limits)))
         paths[_digest(name)] = served_by
-    whole = WHOLE_FILE, WHOLE_FILE, _digest_rules({_CREDENTIAL: credentials})
+    for name, checks in uses.checks.items():
+        rules.append((_digest(name), NO_FALLBACK, _digest_rules(dict.fromkeys(checks, ()))))
+        paths[_digest(name)] = uses.routes[name]
+    whole = WHOLE_FILE, WHOLE_FILE, _digest_rules({CREDENTIAL: credentials})
     producers = {_digest(x): name for each in config.policies for x, name in _credentials(each)}
-    return FileAccess((*rules, whole), paths, producers)
+    return FileAccess((*rules, whole), paths, producers, uses)
+
+
+def former_route_rules(
+    access: FileAccess, previous: AccessRules, known: Iterable[str]
+) -> AccessRules:
+    """Return entries for the uses in `previous` that the file no longer has.
+
+    The ledger cannot match patterns, so an entry says whether a guarded route now takes those requests.
+    Until one does, each file repeats the entry. `known` are the paths that the digests may stand for.
+    """
+    before, taken = {route: options for route, _, options in previous}, _digest_rules({_TAKEN: ()})
+    gone = {x for x in before.keys() - access.paths.keys() if taken[0] not in before[x]}
+    if not gone:
+        return ()
+    newly_guarded = {
+        path
+        for name, checks in access.uses.checks.items()
+        for each in checks & {ADDRESS, CREDENTIAL}
+        if (_digest(each), ()) not in before.get(_digest(name), ())
+        for path in access.uses.routes[name]
+    }
+    index, found = OverlapIndex(newly_guarded), {}
+    for path, method in product(sorted(known), ALL_METHODS):
+        if (use := _digest(use_name(path, method))) in gone:
+            found[use] = before[use] + (taken if access.uses.is_taken(path, method, index) else ())
+    return tuple((use, NO_FALLBACK, options) for use, options in found.items())
 
 
 def _method_rules(
     config: Configuration, table: MethodTable
 ) -> Iterator[tuple[str, dict[str, set[str]], set[str]]]:
-    """Yield the methods of each guarded path, and those that need no credential, with their routes.
+    """Yield the methods of each guarded path, with their routes.
 
     They are separate entries, because a new route leaves its other methods to its fallback.
     """
-    keyed = {each.path for each in config.policies if each.requires_auth}
-    guarded = keyed | {each.path for each in config.policies if each.allow_from}
+    guarded = {each.path for each in config.policies if each.requires_auth or each.allow_from}
     for shape, path in {parse_route_pattern(x).shape: x for x in sorted(guarded)}.items():
         own = table.first_serving(table.of_same_shape(path))
         yield (
@@ -98,13 +136,6 @@ def _method_rules(
             {} if ANY_METHOD in own else {_METHODS: {*own}},
             {path, *own.values()},
         )
-        if keyed & {*own.values()}:
-            served = table.open_routes(path)
-            unchecked = {method: route for method, route in served.items() if route}
-            yield f"open methods {shape}", {_OPEN_METHODS: {*unchecked}}, {*unchecked.values()}
-            if route := unchecked.get(ANY_METHOD):
-                named = served.keys() - {*unchecked, *USUAL_METHODS}
-                yield f"other methods {shape}", {each: set() for each in named}, {route}
 
 
 def _credentials(policy: AdmissionPolicy) -> Iterator[tuple[str, str]]:
@@ -121,7 +152,7 @@ def _restrictions(policy: AdmissionPolicy) -> Restrictions:
     found = client_requirements(policy)
     found |= {f"require {each}": () for each in policy.required_credentials}
     if policy.requires_auth:
-        found[_CREDENTIAL] = tuple(each for each, _ in _credentials(policy))
+        found[CREDENTIAL] = tuple(each for each, _ in _credentials(policy))
     return found
 
 
@@ -134,7 +165,7 @@ def _fallbacks(path: str, restrictions: Mapping[str, Restrictions], table: Metho
     chains = table.fallback_chains(path)
     found = {chains[0][0] if chains[0] else CATCH_ALL_PATH}
     for serving in map(table.first_serving, chains):
-        guarded = serving if ANY_METHOD in methods or "allow_from" in own else methods
+        guarded = serving if ANY_METHOD in methods or ADDRESS in own else methods
         taking = {serving.get(each) or serving.get(ANY_METHOD) for each in guarded}
         found.update(each for each in taking if each and restrictions.get(each) != own)
     return found

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 USUAL_METHODS: Final = ("DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT")
 """The methods that ``Allow`` lists for a route that accepts every method. Access rules log their digests."""
 
+ALL_METHODS: Final = (*USUAL_METHODS, ANY_METHOD)
+
 READ_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 
 
@@ -28,6 +30,11 @@ def served_methods(route: RouteDefinition) -> Sequence[str] | None:
     return (*route.methods, *(READ_METHODS if route.reads == "proxy" else ()))
 
 
+def _with_head(methods: Sequence[str] | None) -> Sequence[str] | None:
+    """Add HEAD to GET, as Werkzeug does."""
+    return (*methods, "HEAD") if methods and "GET" in methods else methods
+
+
 class MethodTable:
     """Results are by method. In them, `ANY_METHOD` stands for the methods without an entry.
 
@@ -36,7 +43,7 @@ class MethodTable:
 
     def __init__(self, config: Configuration) -> None:
         routes = *config.routes, *config.pass_through
-        self._methods = {each.path: served_methods(each) for each in routes}
+        self._methods = {each.path: _with_head(served_methods(each)) for each in routes}
         self.fallback_chains = _cached_chains(tuple(self._methods))
         self._authenticated = {each.path for each in config.policies if each.requires_auth}
         self._open_reads = {each.path for each in config.routes if each.reads == "proxy"}
@@ -45,27 +52,39 @@ class MethodTable:
             self._by_shape.setdefault(parse_route_pattern(path).shape, []).append(path)
 
     def of_same_shape(self, path: str) -> list[str]:
-        """Return `path`, and the routes that differ from it only in their variables' names."""
-        return self._by_shape[parse_route_pattern(path).shape]
+        """Return the routes that differ from `path` at most in their variables' names."""
+        return self._by_shape.get(parse_route_pattern(path).shape, [])
 
     def first_serving(self, routes: Iterable[str]) -> dict[str, str]:
         found: dict[str, str] = {}
         for each in routes:
             if (methods := self._methods[each]) is None:
-                return dict.fromkeys((*USUAL_METHODS, ANY_METHOD), each) | found
-            implied = ("HEAD",) if "GET" in methods else ()  # Werkzeug adds it
-            found = dict.fromkeys((*methods, *implied), each) | found
+                return dict.fromkeys(ALL_METHODS, each) | found
+            found = dict.fromkeys(methods, each) | found
         return found
+
+    def serving(self, path: str, method: str) -> set[str]:
+        """Return the routes that get the requests of `path`, which need not be a route itself."""
+        found: set[str] = set()
+        for chain in self.fallback_chains(path):
+            routes = [x for x in (*self.of_same_shape(path), *chain) if self.serves(x, method)]
+            ranks = {each: parse_route_pattern(each).specificity for each in routes}
+            found.update(each for each in routes if ranks[each] == ranks[routes[0]])  # with ties
+        return found
+
+    def serves(self, route: str, method: str) -> bool:
+        methods = self._methods[route]
+        return methods is None or method in methods
 
     def open_routes(self, path: str) -> dict[str, str]:
         """Return the route that serves `path` without a credential, or "" if the method needs one."""
         found: dict[str, str] = {}
         for chain in self.fallback_chains(path):
             for method, route in self.first_serving((*self.of_same_shape(path), *chain)).items():
-                found[method] = found.get(method) or (route if self._is_open(route, method) else "")
+                found[method] = found.get(method) or (route if self.is_open(route, method) else "")
         return found
 
-    def _is_open(self, route: str, method: str) -> bool:
+    def is_open(self, route: str, method: str) -> bool:
         is_open_read = route in self._open_reads and method in READ_METHODS
         return is_open_read or route not in self._authenticated
 
@@ -73,11 +92,11 @@ class MethodTable:
 @lru_cache(maxsize=2)
 def _cached_chains(paths: tuple[str, ...]) -> Callable[[str], list[list[str]]]:
     """Return a cache that a reload fills in its thread, which spares the reactor most of the work."""
-    return cache(partial(_fallback_chains, OverlapIndex(each for each in paths if "<" in each)))
+    return cache(partial(_fallback_chains, OverlapIndex(paths)))
 
 
 def _fallback_chains(patterns: OverlapIndex, path: str) -> list[list[str]]:
-    """Return the less specific routes that match the requests of `path`, in order of precedence.
+    """Return the other routes, no more specific, that match the requests of `path`, in order of precedence.
 
     The first chain has those that match all of them. Each other one adds a route that matches some.
     """
@@ -85,8 +104,9 @@ def _fallback_chains(patterns: OverlapIndex, path: str) -> list[list[str]]:
     ranked = sorted(
         (pattern.specificity, each)
         for each in patterns.overlapping(path)
-        if own.specificity < (pattern := parse_route_pattern(each)).specificity
-        and pattern.covers(own.example_path(pattern))
+        if own.specificity <= (pattern := parse_route_pattern(each)).specificity
+        and pattern.shape != own.shape
+        and own.overlaps(pattern)
     )
     examples = own.example_paths() if ranked else []
     full = [x for x in ranked if all(map(parse_route_pattern(x[1]).covers, examples))]

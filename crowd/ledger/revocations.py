@@ -93,6 +93,12 @@ class Revocations:
     def revoked_among(self, grants: Grants) -> set[Grant]:
         return {x for x, each in self._removals.items() if each.is_revoked and x in grants}
 
+    def previous_rules(self, node: str) -> AccessRules:
+        """Return the entries with which a member's next file is compared, except those with a revoked grant."""
+        files = [self._by_member[node]] if node in self._by_member else self._by_member.values()
+        revoked = {grant.route for each in files for grant in self.revoked_among(each)}
+        return tuple(entry for each in files for entry in each.rules if entry[0] not in revoked)
+
     def denied_to(self, node: str, grants: Grants, baseline: int) -> set[Grant]:
         """Return the revoked `grants` that the member has not reinstated, and does not by logging them."""
         return {each for each in self.all_denied_to(node, baseline) if each in grants}

@@ -333,7 +333,7 @@ Credentials = Annotated[
 
 PathAndMethods = tuple[Text, Annotated[tuple[Name, ...], Meta(max_length=LIST_ITEMS_MAX)]]
 
-REMOVED_GRANTS_MAX: Final = 4_096
+REMOVED_GRANTS_MAX: Final = 16_384
 """Maximum removals in `crowd.ledger.revocations`. It forgets the oldest."""
 
 VALUE_DIGEST_BYTES: Final = 6
@@ -346,8 +346,8 @@ Layout = Annotated[
 NO_FALLBACK: Final = b"-"
 """In `AccessRules`, marks an entry that is compared only between two files that both have it."""
 
-ACCESS_DIGESTS_MAX: Final = 65_536
-"""Maximum routes, options and values in the `AccessRules` of a file: about 0.5 MiB."""
+ACCESS_DIGESTS_MAX: Final = 131_072
+"""Maximum routes, options and values in the `AccessRules` of a file: about 1.2 MiB."""
 _AllowedValues = Annotated[tuple[_ValueDigest, ...], Meta(max_length=ACCESS_DIGESTS_MAX)]
 RouteRules = Annotated[
     tuple[tuple[_ValueDigest, _AllowedValues], ...], Meta(max_length=ACCESS_DIGESTS_MAX)

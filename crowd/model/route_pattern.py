@@ -199,6 +199,10 @@ class RoutePattern:
             for segment in chosen
         )
 
+    def overlaps(self, other: RoutePattern) -> bool:
+        example = self.example_path(other)
+        return self.covers(example) and other.covers(example)
+
     def example_paths(self) -> list[str]:
         """Return `example_path`, and for a final ``<path:>`` one that is deeper than other routes."""
         short = self.example_path()

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
     from crowd.http.server.headers import Header
     from crowd.model.message import Message
+    from crowd.producers.route_matcher import RouteMatcher
     from crowd.producers.router import KleinRouter
 
 SAMPLE_IDS: Final = MessageIdCodec("00000000")
@@ -98,8 +99,12 @@ class GuardGaps(NamedTuple):
     open_routes: dict[str, list[str]]
 
 
+def build_matcher(configuration: Configuration) -> RouteMatcher:
+    return _build_router(configuration, Clock(), _MemoryLog(), _UnconnectedEndpoint()).matcher
+
+
 def find_guard_gaps(configuration: Configuration) -> GuardGaps:
-    matcher = _build_router(configuration, Clock(), _MemoryLog(), _UnconnectedEndpoint()).matcher
+    matcher = build_matcher(configuration)
     paths = [each.path for each in (*configuration.routes, *configuration.pass_through)]
     guarded = [
         each.path for each in configuration.policies if each.requires_auth or each.allow_from

@@ -91,8 +91,11 @@ class RevokedAccess:
         self._closed = self._paths_of(revoked - self._tolerated)
 
     def _paths_of(self, grants: Iterable[Grant]) -> frozenset[str]:
-        digests = {x.value if x.route == WHOLE_FILE else self._grants.route_of(x) for x in grants}
-        return frozenset(path for each in digests for path in self._access.paths[each])
+        found: set[str] = set()
+        for each in grants:
+            digest = each.value if each.route == WHOLE_FILE else self._grants.route_of(each)
+            found |= self._access.paths_to_close(digest, each.option, each.value)
+        return frozenset(found)
 
     def _log_closed_routes(self) -> None:
         for each in self.warnings():

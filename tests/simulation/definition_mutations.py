@@ -559,6 +559,11 @@ DEFINITIONS = (
         profile="files", seeds=150,
     ),
     Mutation(
+        "revision: an open route is never revoked", "a removed route is revoked if a guarded one takes its requests",
+        PROPOSER, "(*access.rules, *former)", "access.rules",
+        test="tests/unit/node/test_revoked_access.py::test_open_route_is_revoked_by_a_key_that_follows_its_rename",
+    ),
+    Mutation(
         "revision: any new route is a rename", "a removed route is revoked beside an unrelated new one",
         "crowd/ledger/revocations.py", "self.rules if new else ()", "self.rules if kept < self._by_route.keys() else ()",
         test="tests/unit/node/test_revoked_access.py::test_member_that_missed_an_edit_closes_only_what_it_restricts",

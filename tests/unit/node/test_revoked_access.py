@@ -80,6 +80,13 @@ def closed(cluster, name="c"):
         (NESTED, NESTED + INNER + POST + 'reads = "refuse"\n', set()),
         (API + ONE + PROXIED + POST, API + ONE + PROXIED + PURGE, {"/<path:all>"}),
         (ONE + PROXIED + POST, API + ONE + PROXIED + PURGE, set()),
+        (route("/k/a") + route("/k/b"), BY_ID, {"/k/a", "/k/b"}),
+        (OPEN + PROXIED, ONE.replace("/k", "/k/") + PROXIED, {"/k"}),
+        (BY_ID + route("/k/a"), BY_ID, {"/k/a"}),
+        (BY_ID + route("/k/a"), BY_ID + route("/k/a") + POST, {"/k/a"}),
+        (API + OPEN, API + OPEN + 'allow_from = ["10.0.0.0/8"]\n', {"/k", "/<path:all>"}),
+        (API + ONE, ONE, set()),
+        (ONE + route("/a"), ONE + route("/b"), set()),
         (ONE, TWO, set()),
         (ONE, keys(store=1), set()),
         (ONE, ONE.replace("/k", "/renamed"), {"/k"}),
@@ -239,3 +246,18 @@ def test_member_learns_of_a_revocation_without_a_quorum():
     for name in sorted({*"abde"}, key=lambda x: x != cluster.leader)[:3]:
         cluster.crash(name)
     assert closed(cluster.start("c").run(2)) == {"/k"}
+
+
+def test_open_route_is_revoked_by_a_key_that_follows_its_rename():
+    old = route("/k/a") + PROXIED
+    cluster = start(old)
+    cluster.crash("c")
+    roll_out(roll_out(cluster, route("/k/<id>"), "ab"), BY_ID, "ab")
+    assert closed(cluster.start("c").sync()) == {"/k/a"}
+    roll_out(roll_out(cluster, OTHER), old)
+    assert not any(closed(cluster, each) for each in "abc")
+
+
+def test_open_route_of_only_one_member_is_not_revoked():
+    cluster = roll_out(start(BY_ID), BY_ID + route("/k/a"), "c")
+    assert not closed(roll_out(cluster, BY_ID + OTHER, "ab").restart("c").sync())

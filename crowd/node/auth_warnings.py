@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, TypeAlias
 
+from crowd.config.route_methods import ALL_METHODS, MethodTable
 from crowd.config.value_types import is_secret_reference
 from crowd.model.route_pattern import parse_route_pattern
 from crowd.node.route_warnings import abbreviate_names
@@ -49,11 +50,10 @@ def lost_auth_warnings(before: RequiredAuth, configuration: Configuration) -> It
     """Warn of routes that require less than `before`, as after the removal of their last key."""
     after = required_auth(configuration)
     paths = {each.path for each in (*configuration.routes, *configuration.pass_through)}
-    # The requests of a removed route may now match a route with a variable, such as a catch-all.
-    patterns = [after.get(path, ()) for path in paths if "<" in path]
+    table = MethodTable(configuration)
     for old_path, credentials in before.items():
         path = old_path if old_path in paths else _renamed(old_path, paths - before.keys())
-        current = [after.get(path, ())] if path in paths else patterns
+        current = [after.get(each, ()) for each in _successors(path, paths, table)]
         if _ADDRESS in credentials and not all(_ADDRESS in each for each in current):
             yield f"route {path} no longer has allow_from"
         if {*credentials} - {_ADDRESS} and not all({*each} - {_ADDRESS} for each in current):
@@ -64,13 +64,23 @@ def lost_auth_warnings(before: RequiredAuth, configuration: Configuration) -> It
                     yield f"route {path} no longer requires {_CREDENTIAL_NAMES[each]}"
 
 
+def _successors(path: str, paths: set[str], table: MethodTable) -> set[str]:
+    """Return `path`, or the routes that now get its requests if it was removed."""
+    if path in paths:
+        return {path}
+    own = parse_route_pattern(path)
+    rivals = ((each, parse_route_pattern(each)) for each in paths if "<" in each)
+    inner = {x for x, each in rivals if each.specificity < own.specificity and own.overlaps(each)}
+    return inner.union(*(table.serving(path, each) for each in ALL_METHODS))
+
+
 def revocation_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
     """Cover every edit that might revoke access, because the record does not show which ones do."""
     is_guarded = previous.required_auth or required_auth(config)
     has_peers = config.cluster is not None and len(config.cluster.peers) > 1
     if is_guarded and has_peers and previous.file_hash != config.file_hash:
         yield (
-            "if this file removes a credential or network, adds such a check, or changes the path or methods of a route with one, give it to every member: one that starts without "
+            "if this file removes a credential or network, puts such a check before any request, or changes the path or methods of a route with one, give it to every member: one that starts without "
             "the edit may respond 503 on that route. To keep the access on one member, load this file there too, and then its previous one"
         )
 

@@ -38,6 +38,7 @@ from crowd.node.discarding_edits import Moment
 from crowd.node.file_warnings import warnings_since
 from crowd.node.foreign_selections import routes_with_foreign_selections
 from crowd.node.lasting_conflicts import find_conflicts
+from crowd.node.opened_methods import exemption_warnings
 from crowd.node.recent_positions import RecentPositions
 from crowd.node.revision_proposer import RevisionProposer
 from crowd.node.route_gate import (
@@ -112,6 +113,7 @@ class ConfigFileProposer:
             last, own = record.files[-1], self.configuration
             for warning in (
                 *warnings_since(last, own),
+                *exemption_warnings(last, own),
                 *bypass_warnings(last, own),
                 *changed_value_warnings(last, own),
                 *replaced_api_warnings(last.apis, own),

@@ -28,7 +28,7 @@ from crowd.node.discarding_edits import discarding_edit_warnings
 from crowd.node.file_warnings import startup_warnings
 from crowd.node.key_scope_warnings import key_scopes, scope_change_warnings
 from crowd.node.key_warnings import key_change_warnings
-from crowd.node.opened_methods import opened_method_warnings
+from crowd.node.opened_methods import exemption_warnings, opened_method_warnings
 from crowd.node.reload_result import (
     BYPASSING_CONSUMER,
     CHANGING_KEYS,
@@ -277,6 +277,7 @@ class ConfigReloader:
         checked, previous = self.load(path), record_entry(self.loaded.configuration)
         edit = previous, checked.configuration
         opened = list(opened_method_warnings(previous.open_methods, checked.configuration))
+        opened += exemption_warnings(*edit)
         return checked, list(bypass_warnings(*edit)), list(changed_value_warnings(*edit)), opened
 
     def _warn_of_key_changes(self, old: Configuration, effective: Configuration) -> bool:

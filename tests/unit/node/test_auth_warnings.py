@@ -188,3 +188,17 @@ def test_start_warns_of_a_method_that_loses_its_key(method, variable):
             cluster.restart("a", each).sync()
         warnings = [event.get("warning", "") for event in events]
         assert sum(f"without authentication to {method};" in x for x in warnings) == count
+
+
+def test_removal_of_a_redundant_route_loses_no_authentication():
+    kept = f'{REST}[[route]]\npath = "/<x>"\n{KEY}'
+    before = required_auth(from_text(kept + ORDERS + KEY, "test"))
+    assert not list(lost_auth_warnings(before, from_text(kept, "test")))
+
+
+@pytest.mark.parametrize(("added", "count"), [(ORDERS, 1), (ORDERS + KEY, 0)])
+def test_start_warns_of_a_new_open_route_under_a_guarded_one(added, count):
+    cluster = start(REST + KEY + CONTACT)
+    with capturedLogs() as events:
+        cluster.restart("a", REST + KEY + CONTACT + added).sync()
+    assert sum("needs no authentication" in x.get("warning", "") for x in events) == count

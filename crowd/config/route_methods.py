@@ -36,7 +36,7 @@ def _with_head(methods: Sequence[str] | None) -> Sequence[str] | None:
 
 
 class MethodTable:
-    """Results are by method. In them, `ANY_METHOD` stands for the methods without an entry.
+    """Finds the route of each method. In a result, `ANY_METHOD` stands for those without an entry.
 
     A router takes too long to build for this. ``test_route_methods.py`` compares the two.
     """

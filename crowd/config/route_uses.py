@@ -34,13 +34,13 @@ class RouteUses:
         self._allowlisted = {each.path for each in config.policies if each.allow_from}
         self.checks: dict[str, set[str]] = {}
         self.routes: dict[str, set[str]] = {}
-        """Both are by `use_name`."""
+        """Both are by `use_name`, and by "NAME without CHECK" for each check that a use lacks."""
         for each in (*config.routes, *config.pass_through):
             for method, route in table.first_serving(table.of_same_shape(each.path)).items():
                 name = use_name(route, method)
                 self.checks.setdefault(name, set()).update(self._own_checks(route, method))
                 self.routes.setdefault(name, set()).add(route)
-        # These are separate entries, so that a use which gains the check needs no rival's any more.
+        # These get the checks of more specific routes, and disappear once the use has its own.
         for name, checks in list(self.checks.items()):
             for lacking in (
                 f"{name} without {x}" for x in (ADDRESS, CREDENTIAL) if x not in checks

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from crowd.model.definition import RouteDefinition
 
 USUAL_METHODS: Final = ("DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT")
-"""The methods that ``Allow`` lists for a route that accepts every method. Access rules log their digests."""
+"""The methods that ``Allow`` lists for a route that accepts every method."""
 
 ALL_METHODS: Final = (*USUAL_METHODS, ANY_METHOD)
 

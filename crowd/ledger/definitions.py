@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, TypeAlias
 import msgspec
 
 from crowd.config.codec import decode_consumer
+from crowd.ledger.access_history import AccessHistory
 from crowd.ledger.conflicts import ConflictTable
 from crowd.ledger.consumers import ALL_ROUTES, Consumer
 from crowd.ledger.diverted_routes import adds_destination, diverts, routes_taken_by
@@ -26,7 +27,6 @@ from crowd.ledger.promises import FilePromises, PromiseTable
 from crowd.ledger.replay_updates import follow_consumer
 from crowd.ledger.retired_files import RetiredFiles
 from crowd.ledger.revisions import RevisionTable, consumer_label
-from crowd.ledger.revocations import Revocations
 from crowd.ledger.route_layouts import RouteLayouts
 from crowd.ledger.snapshot_header import (
     RemovedConsumer,
@@ -97,7 +97,7 @@ class RoutesAndConsumers:
         self.unstored_routes = UnstoredRoutes()
         self.withheld_files = WithheldFiles()
         self.end_markers = EndMarkers()
-        self.revocations = Revocations()
+        self.access_history = AccessHistory()
         self.retired_files = RetiredFiles()
         self.conflicts = ConflictTable(self.revisions)
         self._served_routes: dict[str, frozenset[RouteId]] = {}  # cache, by member
@@ -491,7 +491,7 @@ class RoutesAndConsumers:
         details = [*self.producer_names.snapshot_state(), self.unstored_routes.snapshot_state()]
         details += [*self.route_layouts.snapshot_state(), self.withheld_files.snapshot_state()]
         details += [self.retired_files.snapshot_state(), *self.end_markers.snapshot_state()]
-        details += self.revocations.snapshot_state()
+        details += self.access_history.snapshot_state()
         revisions += [*(rollouts or [[]]), *details] if any(details) else rollouts
         if self._route_mask_by_node or self._last_route != len(self.routes) or any(revisions):
             masks = [[node, f"{mask:x}"] for node, mask in sorted(self._route_mask_by_node.items())]
@@ -559,7 +559,7 @@ class RoutesAndConsumers:
             self.withheld_files.restore(revisions)
             self.retired_files.restore(revisions)
             self.end_markers.restore(revisions)
-            self.revocations.restore(revisions)
+            self.access_history.restore(revisions.access_changes, revisions.access_rules)
 
     def _restore_removed_consumers(self, header: SnapshotHeader) -> None:
         before = Index(0)

@@ -40,7 +40,6 @@ from crowd.ledger.queries import LedgerQueries
 from crowd.ledger.relocations import Relocation
 from crowd.ledger.retired_files import UNKNOWN_HASH, RetiredFile
 from crowd.ledger.revisions import DefinitionsInForce, RevisionPlan
-from crowd.ledger.revocations import FileOrigin
 from crowd.ledger.route_checks import RouteChecks, members_with_replaced_checks
 from crowd.ledger.snapshot_header import (
     DIGEST_EVERY,
@@ -52,6 +51,7 @@ from crowd.ledger.snapshot_header import (
     parse_snapshot_header,
     require_consistent_snapshot,
 )
+from crowd.model.access import AccessChange
 from crowd.model.codec import pack
 from crowd.model.command import (
     DIVERTED_ROUTES_SINCE,
@@ -325,14 +325,16 @@ class Ledger(LedgerQueries):
         self, file: ProposeDetailedRevision, baseline: int, *, had_file: bool
     ) -> None:
         own = self.revisions.history[file.file_hash]
-        origin = FileOrigin(
+        change = AccessChange(
+            file.node,
             baseline,
             own.number,
             is_superseded=own.number < (self.revisions.in_force or own).number,
             is_joining=not had_file and self.is_added_or_restored(file.node),
             is_only_file=len(self.revisions.files) == 1,
+            edits_revoked_file=file.edits_revoked_file,
         )
-        self.revocations.record_file(file.node, file.access, origin)
+        self.access_history.record_file(change, file.access)
 
     def _record_checks(self, file: ProposeDetailedRevision, previous: Revision | None) -> None:
         node, layouts, now = file.node, self.route_layouts, (self.last_position, self.log_time_us)
@@ -586,7 +588,7 @@ class Ledger(LedgerQueries):
         if changed and isinstance(command, RemoveMember):
             self._forget_member(command.name)
             self.end_markers.members.discard(command.name)
-            self.revocations.on_member_removed(command.name)
+            self.access_history.on_member_removed(command.name)
             if self.format >= REVISIONS_SINCE:  # end the subscriptions that were kept for its file
                 before = self._definitions_and_route_masks()
                 self._definitions.update_subscriptions(self.format)

@@ -209,8 +209,8 @@ class ProducerNames:
                 or snapshot.withheld
                 or snapshot.retired
                 or snapshot.end_markers
-                or snapshot.access
-                or snapshot.removed_grants
+                or snapshot.access_changes
+                or snapshot.access_rules
             ),
             self._by_member.keys() <= {LAST_MEMBER, *dict(snapshot.files)},
             part="producer names",

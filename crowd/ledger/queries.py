@@ -86,7 +86,7 @@ class LedgerQueries:
         self.producer_names = self._definitions.producer_names
         self.unstored_routes = self._definitions.unstored_routes
         self.end_markers = self._definitions.end_markers
-        self.revocations = self._definitions.revocations
+        self.access_history = self._definitions.access_history
         self.withheld_files = self._definitions.withheld_files
         self.retired_files = self._definitions.retired_files
         self.route_layouts = self._definitions.route_layouts

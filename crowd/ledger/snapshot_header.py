@@ -18,17 +18,15 @@ from msgspec import Meta
 
 from crowd.ledger.ranges import RangeSet
 from crowd.ledger.request_dedup import APPLIED_REQUESTS_MAX, REQUEST_ID_BYTES
+from crowd.model.access import AccessChanges, RulesByMask  # noqa: TC001  msgspec reads it
 from crowd.model.codec import unpack
 from crowd.model.command import (
     FORMAT,
     MEMBERS_MAX,
-    REMOVED_GRANTS_MAX,
     TABLES_MAX,
-    AccessRules,
     Address,
     ClusterTag,
     Credentials,
-    GrantDigests,
     Index,
     Layout,
     PathAndMethods,
@@ -396,7 +394,7 @@ _MemberNames = Annotated[tuple[Name, ...], Meta(max_length=MEMBERS_MAX)]
 class RevisionsSnapshot(CborStruct, frozen=True):
     """Snapshot of `RevisionTable`, `PromiseTable` and `ConflictTable` (log format 5).
 
-    The fields after ``rollouts`` are the state of `ProducerNames`, `UnstoredRoutes`, `RouteLayouts`, `WithheldFiles`, `RetiredFiles`, `EndMarkers` and `Revocations`,
+    The fields after ``rollouts`` are the state of `ProducerNames`, `UnstoredRoutes`, `RouteLayouts`, `WithheldFiles`, `RetiredFiles`, `EndMarkers` and `AccessHistory`,
     absent while all are empty (log format 6).
     """
 
@@ -432,11 +430,8 @@ class RevisionsSnapshot(CborStruct, frozen=True):
         tuple[tuple[Bytes32, _Position, _Mask, Amount], ...], Meta(max_length=REVISIONS_MAX)
     ] = ()
     end_markers: _MemberNames = ()
-    access: Annotated[tuple[tuple[Name, AccessRules], ...], Meta(max_length=MEMBERS_MAX)] = ()
-    removed_grants: Annotated[
-        tuple[tuple[GrantDigests, Counted, _MemberNames, bool, _MemberNames], ...],
-        Meta(max_length=REMOVED_GRANTS_MAX),
-    ] = ()
+    access_changes: AccessChanges = ()
+    access_rules: RulesByMask = ()
 
 
 class RemovedConsumersSnapshot(CborStruct, frozen=True):

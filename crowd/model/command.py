@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NewType, TypeA
 import msgspec
 from msgspec import Meta
 
+from crowd.model.access import AccessRules  # noqa: TC001  msgspec reads it
 from crowd.model.codec import pack, unpack
 from crowd.model.definition import (
     CONSUMERS_MAX,
@@ -333,30 +334,12 @@ Credentials = Annotated[
 
 PathAndMethods = tuple[Text, Annotated[tuple[Name, ...], Meta(max_length=LIST_ITEMS_MAX)]]
 
-REMOVED_GRANTS_MAX: Final = 16_384
-"""Maximum removals in `crowd.ledger.revocations`. It forgets the oldest."""
-
 VALUE_DIGEST_BYTES: Final = 6
 _ValueDigest = Annotated[bytes, Meta(max_length=VALUE_DIGEST_BYTES)]
 Layout = Annotated[
     tuple[tuple[_ValueDigest, _ValueDigest], ...], Meta(max_length=3 * LIST_ITEMS_MAX)
 ]
 """Sorted digests of each value that a route changes, and of its setting (`crowd.config.stored_values`)."""
-
-NO_FALLBACK: Final = b"-"
-"""In `AccessRules`, marks an entry that is compared only between two files that both have it."""
-
-ACCESS_DIGESTS_MAX: Final = 131_072
-"""Maximum routes, options and values in the `AccessRules` of a file: about 1.2 MiB."""
-_AllowedValues = Annotated[tuple[_ValueDigest, ...], Meta(max_length=ACCESS_DIGESTS_MAX)]
-RouteRules = Annotated[
-    tuple[tuple[_ValueDigest, _AllowedValues], ...], Meta(max_length=ACCESS_DIGESTS_MAX)
-]
-AccessRules = Annotated[
-    tuple[tuple[_ValueDigest, _ValueDigest, RouteRules], ...], Meta(max_length=ACCESS_DIGESTS_MAX)
-]
-"""Each route, the one that takes its requests in its absence, and its checks (`crowd.config.access_rules`)."""
-GrantDigests = tuple[_ValueDigest, _ValueDigest, _ValueDigest, _ValueDigest]
 
 
 class ProposeDetailedRevision(ProposeRevision, frozen=True, tag=30):
@@ -366,6 +349,7 @@ class ProposeDetailedRevision(ProposeRevision, frozen=True, tag=30):
     unstored: Annotated[tuple[PathAndMethods, ...], Meta(max_length=ROUTES_MAX)] = ()
     layouts: Annotated[tuple[tuple[Text, Layout], ...], Meta(max_length=ROUTES_MAX)] = ()
     access: AccessRules = ()
+    edits_revoked_file: bool = False
 
 
 class AnnounceWithheldFile(CborStruct, frozen=True, tag=31):

@@ -75,6 +75,12 @@ class PatternSegment(NamedTuple):
         )
 
     @property
+    def ranges(self) -> list[object]:
+        """The limits of its numbers, which `shape` omits."""
+        limits = "min", "max", "fixed_digits"
+        return [getattr(each.converter, x, None) for each in self.variables for x in limits]
+
+    @property
     def rank(self) -> Rank:
         """Werkzeug's weight: more and longer text comes first, and then narrower converters."""
         if not self.variables:

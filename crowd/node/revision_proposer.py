@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import asdict, replace
 from twisted.logger import Logger
 
-from crowd.config.access_rules import access_of, former_route_rules
+from crowd.config.access_rules import access_of
 from crowd.config.credentials import credentials_of
 from crowd.config.stored_values import layouts_of
 from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.filter_rollouts import takes_route
 from crowd.ledger.table_changes import changed_delivery_options, may_lose_messages
+from crowd.model.access import ACCESS_RULES_MAX
 from crowd.model.command import (
-    ACCESS_DIGESTS_MAX,
     CREDENTIALS_MAX,
     END_MARKERS_SINCE,
     PRODUCER_NAMES_SINCE,
@@ -44,11 +44,9 @@ from crowd.replica.revision_guard import PARTIAL_SHAPE
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable
 
-    from crowd.config.access_rules import FileAccess
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
     from crowd.ledger.snapshot_header import MemberFile
-    from crowd.model.command import AccessRules
     from crowd.model.message import RouteId
     from crowd.node.config_record import ConfigRecord
     from crowd.replica.engine import RaftEngine
@@ -133,15 +131,9 @@ class RevisionProposer:
             credentials=credentials[:CREDENTIALS_MAX],
             unstored=tuple((each.path, each.methods) for each in configuration.pass_through),
             layouts=self._layouts if is_own else layouts_of(configuration),
-            access=() if access.exceeds_limit else self._access_rules(access),
+            access=access.logged,
+            edits_revoked_file=self.revoked_access.edits_revoked_file(),
         )
-
-    def _access_rules(self, access: FileAccess) -> AccessRules:
-        ledger = self._engine.ledger
-        unstored = dict(ledger.unstored_routes.added_through(ledger.applied_index))
-        previous = ledger.revocations.previous_rules(self._configuration.node.name)
-        former = former_route_rules(access, previous, {*ledger.routes, *unstored})
-        return (*access.rules, *former)[:ACCESS_DIGESTS_MAX]
 
     def _reverts_missed_edit(self, command: ProposeRevision) -> bool:
         tables = {each.name: each for each in command.consumers}
@@ -170,11 +162,11 @@ class RevisionProposer:
                 count=len(self._credentials), limit=CREDENTIALS_MAX,
             )  # fmt: skip
         self._access = access_of(configuration)
-        if self._access.exceeds_limit:
+        if len(self._access.rules) > ACCESS_RULES_MAX:
             self._log.warn(
                 "the file has over {limit} access rules, so the cluster cannot record a revocation; "
                 "check that every member has the current file",
-                limit=ACCESS_DIGESTS_MAX,
+                limit=ACCESS_RULES_MAX,
             )
         self._exceeds_limits: bool | None = None  # None until it is known
 

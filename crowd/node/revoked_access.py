@@ -1,4 +1,4 @@
-"""Closes the routes on which this node's file admits what the cluster has revoked (`crowd.ledger.revocations`).
+"""Closes the routes on which this node's file admits what the cluster has revoked (`crowd.node.revocations`).
 
 A node that was already serving at the revocation only warns. It is usually the next one in a rolling
 reload, and its 503s would reach every client of the route.
@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
 
-from crowd.config.access_rules import WHOLE_FILE, access_of
-from crowd.ledger.revocations import Grant, Grants
+from crowd.config.access_rules import access_of
 from crowd.model.warning import ConfigWarning, WarningKind
+from crowd.node.access_verdict import AccessVerdict, RevokedGrant, judge_file
+from crowd.node.grants import PAIRS_MAX
 from crowd.node.revocation_notices import RevocationNotices
 from crowd.node.route_warnings import abbreviate_names
 
@@ -32,16 +33,19 @@ _REMEDY: Final = (
 
 def revocations_after_restore(config: Configuration, ledger: Ledger) -> Iterator[str]:
     """Warn of access that the data has revoked. It cannot show whether that was reinstated later."""
-    access = access_of(config)
-    if denied := ledger.revocations.denied_to(config.node.name, Grants(access.rules), 0):
+    if denied := judge_file(access_of(config), ledger.access_history, config.node.name, 0).denied:
         yield (
-            f"the file {_describe(denied, access)}, so the node will not be ready, and will respond 503 on those routes. "
+            f"the file {_describe(denied)}, so the node will not be ready, and will respond 503 on those routes. "
             f"Start it before the other nodes; {_REMEDY}"
         )
 
 
-def _describe(grants: Iterable[Grant], access: FileAccess) -> str:
-    names = sorted({access.describe(each.option, each.value) for each in grants})
+def _paths_of(grants: Iterable[RevokedGrant]) -> frozenset[str]:
+    return frozenset(each.path for each in grants)
+
+
+def _describe(grants: Iterable[RevokedGrant]) -> str:
+    names = sorted({each.description for each in grants})
     return f"has access that the cluster has revoked ({abbreviate_names(names)})"
 
 
@@ -49,19 +53,16 @@ class RevokedAccess:
     _log = Logger()
 
     def __init__(self, engine: RaftEngine, node: str, access: FileAccess) -> None:
-        self._engine, self._node = engine, node
-        self._access, self._grants = access, Grants(access.rules)
+        self._engine, self._node, self._access = engine, node, access
         self._notices = RevocationNotices(engine)
-        self._token: object = None
-        self._announced: tuple[Grant, ...] = ()
+        self._compared: object = None
         self._has_caught_up = False
-        self._revoked: set[Grant] = set()
-        self._tolerated: set[Grant] = set()
-        self._reinstated: set[Grant] = set()
+        self._verdict = AccessVerdict(set(), set())
+        self._tolerated: set[RevokedGrant] = set()
         self._closed: frozenset[str] = frozenset()
 
     def replace_file(self, access: FileAccess) -> None:
-        self._access, self._grants = access, Grants(access.rules)
+        self._access = access
         self._compare(was_serving=False)
 
     def on_entries_applied(self) -> None:
@@ -72,30 +73,33 @@ class RevokedAccess:
             self._log_closed_routes()
 
     def closed_paths(self) -> frozenset[str]:
-        is_current = self._token is self._engine.ledger.revocations.change_token
-        if not is_current or self._announced is not self._notices.unapplied:
+        if self._compared is not self._history_token():
             self._compare(was_serving=self._has_caught_up)
         return self._closed
 
+    def edits_revoked_file(self) -> bool:
+        self.closed_paths()
+        return self._verdict.edits_revoked_file
+
+    def _history_token(self) -> object:
+        return self._notices.unapplied or self._engine.ledger.access_history.change_token
+
     def _compare(self, *, was_serving: bool) -> None:
         ledger = self._engine.ledger
-        baseline = ledger.revisions.baseline_number(self._node, self._engine.journal.journal_id)
-        revoked = ledger.revocations.denied_to(self._node, self._grants, baseline)
-        self._announced = self._notices.unapplied
-        revoked.update(each for each in self._announced if each in self._grants)
-        self._reinstated = ledger.revocations.revoked_among(self._grants) - revoked
-        self._tolerated &= revoked
+        logged = ledger.revisions.baseline_number(self._node, self._engine.journal.journal_id)
+        history, baseline = self._notices.unapplied or (ledger.access_history, logged)
+        verdict = judge_file(self._access, history, self._node, baseline)
+        self._tolerated &= verdict.denied
         if was_serving:
-            self._tolerated |= revoked - self._revoked
-        self._token, self._revoked = ledger.revocations.change_token, revoked
-        self._closed = self._paths_of(revoked - self._tolerated)
-
-    def _paths_of(self, grants: Iterable[Grant]) -> frozenset[str]:
-        found: set[str] = set()
-        for each in grants:
-            digest = each.value if each.route == WHOLE_FILE else self._grants.route_of(each)
-            found |= self._access.paths_to_close(digest, each.option, each.value)
-        return frozenset(found)
+            self._tolerated |= verdict.denied - self._verdict.denied
+        if self._verdict.is_complete and not verdict.is_complete:
+            self._log.warn(
+                "edits have changed over {limit} pairs of overlapping routes, so this node "
+                "may miss a revocation; check that it has the current file",
+                limit=PAIRS_MAX,
+            )
+        self._compared, self._verdict = self._history_token(), verdict
+        self._closed = _paths_of(verdict.denied - self._tolerated)
 
     def _log_closed_routes(self) -> None:
         for each in self.warnings():
@@ -107,20 +111,20 @@ class RevokedAccess:
             yield ConfigWarning(
                 WarningKind.ACCESS_CLOSED,
                 "A node's file would reinstate revoked access",
-                f"node {self._node} responds 503 on {abbreviate_names(sorted(closed))}, because its file {_describe(self._revoked - self._tolerated, self._access)}",
+                f"node {self._node} responds 503 on {abbreviate_names(sorted(closed))}, because its file {_describe(self._verdict.denied - self._tolerated)}",
                 _REMEDY,
             )
-        if paths := self._paths_of(self._tolerated) - closed:
+        if paths := _paths_of(self._tolerated) - closed:
             yield ConfigWarning(
                 WarningKind.ACCESS_OUTDATED,
                 "A node still admits clients whose access is revoked",
-                f"on {abbreviate_names(sorted(paths))}, node {self._node} still {_describe(self._tolerated, self._access)}, and will respond 503 after a restart",
+                f"on {abbreviate_names(sorted(paths))}, node {self._node} still {_describe(self._tolerated)}, and will respond 503 after a restart",
                 _REMEDY,
             )
-        if paths := self._paths_of(self._reinstated) - closed:
+        if paths := _paths_of(self._verdict.reinstated) - closed:
             yield ConfigWarning(
                 WarningKind.ACCESS_OUTDATED,
                 "A node's file has reinstated revoked access",
-                f"on {abbreviate_names(sorted(paths))}, node {self._node} again {_describe(self._reinstated, self._access)}",
+                f"on {abbreviate_names(sorted(paths))}, node {self._node} again {_describe(self._verdict.reinstated)}",
                 "if its file is an old copy, give it the current one; to complete a rollback, reload the other members too",
             )

@@ -15,8 +15,8 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta
 
+from crowd.model.access import AccessChanges, RulesByMask  # noqa: TC001  msgspec reads it
 from crowd.model.codec import pack, unpack
-from crowd.model.command import REMOVED_GRANTS_MAX, GrantDigests
 from crowd.model.errors import MalformedError, MalformedFrameError, PeerRejectedError
 from crowd.model.struct import (
     PASSTHROUGH_TYPES,
@@ -284,13 +284,15 @@ class ClientClosedNotice(CborStruct, frozen=True, tag=43):
 
 
 class RevocationNotice(CborStruct, frozen=True, tag=44):
-    """The grants that the sender's ledger denies to the receiver, as of the entry at `index`.
+    """The sender's access history, and the receiver's baseline revision, as of the entry at `index`.
 
     The receiver must support log format 6.
     """
 
     index: Amount
-    grants: Annotated[tuple[GrantDigests, ...], Meta(max_length=REMOVED_GRANTS_MAX)]
+    baseline: Amount
+    changes: AccessChanges
+    rules: RulesByMask
 
 
 class AdminStatusQuery(CborStruct, frozen=True, tag=34):

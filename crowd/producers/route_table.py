@@ -17,6 +17,7 @@ from werkzeug.exceptions import HTTPException, MethodNotAllowed, NotFound
 
 from crowd.config.route_methods import USUAL_METHODS
 from crowd.model.request_path import fold_text, with_one_leading_slash
+from crowd.model.route_order import precedence, tie_breakers
 from crowd.model.route_pattern import parse_route_pattern
 
 if TYPE_CHECKING:
@@ -38,11 +39,6 @@ OPTIONS_SUFFIX: Final = " options"
 
 STATUS_API: Final = "/.crowd"
 
-_END_RANKS: Final = (((-2,), (-1,)), ((2,), (-1,)))
-"""The rank of a pattern's end, by whether the path and then the pattern has a trailing slash.
-A further segment ranks 0 or 1.
-"""
-
 
 class Endpoint(NamedTuple):
     """A Klein endpoint. `methods` is None for every method."""
@@ -62,7 +58,7 @@ class Endpoint(NamedTuple):
 class _RankedRule(NamedTuple):
     endpoint: Endpoint
     rule: PathRule
-    ranks: list[Rank]
+    places: list[int]
 
 
 def endpoints_of(app: Klein) -> list[Endpoint]:
@@ -152,17 +148,9 @@ def _tests(entries: Iterable[_RankedRule], method: bytes) -> Iterator[_Test]:
         yield rule.regex.fullmatch, None if rule.has_ranges else endpoint
 
 
-def _ranked_entries(endpoints: Iterable[Endpoint]) -> Iterator[_RankedRule]:
-    """Yield each rule with its segments' ranks. Of equal ranks, the first to appear is lower."""
-    first_seen: dict[tuple[str, ...], int] = {}
-    for endpoint in endpoints:
-        for rule in endpoint.pattern.rules:
-            shapes: tuple[str, ...] = ()
-            ranks = []
-            for segment in rule.segments:
-                shapes = (*shapes, segment.shape)
-                ranks.append((*segment.rank, first_seen.setdefault(shapes, len(first_seen))))
-            yield _RankedRule(endpoint, rule, ranks)
+def _ranked_entries(endpoints: Sequence[Endpoint]) -> Iterator[_RankedRule]:
+    for each, places in zip(endpoints, tie_breakers(x.pattern for x in endpoints), strict=True):
+        yield from map(partial(_RankedRule, each), each.pattern.rules, places)
 
 
 def _ordered_with_ancestors(
@@ -175,11 +163,13 @@ def _ordered_with_ancestors(
         while parent and parent not in ordered:
             parent = parent.rpartition("/")[0]
         ordered[prefix] = [
-            sorted(by_prefix[prefix], key=partial(_sort_key, end_ranks)) + inherited
-            for end_ranks, inherited in zip(_END_RANKS, ordered.get(parent, [[], []]), strict=True)
+            sorted(by_prefix[prefix], key=partial(_sort_key, has_slash=has_slash)) + inherited
+            for has_slash, inherited in zip(
+                (False, True), ordered.get(parent, [[], []]), strict=True
+            )
         ]
     return ordered
 
 
-def _sort_key(end_ranks: tuple[Rank, Rank], entry: _RankedRule) -> list[Rank]:
-    return [*entry.ranks, end_ranks[entry.rule.has_trailing_slash]]
+def _sort_key(entry: _RankedRule, *, has_slash: bool) -> list[Rank]:
+    return precedence(entry.rule, entry.places, path_has_slash=has_slash)

@@ -559,18 +559,28 @@ DEFINITIONS = (
         profile="files", seeds=150,
     ),
     Mutation(
+        "revision: any other pattern revokes", "a route that admits the same clients keeps a grant",
+        "crowd/node/revocations.py", "(had and not lacks and not self.is_in_force)", "False",
+        test="tests/unit/node/test_revoked_access.py::test_member_that_missed_an_edit_closes_only_what_it_restricts",
+    ),
+    Mutation(
         "revision: an open route is never revoked", "a removed route is revoked if a guarded one takes its requests",
-        PROPOSER, "(*access.rules, *former)", "access.rules",
+        "crowd/node/grants.py", "yield IS_SET, -1, checks", "pass",
         test="tests/unit/node/test_revoked_access.py::test_open_route_is_revoked_by_a_key_that_follows_its_rename",
     ),
     Mutation(
+        "revision: a moved method keeps its keys", "requests are compared across routes",
+        "crowd/node/grants.py", "self._edited_paths(METHODS, PLACES, ADDRESS)", "self._edited_paths(PLACES, ADDRESS)",
+        test="tests/unit/node/test_grants.py::test_old_file_serves_no_client_that_the_router_now_rejects",
+    ),
+    Mutation(
         "revision: any new route is a rename", "a removed route is revoked beside an unrelated new one",
-        "crowd/ledger/revocations.py", "self.rules if new else ()", "self.rules if kept < self._by_route.keys() else ()",
+        "crowd/node/grants.py", "unserved if stands_for_route else 0", "0",
         test="tests/unit/node/test_revoked_access.py::test_member_that_missed_an_edit_closes_only_what_it_restricts",
     ),
     Mutation(
         "revision: an old image revokes", "an earlier file on a new disk removes no grant",
-        "crowd/ledger/revocations.py", "if origin.is_superseded and not origin.baseline:", "if False:",
+        "crowd/node/revocations.py", "if change.is_superseded and not change.baseline:", "if False:",
         test="tests/unit/node/test_revoked_access.py::test_old_images_do_not_revoke_a_later_key",
     ),
     Mutation(

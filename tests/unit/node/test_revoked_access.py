@@ -6,10 +6,11 @@ import pytest
 
 from crowd.cli.restored_definitions import report_definitions
 from crowd.config.access_rules import access_of
-from crowd.ledger.revocations import FileOrigin, Grants, Revocations
-from crowd.model.command import REMOVED_GRANTS_MAX
+from crowd.ledger.access_history import AccessHistory
+from crowd.model.access import AccessChange
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.model.warning import WarningKind
+from crowd.node.access_verdict import judge_file
 from tests.unit.node.configured_cluster import ConfiguredCluster, parse
 from tests.unit.node.test_former_filters import restored
 from tests.unit.node.test_revisions import RELOAD, RESTART, post, replace_disk, roll_out, start
@@ -33,6 +34,10 @@ NESTED, INNER = API + BY_ID + POST, ONE.replace("/k", "/k/a") + PROXIED
 def replace_machine(cluster, name, text):
     """Wait until it votes, so that the next replacement leaves a quorum."""
     return replace_disk(cluster, name, text).run(10)
+
+
+def denied(history, text):
+    return {each.description for each in judge_file(access_of(parse(text)), history, "c", 0).denied}
 
 
 def closed(cluster, name="c"):
@@ -88,6 +93,12 @@ def closed(cluster, name="c"):
         (API + ONE, ONE, set()),
         (ONE + route("/a"), ONE + route("/b"), set()),
         (ONE, TWO, set()),
+        (BY_ID, ONE.replace("/k", "/k/<path:x>"), set()),
+        (
+            API + BY_ID + route("/<x>/b"),
+            API + ONE.replace("/k", "/k/<path:x>") + route("/<x>/b"),
+            {"/<path:all>"},
+        ),
         (ONE, keys(store=1), set()),
         (ONE, ONE.replace("/k", "/renamed"), {"/k"}),
         (route("/a/<x>"), route("/a/<x>") + ONE, set()),
@@ -148,17 +159,7 @@ def test_running_member_warns_once_most_have_removed_the_key():
 
 def test_checkpoint_has_the_revocations():
     ledger = restored(roll_out(start(TWO), ONE).ledger)
-    assert ledger.revocations.revoked_among(Grants(access_of(parse(TWO)).rules))
-
-
-def test_only_the_last_removals_are_kept():
-    def rules(count):
-        return ((b"r", b"r", ((b"o", tuple(b"%05d" % x for x in range(count))),)),)
-
-    table, many = Revocations(), rules(REMOVED_GRANTS_MAX + 1)
-    table.record_file("a", many, FileOrigin(0, 1))
-    table.record_file("a", rules(0), FileOrigin(1, 2))
-    assert len(table.revoked_among(Grants(many))) == REMOVED_GRANTS_MAX
+    assert denied(ledger.access_history, TWO) == {"a credential of hr"}
 
 
 def test_outdated_member_cannot_restore_an_earlier_key():
@@ -176,30 +177,30 @@ def test_one_member_restores_access_only_for_itself():
 
 
 def founded(*texts):
-    table = Revocations()
+    history = AccessHistory()
     for name, text in zip("abc", texts, strict=True):
-        table.record_file(name, access_of(parse(text)).rules, FileOrigin(0, 1))
-    return table
+        history.record_file(AccessChange(name, 0, 1), access_of(parse(text)).logged)
+    return history
 
 
 @pytest.mark.parametrize("others", [TWO, ONE])
 def test_new_names_revoke_only_what_a_majority_had(others):
-    table, (old, new) = (
-        founded(TWO, others, others),
-        (access_of(parse(x)).rules for x in (TWO, ONE)),
-    )
+    history = founded(TWO, others, others)
     for added, removed in ("da", "eb"):
-        table.record_file(added, new, FileOrigin(0, 2, is_joining=True))
-        assert not table.revoked_among(Grants(old))
-        table.on_member_removed(removed)
-    assert bool(table.revoked_among(Grants(old))) == (others == TWO)
+        history.record_file(
+            AccessChange(added, 0, 2, is_joining=True), access_of(parse(ONE)).logged
+        )
+        assert not denied(history, TWO)
+        history.on_member_removed(removed)
+    assert bool(denied(history, TWO)) == (others == TWO)
 
 
 @pytest.mark.parametrize("name", ["a", "d"])
 def test_first_file_after_a_restore_revokes(name):
-    table, first = founded(TWO, TWO, TWO), FileOrigin(0, 2, is_joining=True, is_only_file=True)
-    table.record_file(name, access_of(parse(ONE)).rules, first)
-    assert table.denied_to("c", Grants(access_of(parse(TWO)).rules), 0)
+    history = founded(TWO, TWO, TWO)
+    first = AccessChange(name, 0, 2, is_joining=True, is_only_file=True)
+    history.record_file(first, access_of(parse(ONE)).logged)
+    assert denied(history, TWO)
 
 
 def test_restore_says_that_the_file_needs_a_confirmation():
@@ -261,3 +262,22 @@ def test_open_route_is_revoked_by_a_key_that_follows_its_rename():
 def test_open_route_of_only_one_member_is_not_revoked():
     cluster = roll_out(start(BY_ID), BY_ID + route("/k/a"), "c")
     assert not closed(roll_out(cluster, BY_ID + OTHER, "ab").restart("c").sync())
+
+
+def test_wider_guard_is_rolled_out_on_new_disks():
+    cluster = roll_out(start(API + OTHER), API + OTHER + INNER)
+    roll_out(cluster, API + OTHER + BY_ID + PROXIED, load=replace_machine)
+    assert all(is_ready(cluster, each) for each in "abc")
+
+
+def test_route_that_returns_with_fewer_keys_keeps_the_others_revoked():
+    kept = TWO.replace("/k", "/j")
+    cluster = roll_out(roll_out(start(kept + TWO), kept), kept + ONE)
+    assert not closed(cluster)
+    assert closed(replace_machine(cluster, "c", kept + TWO)) == {"/k"}
+
+
+def test_old_image_closes_a_proxied_route_that_was_renamed_and_later_guarded():
+    old = route("/k/a") + PROXIED
+    cluster = roll_out(roll_out(start(old), route("/k/<id>") + PROXIED), BY_ID + PROXIED)
+    assert closed(replace_machine(cluster, "c", old)) == {"/k/a"}

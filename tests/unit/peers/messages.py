@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
+from crowd.model.access import AccessChange
 from crowd.model.struct import INTEGER_MAX
 from crowd.peers.wire import (
     AWAIT_TIMEOUT_MS_MAX,
@@ -89,7 +90,13 @@ PEER_MESSAGES = st.one_of(
     st.builds(FetchDeadLetter, numbers, digests),
     st.builds(DeadLetterFetched, numbers, st.binary(max_size=100)),
     st.builds(ClientClosedNotice, numbers, numbers),
-    st.builds(RevocationNotice, numbers, st.tuples(st.tuples(*[st.binary(max_size=6)] * 4))),
+    st.builds(
+        RevocationNotice,
+        numbers,
+        numbers,
+        st.tuples(st.builds(AccessChange, st.just("a"), numbers)),
+        st.tuples(st.tuples(st.binary(max_size=6), st.just(()))),
+    ),
     st.builds(AdminRetryRequest, numbers, numbers, numbers),
     st.builds(AdminStatusQuery, numbers, numbers),
     st.builds(AdminStatusReply, numbers, st.binary(max_size=40)),
@@ -164,7 +171,7 @@ EXAMPLES = (
     ResponseBodyChunk(9, 1, "rejected", 422, (), b"part", 2_000_000, 262_144),
     ResponseBodyChunkAck(9, 1, 0),
     ClientClosedNotice(9, 1),
-    RevocationNotice(9, ((b"route.", b"", b"option", b"value."),)),
+    RevocationNotice(9, 1, (AccessChange("a"),), ((b"\1", (("/k", (("methods", (b"PUT",)),)),)),)),
 )
 """One or two of each kind."""
 

@@ -1,0 +1,78 @@
+"""The revoked grants of a member's file, in the words of a warning. No I/O."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from crowd.config.access_rules import ADDRESS
+from crowd.config.policy import ANY_METHOD
+from crowd.model.access import CREDENTIAL, AccessChange
+from crowd.node.grants import FileComparison
+from crowd.node.revocations import Revocations
+
+if TYPE_CHECKING:
+    from crowd.config.access_rules import FileAccess
+    from crowd.ledger.access_history import AccessHistory
+    from crowd.node.grants import Grant
+
+
+class RevokedGrant(NamedTuple):
+    path: str
+    description: str
+    """It has no secret or address, because warnings need no admin token."""
+    option: str = ""
+    value: bytes = b""
+
+
+class AccessVerdict(NamedTuple):
+    denied: set[RevokedGrant]
+    reinstated: set[RevokedGrant]
+    edits_revoked_file: bool = False
+    """As in `AccessChange`. It is False wherever it would decide nothing."""
+    is_complete: bool = True
+
+
+def judge_file(
+    access: FileAccess, history: AccessHistory, node: str, baseline: int
+) -> AccessVerdict:
+    """Judge a member's file, whether or not it has logged it yet."""
+    revocations, own = Revocations(history.changes), FileComparison(access.rules, history)
+    revoked = [
+        (x, found) for x in own.removed_grants() if (found := revocations.find(x.has, x.lacks))
+    ]
+    edits_revoked_file = False
+    if revoked and (logged := history.rules_of(node)) != access.rules:
+        grants = FileComparison(logged, history).removed_grants()
+        earlier = (revocations.find(each.has, each.lacks) for each in grants)
+        edits_revoked_file = any(each and node not in each.reinstated_by for each in earlier)
+    change = AccessChange(node, baseline, edits_revoked_file=edits_revoked_file)
+    verdict = AccessVerdict(set(), set(), edits_revoked_file, own.is_complete)
+    for grant, revocation in revoked:
+        target = verdict.reinstated if revocation.allows(change) else verdict.denied
+        target.update(_describe(grant, revocation.removal, own, access))
+    return verdict
+
+
+def _describe(
+    grant: Grant, removal: int, own: FileComparison, access: FileAccess
+) -> list[RevokedGrant]:
+    if route := grant.rejecting_route(removal):
+        text = _describe_value(grant, access) + ("" if route == grant.path else f" for {route}")
+        return [RevokedGrant(grant.path, text, grant.option, grant.value)]
+    if not own.has_route(grant.path, removal):
+        return [RevokedGrant(grant.path, "a removed route")]
+    methods = (each.decode().replace(ANY_METHOD, "other methods") for each in grant.methods)
+    return [RevokedGrant(grant.path, each) for each in methods]
+
+
+def _describe_value(grant: Grant, access: FileAccess) -> str:
+    if grant.option == CREDENTIAL:
+        return (
+            f"a credential of {access.producers[grant.value]}"
+            if grant.value
+            else "no authentication"
+        )
+    name = grant.option.partition(" ")[0]
+    if grant.value:
+        return f"an entry of `{name}`"
+    return f"no `{name}`" if name == ADDRESS else f"a weaker `{name}`"

@@ -1,0 +1,227 @@
+"""Compares what a file admits with the members' earlier files, request by request. No I/O.
+
+A *grant* is one value that a route allows for some of its requests, such as a key or a network, or
+the absence of a check. Another file
+
+- *has* it, if a route with the same pattern allows that value for those requests;
+- *lacks* it, if it rejects that value there, or no longer serves the requests of a route with checks;
+- otherwise does neither, as when a wider route admits the same clients.
+
+A *mask* has one bit for each file in `AccessHistory`, and a last one for the compared file, so one
+pass covers the whole history. ``test_grants.py`` compares the result with the router.
+"""
+
+from __future__ import annotations
+
+import json
+from functools import reduce
+from itertools import islice
+from operator import itemgetter, or_
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+
+from crowd.config.access_rules import ADDRESS, IS_SET, JWT, METHODS, OPEN_METHODS, PLACES
+from crowd.config.policy import ANY_METHOD
+from crowd.model.access import CREDENTIAL
+from crowd.model.route_order import precedence
+from crowd.model.route_overlap import OverlapIndex
+from crowd.model.route_pattern import parse_route_pattern
+from crowd.model.route_regions import matching_rules
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from crowd.ledger.access_history import AccessHistory
+    from crowd.model.access import AccessRule
+
+PAIRS_MAX: Final = 8_192
+"""Limits the time for which a comparison occupies the reactor."""
+
+_OTHER_METHODS: Final = ANY_METHOD.encode()
+
+
+def _union(masks: Iterable[int]) -> int:
+    return reduce(or_, masks, 0)
+
+
+class _Route:
+    """One path in all the files."""
+
+    def __init__(self, path: str, options: dict[str, dict[bytes, int]]) -> None:
+        pattern = parse_route_pattern(path)
+        self.path, self.shape, self.specificity = path, pattern.shape, pattern.specificity
+        self.options = options
+
+    def mask(self, option: str, value: bytes = IS_SET) -> int:
+        return self.options.get(option, {}).get(value, 0)
+
+
+_Sources: TypeAlias = tuple[tuple[_Route, int], ...]
+"""Routes, each with the files in which it applies to a request."""
+
+
+class _Request(NamedTuple):
+    servers: _Sources
+    authenticators: _Sources
+    allowlists: _Sources
+
+
+class Grant(NamedTuple):
+    path: str
+    option: str
+    value: bytes
+    """`IS_SET` for the absence of the check."""
+    has: int
+    lacks: int
+    rejected_by: _Sources = ()
+    methods: tuple[bytes, ...] = ()
+
+    def rejecting_route(self, change: int) -> str:
+        """Return "" if that file lacks the grant because it does not serve the requests."""
+        return next((route.path for route, mask in self.rejected_by if mask >> change & 1), "")
+
+
+class FileComparison:
+    def __init__(self, rules: set[AccessRule], history: AccessHistory) -> None:
+        own = self._own = 1 << len(history.changes)
+        masks = history.masks | {each: history.masks.get(each, 0) | own for each in rules}
+        options: dict[str, dict[str, dict[bytes, int]]] = {}
+        for (path, option, value), mask in masks.items():
+            options.setdefault(path, {}).setdefault(option, {})[value] = mask
+        self._routes = {path: _Route(path, options[path]) for path in sorted(options)}
+        self._index = OverlapIndex(self._routes)
+        self._own_paths = {x.path for x in self._routes.values() if x.mask(METHODS) & own}
+        pairs = list(islice(self._edited_pairs(), PAIRS_MAX + 1))
+        self._regions = [*((x,) for x in self._edited_paths() & self._own_paths), *pairs]
+        self.is_complete = len(pairs) <= PAIRS_MAX
+
+    def has_route(self, path: str, change: int) -> bool:
+        return bool(self._routes[path].mask(METHODS) >> change & 1)
+
+    def removed_grants(self) -> Iterator[Grant]:
+        """Yield the file's grants that some file has, and a later one lacks."""
+        yield from self._removed_credentials()
+        forms = {
+            form
+            for each in self._regions
+            for form in matching_rules(each, tuple(self._index.overlapping(*each)))
+        }
+        orders = {self._order(each, path_has_slash=x) for each in forms for x in (False, True)}
+        requests: dict[_Request, set[bytes]] = {}
+        for order in orders:
+            for method in {x for each, _ in order for x in each.options[METHODS] if x}:
+                requests.setdefault(_resolve(order, method), set()).add(method)
+        for request, methods in requests.items():
+            for server in (x for x, mask in request.servers if mask & self._own):
+                yield from self._grants_of(server, request, tuple(methods))
+
+    def _order(self, rules: Iterable[tuple[str, int]], *, path_has_slash: bool) -> _Sources:
+        """Sort by precedence. A route appears once for each place that it has had."""
+        ranked = []
+        for path, index in rules:
+            route, rule = self._routes[path], parse_route_pattern(path).rules[index]
+            for places, mask in route.options[PLACES].items():
+                key = precedence(rule, json.loads(places)[index], path_has_slash=path_has_slash)
+                ranked.append((key, (route, mask)))
+        return tuple(each for _, each in sorted(ranked, key=itemgetter(0)))
+
+    def _removed_credentials(self) -> Iterator[Grant]:
+        """Yield those that have left a whole file, which count even on a route that it never had."""
+        anywhere: dict[bytes, int] = {}
+        for route in self._routes.values():
+            for value, mask in route.options.get(CREDENTIAL, {}).items():
+                anywhere[value] = anywhere.get(value, 0) | mask
+        for route in self._routes.values():
+            not_open = (self._own - 1) & (~route.mask(METHODS) | route.mask(CREDENTIAL))
+            for value in self._own_values(route, CREDENTIAL):
+                has, lacks = anywhere[value], not_open & ~anywhere[value]
+                if _is_removed(has, lacks):
+                    yield Grant(route.path, CREDENTIAL, value, has, lacks, ((route, lacks),))
+
+    def _edited_pairs(self) -> Iterator[tuple[str, ...]]:
+        """Yield the routes between which requests may have moved."""
+        moved = self._edited_paths(METHODS, PLACES, ADDRESS)
+        for path in sorted(moved):
+            others = (x for x in self._index.overlapping(path) if x > path or x not in moved)
+            yield from ((path, x) for x in others if not self._own_paths.isdisjoint((path, x)))
+
+    def _edited_paths(self, *options: str) -> set[str]:
+        """Omit the routes that have only gained credentials since they first appeared."""
+        routes = self._routes.values()
+        shapes = {each.shape for each in routes if self._is_edited(each, options or each.options)}
+        return {each.path for each in routes if each.shape in shapes}
+
+    def _is_edited(self, route: _Route, options: Iterable[str]) -> bool:
+        present = route.mask(METHODS)
+        return any(
+            mask + (mask & -mask) != 2 * self._own  # it has a gap, or ends before the compared file
+            or (mask != present and not (option == CREDENTIAL and value))
+            for option in options
+            for value, mask in route.options.get(option, {}).items()
+        )
+
+    def _own_values(self, route: _Route, option: str) -> list[bytes]:
+        return [x for x, mask in route.options.get(option, {}).items() if x and mask & self._own]
+
+    def _grants_of(
+        self, server: _Route, request: _Request, methods: tuple[bytes, ...]
+    ) -> Iterator[Grant]:
+        same = _union(mask for x, mask in request.servers if x.shape == server.shape)
+        unserved = (self._own - 1) & ~_union(mask for _, mask in request.servers)
+        has_checks = (server.mask(CREDENTIAL) | server.mask(ADDRESS)) & self._own
+        for option, sources, scope in self._checks_of(request):
+            for value, allowing, rejecting in self._values_of(option, sources):
+                # The credential, or its absence, stands for the route itself.
+                stands_for_route = has_checks and (value or option == CREDENTIAL)
+                lacks = _union(x for _, x in rejecting) | (unserved if stands_for_route else 0)
+                if _is_removed(has := same & scope & allowing & ~lacks, lacks):
+                    yield Grant(server.path, option, value, has, lacks, rejecting, methods)
+
+    def _checks_of(self, request: _Request) -> Iterator[tuple[str, _Sources, int]]:
+        """Yield each option, its routes, and the files in which its absence means anything."""
+        sources = request.authenticators
+        yield ADDRESS, request.allowlists, -1
+        yield CREDENTIAL, sources, -1
+        options = {option for each, _ in sources for option in each.options}
+        for option in sorted(options - {METHODS, OPEN_METHODS, PLACES, ADDRESS, CREDENTIAL, JWT}):
+            parent = JWT if option.startswith(JWT) else CREDENTIAL
+            if (scope := _union(mask & each.mask(parent) for each, mask in sources)) & self._own:
+                yield option, sources, scope
+
+    def _values_of(self, option: str, sources: _Sources) -> Iterator[tuple[bytes, int, _Sources]]:
+        """Yield each value of the compared file, the files that list it, and the routes that reject it."""
+        checks = tuple((each, mask & each.mask(option)) for each, mask in sources)
+        own = [each for each, mask in checks if mask & self._own]
+        if not own:
+            yield IS_SET, -1, checks
+        for value in {x for each in own for x in self._own_values(each, option)}:
+            listing = _union(mask & each.mask(option, value) for each, mask in checks)
+            omitting = ((each, mask & ~each.mask(option, value)) for each, mask in checks)
+            # Of two lists that both apply, one may have a wider network than the other.
+            yield value, listing, tuple(x for x in omitting if not x[1] & self._own)
+
+
+def _is_removed(has: int, lacks: int) -> bool:
+    return 0 < has & -has < lacks
+
+
+def _resolve(routes: _Sources, method: bytes) -> _Request:
+    """Follow `crowd.producers.route_matcher` for a request that all the ordered `routes` match."""
+    servers: dict[_Route, int] = {}
+    served = listed = 0
+    for each, files in routes:
+        serving = each.mask(METHODS, method) | each.mask(METHODS, _OTHER_METHODS)
+        # A credential also applies if a less specific route comes first, by its place in the file.
+        wider = _union(mask for x, mask in servers.items() if each.specificity < x.specificity)
+        guarding = wider & each.mask(CREDENTIAL) & ~each.mask(OPEN_METHODS, method)
+        if mask := files & serving & (~served | guarding):
+            servers[each] = servers.get(each, 0) | mask
+            served |= mask
+    allowlists = dict(servers)
+    for each, files in (x for x in routes if ADDRESS in x[0].options):
+        # The most specific list also guards the methods that it leaves to a less specific route.
+        outranked = _union(mask for x, mask in servers.items() if x.specificity <= each.specificity)
+        mask = files & each.mask(ADDRESS) & ~outranked & ~listed
+        allowlists[each] = allowlists.get(each, 0) | mask
+        listed |= mask
+    authenticators = ((x, mask & ~x.mask(OPEN_METHODS, method)) for x, mask in servers.items())
+    return _Request(tuple(servers.items()), tuple(authenticators), tuple(allowlists.items()))

@@ -1,0 +1,175 @@
+"""After any edits, an old file closes the routes that serve a client whom the new router rejects."""
+
+from __future__ import annotations
+
+import json
+import random
+from itertools import product
+
+import pytest
+from werkzeug.exceptions import HTTPException
+
+from crowd.config.access_rules import access_of
+from crowd.config.loader import from_text
+from crowd.ledger.access_history import AccessHistory
+from crowd.model.access import AccessChange
+from crowd.model.errors import ConfigurationError
+from crowd.model.request_path import BadPathError
+from crowd.node.access_verdict import judge_file
+from crowd.node.dry_run import build_matcher
+from tests.unit.config.test_route_methods import KINDS, METHODS, PATHS
+
+PLAIN = [*PATHS, "/<t>/b", "/c/"], "/ /a /a/ /a/b /a/z /a/b/z /z/b /c /c/ /z"
+CONVERTERS = (
+    [
+        "/a/<int:n>", "/a/<int(max=5):n>", "/a/1", "/a/<x>", "/<any(a,b):t>/<x>", "/<any(b,c):t>/1",
+        "/a/<x>.json", "/a/v<x>", "/<path:p>/edit", "/a/<path:rest>", "/<path:rest>",
+    ],
+    "/a /a/1 /a/2 /a/9 /a/z /b/1 /b/z /c/1 /a/z.json /a/vz /a/vz.json /a/edit /a/z/edit /z/edit /z",
+)  # fmt: skip
+
+
+def keys(digits):
+    tables = (f'{{ name = "{each}", sha256 = "{each * 64}" }}' for each in digits)
+    return f"key = [{', '.join(tables)}]\n"
+
+
+def networks(digits):
+    return f"allow_from = {json.dumps([f'{each}.0.0.0/8' for each in digits])}\n"
+
+
+def route(path, *options):
+    return f'[[route]]\npath = "{path}"\n{"".join(options)}'
+
+
+def random_options(rng):
+    methods = f"methods = {json.dumps(rng.sample(METHODS, rng.randint(1, 2)))}\n"
+    lists = "1", "2", "12"
+    choices = KINDS, ["", methods], ["", "", *map(keys, lists)], [*[""] * 7, *map(networks, lists)]
+    return [rng.choice(each) for each in choices]
+
+
+def random_files(patterns, rng):
+    """Each differs from the last in up to two routes. One route keeps both keys in every file."""
+    tables = {"/kept/for/all": [keys("12")]}
+    while True:
+        new = {path: [*options] for path, options in tables.items()}
+        for path in rng.sample(patterns, rng.randint(1, 2)):
+            if rng.random() < 0.5:
+                new.pop(path, None)
+            else:
+                option = rng.randrange(4)
+                new.setdefault(path, random_options(rng))[option] = random_options(rng)[option]
+        text = "".join(route(path, *options) for path, options in new.items())
+        try:
+            config = from_text(text, "test")
+        except ConfigurationError:
+            continue
+        if new != tables:
+            tables = new
+            yield text, config
+
+
+def admitted_by_request(config, paths):
+    """Ask the router. "0" stands for a client without a listed key or network."""
+    matcher, policies, found = build_matcher(config), {x.path: x for x in config.policies}, {}
+    for method, path in product([*METHODS, "PATCH", "PURGE"], paths.split()):
+        try:
+            match = matcher.match(method.encode(), path.encode())
+        except (BadPathError, HTTPException):
+            continue
+        names, addresses = {*"012"}, {*"012"}
+        if matcher.guards_of(match.endpoint).authentication:
+            names = {each.name for each in policies[match.route].keys}
+        for each in filter(matcher.has_allowlist, (match.route, *match.restricted_by)):
+            addresses &= {network[0] for network in policies[each].allow_from}
+        found[method, path] = match.route, names | {f"network {x}" for x in addresses}
+    return found
+
+
+def denied_after(files, access):
+    history = AccessHistory()
+    for number, each in enumerate(files):
+        history.record_file(AccessChange("a", number, number + 1), each.logged)
+    return judge_file(access, history, "a", 0).denied
+
+
+def compare_with_router(patterns, paths, count, seed=1):
+    """Return the number of restricted requests, those that stay open, and the needless closures."""
+    files, recent = random_files(patterns, random.Random(seed)), []
+    compared, leaks, needless = 0, [], []
+    for _ in range(count):
+        text, config = next(files)
+        after = admitted_by_request(config, paths)
+        recent = [*recent[-4:], (text, access_of(config), after)]
+        for start, (old_text, old, before) in enumerate(recent[:-1]):
+            closed = {x.path for x in denied_after([each[1] for each in recent[start:]], old)}
+            restricted = [x for x in before if x in after and before[x][1] - after[x][1]]
+            compared += len(restricted)
+            leaks += [(x, old_text, text) for x in restricted if before[x][0] not in closed]
+            if start == len(recent) - 2:
+                # Networks are compared as text, so two lists that admit nobody count too.
+                blocked = (x for x in before if before[x][1] <= {*"012"})
+                affected = {
+                    before[x][0] for x in (*restricted, *blocked, *before.keys() - after.keys())
+                }
+                needless += [(x, old_text, text) for x in closed - affected]
+    return compared, leaks, needless
+
+
+@pytest.mark.parametrize("routes", [PLAIN, CONVERTERS], ids=["plain", "converters"])
+def test_old_file_serves_no_client_that_the_router_now_rejects(routes):
+    compared, leaks, needless = compare_with_router(*routes, 300)
+    assert not leaks
+    assert compared > 3000
+    if routes is PLAIN:  # two converters may be taken to overlap although they do not
+        assert not needless
+
+
+API, KEY = route("/<path:rest>"), keys("1")
+KEPT = route("/kept", keys("12"))
+TOKEN = 'jwt.issuer = "https://a.test"\njwt.audience = "a"\n'
+
+
+def accesses(texts):
+    return [access_of(from_text(each, "test")) for each in texts]
+
+
+@pytest.mark.parametrize(
+    "texts",
+    [
+        (API, API + route("/a/b", KEY), API + route("/a/b", KEY) + route("/a/<x>", KEY)),
+        (API, API + route("/a/b", KEY), API + route("/a/<x>", KEY)),
+        (API, API + route("/a/b", KEY), API + KEY + route("/a/b", KEY)),
+        (API, API + route("/a/b", KEY), API + KEY),
+        (API + KEY, API, API + KEY),
+        (API, API + KEY, API + keys("12")),
+        (API, API + KEY, API + KEY + route("/health")),
+        (API + KEY, route("/a", KEY), route("/a", KEY) + route("/b", KEY)),
+        (route("/<int:n>", KEY), route("/<n>", KEY), route("/<int:n>", KEY)),
+        (
+            API + KEY,
+            API + KEY + TOKEN + 'require = "any"\nkey_from = ["header:X-Key"]\n',
+            API + KEY,
+        ),
+    ],
+)
+def test_edit_that_undoes_no_restriction_is_accepted_on_a_new_disk(texts):
+    *earlier, last = accesses(texts)
+    assert not denied_after(earlier, last)
+
+
+@pytest.mark.parametrize(
+    ("texts", "description"),
+    [
+        ((API, API + route("/a", KEY)), "no authentication for /a"),
+        ((KEPT + API + keys("12"), KEPT + API, KEPT + API + KEY), "a credential of 2"),
+        ((KEPT + API + keys("12"), KEPT, KEPT + API + KEY), "a removed route"),
+        ((API + KEY + 'methods = ["POST", "PUT"]', API + KEY + 'methods = ["POST"]'), "PUT"),
+        ((API + TOKEN, API + TOKEN + 'jwt.scopes = ["write"]'), "a weaker `jwt.scopes`"),
+        ((API + networks("12"), API + networks("1")), "an entry of `allow_from`"),
+    ],
+)
+def test_warning_names_what_is_revoked(texts, description):
+    files = accesses(texts)
+    assert {each.description for each in denied_after(files, files[0])} == {description}

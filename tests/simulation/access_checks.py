@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from crowd.model.access import ungroup_rules
 from crowd.model.command import ProposeDetailedRevision
 from crowd.peers.wire import AppendResponse
 from tests.simulation.check import Check
@@ -30,6 +31,7 @@ class RevokedStaysRevoked(Check):
         if not isinstance(command, ProposeDetailedRevision) or ledger.is_void_revision(command):
             return
         self._last_file_index = ledger.applied_index
+        self._check_history(command, ledger)
         old, self._files[command.node] = self._files.get(command.node), command
         is_edit = old is None or (
             old.journal_id == command.journal_id and old.file_hash != command.file_hash
@@ -43,6 +45,14 @@ class RevokedStaysRevoked(Check):
                 self._restricted_by.setdefault(path, set()).add(command.node)
                 if 2 * len(self._restricted_by[path]) > len(self._members):
                     self._earlier_processes.setdefault(path, list(self.cluster.processes()))
+
+    def _check_history(self, command, ledger):
+        file = ledger.revisions.files.get(command.node)
+        is_logged = file and file.file_hash == command.file_hash
+        if is_logged and ledger.access_history.rules_of(command.node) != ungroup_rules(
+            command.access
+        ):
+            self.fail(f"the access history lacks the file of {command.node}")
 
     def accepted(self, token, position):
         if not self._earlier_processes:

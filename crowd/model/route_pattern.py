@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from functools import cached_property, lru_cache
-from itertools import chain, zip_longest
+from itertools import chain, product, zip_longest
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID
 
@@ -22,7 +22,7 @@ from crowd.model.definition import ROUTES_MAX
 from crowd.model.request_path import fold_text, normalize_path, with_one_leading_slash
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Sequence
 
     from werkzeug.routing import BaseConverter
 
@@ -88,6 +88,37 @@ class PatternSegment(NamedTuple):
         lengths = [-len(each) for each in self.tokens if isinstance(each, str) and each != "/"]
         weights = [each.converter.weight for each in self.variables]
         return (1, -len(lengths), tuple(lengths), -len(weights), tuple(weights))
+
+    @property
+    def affixes(self) -> tuple[str, ...]:
+        """The literal texts at its start and its end."""
+        ends = self.tokens or ("",)
+        return tuple(each if isinstance(each, str) else "" for each in (ends[0], ends[-1]))
+
+    @property
+    def example(self) -> str:
+        return "".join(each if isinstance(each, str) else _example(each) for each in self.tokens)
+
+    @property
+    def all_texts(self) -> list[str]:
+        """None, unless it is a literal, or has one variable, whose converter is ``any``."""
+        choices = (
+            [x] if isinstance(x, str) else getattr(x.converter, "items", ()) for x in self.tokens
+        )
+        return [] if len(self.variables) > 1 else sorted(map("".join, product(*choices)))
+
+    def matches(self, text: str) -> bool:
+        if not self.variables:
+            return self.shape == text
+        tokens = join_segments([self]).tokens
+        parts = (re.escape(x) if isinstance(x, str) else f"(?:{x.converter.regex})" for x in tokens)
+        return re.fullmatch("".join(parts), text) is not None
+
+
+def join_segments(segments: Sequence[PatternSegment]) -> PatternSegment:
+    """Join the rest of a pattern, without its trailing slash."""
+    tokens = tuple(token for each in segments for token in ("/", *each.tokens))
+    return PatternSegment(tokens[1 : -1 if tokens[-1] == "/" else None])
 
 
 class PathRule:
@@ -200,14 +231,18 @@ class RoutePattern:
         chosen = [
             min(filter(None, pair), key=lambda each: each.rank) for pair in zip_longest(own, theirs)
         ]
-        return "/" + "/".join(
-            "".join(each if isinstance(each, str) else _example(each) for each in segment.tokens)
-            for segment in chosen
+        simple = "/" + "/".join(each.example for each in chosen)
+        if other is None or (self.covers(simple) and other.covers(simple)):
+            return simple
+        shared = "/" + "/".join(_shared_texts(own, theirs))
+        return (
+            shared if self.rules[0].accepts(shared) and other.rules[0].accepts(shared) else simple
         )
 
     def overlaps(self, other: RoutePattern) -> bool:
-        example = self.example_path(other)
-        return self.covers(example) and other.covers(example)
+        # A pattern's own example may be the bare prefix of the other's ``<path:...>``.
+        examples = (x.example_path(y) for x, y in ((self, other), (self, None), (other, None)))
+        return any(self.covers(each) and other.covers(each) for each in examples)
 
     def example_paths(self) -> list[str]:
         """Return `example_path`, and for a final ``<path:>`` one that is deeper than other routes."""
@@ -235,6 +270,22 @@ def most_specific_route(routes: Iterable[str], path: str) -> str:
     """Return the most specific of the patterns in `routes` that matches a decoded `path`, or ""."""
     found = [each for each in routes if parse_route_pattern(each).variables(path) is not None]
     return min(found, key=lambda each: parse_route_pattern(each).specificity, default="")
+
+
+def _shared_texts(own: Sequence[PatternSegment], other: Sequence[PatternSegment]) -> Iterator[str]:
+    for depth, pair in enumerate(zip(own, other, strict=False)):
+        is_rest = any(each.spans_slashes for each in pair)
+        first, second = (join_segments(x[depth:]) for x in (own, other)) if is_rest else pair
+        texts = chain(_adapted_examples(first, second), _adapted_examples(second, first))
+        yield next((each for each in texts if first.matches(each) and second.matches(each)), "")
+
+
+def _adapted_examples(own: PatternSegment, other: PatternSegment) -> Iterator[str]:
+    """Yield texts of `own`, some of which have the start or the end of `other`."""
+    (start, end), (_, *tail) = other.affixes, other.example.split("/")
+    for text in own.all_texts or [own.example]:
+        yield from (text, text + end, start + text, start + text + end)
+        yield from ("/".join([x, *tail]) for x in (text, text.rsplit("/", len(tail))[0]))
 
 
 def _example(variable: _Variable) -> str:

@@ -5,12 +5,11 @@ In doubt, two patterns overlap, and neither contains the other.
 
 from __future__ import annotations
 
-import re
 from functools import lru_cache
 from itertools import product
 from typing import TYPE_CHECKING, Final
 
-from crowd.model.route_pattern import PatternSegment, parse_route_pattern
+from crowd.model.route_pattern import PatternSegment, join_segments, parse_route_pattern
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -42,7 +41,7 @@ def matching_rules(
 def _may_overlap(own: _Segments, other: _Segments) -> bool:
     for depth, (first, second) in enumerate(zip(own, other, strict=False)):
         if first.spans_slashes or second.spans_slashes:
-            return _may_share_text(_joined(own[depth:]), _joined(other[depth:]))
+            return _may_share_text(join_segments(own[depth:]), join_segments(other[depth:]))
         if not _may_share_text(first, second):
             return False
     return len(own) == len(other)
@@ -50,12 +49,9 @@ def _may_overlap(own: _Segments, other: _Segments) -> bool:
 
 def _may_share_text(first: PatternSegment, second: PatternSegment) -> bool:
     for own, other in ((first, second), (second, first)):
-        if texts := _all_texts(own):
-            return any(_matches(other, each) for each in texts)
-    starts, ends = (
-        sorted((x if isinstance(x, str) else "" for x in (first.tokens[n], second.tokens[n])), key=len)
-        for n in (0, -1)
-    )  # fmt: skip
+        if texts := own.all_texts:
+            return any(other.matches(each) for each in texts)
+    starts, ends = (sorted(x, key=len) for x in zip(first.affixes, second.affixes, strict=True))
     return starts[1].startswith(starts[0]) and ends[1].endswith(ends[0])
 
 
@@ -73,35 +69,9 @@ def _covers(own: PatternSegment, rest: _Segments) -> bool:
         return True
     if (own.shape, own.ranges) == (rest[0].shape, rest[0].ranges):
         return True
-    texts = _all_texts(_joined(rest) if own.spans_slashes else rest[0])
-    return bool(texts) and all(_matches(own, each) for each in texts)
+    texts = (join_segments(rest) if own.spans_slashes else rest[0]).all_texts
+    return bool(texts) and all(own.matches(each) for each in texts)
 
 
 def _spans(segments: _Segments) -> bool:
     return bool(segments) and segments[-1].spans_slashes
-
-
-def _joined(segments: _Segments) -> PatternSegment:
-    """Join the rest of a pattern, without its trailing slash."""
-    tokens = tuple(token for each in segments for token in ("/", *each.tokens))
-    return PatternSegment(tokens[1 : -1 if tokens[-1] == "/" else None])
-
-
-def _all_texts(segment: PatternSegment) -> list[str]:
-    """Return none unless the segment is a literal, or has one variable, whose converter is ``any``."""
-    if len(segment.variables) > 1:
-        return []
-    choices = (
-        [x] if isinstance(x, str) else getattr(x.converter, "items", ()) for x in segment.tokens
-    )
-    return ["".join(each) for each in product(*choices)]
-
-
-def _matches(segment: PatternSegment, text: str) -> bool:
-    if not segment.variables:
-        return segment.shape == text
-    tokens = _joined([segment]).tokens
-    regex = "".join(
-        re.escape(x) if isinstance(x, str) else f"(?:{x.converter.regex})" for x in tokens
-    )
-    return re.fullmatch(regex, text) is not None

@@ -74,7 +74,7 @@ def _credentials(policy: AdmissionPolicy) -> Iterator[tuple[str, str]]:
     yield from ((f"key {x}", each.name) for each in policy.keys for x in each.sha256)
     yield from ((f"certificate {x}", each.name) for each in policy.certificates for x in each.names)
     if signature := policy.signature:
-        yield from ((f"signature {x}", signature.name) for x in signature.secrets)
+        yield from ((f"signature {signature.form} {x}", signature.name) for x in signature.secrets)
     if jwt := policy.jwt:
         yield f"jwt {jwt.issuer} {jwt.jwks_url}", TOKEN_PRODUCER
 
@@ -84,6 +84,7 @@ def _checks(policy: AdmissionPolicy) -> Restrictions:
     found |= {f"require {each}": () for each in policy.required_credentials}
     if policy.jwt:
         found[JWT] = ()
+        found.setdefault("jwt.audience", ("",))  # a token must then have none
     if policy.requires_auth:
         found[CREDENTIAL] = tuple(each for each, _ in _credentials(policy))
     return found

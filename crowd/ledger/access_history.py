@@ -84,6 +84,7 @@ class AccessHistory:
         return (
             all(option == CREDENTIAL and value for _, option, value in added)
             and not any(mask & ~current for (_, _, x), mask in self.masks.items() if x in values)
+            and not self.changes[last[node]].may_be_old_image
             and not any(each.is_joining for each in self.changes[last[node] + 1 :])
         )
 

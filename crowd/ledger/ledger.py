@@ -332,7 +332,7 @@ class Ledger(LedgerQueries):
             is_superseded=own.number < (self.revisions.in_force or own).number,
             is_joining=not had_file and self.is_added_or_restored(file.node),
             is_only_file=len(self.revisions.files) == 1,
-            edits_revoked_file=file.edits_revoked_file,
+            is_outdated=file.is_outdated,
         )
         self.access_history.record_file(change, file.access)
 

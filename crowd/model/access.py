@@ -42,9 +42,13 @@ class AccessChange(CborStruct, frozen=True):
     is_joining: bool = False
     """Whether it is the first file of an added or restored member."""
     is_only_file: bool = False
-    edits_revoked_file: bool = False
-    """Whether the member's previous file had access that is denied to it."""
+    is_outdated: bool = False
+    """Whether the member's previous file had access that is denied to it, or this one on a new disk."""
     is_removal: bool = False
+
+    @property
+    def may_be_old_image(self) -> bool:
+        return self.is_superseded and not self.baseline
 
 
 AccessChanges = Annotated[tuple[AccessChange, ...], Meta(max_length=ACCESS_CHANGES_MAX)]

@@ -349,7 +349,7 @@ class ProposeDetailedRevision(ProposeRevision, frozen=True, tag=30):
     unstored: Annotated[tuple[PathAndMethods, ...], Meta(max_length=ROUTES_MAX)] = ()
     layouts: Annotated[tuple[tuple[Text, Layout], ...], Meta(max_length=ROUTES_MAX)] = ()
     access: AccessRules = ()
-    edits_revoked_file: bool = False
+    is_outdated: bool = False
 
 
 class AnnounceWithheldFile(CborStruct, frozen=True, tag=31):

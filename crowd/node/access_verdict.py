@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from crowd.config.access_rules import ADDRESS
 from crowd.config.policy import ANY_METHOD
-from crowd.model.access import CREDENTIAL, AccessChange
+from crowd.ledger.access_history import AccessHistory
+from crowd.model.access import CREDENTIAL, AccessChange, AccessRule, group_rules
 from crowd.node.grants import FileComparison
 from crowd.node.revocations import Revocations
 
 if TYPE_CHECKING:
     from crowd.config.access_rules import FileAccess
-    from crowd.ledger.access_history import AccessHistory
     from crowd.node.grants import Grant
 
 
@@ -27,7 +27,7 @@ class RevokedGrant(NamedTuple):
 class AccessVerdict(NamedTuple):
     denied: set[RevokedGrant]
     reinstated: set[RevokedGrant]
-    edits_revoked_file: bool = False
+    is_outdated: bool = False
     """As in `AccessChange`. It is False wherever it would decide nothing."""
     is_complete: bool = True
 
@@ -40,17 +40,32 @@ def judge_file(
     revoked = [
         (x, found) for x in own.removed_grants() if (found := revocations.find(x.has, x.lacks))
     ]
-    edits_revoked_file = False
-    if revoked and (logged := history.rules_of(node)) != access.rules:
+    is_outdated = not baseline and any(node not in each.reinstated_by for _, each in revoked)
+    if revoked and baseline and (logged := history.rules_of(node)) != access.rules:
         grants = FileComparison(logged, history).removed_grants()
         earlier = (revocations.find(each.has, each.lacks) for each in grants)
-        edits_revoked_file = any(each and node not in each.reinstated_by for each in earlier)
-    change = AccessChange(node, baseline, edits_revoked_file=edits_revoked_file)
-    verdict = AccessVerdict(set(), set(), edits_revoked_file, own.is_complete)
+        is_outdated = any(each and node not in each.reinstated_by for each in earlier)
+    change = AccessChange(node, baseline, is_outdated=is_outdated)
+    verdict = AccessVerdict(set(), set(), is_outdated, own.is_complete)
     for grant, revocation in revoked:
         target = verdict.reinstated if revocation.allows(change) else verdict.denied
         target.update(_describe(grant, revocation.removal, own, access))
     return verdict
+
+
+def dropped_checks(access: FileAccess, previous: set[AccessRule]) -> list[str]:
+    """Describe the checks of `previous` that the file lacks for requests which it serves."""
+    reverse = AccessHistory()
+    for rules in (access.logged, group_rules(previous)):
+        reverse.record_file(AccessChange("any"), rules)
+    grants = (x for x in FileComparison(access.rules, reverse).removed_grants() if not x.value)
+    return sorted(
+        {
+            f"{_describe_value(x, access)} for {route}"
+            for x in grants
+            if (route := x.rejecting_route(1))
+        }
+    )
 
 
 def _describe(

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from crowd.ledger.access_history import AccessHistory
     from crowd.model.access import AccessRule
 
-PAIRS_MAX: Final = 8_192
+PAIRS_MAX: Final = 4_096
 """Limits the time for which a comparison occupies the reactor."""
 
 _OTHER_METHODS: Final = ANY_METHOD.encode()
@@ -54,6 +54,12 @@ class _Route:
     def mask(self, option: str, value: bytes = IS_SET) -> int:
         return self.options.get(option, {}).get(value, 0)
 
+    def serving(self, method: bytes) -> int:
+        return self.mask(METHODS, method) | self.mask(METHODS, _OTHER_METHODS)
+
+    def authenticating(self, method: bytes) -> int:
+        return self.serving(method) & self.mask(CREDENTIAL) & ~self.mask(OPEN_METHODS, method)
+
 
 _Sources: TypeAlias = tuple[tuple[_Route, int], ...]
 """Routes, each with the files in which it applies to a request."""
@@ -63,6 +69,7 @@ class _Request(NamedTuple):
     servers: _Sources
     authenticators: _Sources
     allowlists: _Sources
+    is_misspelled: bool
 
 
 class Grant(NamedTuple):
@@ -90,8 +97,9 @@ class FileComparison:
         self._routes = {path: _Route(path, options[path]) for path in sorted(options)}
         self._index = OverlapIndex(self._routes)
         self._own_paths = {x.path for x in self._routes.values() if x.mask(METHODS) & own}
-        pairs = list(islice(self._edited_pairs(), PAIRS_MAX + 1))
-        self._regions = [*((x,) for x in self._edited_paths() & self._own_paths), *pairs]
+        edited = self._edited_paths()
+        pairs = list(islice(self._edited_pairs(edited), PAIRS_MAX + 1))
+        self._regions = [*((x,) for x in edited & self._own_paths), *pairs]
         self.is_complete = len(pairs) <= PAIRS_MAX
 
     def has_route(self, path: str, change: int) -> bool:
@@ -108,8 +116,11 @@ class FileComparison:
         orders = {self._order(each, path_has_slash=x) for each in forms for x in (False, True)}
         requests: dict[_Request, set[bytes]] = {}
         for order in orders:
+            ranks = [each.specificity for each, _ in order]
             for method in {x for each, _ in order for x in each.options[METHODS] if x}:
-                requests.setdefault(_resolve(order, method), set()).add(method)
+                found = (x for n in {*map(ranks.index, ranks)} for x in _resolve(order, n, method))
+                for request in found:
+                    requests.setdefault(request, set()).add(method)
         for request, methods in requests.items():
             for server in (x for x, mask in request.servers if mask & self._own):
                 yield from self._grants_of(server, request, tuple(methods))
@@ -137,26 +148,24 @@ class FileComparison:
                 if _is_removed(has, lacks):
                     yield Grant(route.path, CREDENTIAL, value, has, lacks, ((route, lacks),))
 
-    def _edited_pairs(self) -> Iterator[tuple[str, ...]]:
-        """Yield the routes between which requests may have moved."""
-        moved = self._edited_paths(METHODS, PLACES, ADDRESS)
-        for path in sorted(moved):
-            others = (x for x in self._index.overlapping(path) if x > path or x not in moved)
+    def _edited_pairs(self, edited: set[str]) -> Iterator[tuple[str, ...]]:
+        for path in sorted(edited):
+            others = (x for x in self._index.overlapping(path) if x > path or x not in edited)
             yield from ((path, x) for x in others if not self._own_paths.isdisjoint((path, x)))
 
-    def _edited_paths(self, *options: str) -> set[str]:
+    def _edited_paths(self) -> set[str]:
         """Omit the routes that have only gained credentials since they first appeared."""
         routes = self._routes.values()
-        shapes = {each.shape for each in routes if self._is_edited(each, options or each.options)}
+        shapes = {each.shape for each in routes if self._is_edited(each)}
         return {each.path for each in routes if each.shape in shapes}
 
-    def _is_edited(self, route: _Route, options: Iterable[str]) -> bool:
+    def _is_edited(self, route: _Route) -> bool:
         present = route.mask(METHODS)
         return any(
             mask + (mask & -mask) != 2 * self._own  # it has a gap, or ends before the compared file
             or (mask != present and not (option == CREDENTIAL and value))
-            for option in options
-            for value, mask in route.options.get(option, {}).items()
+            for option, values in route.options.items()
+            for value, mask in values.items()
         )
 
     def _own_values(self, route: _Route, option: str) -> list[bytes]:
@@ -167,6 +176,8 @@ class FileComparison:
     ) -> Iterator[Grant]:
         same = _union(mask for x, mask in request.servers if x.shape == server.shape)
         unserved = (self._own - 1) & ~_union(mask for _, mask in request.servers)
+        if request.is_misspelled:
+            unserved = 0  # the usual spelling shows whether the route is gone
         has_checks = (server.mask(CREDENTIAL) | server.mask(ADDRESS)) & self._own
         for option, sources, scope in self._checks_of(request):
             for value, allowing, rejecting in self._values_of(option, sources):
@@ -194,9 +205,14 @@ class FileComparison:
         if not own:
             yield IS_SET, -1, checks
         for value in {x for each in own for x in self._own_values(each, option)}:
-            listing = _union(mask & each.mask(option, value) for each, mask in checks)
-            omitting = ((each, mask & ~each.mask(option, value)) for each, mask in checks)
+            shapes = [each.shape for each in own if each.mask(option, value) & self._own]
+            if option == CREDENTIAL and len(shapes) < len(own):
+                continue  # the request needs each route's credential
+            listing = -1
+            for shape in shapes:
+                listing &= _union(m & x.mask(option, value) for x, m in checks if x.shape == shape)
             # Of two lists that both apply, one may have a wider network than the other.
+            omitting = ((x, mask & ~x.mask(option, value)) for x, mask in checks)
             yield value, listing, tuple(x for x in omitting if not x[1] & self._own)
 
 
@@ -204,24 +220,36 @@ def _is_removed(has: int, lacks: int) -> bool:
     return 0 < has & -has < lacks
 
 
-def _resolve(routes: _Sources, method: bytes) -> _Request:
-    """Follow `crowd.producers.route_matcher` for a request that all the ordered `routes` match."""
-    servers: dict[_Route, int] = {}
-    served = listed = 0
-    for each, files in routes:
-        serving = each.mask(METHODS, method) | each.mask(METHODS, _OTHER_METHODS)
-        # A credential also applies if a less specific route comes first, by its place in the file.
-        wider = _union(mask for x, mask in servers.items() if each.specificity < x.specificity)
-        guarding = wider & each.mask(CREDENTIAL) & ~each.mask(OPEN_METHODS, method)
-        if mask := files & serving & (~served | guarding):
-            servers[each] = servers.get(each, 0) | mask
-            served |= mask
-    allowlists = dict(servers)
-    for each, files in (x for x in routes if ADDRESS in x[0].options):
-        # The most specific list also guards the methods that it leaves to a less specific route.
-        outranked = _union(mask for x, mask in servers.items() if x.specificity <= each.specificity)
-        mask = files & each.mask(ADDRESS) & ~outranked & ~listed
-        allowlists[each] = allowlists.get(each, 0) | mask
-        listed |= mask
-    authenticators = ((x, mask & ~x.mask(OPEN_METHODS, method)) for x, mask in servers.items())
-    return _Request(tuple(servers.items()), tuple(authenticators), tuple(allowlists.items()))
+def _first_of(routes: Iterable[tuple[_Route, int]]) -> _Sources:
+    """Keep, for each file, only the first route that applies in it."""
+    found, taken = [], 0
+    for route, files in routes:
+        if files & ~taken:
+            found.append((route, files & ~taken))
+            taken |= files
+    return tuple(found)
+
+
+def _resolve(routes: _Sources, missed: int, method: bytes) -> Iterator[_Request]:
+    """Follow `crowd.producers.route_matcher` for a request that all the ordered `routes` guard.
+
+    Its spelling, such as ``/ADMIN``, does not match the first `missed` of them.
+    """
+    serving = [(each, files & each.serving(method)) for each, files in routes]
+    chosen = _first_of(serving[missed:])
+    more_specific = [
+        (each, files & _union(mask for x, mask in chosen if each.specificity < x.specificity))
+        for each, files in routes
+    ]
+    guards = tuple((x, m) for x, files in more_specific if (m := files & x.authenticating(method)))
+    moved = _union(mask for _, mask in guards)  # from an open route to one with a credential
+    stays = tuple((x, mask & (x.authenticating(method) | ~moved)) for x, mask in chosen)
+    both = stays + (guards if missed else _first_of(guards))
+    authenticators = tuple((x, mask & x.authenticating(method)) for x, mask in both)
+    # Only the most specific list applies, but to every method.
+    allowlists = chosen + _first_of((x, files & x.mask(ADDRESS)) for x, files in more_specific)
+    # A client that passes the guard of a missed route can use the usual spelling anyway.
+    request = _Request(stays if missed else both, authenticators, allowlists, missed > 0)
+    yield request
+    if usual := tuple(x for x in _first_of(serving[:missed]) if ADDRESS in x[0].options):
+        yield request._replace(allowlists=allowlists + usual)  # one reading has the usual spelling

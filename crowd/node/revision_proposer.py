@@ -132,7 +132,7 @@ class RevisionProposer:
             unstored=tuple((each.path, each.methods) for each in configuration.pass_through),
             layouts=self._layouts if is_own else layouts_of(configuration),
             access=access.logged,
-            edits_revoked_file=self.revoked_access.edits_revoked_file(),
+            is_outdated=self.revoked_access.is_outdated(),
         )
 
     def _reverts_missed_edit(self, command: ProposeRevision) -> bool:

@@ -5,6 +5,8 @@
 
 A grant (`crowd.node.grants`) is *revoked* once more members have removed it than still have it. A
 member that is added without it counts as having removed it, from the time when one that has it leaves.
+An earlier file on a new disk may be an old image. It counts once the member edits it, or once no member
+has the grant, unless that file has revoked access itself.
 
 A member *reinstates* a grant for itself by an edit on its own disk, of a file that is at least as recent as
 the removal. If that file has another revoked grant, the member must also complete a majority.
@@ -30,6 +32,8 @@ class Revocation:
         self._members = members
         self._having: set[str] = set()
         self._removed_by: set[str] = set()
+        self._unconfirmed: dict[str, tuple[int, AccessChange]] = {}
+        """The members that lost it to what may be an old image."""
         self._revision = 0
         """The number of the earliest file by which a member removed it."""
         self.is_in_force = False
@@ -42,7 +46,7 @@ class Revocation:
         if change.node in self._having:
             return change.node in self.reinstated_by
         # Otherwise a cluster whose last two files both have revoked grants could return to neither.
-        may_edit = not change.edits_revoked_file or self._is_majority(len(self._having) + 1)
+        may_edit = not change.is_outdated or self._is_majority(len(self._having) + 1)
         return may_edit and change.baseline >= self._revision
 
     def apply(self, number: int, change: AccessChange, *, has: bool, lacks: bool) -> None:
@@ -54,12 +58,14 @@ class Revocation:
         self._members = members_after(change, self._members)
         self._having = (self._having | {node} if keeps else self._having - {node}) & self._members
         self.reinstated_by &= self._having
+        if keeps:
+            self._unconfirmed.pop(node, None)
         if self.is_in_force:
             if change.baseline and self._is_majority(len(self.reinstated_by)):
                 self.is_in_force, self.reinstated_by, self._removed_by = False, set(), set()
         elif keeps:
             self._removed_by.discard(node)
-        elif had:
+        elif had or (lacks and node in self._unconfirmed):
             self._remove(number, change)
 
     def _had(self, change: AccessChange) -> bool:
@@ -69,21 +75,28 @@ class Revocation:
         return bool(self._having and self._removed_by) or self._is_majority(len(self._having))
 
     def _remove(self, number: int, change: AccessChange) -> None:
-        if change.is_superseded and not change.baseline:
-            return  # an old image lacks the later grants, but nobody has removed them
-        if not change.is_removal:
-            earliest = self._revision if self._removed_by else change.revision
-            self._revision, self.removal = min(earliest, change.revision), number
-            self._removed_by.add(change.node)
+        self._unconfirmed.pop(change.node, None)
+        if change.may_be_old_image:
+            self._unconfirmed[change.node] = number, change
+        elif not change.is_removal:
+            self._count_removal(number, change)
+        for earlier, image in () if self._having else self._unconfirmed.values():
+            if not image.is_outdated:
+                self._count_removal(earlier, image)
         if change.is_only_file or not change.is_joining:
             self.is_in_force = len(self._removed_by) > len(self._having)
+
+    def _count_removal(self, number: int, change: AccessChange) -> None:
+        earliest = self._revision if self._removed_by else change.revision
+        self._revision, self.removal = min(earliest, change.revision), number
+        self._removed_by.add(change.node)
 
     def _is_majority(self, count: int) -> bool:
         return 2 * count > len(self._members)
 
     @property
     def has_begun(self) -> bool:
-        return bool(self._removed_by)
+        return bool(self._removed_by or self._unconfirmed)
 
 
 class Revocations:

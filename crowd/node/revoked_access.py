@@ -12,7 +12,7 @@ from twisted.logger import Logger
 
 from crowd.config.access_rules import access_of
 from crowd.model.warning import ConfigWarning, WarningKind
-from crowd.node.access_verdict import AccessVerdict, RevokedGrant, judge_file
+from crowd.node.access_verdict import AccessVerdict, RevokedGrant, dropped_checks, judge_file
 from crowd.node.grants import PAIRS_MAX
 from crowd.node.revocation_notices import RevocationNotices
 from crowd.node.route_warnings import abbreviate_names
@@ -71,23 +71,23 @@ class RevokedAccess:
             self._has_caught_up = True
             self._notices.on_caught_up()
             self._log_closed_routes()
+            self._log_dropped_checks()
 
     def closed_paths(self) -> frozenset[str]:
         if self._compared is not self._history_token():
             self._compare(was_serving=self._has_caught_up)
         return self._closed
 
-    def edits_revoked_file(self) -> bool:
+    def is_outdated(self) -> bool:
         self.closed_paths()
-        return self._verdict.edits_revoked_file
+        return self._verdict.is_outdated
 
     def _history_token(self) -> object:
         return self._notices.unapplied or self._engine.ledger.access_history.change_token
 
     def _compare(self, *, was_serving: bool) -> None:
         ledger = self._engine.ledger
-        logged = ledger.revisions.baseline_number(self._node, self._engine.journal.journal_id)
-        history, baseline = self._notices.unapplied or (ledger.access_history, logged)
+        history, baseline = self._notices.unapplied or (ledger.access_history, self._baseline())
         verdict = judge_file(self._access, history, self._node, baseline)
         self._tolerated &= verdict.denied
         if was_serving:
@@ -100,6 +100,20 @@ class RevokedAccess:
             )
         self._compared, self._verdict = self._history_token(), verdict
         self._closed = _paths_of(verdict.denied - self._tolerated)
+
+    def _baseline(self) -> int:
+        engine = self._engine
+        return engine.ledger.revisions.baseline_number(self._node, engine.journal.journal_id)
+
+    def _log_dropped_checks(self) -> None:
+        """Stand in for the record of the previous file, which a new disk lacks."""
+        previous = self._engine.ledger.access_history.rules_of(self._node)
+        if previous and not self._baseline() and (checks := dropped_checks(self._access, previous)):
+            self._log.warn(
+                "unlike the file on its previous disk, this node's file has {checks}; "
+                "unless that is intended, give it the current file, and reload",
+                checks=abbreviate_names(checks),
+            )
 
     def _log_closed_routes(self) -> None:
         for each in self.warnings():

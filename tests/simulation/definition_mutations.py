@@ -570,7 +570,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a moved method keeps its keys", "requests are compared across routes",
-        "crowd/node/grants.py", "self._edited_paths(METHODS, PLACES, ADDRESS)", "self._edited_paths(PLACES, ADDRESS)",
+        "crowd/node/grants.py", "self._edited_pairs(edited)", "self._edited_pairs(set())",
         test="tests/unit/node/test_grants.py::test_old_file_serves_no_client_that_the_router_now_rejects",
     ),
     Mutation(
@@ -579,8 +579,18 @@ DEFINITIONS = (
         test="tests/unit/node/test_revoked_access.py::test_member_that_missed_an_edit_closes_only_what_it_restricts",
     ),
     Mutation(
+        "revision: another spelling stays open", "a catch-all closes with a newly guarded path",
+        "crowd/node/grants.py", "{*map(ranks.index, ranks)}", "[0]",
+        test="tests/unit/node/test_grants.py::test_old_file_serves_no_client_that_the_router_now_rejects",
+    ),
+    Mutation(
+        "revision: new disks never revoke", "an earlier file on every member removes its grants",
+        "crowd/node/revocations.py", "if not image.is_outdated:", "if False:",
+        test="tests/unit/node/test_revoked_access.py::test_earlier_file_on_every_new_disk_revokes",
+    ),
+    Mutation(
         "revision: an old image revokes", "an earlier file on a new disk removes no grant",
-        "crowd/node/revocations.py", "if change.is_superseded and not change.baseline:", "if False:",
+        "crowd/node/revocations.py", "if change.may_be_old_image:", "if False:",
         test="tests/unit/node/test_revoked_access.py::test_old_images_do_not_revoke_a_later_key",
     ),
     Mutation(

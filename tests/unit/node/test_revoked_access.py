@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from twisted.logger import capturedLogs
 
 from crowd.cli.restored_definitions import report_definitions
 from crowd.config.access_rules import access_of
@@ -93,6 +94,8 @@ def closed(cluster, name="c"):
         (API + ONE, ONE, set()),
         (ONE + route("/a"), ONE + route("/b"), set()),
         (ONE, TWO, set()),
+        (API + OPEN, API + ONE, {"/k", "/<path:all>"}),  # for /K
+        (API + TWO, API + ONE, {"/k"}),
         (BY_ID, ONE.replace("/k", "/k/<path:x>"), set()),
         (
             API + BY_ID + route("/<x>/b"),
@@ -281,3 +284,36 @@ def test_old_image_closes_a_proxied_route_that_was_renamed_and_later_guarded():
     old = route("/k/a") + PROXIED
     cluster = roll_out(roll_out(start(old), route("/k/<id>") + PROXIED), BY_ID + PROXIED)
     assert closed(replace_machine(cluster, "c", old)) == {"/k/a"}
+
+
+def test_earlier_file_on_every_new_disk_revokes():
+    cluster = roll_out(roll_out(start(ONE), TWO), ONE, load=replace_machine)
+    assert closed(replace_machine(cluster, "c", TWO)) == {"/k"}
+
+
+def test_edit_of_an_earlier_file_on_most_new_disks_revokes():
+    cluster = roll_out(roll_out(start(ONE), TWO), ONE, "ab", replace_machine)
+    assert closed(roll_out(cluster, keys(shop=1, new=3), "ab").restart("c").sync()) == {"/k"}
+
+
+def test_old_images_with_a_revoked_key_do_not_revoke_its_successor():
+    cluster = roll_out(roll_out(start(ONE), keys(shop=2)), ONE, load=replace_machine)
+    assert not closed(replace_machine(cluster, "c", keys(shop=2)))
+
+
+@pytest.mark.parametrize(("text", "checks"), [(API, ["no authentication for /k"]), (TWO, [])])
+def test_new_disk_warns_of_a_check_that_the_previous_one_had(text, checks):
+    cluster = start(ONE + OTHER)
+    with capturedLogs() as events:
+        replace_machine(cluster, "c", text + OTHER)
+    assert [each["checks"] for each in events if "checks" in each] == checks
+
+
+def test_earlier_file_under_new_names_revokes_once_the_last_old_member_leaves():
+    history = founded(TWO, TWO, TWO)
+    for added, removed in ("da", "eb", "fc"):
+        image = AccessChange(added, 0, 1, is_superseded=True, is_joining=True)
+        history.record_file(image, access_of(parse(ONE)).logged)
+        assert not denied(history, TWO)
+        history.on_member_removed(removed)
+    assert denied(history, TWO)

@@ -561,7 +561,7 @@ DEFINITIONS = (
     Mutation(
         "revision: any other pattern revokes", "a route that admits the same clients keeps a grant",
         "crowd/node/revocations.py", "(had and not lacks and not self.is_in_force)", "False",
-        test="tests/unit/node/test_revoked_access.py::test_member_that_missed_an_edit_closes_only_what_it_restricts",
+        test="tests/unit/node/test_revoked_access.py::test_key_survives_a_wider_pattern_until_most_members_remove_it",
     ),
     Mutation(
         "revision: an open route is never revoked", "a removed route is revoked if a guarded one takes its requests",

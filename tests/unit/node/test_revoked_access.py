@@ -317,3 +317,12 @@ def test_earlier_file_under_new_names_revokes_once_the_last_old_member_leaves():
         assert not denied(history, TWO)
         history.on_member_removed(removed)
     assert denied(history, TWO)
+
+
+def test_key_survives_a_wider_pattern_until_most_members_remove_it():
+    history = founded(TWO, TWO, TWO)
+    for name, text in zip("abcab", (TWO, TWO, TWO, ONE, ONE), strict=True):
+        assert not denied(history, TWO)
+        wider = parse(text.replace("/k", "/<x>") + TWO.replace("/k", "/j/k"))
+        history.record_file(AccessChange(name, 1, 2), access_of(wider).logged)
+    assert denied(history, TWO) == {"a credential of hr for /<x>"}

@@ -101,7 +101,7 @@ class PatternSegment(NamedTuple):
 
     @property
     def all_texts(self) -> list[str]:
-        """None, unless it is a literal, or has one variable, whose converter is ``any``."""
+        """Every text that it matches. Empty, unless it is a literal, or has one variable, whose converter is ``any``."""
         choices = (
             [x] if isinstance(x, str) else getattr(x.converter, "items", ()) for x in self.tokens
         )

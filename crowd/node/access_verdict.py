@@ -55,7 +55,7 @@ def judge_file(
 
 def dropped_checks(access: FileAccess, previous: set[AccessRule]) -> list[str]:
     """Describe the checks of `previous` that the file lacks for requests which it serves."""
-    reverse = AccessHistory()
+    reverse = AccessHistory()  # what this edit drops, the opposite edit would revoke
     for rules in (access.logged, group_rules(previous)):
         reverse.record_file(AccessChange("any"), rules)
     grants = (x for x in FileComparison(access.rules, reverse).removed_grants() if not x.value)

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 PAIRS_MAX: Final = 4_096
 """Limits the time for which a comparison occupies the reactor."""
 
+_ALL_FILES: Final = -1
 _OTHER_METHODS: Final = ANY_METHOD.encode()
 
 
@@ -66,6 +67,8 @@ _Sources: TypeAlias = tuple[tuple[_Route, int], ...]
 
 
 class _Request(NamedTuple):
+    """The routes that serve a request, check its credential, and check its address."""
+
     servers: _Sources
     authenticators: _Sources
     allowlists: _Sources
@@ -76,7 +79,7 @@ class Grant(NamedTuple):
     path: str
     option: str
     value: bytes
-    """`IS_SET` for the absence of the check."""
+    """Empty for the absence of the check."""
     has: int
     lacks: int
     rejected_by: _Sources = ()
@@ -190,8 +193,8 @@ class FileComparison:
     def _checks_of(self, request: _Request) -> Iterator[tuple[str, _Sources, int]]:
         """Yield each option, its routes, and the files in which its absence means anything."""
         sources = request.authenticators
-        yield ADDRESS, request.allowlists, -1
-        yield CREDENTIAL, sources, -1
+        yield ADDRESS, request.allowlists, _ALL_FILES
+        yield CREDENTIAL, sources, _ALL_FILES
         options = {option for each, _ in sources for option in each.options}
         for option in sorted(options - {METHODS, OPEN_METHODS, PLACES, ADDRESS, CREDENTIAL, JWT}):
             parent = JWT if option.startswith(JWT) else CREDENTIAL
@@ -203,12 +206,12 @@ class FileComparison:
         checks = tuple((each, mask & each.mask(option)) for each, mask in sources)
         own = [each for each, mask in checks if mask & self._own]
         if not own:
-            yield IS_SET, -1, checks
+            yield IS_SET, _ALL_FILES, checks
         for value in {x for each in own for x in self._own_values(each, option)}:
             shapes = [each.shape for each in own if each.mask(option, value) & self._own]
             if option == CREDENTIAL and len(shapes) < len(own):
                 continue  # the request needs each route's credential
-            listing = -1
+            listing = _ALL_FILES
             for shape in shapes:
                 listing &= _union(m & x.mask(option, value) for x, m in checks if x.shape == shape)
             # Of two lists that both apply, one may have a wider network than the other.
@@ -217,6 +220,7 @@ class FileComparison:
 
 
 def _is_removed(has: int, lacks: int) -> bool:
+    """Return whether a file that lacks a grant follows the first that has it."""
     return 0 < has & -has < lacks
 
 
@@ -231,9 +235,9 @@ def _first_of(routes: Iterable[tuple[_Route, int]]) -> _Sources:
 
 
 def _resolve(routes: _Sources, missed: int, method: bytes) -> Iterator[_Request]:
-    """Follow `crowd.producers.route_matcher` for a request that all the ordered `routes` guard.
+    """Follow `crowd.producers.route_matcher` for a path that all the ordered `routes` match.
 
-    Its spelling, such as ``/ADMIN``, does not match the first `missed` of them.
+    The request's spelling, such as ``/ADMIN``, does not match the first `missed` of them.
     """
     serving = [(each, files & each.serving(method)) for each, files in routes]
     chosen = _first_of(serving[missed:])

@@ -565,7 +565,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: an open route is never revoked", "a removed route is revoked if a guarded one takes its requests",
-        "crowd/node/grants.py", "yield IS_SET, -1, checks", "pass",
+        "crowd/node/grants.py", "yield IS_SET, _ALL_FILES, checks", "pass",
         test="tests/unit/node/test_revoked_access.py::test_open_route_is_revoked_by_a_key_that_follows_its_rename",
     ),
     Mutation(

@@ -242,7 +242,8 @@ def test_why_reports_lost_quorum(cluster, capsys):
 
     consumer = eventually("no leader", poll)
     assert consumer["reason"] == "no_majority"
-    assert " and ".join(others) in consumer["why"]
+    # The node may respond between the ends of the two connections.
+    eventually("both absent nodes", lambda: " and ".join(others) in poll()["why"])
     assert "Start" in consumer["do"]
     listed = crowd(capsys, "consumer", "list", *options)
     assert "the cluster has no leader" in listed

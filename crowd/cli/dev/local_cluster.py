@@ -54,7 +54,7 @@ PORT_RELEASE_TIMEOUT_S: Final = 1.0
 
 _POLL_INTERVAL_S: Final = 0.05
 _POLLS_PER_MEMBER_CHECK: Final = 20
-_EMPTY_READS_MAX: Final = 100
+_EMPTY_READS_MAX: Final = 1_000
 _TAIL_LINES: Final = 20
 
 
@@ -116,14 +116,12 @@ def stop_cluster(directory: Path) -> list[str]:
     with _lock_directory(directory):
         nodes = _load_nodes(directory)
         running = [node for node in nodes if node.pid]
-        for node in running:
-            os.kill(node.pid, signal.SIGTERM)
-        deadline_s = time.monotonic() + STOP_TIMEOUT_S
-        for node in running:
-            while is_running(node) and time.monotonic() < deadline_s:
+        for signal_number in (signal.SIGTERM, signal.SIGKILL):
+            for node in filter(is_running, running):
+                os.kill(node.pid, signal_number)
+            deadline_s = time.monotonic() + STOP_TIMEOUT_S
+            while any(map(is_running, running)) and time.monotonic() < deadline_s:
                 time.sleep(_POLL_INTERVAL_S)
-            if is_running(node):
-                os.kill(node.pid, signal.SIGKILL)
         for node in nodes:
             node.pid_file.unlink(missing_ok=True)
     return [node.name for node in running]
@@ -177,7 +175,7 @@ def _spawn_node(node: LocalNode) -> LocalNode:
 def _require_free_ports(name: str, ports: Iterable[int | None]) -> None:
     """Raise NodeNotReadyError if a port is in use: that program would respond in the node's place.
 
-    Waits briefly, because a killed process releases its ports a moment after it disappears.
+    Waits briefly, because a killed node's workers release its ports a moment after it exits.
     """
     deadline_s = time.monotonic() + PORT_RELEASE_TIMEOUT_S
     for port in ports:
@@ -261,13 +259,14 @@ def _is_node_process(pid: int, config: str, name: str) -> bool:
 def _read_command_line(pid: int) -> bytes:
     """Return a process's NUL-separated command line, which is empty for a zombie.
 
-    It is also briefly empty while a process starts, so this retries.
+    It is also briefly empty while a process starts or exits, so this retries. The main thread
+    becomes a zombie before the last one has closed the sockets and released the locks.
     """
     process = Path(f"/proc/{pid}")
     for _ in range(_EMPTY_READS_MAX):
         command = (process / "cmdline").read_bytes()
         state = (process / "stat").read_text().rpartition(")")[2].split()[0]
-        if command or state in "ZX":
+        if command or (state in "ZX" and len([*(process / "task").iterdir()]) <= 1):
             return command
         time.sleep(_POLL_INTERVAL_S / 10)
     return b""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import signal
 import socket
 import subprocess
@@ -15,6 +16,7 @@ from crowd.cli.cluster_files.configs import NewClusterSettings
 from crowd.cli.cluster_files.new_cluster import write_cluster_files
 from crowd.cli.cluster_status import fetch_statuses_concurrently
 from crowd.cli.dev.local_cluster import (
+    LocalNode,
     NodeNotReadyError,
     is_running,
     main,
@@ -36,6 +38,25 @@ def test_reused_pid_of_another_program_is_not_signalled(tmp_path):
         assert other.poll() is None
         other.kill()
     assert not (tmp_path / "a.pid").exists()
+
+
+WITH_THREADS = """
+import threading, time
+slow_to_free = b"x" * (100 << 20)
+for _ in range(4):
+    threading.Thread(target=time.sleep, args=(60,)).start()
+print(flush=True)
+"""
+
+
+def test_killed_node_counts_as_running_until_its_files_are_closed():
+    command = [sys.executable, "-c", WITH_THREADS, "a.toml"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        process.kill()
+        while is_running(LocalNode("a", "", "", "", process.pid, "a.toml")):
+            pass
+        assert select.select([process.stdout], [], [], 0)[0]
 
 
 def test_port_in_use_is_reported_before_any_node_starts(tmp_path):

@@ -60,6 +60,7 @@ CONSUMER_WARNINGS: Final = {
 _FILE_WARNINGS: Final = frozenset(
     {WarningKind.RELOAD_FAILED, WarningKind.RELOAD_NEEDS_UPGRADE, WarningKind.RESTART_NEEDED}
 )
+_ACCESS_WARNINGS: Final = frozenset({WarningKind.ACCESS_CLOSED, WarningKind.ACCESS_OUTDATED})
 _EXPIRY_WARNINGS: Final = frozenset(
     {WarningKind.CERTIFICATE_EXPIRING, WarningKind.CERTIFICATE_EXPIRED}
 )
@@ -209,7 +210,7 @@ def _file_alert(name: str, check: ReadinessCheck) -> Alert:
         command = "crowd status"
     elif check.warning is WarningKind.RESTART_NEEDED:  # reloaded, but not all of it applies yet
         title = f"Node {name} needs a restart for its configuration file"
-        do = "Check the file, then restart the node. Restart one node at a time"
+        do = "First make any edit that the cause names, and reload. If this alert remains, restart the node, one at a time"
     return Alert(UNCLAIMED, name, title, check.detail, do, command)
 
 
@@ -326,7 +327,7 @@ def config_alerts(config_warnings: Iterable[ConfigWarning]) -> list[Alert]:
     return [
         Alert(
             CONSUMER_WARNINGS.get(each.kind, UNCLAIMED), each.consumer, each.title, each.why, each.do,
-            "crowd consumer list",
+            "crowd status" if each.kind in _ACCESS_WARNINGS else "crowd consumer list",
         )
         for each in config_warnings
     ]  # fmt: skip

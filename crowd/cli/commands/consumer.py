@@ -158,10 +158,17 @@ def _state_lines(consumer: JsonObject) -> Iterator[str]:
     yield backlog
     counts = {"dead letters": "dead", "parked": "parked", "skipped": "skipped"}
     yield "; ".join(f"{label}: {letters.get(key, 0):,}" for label, key in counts.items())
+    yield from _replay_lines(consumer)
     if delivery.get("last_answer"):
         yield f"last attempt: {delivery['last_answer']}"
     if delivery.get("last_error"):
         yield f"last error: {delivery['last_error']}"
+
+
+def _replay_lines(consumer: JsonObject) -> Iterator[str]:
+    """Yield the count of messages that are neither in the backlog nor dead."""
+    if count := consumer["letters"].get("replay"):
+        yield f"replayed dead letters not yet delivered: {count:,}"
 
 
 def _run_list_pending(options: argparse.Namespace) -> ExitStatus:
@@ -285,6 +292,7 @@ def format_consumer_table(consumers: Sequence[JsonObject]) -> list[str]:
             severity = SeverityColor.WARNING
         if state != label:
             details.append(f"{colorize(consumer['name'], severity)}: {state}")
+        details += (f"{consumer['name']}: {each}" for each in _replay_lines(consumer))
         row = [consumer["name"], colorize(label, severity), consumer["backlog"], *counts]
         urls = consumer.get("urls") or [consumer["url"]]  # release 0.3 reports only `url`
         rows.append([*row, ", ".join(urls)])

@@ -159,6 +159,12 @@ def test_consumers_are_listed_as_text_and_json(run, port):
     assert "existing consumers: audit" in run("consumer", "show", "other", status=1)
 
 
+def test_list_and_show_count_replayed_dead_letters(run, port):
+    port.consumers = [consumer(letters={"dead": 0, "replay": 7})]
+    assert "audit: replayed dead letters not yet delivered: 7" in run("consumer", "list")
+    assert "# replayed dead letters not yet delivered: 7" in run("consumer", "show", "audit")
+
+
 def test_list_shows_every_url():
     _, line = format_consumer_table([consumer(urls=["http://a", "http://b"])])
     assert line.endswith("http://a, http://b")

@@ -10,6 +10,7 @@ import json
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.credentials import TOKEN_PRODUCER
+from crowd.config.options import SCRIPT_NAMES
 from crowd.config.restrictions import client_requirements
 from crowd.config.route_methods import MethodTable
 from crowd.model.access import ACCESS_RULES_MAX, CREDENTIAL, AccessRule, AccessRules, group_rules
@@ -26,13 +27,19 @@ if TYPE_CHECKING:
 
 METHODS: Final = "methods"
 OPEN_METHODS: Final = "open methods"
-"""Those that skip the route's credential."""
+"""Those that skip the route's credential and its check of the origin."""
 
 PLACES: Final = "places"
 """The route's `tie_breakers` in JSON. The options below are checks, whose values are digests."""
 
 ADDRESS: Final = "allow_from"
-JWT: Final = "jwt"
+ORIGINS: Final = "cors.origins"
+
+PERMISSIONS: Final = ("cors", "script_names")
+"""A route without one of these options allows no value, instead of every value."""
+
+DURATIONS: Final = ("jwt.leeway", "signature.tolerance")
+"""Their value is no digest, but a number of seconds, which allows the shorter ones too."""
 
 IS_SET: Final = b""
 """A value of each check that a route has, and of every route's `METHODS`."""
@@ -60,13 +67,22 @@ def access_of(config: Configuration) -> FileAccess:
         for option, values in _checks(policy).items():
             kind, _, name = option.partition(" ")
             text = f"{kind} {_digest(name).hex()}" if name else kind
-            rules.update((path, text, each) for each in (IS_SET, *map(_digest, values)))
-        methods = table.first_serving([path]) if policy.requires_auth else ()
-        rules.update((path, OPEN_METHODS, x.encode()) for x in methods if table.is_open(path, x))
+            encode = str.encode if option in DURATIONS else _digest
+            rules.update((path, text, each) for each in (IS_SET, *map(encode, values)))
+        methods = table.first_serving([path]) if policy.requires_auth or policy.cors else ()
+        reads = (each for each in methods if table.is_open_read(path, each))
+        rules.update((path, OPEN_METHODS, each.encode()) for each in reads)
     producers = {_digest(x): name for each in config.policies for x, name in _credentials(each)}
     return FileAccess(
         rules, group_rules(rules if len(rules) <= ACCESS_RULES_MAX else ()), producers
     )
+
+
+def parent_option(name: str) -> str:
+    """Return the authentication without which the option means nothing, or "" if it needs none."""
+    if name.startswith(("jwt.", "signature.")):
+        return name.partition(".")[0]
+    return CREDENTIAL if name == "require" else ""
 
 
 def _credentials(policy: AdmissionPolicy) -> Iterator[tuple[str, str]]:
@@ -74,7 +90,10 @@ def _credentials(policy: AdmissionPolicy) -> Iterator[tuple[str, str]]:
     yield from ((f"key {x}", each.name) for each in policy.keys for x in each.sha256)
     yield from ((f"certificate {x}", each.name) for each in policy.certificates for x in each.names)
     if signature := policy.signature:
-        yield from ((f"signature {signature.form} {x}", signature.name) for x in signature.secrets)
+        # Whoever has seen a request can move its signature to another header, but not change these.
+        scheme = signature.scheme
+        signed = json.dumps([signature.form, scheme.hash, scheme.content, signature.base_url])
+        yield from ((f"signature {signed} {each}", signature.name) for each in signature.secrets)
     if jwt := policy.jwt:
         yield f"jwt {jwt.issuer} {jwt.jwks_url}", TOKEN_PRODUCER
 
@@ -82,9 +101,18 @@ def _credentials(policy: AdmissionPolicy) -> Iterator[tuple[str, str]]:
 def _checks(policy: AdmissionPolicy) -> Restrictions:
     found = client_requirements(policy)
     found |= {f"require {each}": () for each in policy.required_credentials}
-    if policy.jwt:
-        found[JWT] = ()
+    if jwt := policy.jwt:
+        found |= {"jwt": (), "jwt.leeway": (str(float(jwt.leeway_s)),)}
         found.setdefault("jwt.audience", ("",))  # a token must then have none
+    if (signature := policy.signature) and "{timestamp" in signature.scheme.content:
+        found |= {"signature": (), "signature.tolerance": (str(float(signature.tolerance_s)),)}
+    if cors := policy.cors:
+        found["cors"] = ("responses", "credentials") if cors.credentials else ("responses",)
+        found |= {} if "*" in cors.origins else {ORIGINS: cors.origins}
+    if prefixes := SCRIPT_NAMES.value_or_default(policy):
+        found["script_names"] = tuple(prefixes)
+        # A listed prefix is also a check, of the path that follows it.
+        found |= {} if "*" in prefixes else {f"script_names {each}": () for each in prefixes}
     if policy.requires_auth:
         found[CREDENTIAL] = tuple(each for each, _ in _credentials(policy))
     return found

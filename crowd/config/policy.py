@@ -119,6 +119,10 @@ class SignaturePolicy(msgspec.Struct, frozen=True):
     custom: SignatureScheme | None
     base_url: str | None = None
 
+    @property
+    def scheme(self) -> SignatureScheme:
+        return self.custom or SIGNATURE_SCHEMES[self.form]
+
 
 class CertificatePolicy(msgspec.Struct, frozen=True):
     """A producer's name and its accepted certificate names, such as ``dns:shop.example``."""

@@ -85,8 +85,10 @@ class MethodTable:
         return found
 
     def is_open(self, route: str, method: str) -> bool:
-        is_open_read = route in self._open_reads and method in READ_METHODS
-        return is_open_read or route not in self._authenticated
+        return self.is_open_read(route, method) or route not in self._authenticated
+
+    def is_open_read(self, route: str, method: str) -> bool:
+        return route in self._open_reads and method in READ_METHODS
 
 
 @lru_cache(maxsize=2)

@@ -56,6 +56,10 @@ class AccessHistory:
             self.masks |= dict.fromkeys(ungroup_rules(each), known)
         self._grouped: RulesByMask | None = None
 
+    @property
+    def members(self) -> set[str]:
+        return {*_last_files(self.changes)}
+
     def rules_of(self, node: str) -> set[AccessRule]:
         number = _last_files(self.changes).get(node)
         return set() if number is None else self._rules_at(number)

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from crowd.config.access_rules import ADDRESS
+from crowd.config.access_rules import ADDRESS, DURATIONS
 from crowd.config.policy import ANY_METHOD
 from crowd.ledger.access_history import AccessHistory
-from crowd.model.access import CREDENTIAL, AccessChange, AccessRule, group_rules
+from crowd.model.access import CREDENTIAL, AccessChange, AccessRules, group_rules
 from crowd.node.grants import FileComparison
 from crowd.node.revocations import Revocations
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from crowd.config.access_rules import FileAccess
     from crowd.node.grants import Grant
 
@@ -53,19 +55,23 @@ def judge_file(
     return verdict
 
 
-def dropped_checks(access: FileAccess, previous: set[AccessRule]) -> list[str]:
-    """Describe the checks of `previous` that the file lacks for requests which it serves."""
+def dropped_checks(access: FileAccess, history: AccessHistory, node: str) -> list[str]:
+    """Describe the checks of the member's logged file that this one lacks for requests which it serves.
+
+    A new member is compared with every other one.
+    """
+    members = history.members
+    logged = {group_rules(history.rules_of(each)) for each in members & {node} or members}
+    return sorted({x for each in logged for x in _checks_missing_from(access, each)})
+
+
+def _checks_missing_from(access: FileAccess, previous: AccessRules) -> Iterator[str]:
     reverse = AccessHistory()  # what this edit drops, the opposite edit would revoke
-    for rules in (access.logged, group_rules(previous)):
+    for rules in (access.logged, previous):
         reverse.record_file(AccessChange("any"), rules)
-    grants = (x for x in FileComparison(access.rules, reverse).removed_grants() if not x.value)
-    return sorted(
-        {
-            f"{_describe_value(x, access)} for {route}"
-            for x in grants
-            if (route := x.rejecting_route(1))
-        }
-    )
+    for grant in FileComparison(access.rules, reverse).removed_grants():
+        if not grant.value and (route := grant.rejecting_route(1)):
+            yield f"{_describe_value(grant, access)} for {route}"
 
 
 def _describe(
@@ -89,5 +95,5 @@ def _describe_value(grant: Grant, access: FileAccess) -> str:
         )
     name = grant.option.partition(" ")[0]
     if grant.value:
-        return f"an entry of `{name}`"
+        return f"a longer `{name}`" if name in DURATIONS else f"an entry of `{name}`"
     return f"no `{name}`" if name == ADDRESS else f"a weaker `{name}`"

@@ -7,25 +7,40 @@ the absence of a check. Another file
 - *lacks* it, if it rejects that value there, or no longer serves the requests of a route with checks;
 - otherwise does neither, as when a wider route admits the same clients.
 
-A *mask* has one bit for each file in `AccessHistory`, and a last one for the compared file, so one
-pass covers the whole history. ``test_grants.py`` compares the result with the router.
+A route also counts as having the checks of its later names. See `crowd.node.route_history` for masks.
 """
 
 from __future__ import annotations
 
 import json
-from functools import reduce
+from functools import cached_property
 from itertools import islice
-from operator import itemgetter, or_
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from operator import itemgetter
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from crowd.config.access_rules import ADDRESS, IS_SET, JWT, METHODS, OPEN_METHODS, PLACES
-from crowd.config.policy import ANY_METHOD
+from crowd.config.access_rules import (
+    ADDRESS,
+    DURATIONS,
+    IS_SET,
+    METHODS,
+    ORIGINS,
+    PERMISSIONS,
+    PLACES,
+    parent_option,
+)
 from crowd.model.access import CREDENTIAL
 from crowd.model.route_order import precedence
 from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import parse_route_pattern
 from crowd.model.route_regions import matching_rules
+from crowd.node.route_history import (
+    RequestGuards,
+    RouteHistory,
+    Sources,
+    guarded_after_rename,
+    resolve_request,
+    union,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -37,42 +52,8 @@ PAIRS_MAX: Final = 4_096
 """Limits the time for which a comparison occupies the reactor."""
 
 _ALL_FILES: Final = -1
-_OTHER_METHODS: Final = ANY_METHOD.encode()
-
-
-def _union(masks: Iterable[int]) -> int:
-    return reduce(or_, masks, 0)
-
-
-class _Route:
-    """One path in all the files."""
-
-    def __init__(self, path: str, options: dict[str, dict[bytes, int]]) -> None:
-        pattern = parse_route_pattern(path)
-        self.path, self.shape, self.specificity = path, pattern.shape, pattern.specificity
-        self.options = options
-
-    def mask(self, option: str, value: bytes = IS_SET) -> int:
-        return self.options.get(option, {}).get(value, 0)
-
-    def serving(self, method: bytes) -> int:
-        return self.mask(METHODS, method) | self.mask(METHODS, _OTHER_METHODS)
-
-    def authenticating(self, method: bytes) -> int:
-        return self.serving(method) & self.mask(CREDENTIAL) & ~self.mask(OPEN_METHODS, method)
-
-
-_Sources: TypeAlias = tuple[tuple[_Route, int], ...]
-"""Routes, each with the files in which it applies to a request."""
-
-
-class _Request(NamedTuple):
-    """The routes that serve a request, check its credential, and check its address."""
-
-    servers: _Sources
-    authenticators: _Sources
-    allowlists: _Sources
-    is_misspelled: bool
+_NAME_NO_CLIENT: Final = {ORIGINS, *PERMISSIONS, *DURATIONS}
+"""A removed route may return with the same values of these options."""
 
 
 class Grant(NamedTuple):
@@ -82,7 +63,7 @@ class Grant(NamedTuple):
     """Empty for the absence of the check."""
     has: int
     lacks: int
-    rejected_by: _Sources = ()
+    rejected_by: Sources = ()
     methods: tuple[bytes, ...] = ()
 
     def rejecting_route(self, change: int) -> str:
@@ -97,13 +78,18 @@ class FileComparison:
         options: dict[str, dict[str, dict[bytes, int]]] = {}
         for (path, option, value), mask in masks.items():
             options.setdefault(path, {}).setdefault(option, {})[value] = mask
-        self._routes = {path: _Route(path, options[path]) for path in sorted(options)}
+        self._routes = {path: RouteHistory(path, options[path]) for path in sorted(options)}
         self._index = OverlapIndex(self._routes)
         self._own_paths = {x.path for x in self._routes.values() if x.mask(METHODS) & own}
         edited = self._edited_paths()
         pairs = list(islice(self._edited_pairs(edited), PAIRS_MAX + 1))
         self._regions = [*((x,) for x in edited & self._own_paths), *pairs]
         self.is_complete = len(pairs) <= PAIRS_MAX
+        self._changes = history.changes
+
+    @cached_property
+    def _guarded_after_rename(self) -> dict[str, int]:
+        return guarded_after_rename([*self._routes.values()], self._changes)
 
     def has_route(self, path: str, change: int) -> bool:
         return bool(self._routes[path].mask(METHODS) >> change & 1)
@@ -117,18 +103,20 @@ class FileComparison:
             for form in matching_rules(each, tuple(self._index.overlapping(*each)))
         }
         orders = {self._order(each, path_has_slash=x) for each in forms for x in (False, True)}
-        requests: dict[_Request, set[bytes]] = {}
+        requests: dict[RequestGuards, set[bytes]] = {}
         for order in orders:
             ranks = [each.specificity for each, _ in order]
             for method in {x for each, _ in order for x in each.options[METHODS] if x}:
-                found = (x for n in {*map(ranks.index, ranks)} for x in _resolve(order, n, method))
+                found = (
+                    x for n in {*map(ranks.index, ranks)} for x in resolve_request(order, n, method)
+                )
                 for request in found:
                     requests.setdefault(request, set()).add(method)
         for request, methods in requests.items():
             for server in (x for x, mask in request.servers if mask & self._own):
                 yield from self._grants_of(server, request, tuple(methods))
 
-    def _order(self, rules: Iterable[tuple[str, int]], *, path_has_slash: bool) -> _Sources:
+    def _order(self, rules: Iterable[tuple[str, int]], *, path_has_slash: bool) -> Sources:
         """Sort by precedence. A route appears once for each place that it has had."""
         ranked = []
         for path, index in rules:
@@ -162,7 +150,7 @@ class FileComparison:
         shapes = {each.shape for each in routes if self._is_edited(each)}
         return {each.path for each in routes if each.shape in shapes}
 
-    def _is_edited(self, route: _Route) -> bool:
+    def _is_edited(self, route: RouteHistory) -> bool:
         present = route.mask(METHODS)
         return any(
             mask + (mask & -mask) != 2 * self._own  # it has a gap, or ends before the compared file
@@ -171,37 +159,42 @@ class FileComparison:
             for value, mask in values.items()
         )
 
-    def _own_values(self, route: _Route, option: str) -> list[bytes]:
-        return [x for x, mask in route.options.get(option, {}).items() if x and mask & self._own]
+    def _own_values(self, route: RouteHistory, option: str) -> list[bytes]:
+        return [x for x in route.options.get(option, {}) if x and route.mask(option, x) & self._own]
 
     def _grants_of(
-        self, server: _Route, request: _Request, methods: tuple[bytes, ...]
+        self, server: RouteHistory, request: RequestGuards, methods: tuple[bytes, ...]
     ) -> Iterator[Grant]:
-        same = _union(mask for x, mask in request.servers if x.shape == server.shape)
-        unserved = (self._own - 1) & ~_union(mask for _, mask in request.servers)
+        same = union(mask for x, mask in request.servers if x.shape == server.shape)
+        unserved = (self._own - 1) & ~union(mask for _, mask in request.servers)
         if request.is_misspelled:
             unserved = 0  # the usual spelling shows whether the route is gone
-        has_checks = (server.mask(CREDENTIAL) | server.mask(ADDRESS)) & self._own
+        if not server.guarded() & self._own and _is_removed(same, unserved):
+            unserved &= self._guarded_after_rename[server.path]
         for option, sources, scope in self._checks_of(request):
             for value, allowing, rejecting in self._values_of(option, sources):
                 # The credential, or its absence, stands for the route itself.
-                stands_for_route = has_checks and (value or option == CREDENTIAL)
-                lacks = _union(x for _, x in rejecting) | (unserved if stands_for_route else 0)
+                stands_for_route = option == CREDENTIAL or (value and option not in _NAME_NO_CLIENT)
+                lacks = union(x for _, x in rejecting) | (unserved if stands_for_route else 0)
                 if _is_removed(has := same & scope & allowing & ~lacks, lacks):
                     yield Grant(server.path, option, value, has, lacks, rejecting, methods)
 
-    def _checks_of(self, request: _Request) -> Iterator[tuple[str, _Sources, int]]:
+    def _checks_of(self, request: RequestGuards) -> Iterator[tuple[str, Sources, int]]:
         """Yield each option, its routes, and the files in which its absence means anything."""
         sources = request.authenticators
         yield ADDRESS, request.allowlists, _ALL_FILES
         yield CREDENTIAL, sources, _ALL_FILES
-        options = {option for each, _ in sources for option in each.options}
-        for option in sorted(options - {METHODS, OPEN_METHODS, PLACES, ADDRESS, CREDENTIAL, JWT}):
-            parent = JWT if option.startswith(JWT) else CREDENTIAL
-            if (scope := _union(mask & each.mask(parent) for each, mask in sources)) & self._own:
+        yield ORIGINS, request.origin_lists, _ALL_FILES
+        for option in sorted({x for each, _ in (*request.servers, *sources) for x in each.options}):
+            kind = option.partition(" ")[0]
+            if kind in PERMISSIONS:
+                yield option, request.servers, _ALL_FILES
+            if not (parent := parent_option(kind)):
+                continue
+            if (scope := union(mask & each.mask(parent) for each, mask in sources)) & self._own:
                 yield option, sources, scope
 
-    def _values_of(self, option: str, sources: _Sources) -> Iterator[tuple[bytes, int, _Sources]]:
+    def _values_of(self, option: str, sources: Sources) -> Iterator[tuple[bytes, int, Sources]]:
         """Yield each value of the compared file, the files that list it, and the routes that reject it."""
         checks = tuple((each, mask & each.mask(option)) for each, mask in sources)
         own = [each for each, mask in checks if mask & self._own]
@@ -213,7 +206,7 @@ class FileComparison:
                 continue  # the request needs each route's credential
             listing = _ALL_FILES
             for shape in shapes:
-                listing &= _union(m & x.mask(option, value) for x, m in checks if x.shape == shape)
+                listing &= union(m & x.mask(option, value) for x, m in checks if x.shape == shape)
             # Of two lists that both apply, one may have a wider network than the other.
             omitting = ((x, mask & ~x.mask(option, value)) for x, mask in checks)
             yield value, listing, tuple(x for x in omitting if not x[1] & self._own)
@@ -222,38 +215,3 @@ class FileComparison:
 def _is_removed(has: int, lacks: int) -> bool:
     """Return whether a file that lacks a grant follows the first that has it."""
     return 0 < has & -has < lacks
-
-
-def _first_of(routes: Iterable[tuple[_Route, int]]) -> _Sources:
-    """Keep, for each file, only the first route that applies in it."""
-    found, taken = [], 0
-    for route, files in routes:
-        if files & ~taken:
-            found.append((route, files & ~taken))
-            taken |= files
-    return tuple(found)
-
-
-def _resolve(routes: _Sources, missed: int, method: bytes) -> Iterator[_Request]:
-    """Follow `crowd.producers.route_matcher` for a path that all the ordered `routes` match.
-
-    The request's spelling, such as ``/ADMIN``, does not match the first `missed` of them.
-    """
-    serving = [(each, files & each.serving(method)) for each, files in routes]
-    chosen = _first_of(serving[missed:])
-    more_specific = [
-        (each, files & _union(mask for x, mask in chosen if each.specificity < x.specificity))
-        for each, files in routes
-    ]
-    guards = tuple((x, m) for x, files in more_specific if (m := files & x.authenticating(method)))
-    moved = _union(mask for _, mask in guards)  # from an open route to one with a credential
-    stays = tuple((x, mask & (x.authenticating(method) | ~moved)) for x, mask in chosen)
-    both = stays + (guards if missed else _first_of(guards))
-    authenticators = tuple((x, mask & x.authenticating(method)) for x, mask in both)
-    # Only the most specific list applies, but to every method.
-    allowlists = chosen + _first_of((x, files & x.mask(ADDRESS)) for x, files in more_specific)
-    # A client that passes the guard of a missed route can use the usual spelling anyway.
-    request = _Request(stays if missed else both, authenticators, allowlists, missed > 0)
-    yield request
-    if usual := tuple(x for x in _first_of(serving[:missed]) if ADDRESS in x[0].options):
-        yield request._replace(allowlists=allowlists + usual)  # one reading has the usual spelling

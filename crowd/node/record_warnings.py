@@ -10,7 +10,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.destinations import VOID, destination_of
-from crowd.config.policy import SIGNATURE_SCHEMES
 from crowd.config.selector_uses import consumer_selectors
 from crowd.config.settings import QUEUE_HEADERS
 from crowd.config.toml_values import format_value
@@ -139,7 +138,7 @@ def _provider_headers(policy: AdmissionPolicy) -> tuple[str, ...]:
     # Meta signs like GitHub, but has a handshake, and names the event in the body.
     is_meta = policy.handshake is not None and policy.handshake.form == "meta"
     if (signature := policy.signature) is not None and not is_meta:
-        read.append((signature.custom or SIGNATURE_SCHEMES[signature.form]).header.lower())
+        read.append(signature.scheme.header.lower())
     for name in read:
         for prefix, headers in _HEADERS_BY_PREFIX.items():
             if name.startswith(prefix):

@@ -107,11 +107,14 @@ class RevokedAccess:
 
     def _log_dropped_checks(self) -> None:
         """Stand in for the record of the previous file, which a new disk lacks."""
-        previous = self._engine.ledger.access_history.rules_of(self._node)
-        if previous and not self._baseline() and (checks := dropped_checks(self._access, previous)):
+        history = self._engine.ledger.access_history
+        if not self._baseline() and (checks := dropped_checks(self._access, history, self._node)):
             self._log.warn(
-                "unlike the file on its previous disk, this node's file has {checks}; "
+                "unlike {other}, this node's file has {checks}; "
                 "unless that is intended, give it the current file, and reload",
+                other="the file on its previous disk"
+                if self._node in history.members
+                else "another member's file",
                 checks=abbreviate_names(checks),
             )
 

@@ -584,6 +584,21 @@ DEFINITIONS = (
         test="tests/unit/node/test_grants.py::test_old_file_serves_no_client_that_the_router_now_rejects",
     ),
     Mutation(
+        "revision: a removed origin stays allowed", "origins are compared like networks",
+        "crowd/node/grants.py", "yield ORIGINS, request.origin_lists, _ALL_FILES", "pass",
+        test="tests/unit/node/test_grants.py::test_old_file_serves_no_origin_that_the_router_now_rejects",
+    ),
+    Mutation(
+        "revision: durations are compared as text", "a shorter duration revokes every longer one",
+        "crowd/node/route_history.py", "float(x) >= float(value)", "x == value",
+        test="tests/unit/node/test_grants.py::test_shortened_duration_revokes_every_longer_one",
+    ),
+    Mutation(
+        "revision: a former name stays open", "a route has the checks of all its later names",
+        "crowd/node/route_history.py", "guarded[x] | found[x]", "guarded[x]",
+        test="tests/unit/node/test_grants.py::test_warning_names_what_is_revoked",
+    ),
+    Mutation(
         "revision: new disks never revoke", "an earlier file on every member removes its grants",
         "crowd/node/revocations.py", "if not image.is_outdated:", "if False:",
         test="tests/unit/node/test_revoked_access.py::test_earlier_file_on_every_new_disk_revokes",

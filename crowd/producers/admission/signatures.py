@@ -29,7 +29,6 @@ import msgspec
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from crowd.config.policy import SIGNATURE_SCHEMES
 from crowd.credentials.signing import SYMMETRIC, Secret
 from crowd.model.errors import SecretUnreadableError
 from crowd.producers.admission.signed_content import SignedPayloadBuilder
@@ -133,8 +132,7 @@ class SignatureAuthenticator:
         self._reject = partial(
             RequestRejection, RejectionReason.SIGNATURE, headers=_CHALLENGES.get(policy.form, ())
         )
-        scheme = policy.custom or SIGNATURE_SCHEMES[policy.form]
-        self._scheme = scheme
+        scheme = self._scheme = policy.scheme
         self._secrets = secrets
         self._tolerance_s = policy.tolerance_s
         self._header = scheme.header.lower().encode("ascii")

@@ -18,6 +18,7 @@ from crowd.model.request_path import BadPathError
 from crowd.model.route_pattern import parse_route_pattern
 from crowd.node.access_verdict import judge_file
 from crowd.node.dry_run import build_matcher
+from crowd.producers.api import OPTIONS_SUFFIX
 from tests.unit.config.test_route_methods import KINDS, METHODS, PATHS
 
 PLAIN = (
@@ -42,18 +43,23 @@ def networks(digits):
     return f"allow_from = {json.dumps([f'{each}.0.0.0/8' for each in digits])}\n"
 
 
+def origins(digits):
+    return f"cors.origins = {json.dumps([f'https://{each}.test' for each in digits])}\n"
+
+
 def route(path, *options):
     return f'[[route]]\npath = "{path}"\n{"".join(options)}'
 
 
-def random_options(rng):
+def random_options(rng, guards):
     methods = f"methods = {json.dumps(rng.sample(METHODS, rng.randint(1, 2)))}\n"
     lists = "1", "2", "12"
-    choices = KINDS, ["", methods], ["", "", *map(keys, lists)], [*[""] * 7, *map(networks, lists)]
+    choices = [KINDS, ["", methods], ["", "", *map(keys, lists)]]
+    choices += ([*[""] * 7, *map(each, lists)] for each in guards)
     return [rng.choice(each) for each in choices]
 
 
-def random_files(patterns, rng):
+def random_files(patterns, rng, guards):
     """Each differs from the last in up to two routes. One route keeps both keys in every file."""
     tables = {"/kept/for/all": [keys("12")]}
     while True:
@@ -62,8 +68,9 @@ def random_files(patterns, rng):
             if rng.random() < 0.5:
                 new.pop(path, None)
             else:
-                option = rng.randrange(4)
-                new.setdefault(path, random_options(rng))[option] = random_options(rng)[option]
+                option = rng.randrange(3 + len(guards))
+                value = random_options(rng, guards)[option]
+                new.setdefault(path, random_options(rng, guards))[option] = value
         text = "".join(route(path, *options) for path, options in new.items())
         try:
             config = from_text(text, "test")
@@ -75,19 +82,24 @@ def random_files(patterns, rng):
 
 
 def admitted_by_request(config, paths):
-    """Ask the router. "0" stands for a client without a listed key or network."""
+    """Ask the router. "0" stands for a client without a listed key, network or origin."""
     matcher, policies, found = build_matcher(config), {x.path: x for x in config.policies}, {}
+    with_cors = {each.path for each in config.policies if each.cors}
     for method, path in product([*METHODS, "PATCH", "PURGE"], paths.split()):
         try:
             match = matcher.match(method.encode(), path.encode())
         except (BadPathError, HTTPException):
             continue
+        if match.endpoint.endswith(OPTIONS_SUFFIX) and match.route in with_cors:
+            continue  # crowd responds itself, and neither stores nor proxies it
         names, addresses = {*"012"}, {*"012"}
         if matcher.guards_of(match.endpoint).authentication:
             names = {each.name for each in policies[match.route].keys}
         for each in filter(matcher.has_allowlist, (match.route, *match.restricted_by)):
             addresses &= {network[0] for network in policies[each].allow_from}
-        found[method, path] = match.route, names | {f"network {x}" for x in addresses}
+        cors = matcher.guards_of(match.endpoint).checks and policies[match.route].cors
+        pages = cors.origins if cors else [f"https://{each}.test" for each in "012"]
+        found[method, path] = match.route, {*names, *pages, *(f"network {x}" for x in addresses)}
     return found
 
 
@@ -98,9 +110,9 @@ def denied_after(files, access):
     return judge_file(access, history, "a", 0).denied
 
 
-def compare_with_router(patterns, paths, count, seed=1):
+def compare_with_router(patterns, paths, count, seed=1, guards=(networks,)):
     """Return the number of restricted requests, those that stay open, and the needless closures."""
-    files, recent = random_files(patterns, random.Random(seed)), []
+    files, recent = random_files(patterns, random.Random(seed), guards), []
     compared, leaks, needless = 0, [], []
     for _ in range(count):
         text, config = next(files)
@@ -115,7 +127,7 @@ def compare_with_router(patterns, paths, count, seed=1):
             leaks += [(x, old_text, text) for x in restricted if before[x][0] not in closed]
             if start == len(recent) - 2:
                 # Networks are compared as text, so two lists that admit nobody count too.
-                blocked = (x for x in before if before[x][1] <= {*"012"})
+                blocked = (x for x in before if not any("network" in y for y in before[x][1]))
                 affected = {x for _, x in (*restricted, *blocked, *before.keys() - after.keys())}
                 # A less specific route may get another spelling of an affected path.
                 unrelated = (
@@ -134,11 +146,21 @@ def test_old_file_serves_no_client_that_the_router_now_rejects(routes):
         assert len(needless) <= 3  # for spellings that the router rejects as ambiguous
 
 
+def test_old_file_serves_no_origin_that_the_router_now_rejects():
+    compared, leaks, _ = compare_with_router(*PLAIN, 300, guards=(networks, origins))
+    assert not leaks
+    assert compared > 3000
+
+
 API, KEY = route("/<path:rest>"), keys("1")
 KEPT = route("/kept", keys("12"))
 ISSUER, CLIENTS = 'jwt.issuer = "https://a.test"\n', 'jwt.allowed_clients = ["a"]\n'
 TOKEN = ISSUER + 'jwt.audience = "a"\n'
 SIGNED = 'signature = { name = "a", type = "%s", secrets = ["env:A"] }\n'
+HMAC = 'signature = { name = "a", type = "hmac", header = "X-Sig", secrets = ["env:A"]%s }\n'
+STRIPE = 'signature = { name = "a", type = "stripe", secrets = ["env:A"], tolerance = "%d s" }\n'
+LEEWAY = TOKEN + 'jwt.leeway = "%d s"\n'
+ANY_ORIGIN, MOUNT = 'cors.origins = ["*"]\n', 'script_names = ["/app"]\n'
 
 
 def accesses(texts):
@@ -181,8 +203,48 @@ def test_edit_that_undoes_no_restriction_is_accepted_on_a_new_disk(texts):
         ((API + TOKEN + CLIENTS, API + ISSUER + CLIENTS), "an entry of `jwt.audience`"),
         ((API + SIGNED % "github", API + SIGNED % "shopify"), "a credential of a"),
         ((API + networks("12"), API + networks("1")), "an entry of `allow_from`"),
+        ((API + origins("12"), API + origins("1")), "an entry of `cors.origins`"),
+        ((API + ANY_ORIGIN, API + origins("1")), "a weaker `cors.origins`"),
+        ((API + origins("1"), API), "an entry of `cors`"),
+        (
+            (API + origins("1") + "cors.credentials = true", API + origins("1")),
+            "an entry of `cors`",
+        ),
+        ((API + LEEWAY % 60, API + LEEWAY % 5), "a longer `jwt.leeway`"),
+        ((API + STRIPE % 300, API + STRIPE % 30), "a longer `signature.tolerance`"),
+        ((API + HMAC % ', hash = "sha1"', API + HMAC % ""), "a credential of a"),
+        ((API, API + MOUNT), "a weaker `script_names`"),
+        ((API + 'script_names = ["*"]', API), "an entry of `script_names`"),
+        ((route("/a"), route("/b", KEY)), "a removed route"),
+        ((route("/a"), route("/b"), route("/b", networks("1"))), "a removed route"),
+        ((route("/a"), route("/b"), route("/c"), route("/c", KEY)), "a removed route"),
     ],
 )
 def test_warning_names_what_is_revoked(texts, description):
     files = accesses(texts)
     assert {each.description for each in denied_after(files, files[0])} == {description}
+
+
+@pytest.mark.parametrize(
+    "texts",
+    [
+        (API + origins("1"), API + origins("12")),
+        (API + origins("1"), API + ANY_ORIGIN),
+        (API, API + ANY_ORIGIN),
+        (API + LEEWAY % 5, API + LEEWAY % 60),
+        (API + STRIPE % 30, API + STRIPE % 300),
+        (API + KEY, API + KEY + STRIPE % 30 + 'require = "any"'),
+        (API + HMAC % "", API + HMAC % ', prefix = "v1="'),
+        (KEPT + route("/a"), KEPT, KEPT + route("/b", KEY)),
+        (KEPT + route("/a", ANY_ORIGIN), KEPT),
+    ],
+)
+def test_missed_edit_that_restricts_no_client_closes_nothing(texts):
+    files = accesses(texts)
+    assert not denied_after(files, files[0])
+
+
+@pytest.mark.parametrize(("seconds", "is_denied"), [(1, False), (5, False), (6, True), (90, True)])
+def test_shortened_duration_revokes_every_longer_one(seconds, is_denied):
+    *earlier, last = accesses(API + LEEWAY % each for each in (60, 5, seconds))
+    assert bool(denied_after(earlier, last)) == is_denied

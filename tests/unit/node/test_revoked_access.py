@@ -11,7 +11,7 @@ from crowd.ledger.access_history import AccessHistory
 from crowd.model.access import AccessChange
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.model.warning import WarningKind
-from crowd.node.access_verdict import judge_file
+from crowd.node.access_verdict import dropped_checks, judge_file
 from tests.unit.node.configured_cluster import ConfiguredCluster, parse
 from tests.unit.node.test_former_filters import restored
 from tests.unit.node.test_revisions import RELOAD, RESTART, post, replace_disk, roll_out, start
@@ -326,3 +326,17 @@ def test_key_survives_a_wider_pattern_until_most_members_remove_it():
         wider = parse(text.replace("/k", "/<x>") + TWO.replace("/k", "/j/k"))
         history.record_file(AccessChange(name, 1, 2), access_of(wider).logged)
     assert denied(history, TWO) == {"a credential of hr for /<x>"}
+
+
+def test_member_with_a_new_name_is_compared_with_the_others():
+    history, access = founded(OPEN, ONE, OPEN), access_of(parse(OPEN))
+    assert dropped_checks(access, history, "d") == ["no authentication for /k"]
+    assert not dropped_checks(access, history, "c")
+
+
+@pytest.mark.parametrize("load", [RELOAD, RESTART])
+def test_open_route_that_was_renamed_and_guarded_returns_only_by_a_rollback(load):
+    cluster = roll_out(start(OTHER), ONE, load=load)
+    assert closed(replace_machine(cluster, "c", OTHER)) == {"/other"}
+    roll_out(cluster, OTHER, "ab", load)
+    assert not any(closed(cluster, each) for each in "abc")

@@ -400,6 +400,7 @@ class InProcessIngress(Service):
 
         def activate() -> None:
             self._producers.set_router(router)
+            self._limiter.matcher = router.matcher
             self._configuration = configuration
             if self.running:
                 self._routes.signing_keys.activate(configuration, self._key_file_thread)

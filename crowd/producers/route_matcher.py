@@ -130,6 +130,20 @@ class RouteMatcher:
         except (BadPathError, HTTPException):
             return ""
 
+    def adds_guard_to(self, earlier: RouteMatcher, method: bytes, target: bytes) -> bool:
+        """Return whether this may reject a request that `earlier` admitted."""
+        try:
+            passed = earlier._applied_guards(method, target)
+            return any(each not in passed for each in self._applied_guards(method, target))
+        except (BadPathError, HTTPException):
+            return True
+
+    def _applied_guards(self, method: bytes, target: bytes) -> tuple[object, ...]:
+        endpoint, route, others = self.match(method, target)
+        routes = route, *others, *self.check_script_names(endpoint, method, target)
+        allowlists = (self.guards_of(each).allow_from for each in routes)
+        return (*self.guards_of(endpoint).checks, *filter(None, allowlists))
+
     def allowed_methods(self, target: bytes) -> tuple[str, ...]:
         text = decode_path(target.partition(b"?")[0])
         return self._table.allowed_methods(text) or self._table.allowed_methods(

@@ -307,6 +307,21 @@ def test_reload_and_shutdown_close_streams_in_an_orderly_way(apps, tmp_path, wor
         single.close()
 
 
+def test_reload_closes_a_stream_whose_path_gets_a_guard(apps, tmp_path):
+    routes = [{"path": "/<path:rest>", "store": False, "upstream": apps.url}]
+    single = Nodes(tmp_path, size=1, extra={"route": routes})
+    node, file = single.nodes["a"], tmp_path / "nodes/a.toml"
+    guarded = '[[route]]\npath = "/events"\nallow_from = ["192.0.2.0/24"]\n'
+    try:
+        with httpx.stream("GET", f"{node.http}/events", timeout=60) as events:
+            file.write_text(file.read_text().replace("[[route]]", f"{guarded}[[route]]"))
+            os.kill(node.pid, signal.SIGHUP)
+            assert events.read() == b"data: hello\n\n"
+        assert httpx.get(events.url, timeout=60).status_code == 403
+    finally:
+        single.close()
+
+
 @pytest.fixture(params=[0, 1], ids=["no workers", "workers"])
 def missed_revocation(apps, tmp_path, request):
     """A cluster whose member c is stopped, and lacks the `allow_from` of the others."""

@@ -17,9 +17,13 @@ class RouteGuards(NamedTuple):
     `authentication` is None if there is none. `checks` includes it, but not ``allow_from``.
     """
 
-    has_allowlist: bool = False
+    allow_from: tuple[str, ...] = ()
     authentication: object = None
     checks: tuple[object, ...] = ()
+
+    @property
+    def has_allowlist(self) -> bool:
+        return bool(self.allow_from)
 
     @classmethod
     def of(cls, policy: AdmissionPolicy) -> RouteGuards:
@@ -27,7 +31,7 @@ class RouteGuards(NamedTuple):
         authentication = (policy.require, credentials) if policy.requires_auth else None
         checks = (authentication, policy.cors, policy.rate, policy.content)
         present = tuple(each for each in checks if each is not None)
-        return cls(bool(policy.allow_from), authentication, present)
+        return cls(policy.allow_from or (), authentication, present)
 
     def adds_to(self, other: RouteGuards) -> bool:
         return self.has_allowlist or any(each not in other.checks for each in self.checks)

@@ -1,7 +1,7 @@
 # ruff: noqa: N802 - Twisted's names
 """Pass-through routes (``store = false``): a reverse proxy for every method, without the log.
 
-When the process stops, or a reload changes their route, long-lived streams are closed gracefully:
+When the process stops, or a reload changes their route or guards, long-lived streams are closed gracefully:
 
 - A WebSocket client gets Close 1001 after the current frame, and its reply reaches the upstream.
 - The event stream of a GET ends normally after the current event, and the client reconnects.
@@ -64,6 +64,7 @@ if TYPE_CHECKING:
     )
     from crowd.producers.proxy.upstream import UpstreamRegistry
     from crowd.producers.route_admission import AdmissionChecksByRoute
+    from crowd.producers.route_matcher import RouteMatcher
 
 GRACEFUL_CLOSE_S: Final = 8.0
 """Time for a stream to end. Below the 10 s after which a stopping node resets connections."""
@@ -129,6 +130,10 @@ class PassThroughRoute(ReverseProxyRoute):
         proxies_get = methods is None or "GET" in methods
         self.locations = make_location_rewriter(route_config[0]) if proxies_get else None
         self._is_early_success_logged = False
+
+    @property
+    def matcher(self) -> RouteMatcher:
+        return self._admissions.matcher
 
     def report_early_success(self, status: int) -> None:
         """Log, once, that the upstream accepted a chunked upload that it cannot have read."""
@@ -223,7 +228,7 @@ class PassThroughRequest(ProxiedRequest):
         self._upload = (
             channel.start_websocket_tunnel(request) if self._upgrades else channel.streamed_body
         )
-        self._is_get = request.method == b"GET"
+        self._method, self._target = request.method, request.uri
         if self._upgrades or _accepts_only_event_stream(request.fields.forwarded):
             self._slot_kind = ConnectionLimitKind.STREAM
 
@@ -295,7 +300,7 @@ class PassThroughRequest(ProxiedRequest):
             self._frames = WebSocketFrameScanner()
         elif head.length is None and header_tokens(head.headers, b"content-type") == [EVENT_STREAM]:
             self._is_long_lived = True
-            if self._is_get and not header_tokens(head.headers, b"content-encoding"):
+            if self._method == b"GET" and not header_tokens(head.headers, b"content-encoding"):
                 self._events = EventStreamBoundaryScanner()
         if self._is_long_lived:
             stream.may_idle = True
@@ -305,7 +310,7 @@ class PassThroughRequest(ProxiedRequest):
 
     def start_body(self) -> None:
         super().start_body()
-        if self._is_long_lived and self._limiter.is_route_obsolete(self.route_config):
+        if self._is_long_lived and self._limiter.is_obsolete(self):
             self.close_gracefully()
 
     def dataReceived(self, data: bytes) -> None:
@@ -348,6 +353,10 @@ class PassThroughRequest(ProxiedRequest):
         self._response = self._upload = None  # reference cycles, which hold both sockets' buffers
 
     # --- Shutdown and reload ----------------------------------------------------------------------
+
+    def lacks_guard_of(self, matcher: RouteMatcher) -> bool:
+        own = self._route.matcher
+        return matcher is not own and matcher.adds_guard_to(own, self._method, self._target)
 
     def close_gracefully(self) -> None:
         """Close a WebSocket or event stream at its next boundary. Other requests just finish."""

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     from crowd.config.policy import AdmissionPolicy
     from crowd.model.definition import RouteDefinition
+    from crowd.producers.route_matcher import RouteMatcher
 
     RouteAndPolicy = tuple[RouteDefinition, AdmissionPolicy | None]
 
@@ -37,6 +38,9 @@ class InFlightPassThroughRequest(Protocol):
     """A pass-through request in flight. `route_config` is that of its route when it began."""
 
     route_config: RouteAndPolicy
+
+    def lacks_guard_of(self, matcher: RouteMatcher) -> bool:
+        """Return whether the request would now have to pass a further guard."""
 
     def close_gracefully(self) -> None:
         """End the request at a message boundary if it is a WebSocket or an event stream."""
@@ -60,6 +64,8 @@ class PassThroughConnectionLimiter:
         self._kind_by_request: dict[InFlightPassThroughRequest, ConnectionLimitKind] = {}
         self._in_use = dict.fromkeys(ConnectionLimitKind, 0)
         self._route_configs: frozenset[RouteAndPolicy] | None = None
+        self.matcher: RouteMatcher | None = None
+        """That of the last reload."""
 
     def in_use(self, kind: ConnectionLimitKind) -> int:
         return self._in_use[kind]
@@ -95,9 +101,11 @@ class PassThroughConnectionLimiter:
         if held is not None:
             self._in_use[held] -= 1
 
-    def is_route_obsolete(self, route_config: RouteAndPolicy) -> bool:
-        """Return whether a reload changed or removed a route, or the process is stopping."""
-        return self._route_configs is not None and route_config not in self._route_configs
+    def is_obsolete(self, request: InFlightPassThroughRequest) -> bool:
+        """Return whether a reload changed its route or guarded its path, or the process is stopping."""
+        if self._route_configs is not None and request.route_config not in self._route_configs:
+            return True
+        return self.matcher is not None and request.lacks_guard_of(self.matcher)
 
     def close_streams_of_obsolete_routes(
         self, current_route_configs: Iterable[RouteAndPolicy]
@@ -105,5 +113,5 @@ class PassThroughConnectionLimiter:
         """Close the WebSockets and event streams of routes that are not configured as before."""
         self._route_configs = frozenset(current_route_configs)
         for request in list(self._kind_by_request):
-            if self.is_route_obsolete(request.route_config):
+            if self.is_obsolete(request):
                 request.close_gracefully()

@@ -4,16 +4,16 @@ A *grant* is one value that a route allows for some of its requests, such as a k
 the absence of a check. Another file
 
 - *has* it, if a route with the same pattern allows that value for those requests;
-- *lacks* it, if it rejects that value there, or no longer serves the requests of a route with checks;
+- *lacks* it, if it rejects that value there, or no longer serves the requests of a route that has checks
+  or may have been replaced by such a route;
 - otherwise does neither, as when a wider route admits the same clients.
 
-A route also counts as having the checks of its later names. See `crowd.node.route_history` for masks.
+See `crowd.node.route_history` for masks.
 """
 
 from __future__ import annotations
 
 import json
-from functools import cached_property
 from itertools import islice
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -37,7 +37,6 @@ from crowd.node.route_history import (
     RequestGuards,
     RouteHistory,
     Sources,
-    guarded_after_rename,
     resolve_request,
     union,
 )
@@ -85,11 +84,7 @@ class FileComparison:
         pairs = list(islice(self._edited_pairs(edited), PAIRS_MAX + 1))
         self._regions = [*((x,) for x in edited & self._own_paths), *pairs]
         self.is_complete = len(pairs) <= PAIRS_MAX
-        self._changes = history.changes
-
-    @cached_property
-    def _guarded_after_rename(self) -> dict[str, int]:
-        return guarded_after_rename([*self._routes.values()], self._changes)
+        self._guarded = {each.guarded() for each in self._routes.values()}
 
     def has_route(self, path: str, change: int) -> bool:
         return bool(self._routes[path].mask(METHODS) >> change & 1)
@@ -103,6 +98,8 @@ class FileComparison:
             for form in matching_rules(each, tuple(self._index.overlapping(*each)))
         }
         orders = {self._order(each, path_has_slash=x) for each in forms for x in (False, True)}
+        # Any guard, even a rate limit, moves a request to a more specific route of lower precedence.
+        orders |= {tuple(sorted(each, key=lambda x: x[0].specificity)) for each in orders}
         requests: dict[RequestGuards, set[bytes]] = {}
         for order in orders:
             ranks = [each.specificity for each, _ in order]
@@ -169,8 +166,9 @@ class FileComparison:
         unserved = (self._own - 1) & ~union(mask for _, mask in request.servers)
         if request.is_misspelled:
             unserved = 0  # the usual spelling shows whether the route is gone
-        if not server.guarded() & self._own and _is_removed(same, unserved):
-            unserved &= self._guarded_after_rename[server.path]
+        if unserved and not server.guarded() & self._own:
+            # Any route that was first guarded after this one appeared may have replaced it.
+            unserved &= union(x for x in self._guarded if x & -x > same & -same)
         for option, sources, scope in self._checks_of(request):
             for value, allowing, rejecting in self._values_of(option, sources):
                 # The credential, or its absence, stands for the route itself.

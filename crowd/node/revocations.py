@@ -3,8 +3,9 @@
     1. While member c is down, a and b reload a file without the key of a former customer.
     2. c returns with its old file, or is replaced from an old image. It would accept that key.
 
-A grant (`crowd.node.grants`) is *revoked* once more members have removed it than still have it. A
-member that is added without it counts as having removed it, from the time when one that has it leaves.
+A grant (`crowd.node.grants`) is *revoked* once more members have removed it than still have it, or
+once removals have reduced its members from a majority to a minority.
+A member that is added without it counts as having removed it, from the time when one that has it leaves.
 An earlier file on a new disk may be an old image. It counts once the member edits it, or once no member
 has the grant, unless that file has revoked access itself.
 
@@ -36,6 +37,7 @@ class Revocation:
         """The members that lost it to what may be an old image."""
         self._revision = 0
         """The number of the earliest file by which a member removed it."""
+        self._had_majority = False
         self.is_in_force = False
         self.reinstated_by: set[str] = set()
         self.removal = 0
@@ -75,6 +77,8 @@ class Revocation:
         return bool(self._having and self._removed_by) or self._is_majority(len(self._having))
 
     def _remove(self, number: int, change: AccessChange) -> None:
+        if not self.has_begun:
+            self._had_majority = not change.is_joining and self._is_majority(len(self._having) + 1)
         self._unconfirmed.pop(change.node, None)
         if change.may_be_old_image:
             self._unconfirmed[change.node] = number, change
@@ -84,7 +88,10 @@ class Revocation:
             if not image.is_outdated:
                 self._count_removal(earlier, image)
         if change.is_only_file or not change.is_joining:
-            self.is_in_force = len(self._removed_by) > len(self._having)
+            lacking = self._members - self._having - self._unconfirmed.keys()
+            self.is_in_force = len(self._removed_by) > len(self._having) or (
+                bool(self._removed_by) and self._had_majority and self._is_majority(len(lacking))
+            )
 
     def _count_removal(self, number: int, change: AccessChange) -> None:
         earliest = self._revision if self._removed_by else change.revision

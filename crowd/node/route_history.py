@@ -24,9 +24,8 @@ from crowd.model.access import CREDENTIAL
 from crowd.model.route_pattern import parse_route_pattern
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Iterator
 
-    from crowd.model.access import AccessChanges
 
 _OTHER_METHODS: Final = ANY_METHOD.encode()
 
@@ -119,25 +118,3 @@ def resolve_request(routes: Sources, missed: int, method: bytes) -> Iterator[Req
     yield request
     if usual := tuple(x for x in _first_of(serving[:missed]) if ADDRESS in x[0].options):
         yield request._replace(allowlists=allowlists + usual)  # one reading has the usual spelling
-
-
-def guarded_after_rename(routes: Sequence[RouteHistory], changes: AccessChanges) -> dict[str, int]:
-    """Return, by path, the files in which a later name of the route is guarded.
-
-    Any route that an edit adds may be the new name of any that it removes.
-    """
-    by_files: dict[int, list[RouteHistory]] = {}
-    for route in routes:
-        by_files.setdefault(route.mask(METHODS), []).append(route)
-    edits, last = [], dict[str, int]()
-    for number, change in enumerate(changes):
-        if number and not change.is_removal:
-            edits.append((1 << last.get(change.node, number - 1), 1 << number))
-        last[change.node] = number
-    found = dict.fromkeys(by_files, 0)
-    guarded = {files: union(x.guarded() for x in each) for files, each in by_files.items()}
-    for old, new in reversed(edits):  # so that a new name already has the checks of its later ones
-        added = union(guarded[x] | found[x] for x in by_files if x & new and not x & old)
-        if since_edit := added & ~(new - 1):
-            found |= {x: found[x] | since_edit for x in by_files if x & old and not x & new}
-    return {each.path: found[each.mask(METHODS)] for each in routes}

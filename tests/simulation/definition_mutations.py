@@ -594,9 +594,14 @@ DEFINITIONS = (
         test="tests/unit/node/test_grants.py::test_shortened_duration_revokes_every_longer_one",
     ),
     Mutation(
-        "revision: a former name stays open", "a route has the checks of all its later names",
-        "crowd/node/route_history.py", "guarded[x] | found[x]", "guarded[x]",
+        "revision: a former name stays open", "an open route is revoked if a guarded one may replace it",
+        "crowd/node/grants.py", "if x & -x > same & -same", "if False",
         test="tests/unit/node/test_grants.py::test_warning_names_what_is_revoked",
+    ),
+    Mutation(
+        "revision: a minority keeps a key", "a member that never had a grant counts against it",
+        "crowd/node/revocations.py", "and self._had_majority", "and False",
+        test="tests/unit/node/test_revoked_access.py::test_key_is_revoked_although_one_member_never_had_it",
     ),
     Mutation(
         "revision: new disks never revoke", "an earlier file on every member removes its grants",

@@ -216,6 +216,7 @@ def test_edit_that_undoes_no_restriction_is_accepted_on_a_new_disk(texts):
         ((API, API + MOUNT), "a weaker `script_names`"),
         ((API + 'script_names = ["*"]', API), "an entry of `script_names`"),
         ((route("/a"), route("/b", KEY)), "a removed route"),
+        ((route("/a"), route("/a") + route("/b", KEY), route("/b", KEY)), "a removed route"),
         ((route("/a"), route("/b"), route("/b", networks("1"))), "a removed route"),
         ((route("/a"), route("/b"), route("/c"), route("/c", KEY)), "a removed route"),
     ],
@@ -235,7 +236,7 @@ def test_warning_names_what_is_revoked(texts, description):
         (API + STRIPE % 30, API + STRIPE % 300),
         (API + KEY, API + KEY + STRIPE % 30 + 'require = "any"'),
         (API + HMAC % "", API + HMAC % ', prefix = "v1="'),
-        (KEPT + route("/a"), KEPT, KEPT + route("/b", KEY)),
+        (KEPT + route("/a"), KEPT + route("/b")),
         (KEPT + route("/a", ANY_ORIGIN), KEPT),
     ],
 )
@@ -248,3 +249,11 @@ def test_missed_edit_that_restricts_no_client_closes_nothing(texts):
 def test_shortened_duration_revokes_every_longer_one(seconds, is_denied):
     *earlier, last = accesses(API + LEEWAY % each for each in (60, 5, seconds))
     assert bool(denied_after(earlier, last)) == is_denied
+
+
+def test_route_that_wins_only_by_its_guard_is_compared():
+    first, specific = route("/<any(a,b):t>/<x>"), route("/<any(b,c):t>/1", origins("1"))
+    files = accesses([first + specific, first + KEY + route("/c/1", origins("1"))])
+    assert ("/<any(b,c):t>/1", "no authentication for /<any(a,b):t>/<x>") in {
+        each[:2] for each in denied_after(files, files[0])
+    }

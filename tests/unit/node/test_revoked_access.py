@@ -340,3 +340,9 @@ def test_open_route_that_was_renamed_and_guarded_returns_only_by_a_rollback(load
     assert closed(replace_machine(cluster, "c", OTHER)) == {"/other"}
     roll_out(cluster, OTHER, "ab", load)
     assert not any(closed(cluster, each) for each in "abc")
+
+
+def test_key_is_revoked_although_one_member_never_had_it():
+    cluster = roll_out(start(ONE), TWO, "ac")
+    cluster.crash("c")
+    assert closed(roll_out(cluster, ONE + OTHER, "ab").start("c").sync()) == {"/k"}

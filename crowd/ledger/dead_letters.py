@@ -482,6 +482,10 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         groups = (x for each in self._by_consumer.values() for x in each.numbers_by_state.items())
         return any(state == "replay" and numbers for (state, _), numbers in groups)
 
+    def count_replays_to(self, recipient: ConsumerId) -> int:
+        queued = (x.numbers_by_state.get(("replay", recipient)) for x in self._by_consumer.values())
+        return sum(each.value_count() for each in queued if each)
+
     def counts_by_state(self, consumer: ConsumerId) -> dict[State, int]:
         counts: dict[State, int] = {"dead": 0, "parked": 0, "replay": 0}
         table = self._by_consumer.get(consumer, _NO_DEAD_LETTERS)

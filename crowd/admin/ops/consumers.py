@@ -195,6 +195,7 @@ def describe_consumer(
         "replay_of": consumer.replay_of,
         "filtered": consumer.filtered.count,
         "all_filtered": consumer.all_filtered(ledger.log_time_us),
+        "replaying": ledger.dead_letters.count_replays_to(consumer.id),
         "letters": count_undelivered_messages(ledger, consumer),
         "redirects": describe_redirects(ledger, consumer, ledger.log_time_us),
         "delivery": None if progress is None else msgspec.to_builtins(progress),

@@ -167,7 +167,7 @@ def _state_lines(consumer: JsonObject) -> Iterator[str]:
 
 def _replay_lines(consumer: JsonObject) -> Iterator[str]:
     """Yield the count of messages that are neither in the backlog nor dead."""
-    if count := consumer["letters"].get("replay"):
+    if count := consumer.get("replaying"):
         yield f"replayed dead letters not yet delivered: {count:,}"
 
 
@@ -312,7 +312,7 @@ def describe_state(consumer: JsonObject) -> str:
         return str(delivery["held"])
     if delivery.get("silent"):
         return "not responding"
-    problem = consumer["backlog"] and delivery.get("last_problem")
+    problem = (consumer["backlog"] or consumer.get("replaying")) and delivery.get("last_problem")
     return f"retrying; the last attempt failed: {problem}" if problem else "healthy"
 
 

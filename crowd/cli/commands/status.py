@@ -89,6 +89,8 @@ def format_status(status: JsonObject) -> list[str]:
                     for key in ("backlog", "in_flight", "watermark")
                     if key in consumer
                 ]
+                if replaying := consumer.get("replaying"):
+                    parts.append(f"replayed dead letters {replaying}")
                 parts += _format_backlog_cause(consumer) + _format_all_filtered(consumer)
                 lines.append(f"  consumer {consumer.get('name')}: {', '.join(parts)}")
                 lines += format_redirects(consumer, "    ")
@@ -121,7 +123,8 @@ def _format_backlog_cause(consumer: JsonObject) -> list[str]:
     if consumer.get("paused"):
         return [colorize("paused", SeverityColor.WARNING)]
     delivery = consumer.get("delivery") or {}
-    problem = (consumer.get("backlog") or delivery.get("troubles")) and delivery.get("last_problem")
+    pending = consumer.get("backlog") or consumer.get("replaying")
+    problem = (pending or delivery.get("troubles")) and delivery.get("last_problem")
     problem = problem and (delivery.get("last_error") or problem)  # it requires the admin token
     return [colorize(f"the last attempt failed: {problem}", SeverityColor.BAD)] if problem else []
 

@@ -160,7 +160,8 @@ def test_consumers_are_listed_as_text_and_json(run, port):
 
 
 def test_list_and_show_count_replayed_dead_letters(run, port):
-    port.consumers = [consumer(letters={"dead": 0, "replay": 7})]
+    port.consumers = [consumer(backlog=0, replaying=7, delivery={"last_problem": "503"})]
+    assert "audit: retrying; the last attempt failed: 503" in run("consumer", "list")
     assert "audit: replayed dead letters not yet delivered: 7" in run("consumer", "list")
     assert "# replayed dead letters not yet delivered: 7" in run("consumer", "show", "audit")
 

@@ -191,6 +191,7 @@ def test_dead_letters_are_replayed_to_any_consumer_and_settled():
     assert ledger.dead_letters.dead_letters_to_redeliver(1, 0, 9) == [
         3
     ]  # a parked letter is already being retried
+    assert [ledger.dead_letters.count_replays_to(each) for each in (1, 2)] == [0, 2]
     history.apply(ReplayDeadLetters(1, (2,)))
     assert ledger.dead_letters.dead_letters_to_redeliver(1, 0, 9) == [2, 3]
     assert ledger.dead_letters.counts_by_state(1) == {"dead": 0, "parked": 1, "replay": 2}

@@ -90,7 +90,7 @@ def _credentials(policy: AdmissionPolicy) -> Iterator[tuple[str, str]]:
     yield from ((f"key {x}", each.name) for each in policy.keys for x in each.sha256)
     yield from ((f"certificate {x}", each.name) for each in policy.certificates for x in each.names)
     if signature := policy.signature:
-        # Whoever has seen a request can move its signature to another header, but not change these.
+        # Header names and encodings are omitted, because they do not change what is signed.
         scheme = signature.scheme
         signed = json.dumps([signature.form, scheme.hash, scheme.content, signature.base_url])
         yield from ((f"signature {signed} {each}", signature.name) for each in signature.secrets)

@@ -12,7 +12,8 @@ class RevokedStaysRevoked(Check):
     """Once a majority has added keys to a route, no later process accepts a message there without them.
 
     A proxied request needs no log entry, so the route must be closed from the first contact with a leader.
-    That ends when a member edits its file into an open one, which may be a rollback.
+    That ends when a member edits its file into an open one, which may be a rollback, or when a majority
+    proxies the route, because the simulation's proxied routes have no keys.
     """
 
     def __init__(self, checks):
@@ -45,6 +46,13 @@ class RevokedStaysRevoked(Check):
                 self._restricted_by.setdefault(path, set()).add(command.node)
                 if 2 * len(self._restricted_by[path]) > len(self._members):
                     self._earlier_processes.setdefault(path, list(self.cluster.processes()))
+        for path, _ in command.unstored:
+            self._record_open_proxy(command.node, path)
+
+    def _record_open_proxy(self, node, path):
+        self._restricted_by.get(path, set()).discard(node)
+        if 2 * sum(path in dict(x.unstored) for x in self._files.values()) > len(self._members):
+            self._earlier_processes.pop(path, None)
 
     def _check_history(self, command, ledger):
         file = ledger.revisions.files.get(command.node)

@@ -346,3 +346,11 @@ def test_key_is_revoked_although_one_member_never_had_it():
     cluster = roll_out(start(ONE), TWO, "ac")
     cluster.crash("c")
     assert closed(roll_out(cluster, ONE + OTHER, "ab").start("c").sync()) == {"/k"}
+
+
+@pytest.mark.parametrize(("proxied", "paths"), [(OPEN, set()), (ONE, {"/k"})])
+def test_route_that_stops_storing_stays_revoked_unless_a_majority_opens_it(proxied, paths):
+    cluster = roll_out(start(OPEN + OTHER), ONE + OTHER, "ab")
+    replace_machine(cluster, "c", OPEN + OTHER)
+    assert closed(roll_out(cluster, proxied + PROXIED + OTHER, "a")) == {"/k"}
+    assert closed(roll_out(cluster, proxied + PROXIED + OTHER, "b")) == paths

@@ -9,7 +9,7 @@ from tests.simulation.check import Check
 
 
 class RevokedStaysRevoked(Check):
-    """Once a majority has added keys to a route, no later process accepts a message there without them.
+    """Once a majority has added keys to a route or its successor, no later process serves it without them.
 
     A proxied request needs no log entry, so the route must be closed from the first contact with a leader.
     That ends when a member edits its file into an open one, which may be a rollback, or when a majority
@@ -22,6 +22,8 @@ class RevokedStaysRevoked(Check):
         self._restricted_by = {}
         self._earlier_processes = {}
         """By each path that a majority has restricted."""
+        self._paths_before_keys, self._has_seen_keys = set(), False
+        """Any route with keys may have replaced one of these."""
         self._last_file_index = 0
         self._informed = {}
         """By process: the others that had applied every file when it started."""
@@ -37,12 +39,15 @@ class RevokedStaysRevoked(Check):
         is_edit = old is None or (
             old.journal_id == command.journal_id and old.file_hash != command.file_hash
         )
+        paths = {x.path for x in command.routes}
+        self._has_seen_keys |= bool(command.credentials)
+        self._paths_before_keys |= set() if self._has_seen_keys else paths
         if not command.credentials:
             self._restricted_by = {}
             if is_edit:
                 self._earlier_processes = {}
         elif old and is_edit and not old.credentials:
-            for path in {x.path for x in old.routes} & {x.path for x in command.routes}:
+            for path in {x.path for x in old.routes} & (paths | self._paths_before_keys):
                 self._restricted_by.setdefault(path, set()).add(command.node)
                 if 2 * len(self._restricted_by[path]) > len(self._members):
                     self._earlier_processes.setdefault(path, list(self.cluster.processes()))

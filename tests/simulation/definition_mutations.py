@@ -596,7 +596,7 @@ DEFINITIONS = (
     Mutation(
         "revision: a former name stays open", "an open route is revoked if a guarded one may replace it",
         "crowd/node/grants.py", "if x & -x > same & -same", "if False",
-        test="tests/unit/node/test_grants.py::test_warning_names_what_is_revoked",
+        profile="files", seeds=300,
     ),
     Mutation(
         "revision: a minority keeps a key", "a member that never had a grant counts against it",

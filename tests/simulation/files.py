@@ -452,6 +452,9 @@ class Files:
         if cluster.plan.keys or cluster.plan.relays:
             return False
         first, keyed = (msgspec.structs.replace(self.editions[-1], hr_name=x) for x in ("", "hr"))
+        absent = [each for each in self._paths if each not in keyed.stored]
+        if absent and rng.random() < 0.5:
+            keyed = keyed.without_route(rng.choice(keyed.stored), rng.choice(absent))
 
         def start_again():
             if cluster.world.now < START_S + FAULTS_S and not node.is_gone:

@@ -340,7 +340,7 @@ class InProcessIngress(Service):
         self._closed_paths = frozenset[str]()
         self._closed_paths_timer = LoopingCall(self._check_closed_paths)
         self._closed_paths_timer.clock = reactor
-        router = self._routes.build_router(configuration)
+        router = self._router = self._routes.build_router(configuration)
         self._producers = HTTPChannelFactory(
             reactor, router, per_process_limits(configuration, process_count), time.time
         )
@@ -400,7 +400,7 @@ class InProcessIngress(Service):
 
         def activate() -> None:
             self._producers.set_router(router)
-            self._limiter.matcher = router.matcher
+            self._router, self._limiter.matcher = router, router.matcher
             self._configuration = configuration
             if self.running:
                 self._routes.signing_keys.activate(configuration, self._key_file_thread)
@@ -419,6 +419,9 @@ class InProcessIngress(Service):
             self._close_obsolete_streams()
 
     def _close_obsolete_streams(self) -> None:
+        self._upstreams.access_recheck.on_access_changed(
+            self._router, lambda: self._message_log.closed_paths
+        )
         routes = _pass_through_routes_and_policies(self._configuration)
         self._limiter.close_streams_of_obsolete_routes(
             (route, policy) for route, policy in routes if route.path not in self._closed_paths

@@ -8,6 +8,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from werkzeug.exceptions import HTTPException, MethodNotAllowed
@@ -102,6 +103,28 @@ class KleinRouter:
         except Exception as error:  # noqa: BLE001 - every handler error becomes a response
             self._send_error_response(request, error)
 
+    def still_admits(self, request: Request, earlier: RouteMatcher, wall_us: int) -> bool:
+        """Return whether a request that `earlier` routed at `wall_us` passes this router's access checks."""
+        admissions, head = self._admissions, (request.connection, request.method, request.fields)
+        assert admissions is not None
+        passed = earlier.guards_of(request.endpoint)
+        try:
+            endpoint, route, others = self._match(request.method, request.uri)
+            routes = route, *others, *self._check_other_readings(request, endpoint)
+        except BadPathError:
+            return False
+        except HTTPException:  # removing an open route revokes nothing
+            had_allowlist = earlier.has_allowlist(route_of_endpoint(request.endpoint))
+            return passed.authentication is None and not had_allowlist
+        if any(admissions.check_address(admissions.by_route.get(each), *head) for each in routes):
+            return False
+        checks = admissions.by_route.get(endpoint)
+        # Unchanged checks are not repeated, because a token's signing key may be gone by now.
+        if checks is None or checks.guards.checks == passed.checks:
+            return True
+        checked = replace(admissions.request_to_check(*head), wall_s=wall_us / 1e6)
+        return checks.admits_origin_and_credentials(checked)
+
     def routing_error_response(self, method: bytes, target: bytes, host: bytes) -> Reply | None:
         """Return the error response for an unknown host or an unroutable request, or None."""
         if self._hosts and normalize_host_name(host) not in self._hosts:
@@ -195,19 +218,7 @@ class KleinRouter:
         """
         admissions = self._admissions
         assert admissions is not None
-        if script_name := request.fields.script_name:
-            proxies = admissions.trusted_proxies  # any other peer's header is removed
-            if proxies is not None and proxies.is_trusted_peer(request.connection.client):
-                own_route = route_of_endpoint(request.endpoint)
-                self.matcher.require_listed_script_name(own_route, script_name)
-        is_mounted = request.endpoint in self.matcher.mounts
-        if is_mounted:
-            head = request.endpoint, request.method, request.uri
-            routes = (*routes, *self.matcher.check_script_names(*head))
-        if request.fields.method_overrides or b"?" in request.uri:
-            for method in overrides_in_head(request.fields.method_overrides, request.uri):
-                self.matcher.check_method_override(request.method, request.uri, method)
-        for route in routes:
+        for route in (*routes, *self._check_other_readings(request, request.endpoint)):
             checks = admissions.by_route[route]
             if rejection := admissions.check_address(
                 checks, request.connection, request.method, request.fields
@@ -215,9 +226,27 @@ class KleinRouter:
                 request.endpoint = route
                 self._send_error_reply(request, admissions.rejection_reply(rejection))
                 return False
-        if is_mounted or request.endpoint in self.matcher.overridable:
+        if request.endpoint in self.matcher.mounts or request.endpoint in self.matcher.overridable:
             self._check_body_overrides(request)
         return True
+
+    def _check_other_readings(self, request: Request, endpoint: str) -> tuple[str, ...]:
+        """Check SCRIPT_NAME and the head's method overrides. Raises BadPathError.
+
+        Returns the routes whose ``allow_from`` applies to the path that follows a prefix.
+        """
+        if script_name := request.fields.script_name:
+            assert self._admissions is not None
+            proxies = self._admissions.trusted_proxies  # any other peer's header is removed
+            if proxies is not None and proxies.is_trusted_peer(request.connection.client):
+                self.matcher.require_listed_script_name(route_of_endpoint(endpoint), script_name)
+        routes: tuple[str, ...] = ()
+        if endpoint in self.matcher.mounts:
+            routes = self.matcher.check_script_names(endpoint, request.method, request.uri)
+        if request.fields.method_overrides or b"?" in request.uri:
+            for method in overrides_in_head(request.fields.method_overrides, request.uri):
+                self.matcher.check_method_override(request.method, request.uri, method)
+        return routes
 
     def _check_before_body(
         self, connection: HTTPChannel, method: bytes, target: bytes, fields: ParsedRequestHeaders,

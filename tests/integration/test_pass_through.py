@@ -322,6 +322,21 @@ def test_reload_closes_a_stream_whose_path_gets_a_guard(apps, tmp_path):
         single.close()
 
 
+def test_reload_ends_a_revoked_clients_read_on_a_stored_route(apps, tmp_path):
+    routes = [{"path": "/events", "reads": "proxy", "upstream": apps.url}]
+    single = Nodes(tmp_path, size=1, extra={"route": routes})
+    node, file = single.nodes["a"], tmp_path / "nodes/a.toml"
+    guarded = '[[route]]\nallow_from = ["192.0.2.0/24"]'
+    try:
+        with httpx.stream("GET", f"{node.http}/events", timeout=40) as events:
+            file.write_text(file.read_text().replace("[[route]]", guarded))
+            os.kill(node.pid, signal.SIGHUP)
+            with pytest.raises(httpx.ReadError):
+                events.read()
+    finally:
+        single.close()
+
+
 @pytest.fixture(params=[0, 1], ids=["no workers", "workers"])
 def missed_revocation(apps, tmp_path, request):
     """A cluster whose member c is stopped, and lacks the `allow_from` of the others."""

@@ -121,6 +121,9 @@ OUTCOME_UNKNOWN: Final = Problem(
 
 PROBLEMS: Final = tuple(each for each in list(globals().values()) if isinstance(each, Problem))
 
+NOT_PROXIED: Final = Problem(503, NO_QUORUM.name, "Not proxied: the route is not ready")
+"""It is not among `PROBLEMS`, because it shares a type."""
+
 # The first matching class wins, so subclasses come before their bases.
 _ERROR_PROBLEMS: Final[tuple[tuple[type[CrowdError], Problem], ...]] = (
     # Clients know this case by the type no-quorum, although the quorum may be intact.

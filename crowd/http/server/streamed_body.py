@@ -55,7 +55,7 @@ class StreamedRequestBody:
         self._sink: RequestBodySink | None = None
         self._chunks: list[bytes] = []
         self._paused = False
-        self._complete = False
+        self.is_complete = False
 
     @property
     def awaits_request_body(self) -> bool:
@@ -80,7 +80,7 @@ class StreamedRequestBody:
             self._sink.write(b"".join(chunks))
 
     def finish(self) -> None:
-        self._complete = True
+        self.is_complete = True
         self.expects_continue = False
         if self._channel.streamed_body is self:
             self._channel.on_streamed_body_complete(keep_alive=self._keep_alive)
@@ -116,6 +116,6 @@ class StreamedRequestBody:
 
     def _flush_and_finish_sink(self) -> None:
         self.flush()
-        if self._complete and self._sink is not None:
+        if self.is_complete and self._sink is not None:
             sink, self._sink = self._sink, None
             sink.finish()

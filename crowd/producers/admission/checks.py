@@ -155,12 +155,7 @@ class RouteAdmissionChecker:
         cors_headers = self._check_origin(request)
         if isinstance(cors_headers, RequestRejection):
             return cors_headers
-        if self._jwt is not None:
-            producer = self._authenticate_with_jwt(self._jwt, request, authenticators)
-        elif self._authenticators and not authenticators:
-            return _NO_STATUS_AUTH
-        else:
-            producer = self._authenticate(request, authenticators)
+        producer = self._identify_producer(request, authenticators)
         if isinstance(producer, RequestRejection):
             return producer
         if self._rate is not None and not self._rate.by_address:
@@ -181,6 +176,21 @@ class RouteAdmissionChecker:
             log_format_min=log_format_min,
             credential=credential,
         )
+
+    def admits_origin_and_credentials(self, request: RequestToCheck) -> bool:
+        """Check a request again, without counting it against the rate limit."""
+        origin = self._check_origin(request)
+        producer = self._identify_producer(request, self._authenticators)
+        return not any(isinstance(each, RequestRejection) for each in (origin, producer))
+
+    def _identify_producer(
+        self, request: RequestToCheck, authenticators: Sequence[ProducerAuthenticator]
+    ) -> AuthenticatedProducer | RequestRejection:
+        if self._jwt is not None:
+            return self._authenticate_with_jwt(self._jwt, request, authenticators)
+        if self._authenticators and not authenticators:
+            return _NO_STATUS_AUTH
+        return self._authenticate(request, authenticators)
 
     def preflight_headers(self, headers: Sequence[Header]) -> tuple[Header, ...] | RequestRejection:
         return _NO_BROWSERS if self._cors is None else self._cors.preflight_headers(headers)

@@ -268,14 +268,11 @@ class PassThroughRequest(ProxiedRequest):
         return received.addCallback(lambda _: send(buffered))
 
     def _on_upload_lost(self, reason: str) -> None:
-        self._failure_reported = True
         self._upstream.report_failure(
             AttemptFailedError(FailureKind.BUSY, reason), self._log_subject
         )
         if self._stream is not None:
-            if self._stream.is_awaiting_head:
-                self._upstream.counters.count_response(_UPLOAD_LOST.status)
-            self._stream.send_error_or_abort(_UPLOAD_LOST)
+            self.send_error_or_abort(self._stream, _UPLOAD_LOST)
 
     def _send_with_body(
         self, message: Message, visited_node_ids: Sequence[bytes], client_connection: object,
@@ -354,12 +351,18 @@ class PassThroughRequest(ProxiedRequest):
 
     # --- Shutdown and reload ----------------------------------------------------------------------
 
+    @property
+    def is_unbounded(self) -> bool:
+        return super().is_unbounded or not (self._upload is None or self._upload.is_complete)
+
     def lacks_guard_of(self, matcher: RouteMatcher) -> bool:
         own = self._route.matcher
-        return matcher is not own and matcher.adds_guard_to(own, self._method, self._target)
+        if matcher is own or not self._is_long_lived:
+            return False
+        return matcher.adds_guard_to(own, self._method, self._target)
 
     def close_gracefully(self) -> None:
-        """Close a WebSocket or event stream at its next boundary. Other requests just finish."""
+        """Close a WebSocket or event stream at its next boundary. Ignore other requests."""
         stream = self._stream
         is_live = stream is not None and stream.phase is StreamPhase.STREAMING
         if stream is not None and is_live and self._is_long_lived and self._close_timer is None:

@@ -40,7 +40,7 @@ class InFlightPassThroughRequest(Protocol):
     route_config: RouteAndPolicy
 
     def lacks_guard_of(self, matcher: RouteMatcher) -> bool:
-        """Return whether the request would now have to pass a further guard."""
+        """Return whether this is a stream that would now have to pass a further guard."""
 
     def close_gracefully(self) -> None:
         """End the request at a message boundary if it is a WebSocket or an event stream."""

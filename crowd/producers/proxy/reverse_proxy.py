@@ -30,6 +30,7 @@ from crowd.http.server.trusted_proxies import identify_client
 from crowd.model.errors import AttemptFailedError
 from crowd.model.message import Message
 from crowd.producers.forwarded_headers import UntrustedProxyHeaderFilter
+from crowd.producers.proxy.access_recheck import AccessRecheck, Admission
 from crowd.producers.proxy.buffered_download import BufferedDownload
 from crowd.producers.replies import allowed_methods_reply
 
@@ -87,6 +88,8 @@ class ReverseProxyRoute:
         self.upstream = upstreams.get_or_create(route)
         buffers_responses = options.RESPONSE_BUFFERING.value_or_default(route)
         self.response_storage = upstreams.spool_storage if buffers_responses else None
+        self.access_recheck = upstreams.access_recheck
+        self._path = route.path
         self._node_id = upstreams.node_id
         self._admissions = admissions
         self._admission = admissions.by_route.get(route.path)
@@ -109,9 +112,11 @@ class ReverseProxyRoute:
         stream: ResponseStream,
     ) -> None:
         """Send `request` upstream with `headers`, unless it is invalid, loops or exceeds a limit."""
-        client = identify_client(
-            self._admissions.trusted_proxies, request.connection, request.fields
-        )
+        admissions = self._admissions
+        admission = Admission(stream, self._path, admissions.matcher, admissions.wall_us())
+        if not self.access_recheck.track_or_reject(proxied, admission):
+            return
+        client = identify_client(admissions.trusted_proxies, request.connection, request.fields)
         hops = parse_visited_node_ids(request.raw_headers) if request.fields.has_through else []
         forwarded = (
             decrement_max_forwards(headers) if request.method == b"OPTIONS" else tuple(headers)
@@ -148,13 +153,25 @@ class ProxiedRequest:
     _stream: ResponseStream | None = None
     _pending: Deferred[Any] | None = None
     _response: Any = None  # a StreamedResponse or BufferedDownload, once its head has arrived
-    _failure_reported = False
+    _failure_reported = _lacks_length = False
     _locations: LocationRewriter | None = None
 
     def __init__(self, route: ReverseProxyRoute, cors_headers: tuple[Header, ...] = ()) -> None:
         self._upstream: Upstream = route.upstream
         self._response_storage: SpoolStorage | None = route.response_storage
+        self._access_recheck: AccessRecheck = route.access_recheck
         self._cors = cors_headers
+
+    @property
+    def is_unbounded(self) -> bool:
+        return self._lacks_length
+
+    def send_error_or_abort(self, stream: ResponseStream, reply: Reply) -> None:
+        """End the request for a reason that the caller reports."""
+        self._failure_reported = True
+        if stream.is_awaiting_head:
+            self._upstream.counters.count_response(reply.status)
+        stream.send_error_or_abort(reply)
 
     def acquire_slot_or_reject(self, stream: ResponseStream) -> bool:
         """Acquire a concurrency slot until the stream closes, or respond 503 and return False."""
@@ -223,7 +240,7 @@ class ProxiedRequest:
             counters.body_bytes += len(response.body)
             stream.send_head(head, response.body)
         else:
-            self._response = response
+            self._response, self._lacks_length = response, head.length is None
             # The source of a live stream should notice a slow client, and send no stale data.
             if self._response_storage is not None and not self._response.is_live:
                 self._response = BufferedDownload(self._response, self._response_storage)
@@ -282,6 +299,7 @@ class ProxiedRequest:
         """Stop counting the request as in flight, and cancel it if its response is incomplete."""
         pending, self._pending = self._pending, None
         self._stream = None
+        self._access_recheck.release(self)
         if self._started_s is not None:
             self._upstream.record_request_end(self._started_s)
         if complete:

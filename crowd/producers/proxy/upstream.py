@@ -20,6 +20,7 @@ from crowd.http.client.streaming_exchange import StreamedResponseExchange
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 from crowd.model.instance_status import merge_statuses, with_outage
 from crowd.model.log_throttle import LogThrottle
+from crowd.producers.proxy.access_recheck import AccessRecheck
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -190,6 +191,7 @@ class UpstreamRegistry:
 
     def __post_init__(self) -> None:
         self.counters = ProxyMetrics()
+        self.access_recheck = AccessRecheck(self.reactor)
         self._by_key: dict[tuple[Any, ...], Upstream] = {}
         self._replaced: list[Upstream] = []  # in use until the next router is activated
 

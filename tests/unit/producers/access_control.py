@@ -82,7 +82,9 @@ class Node:
         backend = RequestHandlerDependencies(
             self.log, FakeStatuses(), partial(ConsumerResponseRelay, FakeWaits())
         )
-        upstreams = UpstreamRegistry(self.reactor, 9, b"node", lambda *_: self.upstream)
+        upstreams = self.upstreams = UpstreamRegistry(
+            self.reactor, 9, b"node", lambda *_: self.upstream
+        )
         self.routes = RouterBuilder(backend, upstreams, PassThroughConnectionLimiter(9, 9))
         self.server = HTTPChannelFactory(
             self.reactor, self._build_router(settings), HTTPServerLimits(), time.time
@@ -98,7 +100,8 @@ class Node:
         return router
 
     def reload(self, settings):
-        self.server.set_router(self._build_router(settings))
+        self.server.set_router(router := self._build_router(settings))
+        self.upstreams.access_recheck.on_access_changed(router, tuple)
 
     def publish(self, *keys):
         metadata = {"issuer": ISSUER, "jwks_uri": f"{ISSUER}/keys?v=1"}

@@ -110,7 +110,7 @@ class Proxy:
             lambda *_: self.endpoint,
             spool_storage=self.make_spool_storage(),
         )
-        routes = RouterBuilder(behind, self.upstreams, self.slots)
+        routes = self.routes = RouterBuilder(behind, self.upstreams, self.slots)
         configuration = from_text(CONFIGURATION.format(passed=passed, stored=stored), "test")
         self.server = HTTPChannelFactory(
             self.clock, routes.build_router(configuration), HTTPServerLimits(**limits), lambda: 0.0

@@ -45,9 +45,8 @@ def _paths_of(grants: Iterable[RevokedGrant]) -> frozenset[str]:
 
 
 def _describe(grants: Iterable[RevokedGrant]) -> str:
-    names = sorted(
-        {each.description for each in grants}, key=lambda x: (x.isupper(), x)
-    )  # methods last
+    descriptions = sorted({each.description for each in grants})
+    names = sorted(descriptions, key=str.isupper)  # methods last
     return f"has access that the cluster has revoked ({abbreviate_names(names)})"
 
 

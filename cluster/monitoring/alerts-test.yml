@@ -104,6 +104,8 @@ tests:
       - {series: 'crowd_consumer_paused{job="crowd", instance="a", consumer="api"}', values: "0x40"}
       - {series: 'crowd_consumer_paused{job="crowd", instance="a", consumer="paused"}', values: "1x40"}
       - {series: 'crowd_consumer_letters{job="crowd", instance="a", consumer="api", state="dead"}', values: "7x10 8x30"}
+      - {series: 'crowd_consumer_redelivery_messages{job="crowd", instance="a", consumer="api"}', values: "6x30 0x10"}
+      - {series: 'crowd_consumer_redelivery_messages{job="crowd", instance="a", consumer="paused"}', values: "6x40"}
       - {series: 'crowd_retry_after_seconds{job="crowd", instance="a"}', values: "0x10 30x10 0x20"}
       - {series: 'crowd_idempotency_evicted_total{job="crowd", instance="a"}', values: "3x10 9x30"}
     alert_rule_test:
@@ -133,6 +135,15 @@ tests:
               summary: A message for api has been pending for 20m 0s
               runbook_url: docs/reference/alerts.md#crowdmessageswait
       - {alertname: CrowdMessagesWait, eval_time: 35m, exp_alerts: []}
+      - {alertname: CrowdRedeliveryPending, eval_time: 14m, exp_alerts: []}
+      - alertname: CrowdRedeliveryPending
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: crowd, consumer: api, severity: ticket}
+            exp_annotations:
+              summary: api has not received its parked or replayed messages
+              runbook_url: docs/reference/alerts.md#crowdredeliverypending
+      - {alertname: CrowdRedeliveryPending, eval_time: 35m, exp_alerts: []}
       - {alertname: CrowdDeadLetters, eval_time: 9m, exp_alerts: []}
       - alertname: CrowdDeadLetters
         eval_time: 20m

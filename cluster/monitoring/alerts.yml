@@ -140,6 +140,16 @@ groups:
           summary: "A message for {{ $labels.consumer }} has been pending for {{ $value | humanizeDuration }}"
           runbook_url: docs/reference/alerts.md#crowdmessageswait
 
+      - alert: CrowdRedeliveryPending
+        expr: >-
+          max by (job, consumer) (crowd_consumer_redelivery_messages) > 0
+          unless max by (job, consumer) (crowd_consumer_paused) == 1
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.consumer }} has not received its parked or replayed messages"
+          runbook_url: docs/reference/alerts.md#crowdredeliverypending
+
       - alert: CrowdConsumerPaused
         expr: >-
           max by (job, consumer) (

@@ -156,6 +156,7 @@ def consumer_metrics(
     values: dict[str, float | LatencyHistogram] = {}
     for name, age_s in ages_s.items():
         values[f'crowd_consumer_oldest_seconds{{consumer="{name}"}}'] = age_s
+    redeliveries = engine.ledger.dead_letters.count_pending_by_recipient()
     for consumer in engine.ledger.consumers.values():
         name = consumer.settings.name
         label = f'{{consumer="{name}"}}'
@@ -163,6 +164,7 @@ def consumer_metrics(
         values["crowd_consumer_backlog_messages" + label] = consumer.backlog
         values["crowd_consumer_watermark" + label] = consumer.watermark
         values["crowd_consumer_paused" + label] = consumer.paused
+        values["crowd_consumer_redelivery_messages" + label] = redeliveries[consumer.id]
         values["crowd_consumer_settled_total" + label] = consumer.settled_count
         values["crowd_consumer_filtered_total" + label] = consumer.filtered.count
         redirects = describe_redirects(engine.ledger, consumer, engine.ledger.log_time_us)

@@ -213,6 +213,7 @@ class ClusterOverview:
             *self._storage_alerts(),
             *self._address_alerts(),
             *self.history.pauses.alerts(),
+            *self.history.redeliveries.alerts(),
         ]
         return {
             "node": engine.member.node,

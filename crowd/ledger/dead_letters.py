@@ -29,6 +29,7 @@ There is at most one dead letter per consumer and position, and that position is
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from collections.abc import Callable, Mapping
 from itertools import chain, islice, takewhile
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
@@ -481,6 +482,15 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
     def has_queued_replay(self) -> bool:
         groups = (x for each in self._by_consumer.values() for x in each.numbers_by_state.items())
         return any(state == "replay" and numbers for (state, _), numbers in groups)
+
+    def count_pending_by_recipient(self) -> Counter[ConsumerId]:
+        """Count the parked messages and the replayed dead letters."""
+        counts: Counter[ConsumerId] = Counter()
+        for table in self._by_consumer.values():
+            for (state, recipient), numbers in table.numbers_by_state.items():
+                if state in {"parked", "replay"}:
+                    counts[recipient] += numbers.value_count()
+        return counts
 
     def count_replays_to(self, recipient: ConsumerId) -> int:
         queued = (x.numbers_by_state.get(("replay", recipient)) for x in self._by_consumer.values())

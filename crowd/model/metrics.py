@@ -91,6 +91,7 @@ METRICS: Final = (
         "Age of the consumer's oldest pending message, excluding the dead-letter queue and replays. The best metric to alert "
         "on.", ("consumer",)),
     Metric("crowd_consumer_paused", _GAUGE, "1 while the consumer is paused by an operator.", ("consumer",)),
+    Metric("crowd_consumer_redelivery_messages", _GAUGE, "Parked messages and replayed dead letters that the consumer has yet to receive, from any dead-letter queue.", ("consumer",)),
     Metric("crowd_consumer_settled_total", _COUNTER,
         "Messages delivered, dead-lettered, filtered or skipped since the consumer was created. Every node reports the same value.", ("consumer",)),
     Metric("crowd_consumer_skipped_total", _COUNTER,

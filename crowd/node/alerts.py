@@ -34,6 +34,7 @@ ROUTE_NEVER_ACCEPTED: Final = "CrowdRouteNeverAccepted"
 UPSTREAM_DOWN: Final = "CrowdUpstreamDown"
 ADDRESS_DOWN: Final = "CrowdAddressDown"
 CONSUMER_PAUSED: Final = "CrowdConsumerPaused"
+REDELIVERY_PENDING: Final = "CrowdRedeliveryPending"
 
 URGENT: Final = (
     "CrowdNoLeader", "CrowdProducersRefused", ROUTE_REJECTING, UPSTREAM_DOWN, "CrowdConsumerHeld", "CrowdConsumerFull", "CrowdDiskLow",
@@ -46,7 +47,7 @@ NEW_REDIRECT: Final = "CrowdNewRedirect"
 
 NON_URGENT: Final = (
     STATE_DIVERGED, "CrowdNodeDown", "CrowdNodeNotReady", "CrowdDiskDamaged", "CrowdConsumerDuplicate", "CrowdMessagesWait",
-    CONSUMER_PAUSED, ADDRESS_DOWN,
+    REDELIVERY_PENDING, CONSUMER_PAUSED, ADDRESS_DOWN,
     LOG_PINNED, ROUTE_NEVER_ACCEPTED, "CrowdDeadLetters", NEW_REDIRECT, "CrowdConsumerOrphaned", "CrowdCertificateEnds", "CrowdKeysForgotten",
 )  # fmt: skip
 """Alerts that can wait for working hours, most severe first."""
@@ -209,7 +210,7 @@ def _file_alert(name: str, check: ReadinessCheck) -> Alert:
         do = "Once every member is upgraded and connected, send the node SIGHUP to reload the file"
         command = "crowd status"
     elif check.warning is WarningKind.RESTART_NEEDED:  # reloaded, but not all of it applies yet
-        title = f"Node {name} needs a restart for its configuration file"
+        title = f"The file of node {name} has changes that apply at its next start"
         do = "First make any edit that the cause names, and reload. If this alert remains, restart the node, one at a time"
     return Alert(UNCLAIMED, name, title, check.detail, do, command)
 

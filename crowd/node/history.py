@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from twisted.internet.task import LoopingCall
 
 from crowd.node.pauses import PauseTracker
+from crowd.node.redeliveries import RedeliveryTracker
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -68,6 +69,7 @@ class ThroughputHistory:
 
     def __post_init__(self) -> None:
         self.pauses = PauseTracker()
+        self.redeliveries = RedeliveryTracker()
         self._every_s = 1
         self._passed_s = 0
         self._at_us = array("q")
@@ -87,6 +89,7 @@ class ThroughputHistory:
         """Record the current message counts if a sample is due. Must be called once a second."""
         if self._at_us:  # a backlog also grows while the node catches up
             self.pauses.observe(self._ledger.consumers.values(), self._wall_us() / 1e6)
+            self.redeliveries.observe(self._ledger, self._wall_us() / 1e6)
         self._passed_s += 1
         too_soon = self._passed_s < self._every_s if self._at_us else not self._has_caught_up()
         if too_soon:

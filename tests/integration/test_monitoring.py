@@ -39,6 +39,7 @@ ONLY_WITH_PROMTOOL = {
     "CrowdUpstreamDown",
     "CrowdAddressDown",
     "CrowdConsumerPaused",
+    "CrowdRedeliveryPending",
 }
 LOW_BYTES = 450 << 20
 WITHIN_S = 150.0

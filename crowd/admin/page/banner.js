@@ -26,6 +26,7 @@ const ALERT_BUTTONS = {
   CrowdRouteRejecting: viewRejections,
   CrowdRouteNeverAccepted: viewRejections,
   CrowdMessagesWait: viewConsumer,
+  CrowdRedeliveryPending: viewConsumer,
   CrowdConsumerFull: viewDeadLetters,
   CrowdDeadLetters: viewDeadLetters,
 };

@@ -21,7 +21,7 @@ function consumerState({name, paused, letters, replay_of: replayOf, all_filtered
   if (troubles.no_room) return ["critical", "Dead-letter queue full", troubles.no_room];
   if (troubles.stuck) return ["critical", "Queue full", troubles.stuck];
   if (suspension) return ["warning", "Delivery suspended", suspension];
-  if (alerts.some((each) => each.name === "CrowdMessagesWait" && each.who === name)) return ["warning", "Falling behind", ""];
+  if (alerts.some((each) => ["CrowdMessagesWait", "CrowdRedeliveryPending"].includes(each.name) && each.who === name)) return ["warning", "Falling behind", ""];
   const staleness = ageS > STALE_S ? `Last updated ${formatDuration(ageS)} ago.` : "";
   if (letters.dead) return ["warning", "Has dead letters", staleness];
   if (alerts.some((each) => each.name === "CrowdNewRedirect" && each.who === name)) return ["warning", "New redirect", staleness];

@@ -30,6 +30,7 @@ from crowd.cli.terminal import (
     SeverityColor,
     colorize,
     format_table,
+    print_error,
     require_confirmation,
 )
 from crowd.model.errors import CrowdError
@@ -230,8 +231,8 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
     poller = ClusterChangePoller(options.wait, options.json)
     name, drop = options.name, options.backlog == "drop"
-    backlog = fetch_consumer(endpoints, name)["backlog"]
-    if backlog and not drop:
+    consumer = fetch_consumer(endpoints, name)
+    if (backlog := consumer["backlog"]) and not drop:
         raise CrowdError(
             f"removing {name} would drop {format_count(backlog, 'pending message')}, so nothing was changed; "
             "wait until its backlog is delivered, or pass --backlog drop. If messages keep arriving, "
@@ -241,6 +242,11 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
     _change_consumer_and_wait(endpoints, poller, name, "remove", body)
     hint = "also delete it from the configuration files, or the next edit of its table recreates it"
     poller.print_result(f"consumer {name} removed; {hint}", "remove", name=name)
+    if count := consumer.get("replaying", 0) + consumer["letters"].get("parked", 0):
+        print_error(
+            f"warning: {format_count(count, 'parked or replayed message')} that {name} had not received "
+            "became dead, and may expire; see `crowd dlq list`, and `crowd dlq replay --to`"
+        )
     return 0
 
 

@@ -516,3 +516,12 @@ def test_apply_reports_the_end_of_the_downgrade_option(port, tmp_path, capsys, b
     where = ["--admin", port.admin, "--token-file", str(token)]
     assert main(["consumer", "apply", str(file), *where]) == 0
     assert ("rules out a downgrade" in capsys.readouterr().err) == (before != after)
+
+
+def test_removal_reports_the_redeliveries_that_it_ends(port, tmp_path, capsys):
+    (token := tmp_path / "token").write_text(TOKEN)
+    port.consumers = [consumer(backlog=0, replaying=7, letters={"parked": 2})]
+    port.on_change = lambda _: port.consumers.clear()
+    where = ["--admin", port.admin, "--token-file", str(token)]
+    assert main(["consumer", "remove", "audit", *where]) == 0
+    assert "9 parked or replayed messages" in capsys.readouterr().err

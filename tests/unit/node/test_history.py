@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from crowd.ledger.dead_letters import DeadLetterTable
 from crowd.node.history import INTERVAL_MAX_S, POINTS_MAX, SAMPLES_MAX, ThroughputHistory
 from crowd.node.pauses import GROWTH_WINDOW_S, LONG_PAUSE_S
 
@@ -19,7 +20,9 @@ class Node:
             id=1, definition=SimpleNamespace(name="api"), total_count=0, settled_count=0,
             paused=False, backlog=0,
         )  # fmt: skip
-        self.ledger = SimpleNamespace(last_position=0, consumers={1: self.api})
+        self.ledger = SimpleNamespace(
+            last_position=0, consumers={1: self.api}, dead_letters=DeadLetterTable()
+        )
         self.has_caught_up = True
         self.history = ThroughputHistory(
             None, lambda: self.second * 1_000_000, self.ledger, lambda: self.has_caught_up

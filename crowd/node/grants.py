@@ -5,7 +5,7 @@ the absence of a check. Another file
 
 - *has* it, if a route with the same pattern allows that value for those requests;
 - *lacks* it, if it rejects that value there, or no longer serves the requests of a route that has checks
-  or may have been replaced by such a route;
+  or may have been replaced by such a route, or leaves those of a removed route with checks to an open one;
 - otherwise does neither, as when a wider route admits the same clients.
 
 See `crowd.node.route_history` for masks.
@@ -164,6 +164,10 @@ class FileComparison:
     ) -> Iterator[Grant]:
         same = union(mask for x, mask in request.servers if x.shape == server.shape)
         unserved = (self._own - 1) & ~union(mask for _, mask in request.servers)
+        if server.guarded() & self._own:
+            # An open route that takes a removed one's requests may lead to another API.
+            opened = union(mask & ~x.guarded() for x, mask in request.servers)
+            unserved |= opened & ~same & ~server.mask(METHODS)
         if request.is_misspelled:
             unserved = 0  # the usual spelling shows whether the route is gone
         if unserved and not server.guarded() & self._own:

@@ -110,6 +110,20 @@ def denied_after(files, access):
     return judge_file(access, history, "a", 0).denied
 
 
+def left_to_open_routes(old, before, new, after):
+    """Yield the requests of removed, guarded routes that an open one serves, perhaps by another API."""
+    was_guarded, is_guarded = (
+        {path for path, option, _ in each.rules if option in {"credential", "allow_from"}}
+        for each in (old, new)
+    )
+    shapes = {parse_route_pattern(path).shape for path, _, _ in new.rules}
+    removed = {each for each in was_guarded if parse_route_pattern(each).shape not in shapes}
+    for request, (path, _) in before.items():
+        is_opened = path in removed and request in after and after[request][0] not in is_guarded
+        if is_opened and parse_route_pattern(path).covers(request[1]):
+            yield request
+
+
 def compare_with_router(patterns, paths, count, seed=1, guards=(networks,)):
     """Return the number of restricted requests, those that stay open, and the needless closures."""
     files, recent = random_files(patterns, random.Random(seed), guards), []
@@ -123,6 +137,7 @@ def compare_with_router(patterns, paths, count, seed=1, guards=(networks,)):
             # A spelling that moves to a guarded route admits nobody whom the usual one rejects.
             unmoved = (x for x in before if parse_route_pattern(before[x][0]).covers(x[1]))
             restricted = [x for x in unmoved if x in after and before[x][1] - after[x][1]]
+            restricted += left_to_open_routes(old, before, recent[-1][1], after)
             compared += len(restricted)
             leaks += [(x, old_text, text) for x in restricted if before[x][0] not in closed]
             if start == len(recent) - 2:

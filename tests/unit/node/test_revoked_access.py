@@ -91,6 +91,8 @@ def closed(cluster, name="c"):
         (BY_ID + route("/k/a"), BY_ID, {"/k/a"}),
         (BY_ID + route("/k/a"), BY_ID + route("/k/a") + POST, {"/k/a"}),
         (API + OPEN, API + OPEN + 'allow_from = ["10.0.0.0/8"]\n', {"/k", "/<path:all>"}),
+        (API + OPEN + 'allow_from = ["10.0.0.0/8"]\n', API, {"/k"}),
+        (API + ONE + BY_ID, API + BY_ID, {"/k"}),
         (API + ONE, ONE, set()),
         (ONE + route("/a"), ONE + route("/b"), set()),
         (ONE, TWO, set()),

@@ -10,6 +10,7 @@ from http.client import HTTPSConnection
 
 import pytest
 
+from tests.integration.cluster import eventually
 from tests.integration.single_node import Authority, Single, in_own_thread
 
 TLS = """
@@ -185,3 +186,26 @@ def test_openssl_client_verifies_handshake(authority, start):
         [*line, "-tls1_1"], input=b"", capture_output=True, timeout=60, check=False
     )
     assert b"Cipher is (NONE)" in old.stdout or old.returncode
+
+
+def test_connection_closes_gracefully_when_its_certificate_expires(tmp_path, authority, start):
+    clients = Authority(tmp_path, "clients")
+    node = start(authority.issue("door", "127.0.0.1"), f'client_authority = "{clients.file}"')
+    lasting, expiring = (
+        connect(node, context(authority, *clients.issue("shop", days=days)))
+        for days in (1, 10 / 86_400)
+    )
+
+    def is_closed():
+        assert post(lasting) == post(expiring) == 200
+        assert lasting.sock is not None
+        return expiring.sock is None
+
+    eventually("Connection: close", is_closed)
+    assert "Traceback" not in node.log()
+
+
+def test_client_may_offer_only_http_10(authority, start):
+    trust = context(authority)
+    trust.set_alpn_protocols(["http/1.0"])
+    assert post(connect(start(authority.issue("door", "127.0.0.1")), trust)) == 200

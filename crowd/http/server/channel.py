@@ -153,6 +153,7 @@ class HTTPChannel(DirectWriteProtocol):
 
     _send_progress: SendProgress | None = None  # created when a write first times out
     _uploader: Uploader | None = None  # of the current body, once memory is scarce
+    _is_draining = False
 
     def __init__(self, server: HTTPServerState) -> None:
         self._server = server
@@ -321,7 +322,7 @@ class HTTPChannel(DirectWriteProtocol):
         self._budget.charge(budget_bytes)
         server = self._server
         server.requests += 1
-        if server.draining:
+        if server.draining or self._is_draining:
             keep_alive = False
             self._parser.stop_parsing()
         is_http_10 = self._parser.is_http_10
@@ -407,7 +408,8 @@ class HTTPChannel(DirectWriteProtocol):
         self.streamed_body = self._timer.stage = None
         request = self._queue[-1]
         awaits_head = request.stream is not None and request.stream.is_awaiting_head
-        request.keep_alive = keep_alive and awaits_head and not self._server.draining
+        is_draining = self._server.draining or self._is_draining
+        request.keep_alive = keep_alive and awaits_head and not is_draining
         if not request.keep_alive:
             self._parser.stop_parsing()
         elif len(self._queue) >= self.limits.pipeline_max:
@@ -762,6 +764,7 @@ class HTTPChannel(DirectWriteProtocol):
 
         A request that is already in transit is served as the connection's last.
         """
+        self._is_draining = True
         if self._parser.stage is IDLE and not self._unparsed:
             if self._queue:
                 self._close_after_pending_responses()

@@ -167,7 +167,7 @@ class HTTPChannelFactory(Factory):
 
     def acceptableProtocols(self) -> list[bytes]:
         """Offer ALPN (RFC 7301), or Twisted fails the handshake of clients such as curl."""
-        return [b"http/1.1"]
+        return [b"http/1.1", b"http/1.0"]
 
     def count_rejected_connection(self) -> None:
         self.connections_refused += 1

@@ -8,10 +8,12 @@ Removing a client CA revokes its certificates, so that also closes their connect
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from OpenSSL import SSL
+from twisted.internet.protocol import connectionDone
 from twisted.internet.ssl import AcceptableCiphers, TLSVersion
 from twisted.logger import Logger
 from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
@@ -30,8 +32,10 @@ from crowd.sockets.tls import (
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from twisted.python.failure import Failure
+
     from crowd.config.node_tables import ProducerPortTLS
-    from crowd.model.clock import Clock
+    from crowd.model.clock import Clock, Timer
 
 FILE_BYTES_MAX: Final = 1 << 20
 """Maximum bytes read from a PEM file. A chain or a client CA bundle takes about 10 KiB."""
@@ -167,8 +171,42 @@ class ProducerTLS:
     def wrap_factory(self, factory: Any, clock: Clock) -> Any:
         current: Any = ReloadableTLSContext(lambda: self._context)  # zope interfaces are untyped
         wrapper = _ServerTLSProtocolFactory(current, False, factory, cast("Any", clock))
+        if self._files.client_authority is not None:
+            cast("Any", wrapper).protocol = partial(_ExpiringTLSProtocol, clock, self._utc_now)
         self._factories.append(wrapper)
         return wrapper
+
+
+class _ExpiringTLSProtocol(TLSMemoryBIOProtocol):
+    """Drains a connection when its client's chain expires, which only a handshake would notice.
+
+    A rejection would also fail the clients that have a renewed certificate for their next connection.
+    """
+
+    _is_established = False
+    _expiry: Timer | None = None
+
+    def __init__(
+        self, clock: Clock, utc_now: Callable[[], datetime], factory: Any, channel: Any
+    ) -> None:
+        super().__init__(factory, channel)  # type: ignore[no-untyped-call]  # Twisted's
+        self._clock, self._utc_now = clock, utc_now
+
+    def dataReceived(self, data: bytes) -> None:
+        super().dataReceived(data)  # type: ignore[no-untyped-call]  # Twisted's
+        if self._is_established or not self.connected:
+            return
+        connection: SSL.Connection = self.getHandle()  # type: ignore[no-untyped-call]  # Twisted's
+        self._is_established = connection.get_peer_finished() is not None
+        if self._is_established and (chain := connection.get_verified_chain()):
+            expires = min(each.to_cryptography().not_valid_after_utc for each in chain)
+            delay_s = max(0.0, (expires - self._utc_now()).total_seconds())
+            self._expiry = self._clock.callLater(delay_s, cast("Any", self.wrappedProtocol).drain)
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        if self._expiry is not None and self._expiry.active():
+            self._expiry.cancel()
+        super().connectionLost(reason)  # type: ignore[no-untyped-call]  # Twisted's
 
 
 class _ServerTLSProtocolFactory(TLSMemoryBIOFactory):

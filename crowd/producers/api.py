@@ -22,7 +22,8 @@ from crowd.http.server.headers import accepts_gzip, preflight_method
 from crowd.http.server.problems import (
     BODY_TOO_LARGE,
     LOOP,
-    NOT_PROXIED,
+    NO_QUORUM,
+    Problem,
     failure_value,
     is_expected_error,
     problem_reply,
@@ -137,13 +138,14 @@ ACCEPTED_GZIP: Final = make_reply(
 # Response to a conditional write that is stored, but that no consumer is known to have applied.
 _UNCONFIRMED: Final = make_reply(202, ACCEPTED_HEADERS, _BODY)
 
+_NOT_PROXIED: Final = Problem(503, NO_QUORUM.name, "Not proxied: the route is not ready")
 _AWAITS_FIRST_CHECK: Final = problem_reply(
-    NOT_PROXIED,
+    _NOT_PROXIED,
     "This node is on a new disk, and must reach its cluster once before it proxies this route",
     retry_after_s=1,
 )
 _REVOKED_ACCESS: Final = problem_reply(
-    NOT_PROXIED,
+    _NOT_PROXIED,
     "This node's configuration of the route is outdated; try another node",
     retry_after_s=1,
 )

@@ -420,7 +420,7 @@ class InProcessIngress(Service):
 
     def _close_obsolete_streams(self) -> None:
         self._upstreams.access_recheck.on_access_changed(
-            self._router, lambda: self._message_log.closed_paths
+            self._router, self._configuration, lambda: self._message_log.closed_paths
         )
         routes = _pass_through_routes_and_policies(self._configuration)
         self._limiter.close_streams_of_obsolete_routes(

@@ -144,6 +144,9 @@ class RouteMatcher:
         allowlists = (self.guards_of(each).allow_from for each in routes)
         return (*self.guards_of(endpoint).checks, *filter(None, allowlists))
 
+    def admits_anyone(self, endpoint: str, route: str) -> bool:
+        return self.guards_of(endpoint).authentication is None and not self.has_allowlist(route)
+
     def allowed_methods(self, target: bytes) -> tuple[str, ...]:
         text = decode_path(target.partition(b"?")[0])
         return self._table.allowed_methods(text) or self._table.allowed_methods(

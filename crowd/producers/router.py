@@ -103,19 +103,25 @@ class KleinRouter:
         except Exception as error:  # noqa: BLE001 - every handler error becomes a response
             self._send_error_response(request, error)
 
-    def still_admits(self, request: Request, earlier: RouteMatcher, wall_us: int) -> bool:
+    def still_admits(
+        self, request: Request, earlier: RouteMatcher, wall_us: int, *, has_other_upstream: bool
+    ) -> bool:
         """Return whether a request that `earlier` routed at `wall_us` passes this router's access checks."""
         admissions, head = self._admissions, (request.connection, request.method, request.fields)
         assert admissions is not None
-        passed = earlier.guards_of(request.endpoint)
+        passed, old_route = earlier.guards_of(request.endpoint), route_of_endpoint(request.endpoint)
+        was_open = earlier.admits_anyone(request.endpoint, old_route)
         try:
             endpoint, route, others = self._match(request.method, request.uri)
             routes = route, *others, *self._check_other_readings(request, endpoint)
         except BadPathError:
             return False
         except HTTPException:  # removing an open route revokes nothing
-            had_allowlist = earlier.has_allowlist(route_of_endpoint(request.endpoint))
-            return passed.authentication is None and not had_allowlist
+            return was_open
+        # Passing another route, or an open one, shows no access to the earlier upstream.
+        is_replaced = route != old_route or self.matcher.admits_anyone(endpoint, route)
+        if has_other_upstream and is_replaced and not was_open:
+            return False
         if any(admissions.check_address(admissions.by_route.get(each), *head) for each in routes):
             return False
         checks = admissions.by_route.get(endpoint)

@@ -114,15 +114,13 @@ UNCHECKED: Final = Problem(503, "unchecked", "Not stored: signature verification
 SIGNING_KEYS_UNAVAILABLE: Final = Problem(
     503, "signing-keys-unavailable", "The token issuer's signing keys are unavailable"
 )
+ACCESS_CHANGED: Final = Problem(503, "access-changed", "Access changed during the request")
 NOT_HERE: Final = Problem(503, "not-here", "This node does not have the message")
 OUTCOME_UNKNOWN: Final = Problem(
     503, "outcome-unknown", "Outcome unknown: the message may have been stored"
 )
 
 PROBLEMS: Final = tuple(each for each in list(globals().values()) if isinstance(each, Problem))
-
-NOT_PROXIED: Final = Problem(503, NO_QUORUM.name, "Not proxied: the route is not ready")
-"""It is not among `PROBLEMS`, because it shares a type."""
 
 # The first matching class wins, so subclasses come before their bases.
 _ERROR_PROBLEMS: Final[tuple[tuple[type[CrowdError], Problem], ...]] = (

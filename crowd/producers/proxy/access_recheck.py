@@ -6,18 +6,21 @@ upload, indefinitely. A response with a declared length finishes, as does any ad
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
+import msgspec
 from twisted.logger import Logger
 
-from crowd.http.server.problems import NOT_PROXIED, problem_reply
+from crowd.http.server.problems import ACCESS_CHANGED, problem_reply
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container
 
+    from crowd.config.loader import Configuration
     from crowd.http.server.response import Reply
     from crowd.http.server.stream import ResponseStream
     from crowd.model.clock import Clock, Timer
+    from crowd.model.definition import RouteDefinition
     from crowd.producers.route_matcher import RouteMatcher
     from crowd.producers.router import KleinRouter
 
@@ -25,23 +28,23 @@ RECHECK_DELAY_S: Final = 10.0
 """Lets short requests finish, streams close gracefully, and new signing keys load."""
 
 _ACCESS_CHANGED: Final = problem_reply(
-    NOT_PROXIED, "Access to the route changed during the request; send it again", retry_after_s=1
+    ACCESS_CHANGED, "Send the request again, with a current credential", retry_after_s=1
 )
 
 
 class Transfer(Protocol):
     @property
     def is_unbounded(self) -> bool:
-        """Whether the client is still sending, or is receiving a body of unknown length."""
+        """Whether the client is still sending, or is receiving a live body or one of unknown length."""
 
     def send_error_or_abort(self, stream: ResponseStream, reply: Reply) -> None: ...
 
 
-class Admission(NamedTuple):
+class Admission(msgspec.Struct, frozen=True):
     """The route, configuration and time of a request's admission."""
 
     stream: ResponseStream
-    route: str
+    route: RouteDefinition
     matcher: RouteMatcher
     wall_us: int
 
@@ -54,16 +57,19 @@ class AccessRecheck:
         self._router: KleinRouter | None = None
         self._closed_paths: Callable[[], Container[str]] = tuple
         self._admissions: dict[Transfer, Admission] = {}
+        self._upstreams: dict[str, str | None] = {}
         self._timers: dict[Transfer, Timer] = {}
         self._logged_routes: set[str] = set()
 
-    def track_or_reject(self, transfer: Transfer, admission: Admission) -> bool:
-        """Respond 503 and return False if access ended while the request waited to be forwarded."""
-        if self._is_revoked(admission):
-            self._end(transfer, admission)
-            return False
+    def track(self, transfer: Transfer, admission: Admission) -> None:
         self._admissions[transfer] = admission
-        return True
+
+    def reject_if_revoked(self, transfer: Transfer) -> bool:
+        """Respond 503 and return True if access ended while the request waited to be forwarded."""
+        admission = self._admissions[transfer]
+        if is_revoked := self._is_revoked(admission):
+            self._end(transfer, admission)
+        return is_revoked
 
     def release(self, transfer: Transfer) -> None:
         self._admissions.pop(transfer, None)
@@ -71,9 +77,10 @@ class AccessRecheck:
             timer.cancel()
 
     def on_access_changed(
-        self, router: KleinRouter, closed_paths: Callable[[], Container[str]]
+        self, router: KleinRouter, config: Configuration, closed_paths: Callable[[], Container[str]]
     ) -> None:
         self._router, self._closed_paths, self._logged_routes = router, closed_paths, set()
+        self._upstreams = {x.path: x.upstream for x in (*config.routes, *config.pass_through)}
         for each in self._admissions:
             if each not in self._timers:  # frequent reloads must not postpone a check
                 self._schedule(each)
@@ -92,18 +99,24 @@ class AccessRecheck:
             self._schedule(transfer)
 
     def _is_revoked(self, admission: Admission) -> bool:
-        router, (stream, route, matcher, wall_us) = self._router, admission
-        if route in self._closed_paths():
+        if admission.route.path in self._closed_paths():
             return True
-        if router is None or router.matcher is matcher:
+        if self._router is None or self._router.matcher is admission.matcher:
             return False
-        return not router.still_admits(stream.request, matcher, wall_us)
+        request, upstream = admission.stream.request, admission.route.upstream
+        route = self._router.route_of(request.method, request.uri)
+        return not self._router.still_admits(
+            request,
+            admission.matcher,
+            admission.wall_us,
+            has_other_upstream=self._upstreams.get(route) != upstream,
+        )
 
     def _end(self, transfer: Transfer, admission: Admission) -> None:
-        if admission.route not in self._logged_routes:
-            self._logged_routes.add(admission.route)
+        if (path := admission.route.path) not in self._logged_routes:
+            self._logged_routes.add(path)
             self._log.warn(
                 "route {route}: ending the proxied requests of clients that it no longer admits",
-                route=admission.route,
+                route=path,
             )
         transfer.send_error_or_abort(admission.stream, _ACCESS_CHANGED)

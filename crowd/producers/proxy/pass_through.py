@@ -15,6 +15,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+from twisted.internet.defer import CancelledError
 from twisted.logger import Logger
 
 from crowd.config import options
@@ -265,7 +266,13 @@ class PassThroughRequest(ProxiedRequest):
             return send(self._upload)
         buffered = self._buffered = BufferedUpload(self._upload, storage, self._on_upload_lost)
         received = buffered.receive(requires_length=bool(setting))
-        return received.addCallback(lambda _: send(buffered))
+
+        def send_unless_revoked(_: object) -> Deferred[Any]:
+            if self._access_recheck.reject_if_revoked(self):
+                raise CancelledError
+            return send(buffered)
+
+        return received.addCallback(send_unless_revoked)
 
     def _on_upload_lost(self, reason: str) -> None:
         self._upstream.report_failure(

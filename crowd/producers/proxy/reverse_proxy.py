@@ -89,7 +89,7 @@ class ReverseProxyRoute:
         buffers_responses = options.RESPONSE_BUFFERING.value_or_default(route)
         self.response_storage = upstreams.spool_storage if buffers_responses else None
         self.access_recheck = upstreams.access_recheck
-        self._path = route.path
+        self._definition = route
         self._node_id = upstreams.node_id
         self._admissions = admissions
         self._admission = admissions.by_route.get(route.path)
@@ -113,8 +113,9 @@ class ReverseProxyRoute:
     ) -> None:
         """Send `request` upstream with `headers`, unless it is invalid, loops or exceeds a limit."""
         admissions = self._admissions
-        admission = Admission(stream, self._path, admissions.matcher, admissions.wall_us())
-        if not self.access_recheck.track_or_reject(proxied, admission):
+        admission = Admission(stream, self._definition, admissions.matcher, admissions.wall_us())
+        self.access_recheck.track(proxied, admission)
+        if self.access_recheck.reject_if_revoked(proxied):
             return
         client = identify_client(admissions.trusted_proxies, request.connection, request.fields)
         hops = parse_visited_node_ids(request.raw_headers) if request.fields.has_through else []
@@ -153,7 +154,7 @@ class ProxiedRequest:
     _stream: ResponseStream | None = None
     _pending: Deferred[Any] | None = None
     _response: Any = None  # a StreamedResponse or BufferedDownload, once its head has arrived
-    _failure_reported = _lacks_length = False
+    _failure_reported = _may_be_endless = False
     _locations: LocationRewriter | None = None
 
     def __init__(self, route: ReverseProxyRoute, cors_headers: tuple[Header, ...] = ()) -> None:
@@ -164,7 +165,7 @@ class ProxiedRequest:
 
     @property
     def is_unbounded(self) -> bool:
-        return self._lacks_length
+        return self._may_be_endless
 
     def send_error_or_abort(self, stream: ResponseStream, reply: Reply) -> None:
         """End the request for a reason that the caller reports."""
@@ -240,7 +241,8 @@ class ProxiedRequest:
             counters.body_bytes += len(response.body)
             stream.send_head(head, response.body)
         else:
-            self._response, self._lacks_length = response, head.length is None
+            self._response = response
+            self._may_be_endless = head.length is None or self._response.is_live
             # The source of a live stream should notice a slow client, and send no stale data.
             if self._response_storage is not None and not self._response.is_live:
                 self._response = BufferedDownload(self._response, self._response_storage)

@@ -94,14 +94,16 @@ class Node:
 
     def _build_router(self, settings):
         text = f'[node]\ndata_dir = "{self.directory}"\n{self.node_settings}\n'
-        configuration = from_text(f'{text}[[route]]\npath = "/leads"\n{settings}', "test")
+        configuration = self.configuration = from_text(
+            f'{text}[[route]]\npath = "/leads"\n{settings}', "test"
+        )
         router = self.routes.build_router(configuration)
         self.routes.signing_keys.activate(configuration, InlineDisk())
         return router
 
     def reload(self, settings):
         self.server.set_router(router := self._build_router(settings))
-        self.upstreams.access_recheck.on_access_changed(router, tuple)
+        self.upstreams.access_recheck.on_access_changed(router, self.configuration, tuple)
 
     def publish(self, *keys):
         metadata = {"issuer": ISSUER, "jwks_uri": f"{ISSUER}/keys?v=1"}

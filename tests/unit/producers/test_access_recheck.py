@@ -9,6 +9,7 @@ import pytest
 
 from crowd.config.loader import from_text
 from tests.unit.producers.access_control import JWT, Node, bearer
+from tests.unit.producers.test_buffering import BufferingProxy
 from tests.unit.producers.test_pass_through import (
     AUTHORIZED,
     CHUNKED,
@@ -23,9 +24,11 @@ from tests.unit.producers.test_pass_through import (
 )
 
 FEED = b"HTTP/1.1 200 OK\r\n%b\r\n\r\n%b" % (CHUNKED, chunk(b"{}\n"))
+SIZED_EVENTS = EVENTS.replace(CHUNKED, b"Content-Length: 999999999")
 PROXIED = 'store = false\nupstream = "http://api.test"\n'
 OWN, ALL = (f'[[route]]\npath = "{each}"\n{PROXIED}' for each in ("/feed", "/<path:rest>"))
 READS = OWN.replace("store = false", 'reads = "proxy"')
+MOVED, PUBLIC = (each.replace("api.test", "public.test") for each in (OWN, ALL))
 OTHER = '[[route]]\npath = "/other"\n'
 NEAR, FAR = (f'allow_from = ["{each}"]\n' for each in ("192.0.2.0/24", "10.0.0.0/8"))
 GET = head(b"GET", b"/feed", AUTHORIZED, ORIGIN).replace(b"Host: shop", b"Host: api")
@@ -37,13 +40,15 @@ def keys(letters):
 
 
 def load(proxy, text, closed=()):
-    router = proxy.routes.build_router(from_text(text, "test"))
+    router = proxy.routes.build_router(config := from_text(text, "test"))
     proxy.server.set_router(router)
-    proxy.upstreams.access_recheck.on_access_changed(router, lambda: closed)
+    proxy.upstreams.access_recheck.on_access_changed(router, config, lambda: closed)
     return proxy
 
 
-@pytest.mark.parametrize("response", [FEED, EVENTS], ids=["chunked", "events"])
+@pytest.mark.parametrize(
+    "response", [FEED, EVENTS, SIZED_EVENTS], ids=["chunked", "events", "sized"]
+)
 @pytest.mark.parametrize(
     ("old", "new", "ends"),
     [
@@ -51,6 +56,13 @@ def load(proxy, text, closed=()):
         (OWN + keys("jk"), OWN + keys("k"), False),
         (OWN + keys("k"), OWN, False),
         (OWN + keys("k"), OTHER, True),
+        (OWN + keys("k"), ALL, False),
+        (OWN + keys("k"), PUBLIC, True),
+        (OWN + keys("k"), PUBLIC + keys("k"), True),
+        (OWN + keys("k"), MOVED, True),
+        (OWN + keys("k"), MOVED + keys("k"), False),
+        (READS + NEAR, PUBLIC, True),
+        (OWN, PUBLIC, False),
         (OWN, OTHER, False),
         (OWN, OWN + CORS, False),
         (OWN, OWN + CORS.replace("shop", "other"), True),
@@ -108,6 +120,14 @@ def test_upload_ends_unless_it_is_complete(sent, statuses):
     client.send(b"x" * sent)
     load(proxy, OWN + FAR).wait(10)
     assert (client.statuses, api.aborted) == (statuses, bool(statuses))
+
+
+def test_buffered_upload_is_not_forwarded_after_a_revocation(tmp_path):
+    proxy = load(BufferingProxy(tmp_path), OWN)
+    client = proxy.send(head(b"PUT", b"/feed", length=LARGE))
+    load(proxy, OWN + FAR).upload(client, [b"x" * LARGE])
+    proxy.wait(1)
+    assert (client.statuses, proxy.endpoint.connecting_to, proxy.is_idle) == ([503], [], True)
 
 
 def test_pipelined_write_is_not_forwarded_after_a_revocation():

@@ -121,8 +121,13 @@ ACCESS = (
     ),
     Mutation(
         "unlisted SCRIPT_NAME is forwarded", "no header leads past the guards of a mounted API",
-        "crowd/producers/router.py", "self.matcher.require_listed_script_name(own_route, script_name)", "pass",
+        "crowd/producers/router.py", "self.matcher.require_listed_script_name(route_of_endpoint(endpoint), script_name)", "pass",
         test=SPELLING_TESTS + "test_script_name_does_not_replace_a_mount",
+    ),
+    Mutation(
+        "a revoked transfer continues", "a reload ends a revoked client's endless response",
+        "crowd/producers/proxy/access_recheck.py", "if transfer.is_unbounded:", "if False:",
+        test="tests/unit/producers/test_access_recheck.py::test_endless_response_ends_only_for_a_revoked_client",
     ),
     Mutation(
         "a slash may be omitted", "no spelling leads past the guards of a mounted API",

@@ -165,7 +165,8 @@ _LISTENER_TLS.add_field("client_ca_file", LOCAL_PATH, None, """
     Revocation lists are not supported: to revoke certificates, replace the CA and reload, which closes their connections.""", "client_authority")
 _LISTENER_TLS.add_field("client_certificate", enum_type("require", "ask"), "require", """
     Whether a client certificate is mandatory or optional when `client_ca_file` is set. An invalid or expired certificate is
-    always rejected at the handshake. If it expires later, its connection closes after the requests in transit.""")
+    always rejected at the handshake. If it expires later, its connection closes after the requests in progress, or after one more within 3 s.
+    An open stream continues, as it does when a token expires.""")
 
 NODE.add_field("workers", value_types.WORKERS, 0, """
     Number of worker processes that serve producers. With `0`, the main process serves them. Workers

@@ -25,6 +25,7 @@ from crowd.http.server.problems import (
 from crowd.http.server.trusted_proxies import identify_client
 from crowd.model.content_encoding import coding_of
 from crowd.model.request_path import BadPathError
+from crowd.model.route_pattern import parse_route_pattern
 from crowd.producers.admission.rate_limit import ipv4_or_ipv6_64_prefix
 from crowd.producers.method_override import BodyOverrideScanner, overrides_in_head
 from crowd.producers.replies import DEFAULT_REPLIES, is_browser_navigation
@@ -119,7 +120,8 @@ class KleinRouter:
         except HTTPException:  # removing an open route revokes nothing
             return was_open
         # Passing another route, or an open one, shows no access to the earlier upstream.
-        is_replaced = route != old_route or self.matcher.admits_anyone(endpoint, route)
+        is_moved = parse_route_pattern(route).shape != parse_route_pattern(old_route).shape
+        is_replaced = is_moved or self.matcher.admits_anyone(endpoint, route)
         if has_other_upstream and is_replaced and not was_open:
             return False
         if any(admissions.check_address(admissions.by_route.get(each), *head) for each in routes):

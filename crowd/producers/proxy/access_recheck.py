@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 import msgspec
 from twisted.logger import Logger
 
+from crowd.config.codec import decode_upstream
 from crowd.http.server.problems import ACCESS_CHANGED, problem_reply
 
 if TYPE_CHECKING:
@@ -57,7 +58,8 @@ class AccessRecheck:
         self._router: KleinRouter | None = None
         self._closed_paths: Callable[[], Container[str]] = tuple
         self._admissions: dict[Transfer, Admission] = {}
-        self._upstreams: dict[str, str | None] = {}
+        self._upstreams: dict[str, object] = {}
+        """Whole settings by path, because a credential or header may give one URL more privileges."""
         self._timers: dict[Transfer, Timer] = {}
         self._logged_routes: set[str] = set()
 
@@ -80,7 +82,9 @@ class AccessRecheck:
         self, router: KleinRouter, config: Configuration, closed_paths: Callable[[], Container[str]]
     ) -> None:
         self._router, self._closed_paths, self._logged_routes = router, closed_paths, set()
-        self._upstreams = {x.path: x.upstream for x in (*config.routes, *config.pass_through)}
+        self._upstreams = {
+            x.path: decode_upstream(x) for x in (*config.routes, *config.pass_through)
+        }
         for each in self._admissions:
             if each not in self._timers:  # frequent reloads must not postpone a check
                 self._schedule(each)
@@ -103,7 +107,7 @@ class AccessRecheck:
             return True
         if self._router is None or self._router.matcher is admission.matcher:
             return False
-        request, upstream = admission.stream.request, admission.route.upstream
+        request, upstream = admission.stream.request, decode_upstream(admission.route)
         route = self._router.route_of(request.method, request.uri)
         return not self._router.still_admits(
             request,

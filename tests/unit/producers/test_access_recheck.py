@@ -62,6 +62,9 @@ def load(proxy, text, closed=()):
         (OWN + keys("k"), MOVED, True),
         (OWN + keys("k"), MOVED + keys("k"), False),
         (READS + NEAR, PUBLIC, True),
+        (OWN + keys("k") + 'upstream_headers.X-Role = "admin"', ALL, True),
+        (OWN + keys("k") + 'upstream_auth.bearer = "env:API_TOKEN"', ALL, True),
+        (ALL + keys("k"), PUBLIC.replace("rest", "p") + keys("k"), False),
         (OWN, PUBLIC, False),
         (OWN, OTHER, False),
         (OWN, OWN + CORS, False),
@@ -76,7 +79,8 @@ def load(proxy, text, closed=()):
         (READS, OWN + keys("j"), True),
     ],
 )
-def test_endless_response_ends_only_for_a_revoked_client(old, new, ends, response):
+def test_endless_response_ends_only_for_a_revoked_client(old, new, ends, response, monkeypatch):
+    monkeypatch.setenv("API_TOKEN", "t" * 40)
     proxy = load(Proxy(), old)
     client, api = proxy.open(GET)
     api.respond(response)

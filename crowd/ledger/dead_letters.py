@@ -436,6 +436,13 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
                     found.extend(numbers.values_after(after_number, limit))
         return sorted(found)[:limit]
 
+    def oldest_entries(self, recipient: ConsumerId) -> Iterator[DeadLetterEntry]:
+        """Yield one for each owner and state. With `NO_CONSUMER`, they are those that can expire."""
+        for table in self._by_consumer.values():
+            for (_, target_id), numbers in table.numbers_by_state.items():
+                if target_id == recipient:
+                    yield from self._existing_entries(numbers.values_after(0, 1))
+
     def dead_letter_numbers_of(
         self, consumer: ConsumerId, after: int, limit: int
     ) -> list[DeadLetterNumber]:

@@ -428,6 +428,10 @@ class LedgerQueries:
         return full
 
     def _is_dead_letter_expired(self, log_time_us: int, entry: DeadLetterEntry) -> bool:
+        return self.dead_letter_expiry_us(entry) <= log_time_us
+
+    def dead_letter_expiry_us(self, entry: DeadLetterEntry) -> int:
+        """Return the log time from which it is deleted, unless it is parked or being replayed."""
         if (consumer := self.consumers.get(entry.consumer)) is not None:
-            return entry.created_us <= log_time_us - consumer.settings.dead_letter.max_age_us
-        return entry.created_us <= log_time_us - self.removed_consumers[entry.consumer].dead_for_us
+            return entry.created_us + consumer.settings.dead_letter.max_age_us
+        return entry.created_us + self.removed_consumers[entry.consumer].dead_for_us

@@ -13,6 +13,7 @@ from crowd.config.codec import decode_consumer
 from crowd.config.definition_json import definition_to_json
 from crowd.config.loader import read_consumer
 from crowd.ledger.route_coverage import count_messages_no_consumer_will_get
+from crowd.ledger.table_changes import EXPIRY_NOTICE_US
 from crowd.model.command import (
     NO_FILE_HASH,
     ApplyConfig,
@@ -59,6 +60,7 @@ class ConsumerAdmin:
     find_misfits: Callable[
         [ConsumerSettings, ConsumerSettings], tuple[list[Misfit], list[Misfit]]
     ] = lambda *_: ([], [])
+    log_time_us: Callable[[], int] = int
 
     def describe_consumers(self) -> list[dict[str, Any]]:
         delivering = {progress.consumer: progress for progress in self.delivery_progress()}
@@ -143,7 +145,7 @@ class ConsumerAdmin:
     def remove(self, name: str, *, drop: bool) -> None:
         """Propose removing a consumer.
 
-        Raises BacklogNotEmptyError if it has a backlog and `drop` is false.
+        Raises BacklogNotEmptyError if that would lose a pending message and `drop` is false.
         """
         consumer = self._get_consumer_or_raise(name)
         if not drop and consumer.backlog:
@@ -152,9 +154,28 @@ class ConsumerAdmin:
                 'wait until they are delivered, or send "backlog": "drop"',
                 backlog=consumer.backlog,
             )
+        if not drop:
+            self._require_time_to_replay(name)
         # Messages may arrive before this commits, so "refuse" makes the ledger check again.
         command = RemoveConsumer(consumer=consumer.id, backlog="drop" if drop else "refuse")
         self.commands.propose(f"removal of {name}", command)
+
+    def _require_time_to_replay(self, name: str) -> None:
+        """Check the parked and replayed messages, which a removal makes dead without resetting their age."""
+        ledger, soon_us = self.commands.ledger, self.log_time_us() + EXPIRY_NOTICE_US
+        removed = [
+            x.id for x in ledger.consumers.values() if name in {x.settings.name, x.replay_of}
+        ]
+        for letter in (x for each in removed for x in ledger.dead_letters.oldest_entries(each)):
+            if ledger.dead_letter_expiry_us(letter) < soon_us:
+                counts = ledger.dead_letters.count_pending_by_recipient()
+                raise BacklogNotEmptyError(
+                    f"removing {name} would delete messages that it has yet to receive, such as dead letter "
+                    f"{letter.number}, because they are near or past dead_letter.max_age. Nothing was changed; "
+                    "wait until they are delivered, replay them to another consumer, raise that option, "
+                    'or pass --backlog drop ("backlog": "drop" in the API)',
+                    backlog=sum(counts[each] for each in removed),
+                )
 
     def _get_consumer_or_raise(self, name: str) -> Consumer:
         known = self.commands.consumers

@@ -238,11 +238,16 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
             "wait until its backlog is delivered, or pass --backlog drop. If messages keep arriving, "
             "first set its `routes` to one that gets none"
         )
+    replays = [each for each in fetch_consumers(endpoints) if each.get("replay_of") == name]
     body = {"backlog": "drop"} if drop else None
     _change_consumer_and_wait(endpoints, poller, name, "remove", body)
     hint = "also delete it from the configuration files, or the next edit of its table recreates it"
     poller.print_result(f"consumer {name} removed; {hint}", "remove", name=name)
-    if count := consumer.get("replaying", 0) + consumer["letters"].get("parked", 0):
+    for each in (x for x in replays if x["backlog"]):
+        pending = format_count(each["backlog"], "pending message")
+        print_error(f"warning: this cancelled the replay {each['name']}, which had {pending}")
+    removed = consumer, *replays
+    if count := sum(x.get("replaying", 0) + x["letters"].get("parked", 0) for x in removed):
         print_error(
             f"warning: {format_count(count, 'parked or replayed message')} that {name} had not received "
             "became dead, and may expire; see `crowd dlq list`, and `crowd dlq replay --to`"

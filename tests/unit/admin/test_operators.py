@@ -664,3 +664,25 @@ def test_letter_jobs_run_against_a_real_ledger(clock):
     letters.start_purge_job(DeadLetterFilter(consumer="first"), rate=None)
     work()
     assert numbers() == []
+
+
+@pytest.mark.parametrize("state", ["parked", "dead"])
+@pytest.mark.parametrize("is_old", [False, True])
+def test_removal_that_would_delete_an_old_redelivery_requires_drop(clock, state, is_old):
+    node = Node("first", "second")
+    node.make_letters(1, state=state)
+    node.apply(ReplayDeadLetters(2, (1,)))
+    node.apply(SkipMessages(2, 1))
+    recipient = "first" if state == "parked" else "second"
+    # An idle cluster's last entry does not show the time.
+    now_us = is_old * node.ledger.consumers[1].settings.dead_letter.max_age_us
+    commands = OperatorCommandProposer(node, clock.seconds, random.Random(1))
+    consumers = ConsumerAdmin(commands, "a", list, list, log_time_us=lambda: now_us)
+    if is_old:
+        with pytest.raises(BacklogNotEmptyError, match=r"dead letter 1\b.*max_age"):
+            consumers.remove(recipient, drop=False)
+        assert not node.wanted
+    consumers.remove(recipient, drop=is_old)
+    node.commit()
+    assert node.ledger.expired_dead_letters(now_us, 9) == [1] * is_old
+    assert node.ledger.consumer_id(recipient) is None

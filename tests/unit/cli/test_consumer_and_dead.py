@@ -525,3 +525,12 @@ def test_removal_reports_the_redeliveries_that_it_ends(port, tmp_path, capsys):
     where = ["--admin", port.admin, "--token-file", str(token)]
     assert main(["consumer", "remove", "audit", *where]) == 0
     assert "9 parked or replayed messages" in capsys.readouterr().err
+
+
+def test_removal_reports_the_replays_that_it_cancels(port, tmp_path, capsys):
+    (token := tmp_path / "token").write_text(TOKEN)
+    port.consumers = [consumer(backlog=0), consumer(name="r-1", replay_of="audit", backlog=4)]
+    port.on_change = lambda _: port.consumers.clear()
+    where = ["--admin", port.admin, "--token-file", str(token)]
+    assert main(["consumer", "remove", "audit", *where]) == 0
+    assert "replay r-1, which had 4 pending messages" in capsys.readouterr().err

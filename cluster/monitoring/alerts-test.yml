@@ -106,6 +106,7 @@ tests:
       - {series: 'crowd_consumer_letters{job="crowd", instance="a", consumer="api", state="dead"}', values: "7x10 8x30"}
       - {series: 'crowd_consumer_redelivery_messages{job="crowd", instance="a", consumer="api"}', values: "6x30 0x10"}
       - {series: 'crowd_consumer_redelivery_messages{job="crowd", instance="a", consumer="paused"}', values: "6x40"}
+      - {series: 'crowd_removed_consumer_dead_letters{job="crowd", instance="a", consumer="old"}', values: "2x30 stale"}
       - {series: 'crowd_retry_after_seconds{job="crowd", instance="a"}', values: "0x10 30x10 0x20"}
       - {series: 'crowd_idempotency_evicted_total{job="crowd", instance="a"}', values: "3x10 9x30"}
     alert_rule_test:
@@ -144,6 +145,14 @@ tests:
               summary: api has not received its parked or replayed messages
               runbook_url: docs/reference/alerts.md#crowdredeliverypending
       - {alertname: CrowdRedeliveryPending, eval_time: 35m, exp_alerts: []}
+      - alertname: CrowdRemovedConsumerDeadLetters
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: crowd, consumer: old, severity: ticket}
+            exp_annotations:
+              summary: The removed consumer old has dead letters
+              runbook_url: docs/reference/alerts.md#crowdremovedconsumerdeadletters
+      - {alertname: CrowdRemovedConsumerDeadLetters, eval_time: 35m, exp_alerts: []}
       - {alertname: CrowdDeadLetters, eval_time: 9m, exp_alerts: []}
       - alertname: CrowdDeadLetters
         eval_time: 20m

@@ -162,6 +162,13 @@ groups:
           summary: "{{ $labels.consumer }} is still paused, and its backlog is growing"
           runbook_url: docs/reference/alerts.md#crowdconsumerpaused
 
+      - alert: CrowdRemovedConsumerDeadLetters
+        expr: max by (job, consumer) (crowd_removed_consumer_dead_letters) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "The removed consumer {{ $labels.consumer }} has dead letters"
+          runbook_url: docs/reference/alerts.md#crowdremovedconsumerdeadletters
+
       - alert: CrowdDeadLetters
         expr: max by (job, consumer) (delta(crowd_consumer_letters{state="dead"}[15m])) > 0
         labels: {severity: ticket}

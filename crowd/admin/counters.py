@@ -12,6 +12,7 @@ from crowd.delivery.health import CONDITIONS
 from crowd.ledger.backlog import cluster_backlog
 from crowd.model.instance_status import InstanceState
 from crowd.node.redirect_report import describe_redirects
+from crowd.node.removed_consumers import dead_letters_of_removed_consumers
 from crowd.node.traffic_monitor import route_label
 
 if TYPE_CHECKING:
@@ -156,6 +157,8 @@ def consumer_metrics(
     values: dict[str, float | LatencyHistogram] = {}
     for name, age_s in ages_s.items():
         values[f'crowd_consumer_oldest_seconds{{consumer="{name}"}}'] = age_s
+    for name, remaining in dead_letters_of_removed_consumers(engine.ledger).items():
+        values[f'crowd_removed_consumer_dead_letters{{consumer="{name}"}}'] = remaining.messages
     redeliveries = engine.ledger.dead_letters.count_pending_by_recipient()
     for consumer in engine.ledger.consumers.values():
         name = consumer.settings.name

@@ -30,6 +30,7 @@ from crowd.node.alerts import (
     unreachable_node_alert,
 )
 from crowd.node.redirect_report import NOTIFIED_FOR_S, describe_redirects, new_redirect_alerts
+from crowd.node.removed_consumers import removed_consumer_alerts
 from crowd.node.storage_alerts import StorageReport, local_storage_report, storage_alerts
 from crowd.node.traffic_monitor import RouteTraffic  # noqa: TC001  msgspec resolves it
 from crowd.raft.membership import MembershipState
@@ -247,6 +248,7 @@ class ClusterOverview:
             each.name: each.do for each in by_consumer.values() if "held" in each.troubles
         }
         alerts = backlog_full_alerts(self.engine, open_breakers)
+        alerts += removed_consumer_alerts(ledger, self.engine.current_log_timestamp_us())
         for consumer in ledger.consumers.values():
             name = consumer.settings.name
             letters = ledger.dead_letters.counts_by_state(consumer.id)

@@ -204,6 +204,8 @@ METRICS: Final = (
         "Old pending messages that were copied to the end of the log so that it could be compacted."),
     Metric("crowd_relocation_blocked", _GAUGE,
         "1 on the leader while old pending messages prevent log compaction and cannot be copied to the end of the log."),
+    Metric("crowd_removed_consumer_dead_letters", _GAUGE,
+        "Dead letters of the removed consumers of this name, until they are replayed or purged, or expire. Absent if there are none.", ("consumer",)),
     Metric("crowd_replication_seconds", _HISTOGRAM, "Latency from appending a log entry to its commit by a quorum. Leader only."),
     Metric("crowd_retry_after_seconds", _GAUGE,
         "Shortest Retry-After currently sent with rejected requests, or 0. If routes have different minimums, this is the largest of those "

@@ -44,11 +44,13 @@ URGENT: Final = (
 STATE_DIVERGED: Final = "CrowdStateDiverged"
 LOG_PINNED: Final = "CrowdLogPinned"
 NEW_REDIRECT: Final = "CrowdNewRedirect"
+REMOVED_CONSUMER_DEAD_LETTERS: Final = "CrowdRemovedConsumerDeadLetters"
 
 NON_URGENT: Final = (
     STATE_DIVERGED, "CrowdNodeDown", "CrowdNodeNotReady", "CrowdDiskDamaged", "CrowdConsumerDuplicate", "CrowdMessagesWait",
     REDELIVERY_PENDING, CONSUMER_PAUSED, ADDRESS_DOWN,
-    LOG_PINNED, ROUTE_NEVER_ACCEPTED, "CrowdDeadLetters", NEW_REDIRECT, "CrowdConsumerOrphaned", "CrowdCertificateEnds", "CrowdKeysForgotten",
+    LOG_PINNED, ROUTE_NEVER_ACCEPTED, "CrowdDeadLetters", REMOVED_CONSUMER_DEAD_LETTERS,
+    NEW_REDIRECT, "CrowdConsumerOrphaned", "CrowdCertificateEnds", "CrowdKeysForgotten",
 )  # fmt: skip
 """Alerts that can wait for working hours, most severe first."""
 

@@ -40,6 +40,7 @@ ONLY_WITH_PROMTOOL = {
     "CrowdAddressDown",
     "CrowdConsumerPaused",
     "CrowdRedeliveryPending",
+    "CrowdRemovedConsumerDeadLetters",
 }
 LOW_BYTES = 450 << 20
 WITHIN_S = 150.0

@@ -7,6 +7,7 @@ from collections import Counter, deque
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from crowd.delivery.scheduling.attempt_history import RecentDeliveryActivity, make_attempt_record
 from crowd.delivery.scheduling.outcome import AttemptFailure, Outcome, describe_result
@@ -127,13 +128,15 @@ class DeliveryStats:
             self.attempt_times.observe(now_s - started_s)
             if received_us and is_delivered:
                 self.record_ages_at_delivery((received_us,), now_s)
+        record = make_attempt_record(result, now_s, is_delivered=is_delivered)
         consumer = self._consumer
         if position < 0:
             letter = self._ledger.dead_letters.get(dead_letter_number(position))
             if letter is None:
                 return
             consumer, position = letter.consumer, letter.position
-        record = make_attempt_record(result, now_s, is_delivered=is_delivered)
+            if consumer != self._consumer and (own := self._ledger.consumers.get(self._consumer)):
+                record = replace(record, replayed_to=own.settings.name)
         self.activity.attempts.append(record)
         if not is_delivered:
             self._last_failed = position

@@ -64,7 +64,8 @@ def message_status_of(ledger: LedgerQueries, position: Position) -> MessageStatu
 def consumer_status_of(
     ledger: LedgerQueries, consumer: ConsumerId, position: Position
 ) -> PerConsumerStatus:
-    name = ledger.consumers[consumer].definition.name
+    """Return the status for a current consumer, or for a removed one that has the dead letter."""
+    name = (ledger.removed_consumers.get(consumer) or ledger.consumers[consumer].definition).name
     outcome = ledger.final_outcome(consumer, position)
     number = ledger.dead_letters.find_dead_letter_number(consumer, position)
     if number is not None and outcome != "delivered":

@@ -107,6 +107,10 @@ class MessageSearch:
             ids = consumer_ids_by_name(ledger, criteria.consumer)
             self._consumers = sorted(ids & ledger.consumers.keys())
             self._removed_consumers = sorted(ids & ledger.removed_consumers.keys())
+        # A consumer's pending messages include the dead letters of others that are replayed to it.
+        self._recipients = (
+            self._consumers if criteria.consumer and criteria.state == "waiting" else []
+        )
         has_consumers = bool(self._consumers or criteria.consumer is None)
         self._scans_log = has_consumers and criteria.state not in _LETTER_STATES
         self._window_hits: deque[FoundMessage] = deque(maxlen=limit)  # only for `newest_first`
@@ -274,8 +278,10 @@ class MessageSearch:
     def _load_dead_letter_numbers(self) -> None:
         self._letter_cursor = 0
         if self._criteria.state not in {"delivered", "rejected"}:
-            self._letter_numbers = self._ledger.dead_letters.numbers_sorted_by_position(
-                [*self._consumers, *self._removed_consumers]
+            letters = self._ledger.dead_letters
+            owners = {x.consumer for each in self._recipients for x in letters.oldest_entries(each)}
+            self._letter_numbers = letters.numbers_sorted_by_position(
+                {*self._consumers, *self._removed_consumers, *owners}
             )
 
     async def _wait_until_durable(self, index: int) -> None:
@@ -473,6 +479,7 @@ class MessageSearch:
                 or (number and letters[number].state in matching_states)
                 for name, state, number in states
                 if criteria.consumer in {None, name}
+                or (number and letters[number].target in self._recipients)
             ):
                 return
         path = None if route is None else self._ledger.route_path(RouteId(route))

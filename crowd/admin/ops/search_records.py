@@ -67,10 +67,8 @@ def message_states_by_consumer(ledger: Ledger, position: Position) -> list[Consu
     for consumer, removed in ledger.removed_consumers.items():
         number = ledger.dead_letters.find_dead_letter_number(consumer, position)
         if number is not None:
-            final = {"dead": "dead", "unconfirmed": "delivered"}
-            found.append(
-                (removed.name, final.get(ledger.dead_letters[number].state, "waiting"), number)
-            )
+            state = ledger.final_outcome(consumer, position) or "waiting"
+            found.append((removed.name, state, number))
     return found
 
 

@@ -18,7 +18,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, succeed
 
-from crowd.delivery.scheduling.attempt_history import DELIVERED_MAX, FAILED_MAX, PER_MESSAGE_MAX
+from crowd.delivery.scheduling.attempt_history import (
+    DELIVERED_MAX,
+    FAILED_MAX,
+    PER_MESSAGE_MAX,
+    count_attempts,
+)
 from crowd.delivery.scheduling.outcome import (
     ConsumerResponse,
     Outcome,
@@ -188,10 +193,8 @@ class MessageDeliveryExplainer:
         """Return a message's state for a consumer; None if it is not known to be a recipient."""
         ledger = self.engine.ledger
         has_letter = ledger.dead_letters.find_dead_letter_number(consumer, position) is not None
-        if removed := ledger.removed_consumers.get(consumer):
-            return PerConsumerStatus(removed.name, "dead") if has_letter else None
-        if consumer not in ledger.consumers:
-            return None  # removed while this coroutine yielded
+        if not has_letter and consumer not in ledger.consumers:
+            return None
         try:
             is_own = has_letter or ledger.is_recipient_of(consumer, position)
         except LookupError:
@@ -211,7 +214,8 @@ class MessageDeliveryExplainer:
         number = ledger.dead_letters.find_dead_letter_number(consumer, position)
         letter = None if number is None else ledger.dead_letters[number]
         state = "delivered" if _was_delivered(attempts, status.state) else status.state
-        reason = _explain_final_outcome(status.name, state, letter, attempts)
+        recipient = _other_recipient(attempts, letter) or status.name
+        reason = _explain_final_outcome(recipient, state, letter, attempts)
         if state in {"filtered", "settled"}:
             filtered = (
                 _explain_later_copy(ledger, consumer, position) if state == "filtered" else None
@@ -243,7 +247,7 @@ class MessageDeliveryExplainer:
             "reason": reason.kind,
             "why": reason.why,
             "do": reason.do,
-            "attempts": max(status.attempts, len(attempts)),
+            "attempts": max(status.attempts, count_attempts(attempts)),
             "next_us": None if reason.next_s is None else log_us + round(reason.next_s * 1e6),
             "letter": number,
             "last": last or ([] if letter is None else [_describe_last_attempt(letter)]),
@@ -333,6 +337,17 @@ def _was_delivered(attempts: Sequence[AttemptRecord], logged_state: str) -> bool
         return False
     # A rejection that a client received also settles its message, and is recorded as a delivery.
     return logged_state != "rejected" or outcome_of(attempts[-1].result) is Outcome.DELIVERED
+
+
+def _other_recipient(attempts: Sequence[AttemptRecord], letter: DeadLetterEntry | None) -> str:
+    """Return the consumer of ``dlq replay --to``, if its response decided the outcome."""
+    if not attempts:
+        return ""
+    last = attempts[-1]
+    status = last.result.status if isinstance(last.result, ConsumerResponse) else 0
+    stored = letter and (letter.status, letter.detail)
+    is_final = last.is_delivered or stored == (status, dead_letter_error_text(last.result))
+    return last.replayed_to if is_final else ""
 
 
 def _not_found_explanation(state: str, reason: str, remedy: str) -> dict[str, Any]:

@@ -248,6 +248,9 @@ def format_dead_letter_table(items: Sequence[JsonObject], cursor: int | None) ->
     if any(letter.get("location") for letter in items):
         for row, letter in zip(rows, items, strict=True):
             row["location"] = escape_unprintable(letter.get("location") or "")
+    if any(letter.get("target") not in {None, letter["consumer"]} for letter in items):
+        for row, letter in zip(rows, items, strict=True):
+            row["recipient"] = letter["target"] or ""
     more = [] if cursor is None else [f"more: --after {cursor}"]
     return format_table(list(rows[0]), [list(row.values()) for row in rows]) + more
 

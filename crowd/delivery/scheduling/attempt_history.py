@@ -16,6 +16,8 @@ from msgspec.structs import replace
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.model.message import ConsumerId, Position
 
@@ -44,6 +46,10 @@ class AttemptRecord(msgspec.Struct, frozen=True, gc=False):
     at_s: float
     result: AttemptResult
     is_delivered: bool
+    replayed_to: str = ""
+    """The recipient, if it is not the consumer whose dead letter this is."""
+    earlier_failures: int = 0
+    """Set only for a failure. It includes those whose records were evicted."""
 
 
 class AttemptHistory:
@@ -63,6 +69,8 @@ class AttemptHistory:
             return
         key = consumer, position
         before = self._failed.pop(key, ())
+        if before:
+            attempt = replace(attempt, earlier_failures=before[-1].earlier_failures + 1)
         self._failed[key] = (*before[1 - PER_MESSAGE_MAX :], attempt)
         if len(self._failed) > FAILED_MAX:
             self._failed.popitem(last=False)
@@ -86,6 +94,10 @@ class AttemptHistory:
     def clear(self) -> None:
         self._failed.clear()
         self._delivered.clear()
+
+
+def count_attempts(records: Sequence[AttemptRecord]) -> int:
+    return records[0].earlier_failures + len(records) if records else 0
 
 
 def make_attempt_record(

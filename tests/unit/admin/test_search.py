@@ -24,6 +24,8 @@ from crowd.model.command import (
     MarkMessagesDelivered,
     RelocateMessages,
     RemoveConsumer,
+    ReplayDeadLetters,
+    SkipMessages,
     UpgradeLogFormat,
     encode_command,
     encode_entry_timestamp,
@@ -242,6 +244,21 @@ def test_a_removed_consumers_letters_are_found_by_its_name(world):
     assert world.find(consumer="two")[0] == [1]
     with pytest.raises(UnknownConsumerError):
         world.begin(consumer="three")
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_replayed_dead_letter_is_pending_for_its_recipient(world, is_removed):
+    one, two = map(world.ledger.consumer_id, ("one", "two"))
+    world.cluster.accept(b"a", b"b", b"c", b"d")
+    for position in (1, 2, 3, 4):
+        world.make_letters("two", position)
+    world.cluster.append(SkipMessages(one, 3))
+    world.cluster.append(ReplayDeadLetters(one, (1, 4)))
+    world.cluster.append(ReplayDeadLetters(two, (2,)))
+    if is_removed:
+        world.cluster.append(RemoveConsumer(two, "drop"))
+    assert world.find(consumer="one", state="waiting")[0] == [1, 4]
+    assert world.find(consumer="one", state="dead")[0] == []
 
 
 def test_time_filters_use_log_time(world):

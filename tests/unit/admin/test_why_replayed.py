@@ -1,0 +1,48 @@
+"""`crowd why` for a dead letter that is replayed to another consumer."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.admin.ops.why import MessageDeliveryExplainer
+from crowd.delivery.scheduling.attempt_history import AttemptHistory, AttemptRecord, count_attempts
+from crowd.model.command import PauseOrResumeConsumer, RemoveConsumer, ReplayDeadLetters
+from tests.unit.waiting.test_results_table import AUDIT, Site, response
+
+
+@pytest.fixture
+def site():
+    return Site("prefer", response(422), consumer=f"retry.max_attempts = 1\n{AUDIT}").post(
+        3, waits=False
+    )
+
+
+def explain_after(site, *commands):
+    for each in commands:
+        assert site.leader.try_propose(each)
+    site.cluster.run(3)
+    dispatcher, found = site.dispatchers[site.cluster.leader], []
+    explainer = MessageDeliveryExplainer(site.cluster.clock, site.leader, dispatcher, None)
+    explainer.explain_delivery_locally(1).addBoth(found.append)
+    return next(each for each in found[0]["consumers"] if each["name"] == "api")
+
+
+def test_delivery_names_the_consumer_that_has_the_message(site):
+    replay = ReplayDeadLetters(site.leader.ledger.consumer_id("audit"), (1,))
+    assert explain_after(site, replay)["why"].startswith("delivered to audit")
+
+
+def test_removed_consumers_message_is_not_dead_during_its_replay(site):
+    api, audit = map(site.leader.ledger.consumer_id, ("api", "audit"))
+    assert explain_after(site, RemoveConsumer(api, "refuse"))["state"] == "dead"
+    found = explain_after(
+        site, PauseOrResumeConsumer(audit, "pause"), ReplayDeadLetters(audit, (1,))
+    )
+    assert (found["state"], found["why"]) == ("retrying", "an operator paused audit")
+
+
+def test_count_includes_the_attempts_whose_records_were_evicted():
+    history = AttemptHistory()
+    for number in range(1, 13):
+        history.record(1, 1, AttemptRecord(0.0, response(500), is_delivered=number == 12))
+        assert count_attempts(history.attempts_for(1)[1]) == number

@@ -124,7 +124,7 @@ def run_reload(options: argparse.Namespace) -> ExitStatus:
     results = []
     for number, each in enumerate(pids, 1):
         try:
-            results.append(_reload(each))
+            results.append(_reload(each, f" (PID {each})" if len(pids) > 1 else ""))
         except CrowdError:
             if len(pids) > 1:
                 rest = ", ".join(map(str, pids[number - 1 :]))
@@ -209,7 +209,7 @@ def _wait_for_sighup_handler(pid: int, deadline_s: float) -> None:
         time.sleep(0.05)
 
 
-def _reload(pid: int) -> bytes:
+def _reload(pid: int, label: str) -> bytes:
     try:
         result = _signal_and_wait(pid)
     except TimeoutError:
@@ -233,7 +233,7 @@ def _reload(pid: int) -> bytes:
     print_line("not applied" if STILL_REFUSED in result else "reloaded")
     for part, text in _WARNINGS.items():
         if part in result:
-            print_error(f"WARNING: {text}")
+            print_error(f"WARNING: {text}{label}")
     return result
 
 

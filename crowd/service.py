@@ -324,6 +324,7 @@ class Node(Service):
         sys.setswitchinterval(reactor_patch.SWITCH_INTERVAL_S)
         gc_tuning.tune_gc_after_startup(self._reactor)
         reactor_patch.try_optimize_epoll_dispatch(self._reactor)
+        reactor_patch.allow_repeated_stop(self._reactor)
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
         """Shut down gracefully, starting with the ingress."""

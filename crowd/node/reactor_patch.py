@@ -1,16 +1,17 @@
-"""Patch that removes the logging context from the event dispatch of Twisted's epoll reactor.
+"""Patches of Twisted's reactor: a cheaper event dispatch, and a stop that may be repeated.
 
 Twisted wraps each reader and writer call in a context that labels log lines. crowd's log lines name
 their own source, and the context's two frames and dictionary cost 5% of a request's CPU time
 (decision 20).
 
-The patch uses private attributes. Any other reactor, or one without them, is left unchanged.
+That patch uses private attributes of the epoll reactor. Any other, or one without them, is left unchanged.
 """
 
 from __future__ import annotations
 
 from typing import Any, Final
 
+from twisted.internet.error import ReactorNotRunning
 from twisted.logger import Logger
 
 _REQUIRED_ATTRIBUTES: Final = ("_poller", "_selectables", "_doReadOrWrite")
@@ -47,3 +48,16 @@ def try_optimize_epoll_dispatch(reactor: Any) -> bool:
 
     reactor.doIteration = iteration
     return True
+
+
+def allow_repeated_stop(reactor: Any) -> None:
+    """Keep a second SIGINT or SIGTERM from logging a traceback during the shutdown."""
+    stop = reactor.stop
+
+    def stop_unless_stopping() -> None:
+        try:
+            stop()
+        except ReactorNotRunning:
+            _log.info("already shutting down; waiting for the requests in flight")
+
+    reactor.stop = stop_unless_stopping

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import signal
 import socket
 
 import pytest
 from twisted.internet.epollreactor import EPollReactor
 from twisted.internet.error import ConnectionDone
 from twisted.internet.testing import MemoryReactorClock
+from twisted.logger import capturedLogs
 from twisted.python import context
 
-from crowd.node.reactor_patch import try_optimize_epoll_dispatch
+from crowd.node.reactor_patch import allow_repeated_stop, try_optimize_epoll_dispatch
 
 
 class Reader:
@@ -121,3 +123,14 @@ def test_reactor_missing_a_required_attribute_is_not_patched(name, monkeypatch):
     assert not try_optimize_epoll_dispatch(made)
     assert "doIteration" not in vars(made)
     poller.close()
+
+
+def test_second_signal_logs_no_failure():
+    reactor = EPollReactor()
+    allow_repeated_stop(reactor)
+    reactor.callWhenRunning(reactor.sigInt, signal.SIGINT)
+    reactor.callWhenRunning(reactor.sigTerm, signal.SIGTERM)
+    with capturedLogs() as events:
+        reactor.run(installSignalHandlers=False)
+    assert not [each for each in events if "log_failure" in each]
+    assert sum("already shutting down" in each["log_format"] for each in events) == 1

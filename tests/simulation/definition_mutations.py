@@ -538,6 +538,11 @@ DEFINITIONS = (
         profile="files", seeds=200,
     ),
     Mutation(
+        "a removal expires redeliveries", "only --backlog drop lets a removal delete a pending message",
+        "crowd/admin/ops/consumers.py", "self._require_time_to_replay(name)", "pass",
+        test="tests/unit/admin/test_operators.py::test_removal_that_would_delete_an_old_redelivery_requires_drop",
+    ),
+    Mutation(
         "revision: a lost variable starts", "a variable that falls back to its default is refused",
         REFUSALS, "if name in were_set:", "if False:", profile="files", seeds=30,
     ),

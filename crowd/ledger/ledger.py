@@ -477,7 +477,7 @@ class Ledger(LedgerQueries):
                 if number in self.dead_letters:
                     self._rejections.discard(self.dead_letters[number].position)
         elif isinstance(command, PauseOrResumeConsumer):
-            for each in (consumer, *self._replays_delivering_to(consumer.definition.name)):
+            for each in (consumer, *self.replays_of(consumer.definition.name)):
                 each.paused = command.action == "pause"
         elif isinstance(command, SkipMessages):
             self.missed.on_skipped(self, consumer, consumer.unsettled_ranges(1, command.through))
@@ -547,11 +547,8 @@ class Ledger(LedgerQueries):
         self.erasures.on_consumer_removed(self.applied_index, consumer)
         self.missed.on_consumer_removed(consumer.id)
         self._retry_states.remove(consumer.id)
-        for replay in self._replays_delivering_to(name):
+        for replay in self.replays_of(name):
             self._remove_consumer(replay, RemoveConsumer(consumer=replay.id, backlog="drop"))
-
-    def _replays_delivering_to(self, name: str) -> list[Consumer]:
-        return [each for each in self.consumers.values() if each.replay_of == name]
 
     def _bootstrap_cluster(self, command: BootstrapCluster) -> None:
         if self.tag is None:

@@ -143,6 +143,10 @@ class LedgerQueries:
 
     # --- Routes, consumers and messages -----------------------------------------------------------
 
+    def replays_of(self, name: str) -> list[Consumer]:
+        """Return the replays that share this consumer's table, pause and removal."""
+        return [each for each in self.consumers.values() if each.replay_of == name]
+
     def non_replay_consumers(self) -> list[Consumer]:
         return [each for each in self.consumers.values() if each.replay_of is None]
 

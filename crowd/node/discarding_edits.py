@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
 
+MAX_AGE: Final = "dead_letter.max_age"
 _LETTERS_EXAMINED_MAX: Final = 1_000
 
 
@@ -67,8 +68,9 @@ def find_discards(
                 yield Discard(table.name, keys, position=end)
         if omits_parts(keys):
             yield from _redeliveries(consumer, keys, ledger)
-        if letter := _last_expiring_letter(consumer, table, ledger, now.log_time_us):
-            yield Discard(table.name, ["dead_letter.max_age"], letter=ledger.dead_letters[letter])
+        for each in (consumer, *ledger.replays_of(table.name)):
+            if letter := _last_expiring_letter(each, table, ledger, now.log_time_us):
+                yield Discard(each.definition.name, [MAX_AGE], letter=ledger.dead_letters[letter])
 
 
 def _redeliveries(consumer: Consumer, keys: Sequence[str], ledger: Ledger) -> Iterator[Discard]:
@@ -76,10 +78,10 @@ def _redeliveries(consumer: Consumer, keys: Sequence[str], ledger: Ledger) -> It
     for replay, end in backlog_ends(consumer, ledger.route_bitmask_for_paths(()), ledger).items():
         if replay != name:
             yield Discard(replay, keys, position=end)
-    for letter in ledger.dead_letters.dead_letters_to_redeliver(
-        consumer.id, 0, _LETTERS_EXAMINED_MAX
-    )[-1:]:
-        yield Discard(name, keys, letter=ledger.dead_letters[letter])
+    letters = ledger.dead_letters
+    for each in (consumer, *ledger.replays_of(name)):
+        for letter in letters.dead_letters_to_redeliver(each.id, 0, _LETTERS_EXAMINED_MAX)[-1:]:
+            yield Discard(each.definition.name, keys, letter=letters[letter])
 
 
 def _last_expiring_letter(

@@ -162,8 +162,7 @@ def _received_paths(consumer: Consumer, ledger: Ledger) -> Iterator[str]:
 
 
 def _with_replays(consumer: Consumer, ledger: Ledger) -> list[Consumer]:
-    name = consumer.definition.name
-    return [consumer, *(each for each in ledger.consumers.values() if each.replay_of == name)]
+    return [consumer, *ledger.replays_of(consumer.definition.name)]
 
 
 def _split_paths(table: ConsumerDefinition, edit: RouteEdit) -> set[str]:

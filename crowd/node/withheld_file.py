@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
-from crowd.node.discarding_edits import Discard, Moment, find_discards
+from crowd.node.discarding_edits import MAX_AGE, Discard, Moment, find_discards
 from crowd.node.exposed_routes import Exposure, find_exposures
 from crowd.node.missed_routes import (
     OtherName,
@@ -146,7 +146,8 @@ def _discard_objection(discard: Discard) -> Objection:
     name, keys = discard.consumer, ", ".join(discard.options)
     command = "If the change is meant for them, run `crowd consumer apply` with the table, and then load the file"
     if discard.letter:
-        cause = f"consumer {name} has dead letters that its new {keys} would delete within a day, or send incomplete"
+        effect = "delete within a day" if keys == MAX_AGE else "send incomplete"
+        cause = f"consumer {name} has dead letters that its new {keys} would {effect}"
         return Objection(
             cause, f"deliver or purge them first. {command}", awaited_letter=discard.letter
         )

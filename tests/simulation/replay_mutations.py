@@ -27,13 +27,13 @@ REPLAYS = (
     Mutation(
         "a replay outlives its consumer", "removing a consumer removes its replays",
         "crowd/ledger/ledger.py",
-        "        for replay in self._replays_delivering_to(name):\n", "        for replay in ():\n",
+        "        for replay in self.replays_of(name):\n", "        for replay in ():\n",
         test=OF_REPLAYS + "test_removing_parent_removes_its_replays_but_not_the_reverse",
     ),
     Mutation(
         "a replay ignores a pause", "pausing a consumer pauses its replays",
         "crowd/ledger/ledger.py",
-        "(consumer, *self._replays_delivering_to(consumer.definition.name))", "(consumer,)",
+        "(consumer, *self.replays_of(consumer.definition.name))", "(consumer,)",
         test=OF_REPLAYS + "test_pausing_a_consumer_pauses_its_replays",
     ),
     Mutation(

@@ -128,3 +128,16 @@ def test_replay_keeps_its_fields(source):
     from_log = ApplyConfig("a", NO_FILE_HASH, (), (replay,))
     cluster._command(from_log if source == "log" else ReplayDeadLetters(1, (1,)))
     assert "its new transform" in objection(cluster, file(NARROW))
+
+
+def test_dead_letters_of_a_finished_replay_are_protected_like_the_consumers():
+    cluster = deliver(with_backlog(start(file(WIDE))))
+    replay = build_replay_consumer(
+        cluster.ledger.consumers[1].definition, "x", ("/a",), "1/s", 1, 1
+    )
+    cluster._command(ApplyConfig("a", NO_FILE_HASH, (), (replay,)))
+    cluster._command(CreateDeadLetters(2, (dead_letter_payload(1),)))
+    assert "delete within a day" in objection(cluster, file(WIDE + 'dead_letter.max_age = "1 h"'))
+    assert not objection(cluster, file(NARROW))
+    cluster._command(ReplayDeadLetters(2, (1,)))
+    assert "send incomplete" in objection(cluster, file(NARROW))

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, Literal
 from msgspec.structs import replace
 from twisted.logger import Logger
 
+from crowd.delivery.restricted_letters import keep_restriction
 from crowd.delivery.scheduling.outcome import (
     ConsumerResponse,
     dead_letter_error_text,
@@ -361,7 +362,7 @@ class ProgressReporter:
                 break
             payload = self._dead_letter_payload(dead, stored, now_s)
             count += 1
-            detail_bytes += len(dead.error_text.encode())
+            detail_bytes += len(payload.detail.encode())
             if not ledger.dead_letters.has_capacity(count, detail_bytes):
                 full_reason = "the cluster's dead-letter queue is full"
                 advice += " of any consumer"
@@ -387,7 +388,7 @@ class ProgressReporter:
             return payloads
         need = SpaceNeeded(
             len(payload.message),
-            len(dead.error_text.encode()),
+            len(payload.detail.encode()),
             dead.to_pending_message(now_s).due_s,
         )
         overflow.on_no_space(dead.position, need, full_reason, advice)
@@ -448,11 +449,12 @@ class ProgressReporter:
         )
         last_us = _to_log_time_us(dead.last_s, now_s, self._leadership.current_log_timestamp_us())
         state: Literal["dead", "parked"] = "parked" if dead.reason == "window" else "dead"
-        position = dead.position
+        position, detail = dead.position, dead.error_text
         if is_pseudo_position(position):
-            position = self._ledger.dead_letters[dead_letter_number(position)].position
+            letter = self._ledger.dead_letters[dead_letter_number(position)]
+            position, detail = letter.position, keep_restriction(letter, dead.reason, detail)
         return DeadLetterPayload(
-            position, state, dead.reason, dead.status, dead.error_text, dead.message.attempts,
+            position, state, dead.reason, dead.status, detail, dead.message.attempts,
             first_us, last_us, stored,
         )  # fmt: skip
 

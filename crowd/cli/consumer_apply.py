@@ -134,7 +134,7 @@ def _report(
         poller.print_progress(f"WARNING: {warning.one_line_text}")
     if missed:
         poller.print_progress(
-            f"{format_count(missed, 'message')} arrived before {name} was created, and no consumer has received "
+            f"{format_count(missed, 'message')} arrived before {name} was created, and crowd has no record that a consumer received "
             f'them. To deliver them, run `crowd consumer remove {name}` and apply {file} with from = "earliest". '
             "Do this soon: log compaction may delete them"
         )

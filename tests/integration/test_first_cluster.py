@@ -54,7 +54,7 @@ def test_messages_without_consumer_are_reported_and_deliverable_later(node, tmp_
     table = f'[[consumer]]\nname = "api"\nurl = "http://127.0.0.1:{node.plan.port + 5}"\n'
     file.write_text(table)
     output = crowd("consumer", "apply", str(file))
-    assert "3 messages arrived before api was created, and no consumer has received them" in output
+    assert "3 messages arrived before api was created, and crowd has no record" in output
     assert "WARNING" not in page(node, "/readyz")[1]
     crowd("consumer", "remove", "api")
     file.write_text(table + 'from = "beginning"\n')

@@ -162,6 +162,11 @@ DEFINITIONS = (
         test="tests/unit/delivery/test_old_messages.py::test_requests_of_a_more_specific_route_follow_no_later_destination",
     ),
     Mutation(
+        "diverted: a failure lifts the restriction", "each replay of a restricted dead letter needs --force",
+        "crowd/delivery/progress_reporter.py", "keep_restriction(letter, dead.reason, detail)", "detail",
+        test="tests/unit/delivery/test_restricted_letters.py::test_restriction_survives_failed_replays",
+    ),
+    Mutation(
         "diverted: every replay confirms", "only --force replays a restricted dead letter",
         "crowd/admin/ops/dead_letter_jobs.py", "not self.force and is_restricted(letter)", "False",
         test="tests/unit/node/test_diverted_routes.py::test_only_a_forced_replay_sends_an_old_dead_letter_of_a_taken_route",
@@ -539,7 +544,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "a removal expires redeliveries", "only --backlog drop lets a removal delete a pending message",
-        "crowd/admin/ops/consumers.py", "self._require_time_to_replay(name)", "pass",
+        "crowd/admin/ops/consumers.py", "require_no_expiring_redelivery(self.commands.ledger, consumer, self.log_time_us())", "pass",
         test="tests/unit/admin/test_operators.py::test_removal_that_would_delete_an_old_redelivery_requires_drop",
     ),
     Mutation(

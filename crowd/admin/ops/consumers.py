@@ -155,27 +155,10 @@ class ConsumerAdmin:
                 backlog=consumer.backlog,
             )
         if not drop:
-            self._require_time_to_replay(name)
+            require_no_expiring_redelivery(self.commands.ledger, consumer, self.log_time_us())
         # Messages may arrive before this commits, so "refuse" makes the ledger check again.
         command = RemoveConsumer(consumer=consumer.id, backlog="drop" if drop else "refuse")
         self.commands.propose(f"removal of {name}", command)
-
-    def _require_time_to_replay(self, name: str) -> None:
-        """Check the parked and replayed messages, which a removal makes dead without resetting their age."""
-        ledger, soon_us = self.commands.ledger, self.log_time_us() + EXPIRY_NOTICE_US
-        removed = [
-            x.id for x in ledger.consumers.values() if name in {x.settings.name, x.replay_of}
-        ]
-        for letter in (x for each in removed for x in ledger.dead_letters.oldest_entries(each)):
-            if ledger.dead_letter_expiry_us(letter) < soon_us:
-                counts = ledger.dead_letters.count_pending_by_recipient()
-                raise BacklogNotEmptyError(
-                    f"removing {name} would delete messages that it has yet to receive, such as dead letter "
-                    f"{letter.number}, because they are near or past dead_letter.max_age. Nothing was changed; "
-                    "wait until they are delivered, replay them to another consumer, raise that option, "
-                    'or pass --backlog drop ("backlog": "drop" in the API)',
-                    backlog=sum(counts[each] for each in removed),
-                )
 
     def _get_consumer_or_raise(self, name: str) -> Consumer:
         known = self.commands.consumers
@@ -190,6 +173,25 @@ def get_consumer_id_or_raise(ledger: Ledger, name: str) -> ConsumerId:
             f"consumer {name[:80]!a} does not exist; known consumers: {names or 'none'}"
         )
     return found
+
+
+def require_no_expiring_redelivery(ledger: Ledger, consumer: Consumer, log_time_us: int) -> None:
+    """Check the parked and replayed messages, which a removal makes dead without resetting their age."""
+    name, letters = consumer.settings.name, ledger.dead_letters
+    removed = [each.id for each in (consumer, *ledger.replays_of(name))]
+    for letter in (x for each in removed for x in letters.oldest_entries(each)):
+        if ledger.dead_letter_expiry_us(letter) < log_time_us + EXPIRY_NOTICE_US:
+            counts = letters.count_pending_by_recipient()
+            remedy = (
+                "raise that option" if letter.state == "parked" else "use `crowd dlq replay --to`"
+            )
+            raise BacklogNotEmptyError(
+                f"removing {name} would delete messages that it has yet to receive, such as number {letter.number} "
+                "in `crowd dlq list --state pending`, because they are near or past dead_letter.max_age. "
+                f"Nothing was changed; wait until they are delivered, or {remedy}. To drop them, run "
+                f'`crowd consumer remove {name} --backlog drop` ("backlog": "drop" in the API)',
+                backlog=sum(counts[each] for each in removed),
+            )
 
 
 def consumer_ids_by_name(ledger: Ledger, name: str) -> set[ConsumerId]:

@@ -65,6 +65,7 @@ class DeadLetterJob:
     examined_count: int = 0
     done_count: int = 0
     orphaned_count: int = 0  # not replayed because their consumer was removed
+    parked_count: int = 0
     restricted_count: int = 0
     first_restricted: int = 0
     has_ended: bool = False
@@ -95,12 +96,16 @@ class DeadLetterJob:
                 self.first_restricted = self.first_restricted or letter.number
             elif letter.state != "parked":  # a parked message is still being retried
                 by_target.setdefault(target, []).append(letter.number)
+            elif target != letter.consumer:
+                self.parked_count += 1
         for target, numbers in by_target.items():
             self.unproposed.append(ReplayDeadLetters(target, tuple(sorted(numbers))))
 
     def omissions(self) -> Iterator[str]:
         if self.orphaned_count:
             yield f"{self.orphaned_count} more were not replayed because their consumer was removed; choose another one with --to"
+        if self.parked_count:
+            yield f"left out {format_count(self.parked_count, 'parked message')}; a message can go to another consumer only once it is dead"
         if self.restricted_count:
             yield (
                 f"left out {format_count(self.restricted_count, 'restricted dead letter')}, which the consumer may not be "

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import msgspec
 from twisted.internet.defer import Deferred, succeed
 
-from crowd.admin.ops.consumers import get_consumer_id_or_raise
+from crowd.admin.ops.consumers import get_consumer_id_or_raise, require_no_expiring_redelivery
 from crowd.admin.ops.replay_risks import ReplaySideEffects, former_routes_warning
 from crowd.admin.ops.search_filter import SearchCriteria
 from crowd.admin.ops.search_records import SearchProgress, SearchRecord
@@ -178,9 +178,14 @@ class ReplayAdmin:
     def cancel(self, name: str) -> dict[str, Any]:
         """Propose cancelling a replay; return the unsent count and a request to replay the rest."""
         replay = self._get_replay_or_raise(name)
+        ledger = self.engine.ledger
+        require_no_expiring_redelivery(ledger, replay, self.engine.current_log_timestamp_us())
+        dead = ledger.dead_letters.counts_by_state(replay.id)["dead"]
+        dead += ledger.dead_letters.count_pending_by_recipient()[replay.id]
         self.commands.propose(f"removal of {name}", RemoveConsumer(replay.id, backlog="drop"))
         return {
             "left": replay.backlog,
+            "dead": dead,
             "again": {
                 "consumer": replay.replay_of,
                 "since": self._message_id(replay.watermark + 1),
@@ -480,6 +485,7 @@ class ReplayAdmin:
             "messages": messages,
             "left": replay.backlog,
             "dead": self.engine.ledger.dead_letters.counts_by_state(replay.id)["dead"],
+            "redelivering": self.engine.ledger.dead_letters.count_pending_by_recipient()[replay.id],
             "unconfirmed": self.engine.ledger.dead_letters.redirects(replay.id).unconfirmed_count,
             "rate": replay.settings.rate,
             "routes": replay.settings.routes,

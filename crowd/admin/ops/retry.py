@@ -120,10 +120,11 @@ def _queue_position(
     ledger = engine.ledger
     if position > ledger.last_position:
         return None
-    number = ledger.dead_letters.find_dead_letter_number(consumer, position)
-    if number is not None:
-        is_retried = ledger.dead_letters[number].target == consumer
-        return dead_letter_pseudo_position(number) if is_retried else None
+    letters = ledger.dead_letters
+    for owner in (each.consumer for each in letters.oldest_entries(consumer)):
+        number = letters.find_dead_letter_number(owner, position)
+        if number is not None and letters[number].target == consumer:
+            return dead_letter_pseudo_position(number)
     is_pending = ledger.pending_positions(consumer, Position(position - 1), 1) == [position]
     return position if is_pending else None
 

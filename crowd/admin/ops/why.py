@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, succeed
 
+from crowd.delivery.restricted_letters import is_restricted
 from crowd.delivery.scheduling.attempt_history import (
     DELIVERED_MAX,
     FAILED_MAX,
@@ -153,7 +154,7 @@ class MessageDeliveryExplainer:
         if not per_consumer:
             explanation |= {
                 "reason": "no_consumer",
-                "why": f"no consumer subscribes to route {route} now; an earlier one may have received or filtered it",
+                "why": f"no current consumer was subscribed to route {route} when it arrived; an earlier one may have received, filtered or dropped it",
                 "do": f"Deliver it to an existing consumer with `crowd replay CONSUMER --route {shlex.quote(route or '')}`, or add "
                 "a consumer with `crowd consumer apply FILE` and set its `from` to include earlier messages",
             }
@@ -214,8 +215,8 @@ class MessageDeliveryExplainer:
         number = ledger.dead_letters.find_dead_letter_number(consumer, position)
         letter = None if number is None else ledger.dead_letters[number]
         state = "delivered" if _was_delivered(attempts, status.state) else status.state
-        recipient = _other_recipient(attempts, letter) or status.name
-        reason = _explain_final_outcome(recipient, state, letter, attempts)
+        other = _other_recipient(attempts, letter)
+        reason = _explain_final_outcome(other or status.name, state, letter, attempts)
         if state in {"filtered", "settled"}:
             filtered = (
                 _explain_later_copy(ledger, consumer, position) if state == "filtered" else None
@@ -226,6 +227,8 @@ class MessageDeliveryExplainer:
             reason = filtered or reason
         if reason is not None and letter is not None and self._was_unsafe_to_retry(letter):
             reason = _explain_retry_was_unsafe(status.name, letter, attempts)
+        if reason is not None and letter is not None:
+            reason = _with_replay_flags(reason, letter, other, ledger)
         if reason is None:
             queried = MessageWithAttempts(position, position, attempts)
             if letter is not None:
@@ -345,9 +348,28 @@ def _other_recipient(attempts: Sequence[AttemptRecord], letter: DeadLetterEntry 
         return ""
     last = attempts[-1]
     status = last.result.status if isinstance(last.result, ConsumerResponse) else 0
-    stored = letter and (letter.status, letter.detail)
-    is_final = last.is_delivered or stored == (status, dead_letter_error_text(last.result))
+    is_final = last.is_delivered or (
+        letter
+        and letter.status == status
+        and letter.detail.startswith(dead_letter_error_text(last.result))
+    )
     return last.replayed_to if is_final else ""
+
+
+def _with_replay_flags(
+    reason: WaitReason, letter: DeadLetterEntry, other_recipient: str, ledger: Ledger
+) -> WaitReason:
+    """Complete the advised replay, so that it works as printed."""
+    flags = "" if letter.consumer in ledger.consumers else " --to NAME"
+    if ledger.consumer_id(other_recipient) is not None:
+        flags = f" --to {other_recipient}"
+    force = (
+        " (with --force, but only if the consumer may receive it)" if is_restricted(letter) else ""
+    )
+    command = f"`crowd dlq replay {letter.number}"
+    return WaitReason(
+        reason.kind, reason.why, reason.do.replace(f"{command}`", f"{command}{flags}`{force}")
+    )
 
 
 def _not_found_explanation(state: str, reason: str, remedy: str) -> dict[str, Any]:

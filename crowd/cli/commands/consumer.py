@@ -246,6 +246,11 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
     for each in (x for x in replays if x["backlog"]):
         pending = format_count(each["backlog"], "pending message")
         print_error(f"warning: this cancelled the replay {each['name']}, which had {pending}")
+    if dead := consumer["letters"].get("dead"):
+        print_error(
+            f"warning: {name} has {format_count(dead, 'dead letter')}, which can expire, and cannot block "
+            f"another consumer's ordering keys; run `crowd dlq replay --consumer {name} --all --to NAME`"
+        )
     removed = consumer, *replays
     if count := sum(x.get("replaying", 0) + x["letters"].get("parked", 0) for x in removed):
         print_error(

@@ -276,6 +276,8 @@ def format_progress(replay: JsonObject) -> str:
     line = f"{done:,} of {replay['messages']:,}"
     if replay.get("text") is not None:
         line += " searched"
+    if pending := replay.get("redelivering"):
+        line += f", {pending:,} awaiting redelivery"
     if copies := replay.get("unconfirmed"):
         line += f", {copies:,} unconfirmed"
     if replay["state"] == "paused":
@@ -330,6 +332,11 @@ def pause_resume_or_cancel_replay(
             f"{name} cancelled with {format_count(response['left'], 'message')} pending. To continue the replay, run:"
         )
         print_line(f"  crowd replay {format_args_to_continue_replay(response['again'])}")
+        if dead := response.get("dead"):
+            print_error(
+                f"warning: that command may omit {format_count(dead, 'dead letter')}, which can expire; run "
+                f"`crowd dlq replay --consumer {name} --all --to {response['again']['consumer']}`"
+            )
     else:
         print_line(f"{name} {'paused' if action == 'pause' else 'resumed'}")
     return 0

@@ -91,6 +91,8 @@ def format_status(status: JsonObject) -> list[str]:
                 ]
                 if replaying := consumer.get("replaying"):
                     parts.append(f"replayed dead letters {replaying}")
+                if parked := consumer.get("letters", {}).get("parked"):
+                    parts.append(f"parked {parked}")
                 parts += _format_backlog_cause(consumer) + _format_all_filtered(consumer)
                 lines.append(f"  consumer {consumer.get('name')}: {', '.join(parts)}")
                 lines += format_redirects(consumer, "    ")

@@ -11,7 +11,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from crowd.admin.ops.consumers import ConsumerAdmin
-from crowd.admin.ops.dead_letter_jobs import BATCH_MAX, JOBS_MAX, DeadLetterJobRunner
+from crowd.admin.ops.dead_letter_jobs import BATCH_MAX, JOBS_MAX, DeadLetterJob, DeadLetterJobRunner
 from crowd.admin.ops.dead_letters import WAITING_MAX, DeadLetterAdmin, DeadLetterFilter
 from crowd.admin.ops.proposals import PROPOSAL_TIMEOUT_S, OperatorCommandProposer
 from crowd.config.loader import read_consumer
@@ -679,10 +679,19 @@ def test_removal_that_would_delete_an_old_redelivery_requires_drop(clock, state,
     commands = OperatorCommandProposer(node, clock.seconds, random.Random(1))
     consumers = ConsumerAdmin(commands, "a", list, list, log_time_us=lambda: now_us)
     if is_old:
-        with pytest.raises(BacklogNotEmptyError, match=r"dead letter 1\b.*max_age"):
+        with pytest.raises(BacklogNotEmptyError, match=r"number 1\b.*max_age"):
             consumers.remove(recipient, drop=False)
         assert not node.wanted
     consumers.remove(recipient, drop=is_old)
     node.commit()
     assert node.ledger.expired_dead_letters(now_us, 9) == [1] * is_old
     assert node.ledger.consumer_id(recipient) is None
+
+
+@pytest.mark.parametrize(("recipient", "is_reported"), [(None, False), (1, False), (2, True)])
+def test_replay_reports_the_parked_messages_that_it_cannot_move(recipient, is_reported):
+    node = Node("first", "second")
+    node.make_letters(1, state="parked")
+    job = DeadLetterJob("replay", node.ledger, [1], bool, None, recipient)
+    job.queue_next_batch()
+    assert ("1 parked message" in "".join(job.omissions())) == is_reported

@@ -19,12 +19,15 @@ from crowd.model.command import (
     NO_FILE_HASH,
     AllowCompaction,
     ApplyConfig,
+    CreateDeadLetters,
     MarkMessagesDelivered,
     UpgradeLogFormat,
 )
-from crowd.model.errors import ChangeRefusedError, UnknownConsumerError
+from crowd.model.definition import DeadLetterRetention
+from crowd.model.errors import BacklogNotEmptyError, ChangeRefusedError, UnknownConsumerError
 from crowd.model.units import format_utc_time
 from tests.unit.admin.port import AUTH, BEARER, JSON, admin_site, http_client, no_refresh, problem
+from tests.unit.ledger.history import dead_letter_payload
 from tests.unit.replica.cluster import LEADS, REST_API, Cluster
 
 NAME = REST_API.name
@@ -101,6 +104,25 @@ def test_replay_can_be_started_paused_cancelled_and_restarted(replays, cluster):
     assert preview(replays, ReplayRequest(**json.loads(json.dumps(again))))["messages"] == 12
     with pytest.raises(UnknownConsumerError):
         replays.cancel(name)
+
+
+@pytest.mark.parametrize("hours", [23, 25])
+def test_cancellation_neither_hides_nor_deletes_a_pending_redelivery(replays, cluster, hours):
+    engine, name = replays.engine, replays.start(ReplayRequest(NAME))["name"]
+    cluster.run_until(lambda: engine.ledger.consumer_id(name))
+    table = msgspec.structs.replace(
+        REST_API, dead=DeadLetterRetention(for_us=hours * 3_600_000_000)
+    )
+    letters = dead_letter_payload(1), dead_letter_payload(2, "parked")
+    engine.try_propose(ApplyConfig("a", NO_FILE_HASH, (), (table,)))
+    engine.try_propose(CreateDeadLetters(engine.ledger.consumer_id(name), letters))
+    cluster.run(1)
+    assert replays.describe_replays()["replays"][0]["redelivering"] == 1
+    if hours < 24:
+        with pytest.raises(BacklogNotEmptyError, match=r"number 2 .* raise that option"):
+            replays.cancel(name)
+    else:
+        assert replays.cancel(name)["dead"] == 2
 
 
 def test_text_filter_is_kept_in_the_replay_and_its_restart_request(replays, cluster):

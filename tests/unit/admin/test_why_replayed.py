@@ -34,7 +34,9 @@ def test_delivery_names_the_consumer_that_has_the_message(site):
 
 def test_removed_consumers_message_is_not_dead_during_its_replay(site):
     api, audit = map(site.leader.ledger.consumer_id, ("api", "audit"))
-    assert explain_after(site, RemoveConsumer(api, "refuse"))["state"] == "dead"
+    assert (
+        "`crowd dlq replay 1 --to NAME`" in explain_after(site, RemoveConsumer(api, "refuse"))["do"]
+    )
     found = explain_after(
         site, PauseOrResumeConsumer(audit, "pause"), ReplayDeadLetters(audit, (1,))
     )

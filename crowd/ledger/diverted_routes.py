@@ -8,7 +8,7 @@ being sent (`crowd.delivery.filter_scanner`), and a member that promises the rou
 (`crowd.node.foreign_selections`). That ends when a definition has the route again.
 Except in a rollback, a node avoids both by refusing the file (`crowd.node.exposed_routes`).
 A route is also diverted if an outdated file brings it back after the destination changed, or if
-an earlier edit took it, and the destination changes while the consumer has dead letters.
+an earlier edit took it, and the destination changes while there are dead letters for the consumer.
 
 These rules are part of the log format.
 """
@@ -51,6 +51,8 @@ class _Log(_Routes, Protocol):
 
     @property
     def last_position(self) -> Position: ...
+
+    def has_dead_letters_for(self, consumer: Consumer, /) -> bool: ...
 
 
 def adds_destination(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
@@ -103,19 +105,17 @@ def routes_taken_by(
     return taken & consumer.route_mask_with_backlog
 
 
-def restrict_dead_letters(
-    consumer: Consumer, old: ConsumerDefinition, letters: DeadLetterTable
-) -> None:
+def restrict_dead_letters(state: _Log, consumer: Consumer, old: ConsumerDefinition) -> None:
     """Keep the dead letters of its taken routes from following a consumer or replay that was `old`."""
     taken_routes = consumer.taken_routes
     if (taken_routes or consumer.diverted_routes) and _may_reveal_more(old, consumer.definition):
-        if letters.consumer_counters(consumer.id).queued_message_count:
+        if state.has_dead_letters_for(consumer):
             # While a route has a backlog, only a command that confirms the change can make it.
             routes = (1 << x for x in range(taken_routes.bit_length()) if taken_routes >> x & 1)
             drained = sum(each for each in routes if not consumer.end_of_backlog_on(each))
             is_listed = consumer.definition.routes and not consumer.replay_of
             consumer.diverted_routes |= drained & ~(consumer.route_mask if is_listed else 0)
-        consumer.diverted_after_letter = _last_void_letter(letters)
+        consumer.diverted_after_letter = _last_void_letter(state.dead_letters)
     if not consumer.diverted_routes:
         consumer.diverted_after_letter = 0
 

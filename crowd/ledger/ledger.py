@@ -247,7 +247,7 @@ class Ledger(LedgerQueries):
             return
         self._definitions.update_subscriptions(self.format)
         for consumer, old in replaced:
-            restrict_dead_letters(consumer, old, self.dead_letters)
+            restrict_dead_letters(self, consumer, old)
         gone = checks.producers_removed_by(RouteChecks.of_member(config.node, self))
         for each in self.non_replay_consumers():
             self._protect_old_messages(each, before.get(each.id, [None])[0], merged, gone)

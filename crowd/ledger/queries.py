@@ -11,6 +11,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
+from crowd.config.replays import NAME_INFIX
 from crowd.ledger.dead_letters import DeadLetterEntry, DeadLetterTable
 from crowd.ledger.definitions import Route, RoutesAndConsumers
 from crowd.ledger.dropped_messages import DroppedMessages
@@ -408,6 +409,19 @@ class LedgerQueries:
         """
         return self.dead_letters.expired_dead_letter_numbers(
             partial(self._is_dead_letter_expired, log_time_us), limit
+        )
+
+    def has_dead_letters_for(self, consumer: Consumer) -> bool:
+        """Include those queued for it, and those of its replays and of removed consumers of its name.
+
+        This is part of the log format (`crowd.ledger.diverted_routes`).
+        """
+        name, letters = consumer.definition.name, self.dead_letters
+        removed = self.removed_consumers.values()
+        owners = [each.id for each in (consumer, *self.replays_of(name))]
+        owners += (x.id for x in removed if name in {x.name, x.name.rpartition(NAME_INFIX)[0]})
+        return bool(letters.count_replays_to(consumer.id)) or any(
+            letters.consumer_counters(each).queued_message_count for each in owners
         )
 
     def saved_retry_states(self, consumer: ConsumerId) -> StoreRetryStates | None:

@@ -167,6 +167,11 @@ DEFINITIONS = (
         test="tests/unit/delivery/test_restricted_letters.py::test_restriction_survives_failed_replays",
     ),
     Mutation(
+        "diverted: only own dead letters count", "no dead letter of a taken route follows its recipient",
+        "crowd/ledger/diverted_routes.py", "state.has_dead_letters_for(consumer)", "state.dead_letters.stored_bytes(consumer.id)",
+        test="tests/unit/node/test_diverted_routes.py::test_dead_letter_of_another_queue_does_not_follow_its_recipient",
+    ),
+    Mutation(
         "diverted: every replay confirms", "only --force replays a restricted dead letter",
         "crowd/admin/ops/dead_letter_jobs.py", "not self.force and is_restricted(letter)", "False",
         test="tests/unit/node/test_diverted_routes.py::test_only_a_forced_replay_sends_an_old_dead_letter_of_a_taken_route",

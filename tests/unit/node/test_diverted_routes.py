@@ -12,6 +12,7 @@ from crowd.model.command import (
     FORMAT,
     REVISIONS_SINCE,
     PauseOrResumeConsumer,
+    RemoveConsumer,
     ReplayDeadLetters,
     UpgradeLogFormat,
 )
@@ -282,3 +283,25 @@ def test_dead_letter_of_a_removed_route_does_not_follow_a_table_without_routes()
     stage.cluster.define(replace(everything, url="http://vendor"))
     replay_all(stage)
     assert stage.positions() == [2]
+
+
+@pytest.mark.parametrize(
+    ("owner", "is_removed", "is_queued"),
+    [("crm.replay-1", False, False), ("crm.replay-1", True, False), ("unrelated", True, True)],
+)
+def test_dead_letter_of_another_queue_does_not_follow_its_recipient(owner, is_removed, is_queued):
+    stage = with_dead_letters(crm_on("/leads", "/other"), owner)
+    stage.cluster.append(PauseOrResumeConsumer(1, "pause"))
+    if is_removed:
+        stage.cluster.append(RemoveConsumer(stage.ledger.consumer_id(owner), "drop"))
+    if is_queued:
+        stage.cluster.append(ReplayDeadLetters(1, (1, 2)))
+    stage.cluster.define(crm_on("/other"))
+    stage.cluster.define(crm_on("/other", url="http://vendor"))
+    stage.cluster.append(ReplayDeadLetters(1, (1, 2)))
+    stage.cluster.append(PauseOrResumeConsumer(1, "resume"))
+    stage.node.pass_s(5)
+    assert (stage.positions(), [x.position for x in stage.ledger.dead_letters.values()]) == (
+        [2],
+        [1],
+    )

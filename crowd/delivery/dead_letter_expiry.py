@@ -118,9 +118,8 @@ class DeadLetterExpiry:
             max_bytes = known.settings.dead_letter.max_bytes
             missing_count, missing_bytes = self._missing_space(consumer, max_bytes)
             excess_count = max(excess_count, missing_count)
-            excess_bytes = index.unconfirmed_bytes - max_bytes // 2
+            excess_bytes = letters.excess_copy_bytes(consumer, max_bytes)
             if (oversized := letters.oversized_copy(consumer, max_bytes)) is not None:
-                excess_bytes -= oversized.size
                 exempt_number = oversized.number if missing_bytes <= 0 else 0
             excess_bytes = max(excess_bytes, missing_bytes)
         if max(excess_count, excess_bytes, excess_record_bytes) <= 0:

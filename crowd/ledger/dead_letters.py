@@ -418,11 +418,21 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         largest = self._by_consumer.get(consumer, _NO_DEAD_LETTERS).largest_copy
         return largest if largest is not None and largest.size > max_bytes // 2 else None
 
+    def excess_copy_bytes(self, consumer: ConsumerId, max_bytes: int) -> int:
+        """Return by how much unconfirmed messages exceed their half of the queue. An oversized one is exempt."""
+        oversized = self.oversized_copy(consumer, max_bytes)
+        allowed = max_bytes // 2 + (oversized.size if oversized else 0)
+        return self.redirects(consumer).unconfirmed_bytes - allowed
+
+    def unconfirmed_numbers(self, consumer: ConsumerId, limit: int) -> list[DeadLetterNumber]:
+        states = self._by_consumer.get(consumer, _NO_DEAD_LETTERS).numbers_by_state
+        return states.get(_UNCONFIRMED, RangeSet()).values_after(0, limit)
+
     def unconfirmed_to_evict(self, consumer: ConsumerId, limit: int) -> list[DeadLetterNumber]:
         """Return up to `limit` unconfirmed messages, in the order in which to delete them."""
         table = self._by_consumer[consumer]
         surplus = table.redirects.surplus_numbers(limit)
-        oldest = table.numbers_by_state[_UNCONFIRMED].values_after(0, limit)
+        oldest = self.unconfirmed_numbers(consumer, limit)
         return list(dict.fromkeys(surplus + oldest))[:limit]
 
     def dead_letters_to_redeliver(

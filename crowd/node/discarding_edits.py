@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
 
-MAX_AGE: Final = "dead_letter.max_age"
 _LETTERS_EXAMINED_MAX: Final = 1_000
 
 
@@ -69,8 +68,7 @@ def find_discards(
         if omits_parts(keys):
             yield from _redeliveries(consumer, keys, ledger)
         for each in (consumer, *ledger.replays_of(table.name)):
-            if letter := _last_expiring_letter(each, table, ledger, now.log_time_us):
-                yield Discard(each.definition.name, [MAX_AGE], letter=ledger.dead_letters[letter])
+            yield from _past_lower_limits(each, table, ledger, now.log_time_us)
 
 
 def _redeliveries(consumer: Consumer, keys: Sequence[str], ledger: Ledger) -> Iterator[Discard]:
@@ -84,16 +82,22 @@ def _redeliveries(consumer: Consumer, keys: Sequence[str], ledger: Ledger) -> It
             yield Discard(each.definition.name, keys, letter=letters[letter])
 
 
-def _last_expiring_letter(
+def _past_lower_limits(
     consumer: Consumer, table: ConsumerDefinition, ledger: Ledger, now_us: int
-) -> int:
-    letters, age_us = ledger.dead_letters, decode_consumer(table).dead_letter.max_age_us
-    if age_us >= consumer.settings.dead_letter.max_age_us:
-        return 0
-    oldest = letters.dead_letter_numbers_of(consumer.id, 0, _LETTERS_EXAMINED_MAX)
-    return max(
-        (x for x in oldest if letters[x].created_us + age_us < now_us + EXPIRY_NOTICE_US), default=0
-    )
+) -> Iterator[Discard]:
+    name, letters = consumer.definition.name, ledger.dead_letters
+    old, new = consumer.settings.dead_letter, decode_consumer(table).dead_letter
+    copies = letters.unconfirmed_numbers(consumer.id, _LETTERS_EXAMINED_MAX)
+    if new.max_age_us < old.max_age_us:
+        before_us = now_us + EXPIRY_NOTICE_US - new.max_age_us
+        for oldest in (
+            letters.dead_letter_numbers_of(consumer.id, 0, _LETTERS_EXAMINED_MAX),
+            copies,
+        ):
+            if number := max((x for x in oldest if letters[x].created_us < before_us), default=0):
+                yield Discard(name, ["dead_letter.max_age"], letter=letters[number])
+    if new.max_bytes < old.max_bytes and letters.excess_copy_bytes(consumer.id, new.max_bytes) > 0:
+        yield Discard(name, ["dead_letter.max_bytes"], letter=letters[copies[0]])
 
 
 def discarding_edit_warnings(

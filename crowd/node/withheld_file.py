@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from crowd.ledger.table_changes import omits_parts
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
-from crowd.node.discarding_edits import MAX_AGE, Discard, Moment, find_discards
+from crowd.node.discarding_edits import Discard, Moment, find_discards
 from crowd.node.exposed_routes import Exposure, find_exposures
 from crowd.node.missed_routes import (
     OtherName,
@@ -146,10 +147,13 @@ def _discard_objection(discard: Discard) -> Objection:
     name, keys = discard.consumer, ", ".join(discard.options)
     command = "If the change is meant for them, run `crowd consumer apply` with the table, and then load the file"
     if discard.letter:
-        effect = "delete within a day" if keys == MAX_AGE else "send incomplete"
-        cause = f"consumer {name} has dead letters that its new {keys} would {effect}"
+        state = "pending" if discard.letter.target else discard.letter.state
+        kind = "unconfirmed copies" if state == "unconfirmed" else "dead letters"
+        effect = "send incomplete" if omits_parts(discard.options) else "delete within a day"
         return Objection(
-            cause, f"deliver or purge them first. {command}", awaited_letter=discard.letter
+            f"consumer {name} has {kind} that its new {keys} would {effect}",
+            f"deliver or purge them first; `crowd dlq` selects them with --state {state}. {command}",
+            awaited_letter=discard.letter,
         )
     return Objection(
         f"consumer {name} has a backlog, and its new {keys} could discard those messages or parts of them",

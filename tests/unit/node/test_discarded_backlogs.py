@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from crowd.config.replays import build_replay_consumer
 from crowd.model.command import (
     FORMAT,
     NO_FILE_HASH,
     PREVIOUS_FORMAT,
+    UNCONFIRMED_REASON,
     ApplyConfig,
     CreateDeadLetters,
     MarkMessagesDelivered,
@@ -141,3 +143,22 @@ def test_dead_letters_of_a_finished_replay_are_protected_like_the_consumers():
     assert not objection(cluster, file(NARROW))
     cluster._command(ReplayDeadLetters(2, (1,)))
     assert "send incomplete" in objection(cluster, file(NARROW))
+
+
+@pytest.mark.parametrize(
+    ("limit", "is_refused"),
+    [
+        ('max_age = "1 h"', True),
+        ('max_age = "2 d"', False),
+        ('max_bytes = "1 MiB"', True),
+        ('max_bytes = "2 MiB"', False),
+    ],
+)
+def test_lower_limit_waits_for_the_unconfirmed_copies_that_it_would_delete(limit, is_refused):
+    cluster, lower = start(file()), file(f"dead_letter.{limit}")
+    for position in (1, 2):
+        letter = dead_letter_payload(position, message=b"m" * 300_000)
+        copy = replace(letter, reason=UNCONFIRMED_REASON, status=302)
+        with_backlog(cluster)._command(CreateDeadLetters(1, (copy,)))
+    assert ("has unconfirmed copies" in objection(cluster, lower)) == is_refused
+    assert not objection(cluster._command(PurgeDeadLetters("operator", (1, 2))), lower)

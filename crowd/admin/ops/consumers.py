@@ -179,17 +179,23 @@ def require_no_expiring_redelivery(ledger: Ledger, consumer: Consumer, log_time_
     """Check the parked and replayed messages, which a removal makes dead without resetting their age."""
     name, letters = consumer.settings.name, ledger.dead_letters
     removed = [each.id for each in (consumer, *ledger.replays_of(name))]
+    drop = (
+        "run `crowd dlq purge NUMBER`"
+        if consumer.replay_of
+        else 'pass --backlog drop ("backlog": "drop" in the API)'
+    )
     for letter in (x for each in removed for x in letters.oldest_entries(each)):
         if ledger.dead_letter_expiry_us(letter) < log_time_us + EXPIRY_NOTICE_US:
             counts = letters.count_pending_by_recipient()
             remedy = (
-                "raise that option" if letter.state == "parked" else "use `crowd dlq replay --to`"
+                "raise that option"
+                if letter.state == "parked"
+                else "use `crowd dlq replay NUMBER --to NAME`"
             )
             raise BacklogNotEmptyError(
                 f"removing {name} would delete messages that it has yet to receive, such as number {letter.number} "
                 "in `crowd dlq list --state pending`, because they are near or past dead_letter.max_age. "
-                f"Nothing was changed; wait until they are delivered, or {remedy}. To drop them, run "
-                f'`crowd consumer remove {name} --backlog drop` ("backlog": "drop" in the API)',
+                f"Nothing was changed; wait until they are delivered, or {remedy}. To drop them, {drop}",
                 backlog=sum(counts[each] for each in removed),
             )
 

@@ -243,21 +243,28 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
     _change_consumer_and_wait(endpoints, poller, name, "remove", body)
     hint = "also delete it from the configuration files, or the next edit of its table recreates it"
     poller.print_result(f"consumer {name} removed; {hint}", "remove", name=name)
-    for each in (x for x in replays if x["backlog"]):
-        pending = format_count(each["backlog"], "pending message")
-        print_error(f"warning: this cancelled the replay {each['name']}, which had {pending}")
-    if dead := consumer["letters"].get("dead"):
-        print_error(
-            f"warning: {name} has {format_count(dead, 'dead letter')}, which can expire, and cannot block "
+    for each in (consumer, *replays):
+        for warning in _removal_warnings(each):
+            print_error(f"warning: {warning}")
+    return 0
+
+
+def _removal_warnings(removed: JsonObject) -> Iterator[str]:
+    name, letters = removed["name"], removed["letters"]
+    if removed.get("replay_of") and removed["backlog"]:
+        yield f"this cancelled the replay {name}, which had {format_count(removed['backlog'], 'pending message')}"
+    if dead := letters.get("dead"):
+        yield (
+            f"{name} has {format_count(dead, 'dead letter')}, which can expire, and cannot block "
             f"another consumer's ordering keys; run `crowd dlq replay --consumer {name} --all --to NAME`"
         )
-    removed = consumer, *replays
-    if count := sum(x.get("replaying", 0) + x["letters"].get("parked", 0) for x in removed):
-        print_error(
-            f"warning: {format_count(count, 'parked or replayed message')} that {name} had not received "
+    if count := removed.get("replaying", 0) + letters.get("parked", 0):
+        yield (
+            f"{format_count(count, 'parked or replayed message')} that {name} had not received "
             "became dead, and may expire; see `crowd dlq list`, and `crowd dlq replay --to`"
         )
-    return 0
+    if copies := removed.get("redirects", {}).get("unconfirmed"):
+        yield f"{name} has {format_count(copies, 'unconfirmed message')}; see `crowd dlq list --consumer {name} --state unconfirmed`"
 
 
 def _run_apply_consumer_file(options: argparse.Namespace) -> ExitStatus:

@@ -530,7 +530,10 @@ def test_removal_reports_the_redeliveries_that_it_ends(port, tmp_path, capsys):
 def test_removal_reports_the_replays_that_it_cancels(port, tmp_path, capsys):
     (token := tmp_path / "token").write_text(TOKEN)
     port.consumers = [consumer(backlog=0), consumer(name="r-1", replay_of="audit", backlog=4)]
+    port.consumers[1] |= {"letters": {"dead": 2}, "redirects": {"unconfirmed": 3}}
     port.on_change = lambda _: port.consumers.clear()
     where = ["--admin", port.admin, "--token-file", str(token)]
     assert main(["consumer", "remove", "audit", *where]) == 0
-    assert "replay r-1, which had 4 pending messages" in capsys.readouterr().err
+    warnings = capsys.readouterr().err
+    for text in ("r-1, which had 4 pending", "r-1 has 2 dead letters", "r-1 has 3 unconfirmed"):
+        assert text in warnings

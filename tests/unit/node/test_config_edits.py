@@ -353,7 +353,7 @@ def test_pending_restart_is_not_reported_as_a_failed_reload():
     engine = next(iter(UpgradedCluster().start().sync().engines.values()))
     pending = ["restart this node to apply the change of limits.max_body_size"]
     (alert,) = local_node_alerts(engine, [check_configuration(pending, None, "")])
-    assert "needs a restart" in alert.title
+    assert "apply at its next start" in alert.title
     (alert,) = local_node_alerts(engine, [check_configuration(pending, ConfigurationError, "")])
     assert "failed to reload" in alert.title
 

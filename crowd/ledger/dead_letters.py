@@ -447,7 +447,10 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         return sorted(found)[:limit]
 
     def oldest_entries(self, recipient: ConsumerId) -> Iterator[DeadLetterEntry]:
-        """Yield one for each owner and state. With `NO_CONSUMER`, they are those that can expire."""
+        """Yield the oldest entry that is queued for `recipient`, for each owner and state.
+
+        `NO_CONSUMER` selects the dead and unconfirmed entries.
+        """
         for table in self._by_consumer.values():
             for (_, target_id), numbers in table.numbers_by_state.items():
                 if target_id == recipient:

@@ -412,7 +412,7 @@ class LedgerQueries:
         )
 
     def has_dead_letters_for(self, consumer: Consumer) -> bool:
-        """Include those queued for it, and those of its replays and of removed consumers of its name.
+        """Return whether any is queued for it, or belongs to it, its replays or an earlier consumer of its name.
 
         This is part of the log format (`crowd.ledger.diverted_routes`).
         """

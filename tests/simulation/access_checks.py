@@ -39,6 +39,9 @@ class RevokedStaysRevoked(Check):
         is_edit = old is None or (
             old.journal_id == command.journal_id and old.file_hash != command.file_hash
         )
+        if old and old.file_hash != command.file_hash:
+            reopened = self.cluster.files.reopened
+            (reopened.add if is_edit and old.credentials else reopened.discard)(command.node)
         paths = {x.path for x in command.routes}
         self._has_seen_keys |= bool(command.credentials)
         self._paths_before_keys |= set() if self._has_seen_keys else paths

@@ -153,6 +153,8 @@ class Files:
         self.restricting, self.second_steps = {}, {}
         """By the hashes of two files: the consumer whose new URL relies on the second one's keys."""
         self.cut_hashes = set()
+        self.reopened = set()
+        """The members whose last logged file replaced one with keys on the same disk."""
         self.loaded = set()
         """Each node's name with the hash of every file that it has run."""
         self._publish(Edition(stored, (), tables))
@@ -571,12 +573,15 @@ class Files:
         tables = {
             name: Table(concurrency=5, max_age_days=29) for name in self.editions[-1].consumers
         }
+        self._publish(Edition(self._paths, (), tables, "hr"))  # see `_confirm_open_routes`
         self._publish(Edition(self._paths, (), tables))
 
     def missing(self):
         """Return "" once the last edition is in force. Otherwise deploy it, and describe the gap."""
         last, expected = self.editions[-1], self.configurations[-1]
         for process in self._cluster.processes():
+            if process.editions[-1] is self.editions[-2] and not _is_logged(process):
+                return f"the file with keys of {process.name} is not applied"
             # As in the manual: wait until a node is ready.
             if process.editions[-1] is not last and process.engine.proposer.has_open_session:
                 self._machine(process.node).edition = last
@@ -592,7 +597,27 @@ class Files:
         if in_force != {*expected.consumers}:
             return "the last edition is not in force"
         hashes = {ledger.config_hash_by_node.get(name) for name in self._cluster.names}
-        return "" if hashes == {expected.file_hash} else "a member lacks the last edition"
+        if hashes != {expected.file_hash}:
+            return "a member lacks the last edition"
+        return self._confirm_open_routes()
+
+    def _confirm_open_routes(self):
+        """Follow the error of a node that has closed routes: reload a file with keys, and then the last one.
+
+        Each node gets one try, and none if its last edit was already such a confirmation.
+        """
+        closed = [x for x in self._cluster.processes() if x.config.revoked_access.closed_paths()]
+        for process in closed:
+            if process.name not in self.reopened:
+                self._machine(process.node).edition = self.editions[-2]
+                self._reload(process.node)
+                break
+        return f"{closed[0].name} has closed routes" if closed else ""
+
+
+def _is_logged(process):
+    logged = process.engine.ledger.config_hash_by_node.get(process.name)
+    return logged == process.config.configuration.file_hash
 
 
 FAULTS = {

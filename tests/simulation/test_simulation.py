@@ -81,6 +81,13 @@ def test_trace_is_unaffected_by_earlier_runs():
     assert run_plan(make_plan(5))[0].trace_sha256 == first
 
 
+@pytest.mark.long
+def test_confirmation_reopens_routes_that_every_member_has_closed():
+    cluster = Cluster(make_plan(910_752, profile="files"))
+    assert cluster.run().violation is None
+    assert any(cluster.files.editions[-2] in each.editions for each in cluster.processes())
+
+
 def test_plan_is_serializable_and_runs_without_its_faults():
     """A plan survives JSON, and without its faults it runs the same load."""
     plan = make_plan(8, profile="storm", size=3)

@@ -147,7 +147,6 @@ class AdminServer:
                     config.route_paths_in_file,
                     lambda: config.route_shapes,
                     lambda old, new: misfits_of_command(config.configuration, old, new),
-                    engine.current_log_timestamp_us,
                 ),
                 auth,
                 refresh,

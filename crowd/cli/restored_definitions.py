@@ -201,15 +201,14 @@ def _count_expired_dead_letters(
 ) -> Counter[str]:
     startup_us = max(ledger.log_time_us, time.time_ns() // 1_000) + STARTUP_MARGIN_US
     expired: Counter[str] = Counter()
-    at_startup = {name: decode_consumer(each) for name, each in definitions.items()}
+    # An edit that the node has yet to apply may already have raised the maximum age.
+    at_startup = ledger.retention(map(decode_consumer, definitions.values()))
     for number in ledger.expired_dead_letters(startup_us, len(ledger.dead_letters)):
         letter = ledger.dead_letters[number]
-        if letter.consumer in ledger.removed_consumers:
-            expired[f"{ledger.removed_consumers[letter.consumer].name} (removed)"] += 1
+        if at_startup.expiry_us(letter) > startup_us:
             continue
-        consumer = ledger.consumers[letter.consumer].settings
-        # An edit that the node has yet to apply may already have raised the maximum age.
-        max_age_us = at_startup.get(consumer.name, consumer).dead_letter.max_age_us
-        if letter.created_us + max_age_us <= startup_us:
-            expired[consumer.name] += 1
+        if removed := ledger.removed_consumers.get(letter.consumer):
+            expired[f"{removed.name} (removed)"] += 1
+        else:
+            expired[ledger.consumers[letter.consumer].settings.name] += 1
     return expired

@@ -31,6 +31,11 @@ _ERASED_TEXT: Final = '"^" '
 """An erased search text, as JSON padded with spaces to the original length. No encoder writes the padding."""
 
 
+def original_name(name: str) -> str:
+    """Return the name of a replay's consumer, or any other name unchanged."""
+    return name.rpartition(NAME_INFIX)[0] or name
+
+
 def is_replay_search_text_erased(definition: ConsumerDefinition) -> bool:
     """Return whether `crowd erase` has overwritten the text for which a replay searches bodies."""
     return dict(definition.options).get(_TEXT, "").startswith(_ERASED_TEXT)

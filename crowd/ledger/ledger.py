@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from functools import partial
 from typing import TYPE_CHECKING, TypeAlias, TypeVar
 
 import msgspec
@@ -60,6 +59,7 @@ from crowd.model.command import (
     ERASE_SINCE,
     FORMAT,
     FORMER_FILTERS_SINCE,
+    KEPT_REDELIVERIES_SINCE,
     NO_FILE_HASH,
     PRODUCER_NAMES_SINCE,
     REPLAYED_FILTERED_SINCE,
@@ -112,7 +112,7 @@ if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Mapping, Sequence
 
     from crowd.ledger.consumers import Consumer
-    from crowd.ledger.dead_letters import DeadLetterEntry
+    from crowd.ledger.dead_letters import DeadLetterEntry, ExpiryCheck
     from crowd.ledger.snapshot_header import Revision
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
     from crowd.model.message import ConsumerId, RouteId
@@ -514,7 +514,7 @@ class Ledger(LedgerQueries):
             delivered = self.dead_letters.remove_delivered(command.consumer, command.letters)
             self.missed.on_final(self, [each.position for each in delivered])
             return
-        is_expired = partial(self._is_dead_letter_expired, self.log_time_us)
+        is_expired: ExpiryCheck = self.is_past_own_max_age
         if self.format >= UNCONFIRMED_SINCE:
             is_due = is_expired if command.reason == "age" else lambda _: True
             self.dead_letters.release_unconfirmed(command.letters, is_due)
@@ -525,8 +525,13 @@ class Ledger(LedgerQueries):
         self.missed.on_dead_letters_deleted(self, deleted)
         self._record_dropped_letters(deleted)
 
+    def _removal_loses_messages(self, consumer: Consumer) -> bool:
+        if consumer.backlog or self.format < KEPT_REDELIVERIES_SINCE:
+            return bool(consumer.backlog)
+        return bool(self.expiring_redeliveries(consumer, self.log_time_us))
+
     def _remove_consumer(self, consumer: Consumer, command: RemoveConsumer) -> None:
-        if command.backlog == "refuse" and consumer.backlog:
+        if command.backlog == "refuse" and self._removal_loses_messages(consumer):
             return
         name, removed = consumer.definition.name, self._definitions.removed
         if len(removed) >= REMOVED_CONSUMERS_MAX:

@@ -8,10 +8,10 @@ Invariant: no query changes the replicated state, and caches are never part of t
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
-from crowd.config.replays import NAME_INFIX
+from crowd.config.replays import original_name
+from crowd.ledger.dead_letter_retention import RetentionPeriods
 from crowd.ledger.dead_letters import DeadLetterEntry, DeadLetterTable
 from crowd.ledger.definitions import Route, RoutesAndConsumers
 from crowd.ledger.dropped_messages import DroppedMessages
@@ -38,8 +38,9 @@ from crowd.model.idempotency import (
 from crowd.model.message import ConsumerId, MessageIdCodec, Position, RouteId
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Mapping, Sequence
 
+    from crowd.config.settings import ConsumerSettings
     from crowd.ledger.conflicts import ConflictTable
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.snapshot_header import RemovedConsumer
@@ -407,19 +408,35 @@ class LedgerQueries:
 
         They are only deleted when the leader proposes a purge.
         """
+        expiry_us = self.retention().expiry_us
         return self.dead_letters.expired_dead_letter_numbers(
-            partial(self._is_dead_letter_expired, log_time_us), limit
+            lambda each: expiry_us(each) <= log_time_us, limit
         )
+
+    def retention(self, edits: Iterable[ConsumerSettings] = ()) -> RetentionPeriods:
+        """Return how long dead letters remain, supposing that the tables in `edits` apply."""
+        ages_us = ((each.name, each.dead_letter.max_age_us) for each in edits)
+        return RetentionPeriods(
+            self.dead_letters, self.consumers.values(), self.removed_consumers.values(), ages_us
+        )
+
+    def expiring_redeliveries(self, consumer: Consumer, log_time_us: int) -> list[DeadLetterEntry]:
+        """Return examples of the parked and replayed messages that would expire soon after its removal."""
+        recipients = consumer, *self.replays_of(consumer.definition.name)
+        return list(self.retention().expiring_redeliveries(recipients, log_time_us))
+
+    def dead_letter_owners(self, consumer: Consumer) -> dict[ConsumerId, str]:
+        """Return the IDs and names of a consumer, its replays, and the removed ones that had its name."""
+        name, removed = consumer.definition.name, self.removed_consumers.values()
+        owners = {each.id: each.definition.name for each in (consumer, *self.replays_of(name))}
+        return owners | {x.id: x.name for x in removed if name in {x.name, original_name(x.name)}}
 
     def has_dead_letters_for(self, consumer: Consumer) -> bool:
         """Return whether any is queued for it, or belongs to it, its replays or an earlier consumer of its name.
 
         This is part of the log format (`crowd.ledger.diverted_routes`).
         """
-        name, letters = consumer.definition.name, self.dead_letters
-        removed = self.removed_consumers.values()
-        owners = [each.id for each in (consumer, *self.replays_of(name))]
-        owners += (x.id for x in removed if name in {x.name, x.name.rpartition(NAME_INFIX)[0]})
+        letters, owners = self.dead_letters, self.dead_letter_owners(consumer)
         return bool(letters.count_replays_to(consumer.id)) or any(
             letters.consumer_counters(each).queued_message_count for each in owners
         )
@@ -445,11 +462,9 @@ class LedgerQueries:
                         full.setdefault(route.id, []).append(consumer.definition.name)
         return full
 
-    def _is_dead_letter_expired(self, log_time_us: int, entry: DeadLetterEntry) -> bool:
-        return self.dead_letter_expiry_us(entry) <= log_time_us
-
-    def dead_letter_expiry_us(self, entry: DeadLetterEntry) -> int:
-        """Return the log time from which it is deleted, unless it is parked or being replayed."""
+    def is_past_own_max_age(self, entry: DeadLetterEntry) -> bool:
+        """Return whether a logged purge by age applies. `retention` decides when one is proposed."""
+        age_us = self.log_time_us - entry.created_us
         if (consumer := self.consumers.get(entry.consumer)) is not None:
-            return entry.created_us + consumer.settings.dead_letter.max_age_us
-        return entry.created_us + self.removed_consumers[entry.consumer].dead_for_us
+            return age_us >= consumer.settings.dead_letter.max_age_us
+        return age_us >= self.removed_consumers[entry.consumer].dead_for_us

@@ -15,6 +15,7 @@ from crowd.config.codec import decode_consumer, encode_consumer
 from crowd.config.consumer_table import toml_values
 from crowd.config.destinations import destination_of
 from crowd.config.selector_uses import consumer_selectors
+from crowd.ledger.dead_letter_retention import EXPIRY_NOTICE_US
 from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.filter_rollouts import takes_route
 from crowd.model.definition import CONSUMERS_MAX
@@ -27,9 +28,6 @@ if TYPE_CHECKING:
 
 SELECTION_KEYS: Final = {"routes", "filter", "exclude"}
 """These have their own rules, under which a wider selection need not wait."""
-
-EXPIRY_NOTICE_US: Final = 86_400_000_000
-"""A dead letter that remains for a day can still be saved after a warning."""
 
 _PACE: Final = {
     "adaptive", "backlog", "backlog_messages", "batch.bytes", "batch.count", "batch.linger",

@@ -113,6 +113,9 @@ DIVERTED_ROUTES_SINCE: Final = 6
 FORMER_FILTERS_SINCE: Final = 6
 """The format from which the ledger's state includes the filters of a consumer's former routes."""
 
+KEPT_REDELIVERIES_SINCE: Final = 6
+"""The format from which a redelivery that would expire prevents a removal, as a backlog does."""
+
 WITHHELD_FILES_SINCE: Final = 6
 """The format that introduced `AnnounceWithheldFile`."""
 

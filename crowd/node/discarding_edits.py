@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from crowd.config.codec import decode_consumer
 from crowd.ledger.revisions import consumer_label
 from crowd.ledger.table_changes import (
-    EXPIRY_NOTICE_US,
     discarding_options,
     may_discard,
     omits_parts,
@@ -26,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from crowd.config.loader import Configuration
+    from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.dead_letters import DeadLetterEntry
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from crowd.node.config_record import FileDigests
 
 _LETTERS_EXAMINED_MAX: Final = 1_000
+_MAX_BYTES: Final = "dead_letter.max_bytes"
 
 
 class Moment(NamedTuple):
@@ -67,8 +68,8 @@ def find_discards(
                 yield Discard(table.name, keys, position=end)
         if omits_parts(keys):
             yield from _redeliveries(consumer, keys, ledger)
-        for each in (consumer, *ledger.replays_of(table.name)):
-            yield from _past_lower_limits(each, table, ledger, now.log_time_us)
+        yield from _past_lower_age(consumer, decode_consumer(table), ledger, now.log_time_us)
+        yield from _past_lower_size(consumer, decode_consumer(table), ledger)
 
 
 def _redeliveries(consumer: Consumer, keys: Sequence[str], ledger: Ledger) -> Iterator[Discard]:
@@ -82,22 +83,33 @@ def _redeliveries(consumer: Consumer, keys: Sequence[str], ledger: Ledger) -> It
             yield Discard(each.definition.name, keys, letter=letters[letter])
 
 
-def _past_lower_limits(
-    consumer: Consumer, table: ConsumerDefinition, ledger: Ledger, now_us: int
+def _past_lower_age(
+    consumer: Consumer, table: ConsumerSettings, ledger: Ledger, now_us: int
 ) -> Iterator[Discard]:
-    name, letters = consumer.definition.name, ledger.dead_letters
-    old, new = consumer.settings.dead_letter, decode_consumer(table).dead_letter
-    copies = letters.unconfirmed_numbers(consumer.id, _LETTERS_EXAMINED_MAX)
-    if new.max_age_us < old.max_age_us:
-        before_us = now_us + EXPIRY_NOTICE_US - new.max_age_us
+    if table.dead_letter.max_age_us >= consumer.settings.dead_letter.max_age_us:
+        return
+    letters, old, new = ledger.dead_letters, ledger.retention(), ledger.retention([table])
+    for owner, name in ledger.dead_letter_owners(consumer).items():
+        if new.max_ages_us[owner] >= old.max_ages_us[owner]:
+            continue
         for oldest in (
-            letters.dead_letter_numbers_of(consumer.id, 0, _LETTERS_EXAMINED_MAX),
-            copies,
+            letters.dead_letter_numbers_of(owner, 0, _LETTERS_EXAMINED_MAX),
+            letters.unconfirmed_numbers(owner, _LETTERS_EXAMINED_MAX),
         ):
-            if number := max((x for x in oldest if letters[x].created_us < before_us), default=0):
-                yield Discard(name, ["dead_letter.max_age"], letter=letters[number])
-    if new.max_bytes < old.max_bytes and letters.excess_copy_bytes(consumer.id, new.max_bytes) > 0:
-        yield Discard(name, ["dead_letter.max_bytes"], letter=letters[copies[0]])
+            if expiring := [x for x in oldest if new.expires_soon(letters[x], now_us)]:
+                yield Discard(name, ["dead_letter.max_age"], letter=letters[expiring[-1]])
+
+
+def _past_lower_size(
+    consumer: Consumer, table: ConsumerSettings, ledger: Ledger
+) -> Iterator[Discard]:
+    letters, max_bytes = ledger.dead_letters, table.dead_letter.max_bytes
+    if max_bytes >= consumer.settings.dead_letter.max_bytes:
+        return
+    for each in (consumer, *ledger.replays_of(table.name)):
+        if letters.excess_copy_bytes(each.id, max_bytes) > 0:
+            oldest = letters[letters.unconfirmed_numbers(each.id, 1)[0]]
+            yield Discard(each.definition.name, [_MAX_BYTES], letter=oldest)
 
 
 def discarding_edit_warnings(
@@ -128,8 +140,13 @@ def discarding_edit_notes(previous: FileDigests, config: Configuration) -> Itera
     own = digest_tables(config)
     for table in config.consumer_settings:
         if before := previous.options.get(label := consumer_label(table.name)):
-            changed = unsafe_among(dict(before.items() ^ own.options[label].items()), table)
-            if keys := list(filter(may_discard, changed)):
+            changed = dict(before.items() ^ own.options[label].items())
+            if _MAX_BYTES in changed:
+                yield (
+                    f"this file changes {_MAX_BYTES} of consumer {table.name}. A node refuses a lower value that would "
+                    "delete unconfirmed copies: purge them first, or run `crowd consumer apply` with the table"
+                )
+            if keys := list(filter(may_discard, unsafe_among(changed, table))):
                 yield (
                     f"this file changes {', '.join(keys)} of consumer {table.name}, for {_affected(keys)}. "
                     "If that could discard accepted messages or their fields, a node may refuse it: deliver them first, "

@@ -22,9 +22,10 @@ class RemainingDeadLetters(NamedTuple):
 def dead_letters_of_removed_consumers(ledger: Ledger) -> dict[str, RemainingDeadLetters]:
     """Group them by name, which several removed consumers can share."""
     letters, found = ledger.dead_letters, dict[str, RemainingDeadLetters]()
+    retention = ledger.retention()
     for oldest in letters.oldest_entries(NO_CONSUMER):
         if oldest.state == "dead" and (removed := ledger.removed_consumers.get(oldest.consumer)):
-            expiry_us = ledger.dead_letter_expiry_us(oldest)
+            expiry_us = retention.expiry_us(oldest)
             count, first_us = found.get(removed.name, (0, expiry_us))
             count += letters.counts_by_state(oldest.consumer)["dead"]
             found[removed.name] = RemainingDeadLetters(count, min(first_us, expiry_us))
@@ -39,6 +40,6 @@ def removed_consumer_alerts(ledger: Ledger, log_time_us: int) -> Iterator[Alert]
             name,
             f"The removed consumer {name} has {format_count(count, 'dead letter')}",
             f"The first one expires in {left}",
-            f"Run `crowd dlq replay --consumer {name} --all --to NAME`, or purge them",
+            f"Run `crowd dlq replay --consumer {name} --all --to NAME`, which ignores the `routes` of NAME, or purge them",
             f"crowd dlq list --consumer {name}",
         )

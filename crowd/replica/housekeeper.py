@@ -183,7 +183,9 @@ class Housekeeper:
             # A quorum must first store those entries, including their dead letter payloads.
             permit = None
         removals = commands_to_end_replays(
-            replica.ledger, is_disk_nearly_full=replica.backpressure.is_disk_nearly_full
+            replica.ledger,
+            replica.current_log_timestamp_us(),
+            is_disk_nearly_full=replica.backpressure.is_disk_nearly_full,
         )
         for command in (change, permit, *removals):
             if command is not None:
@@ -225,12 +227,15 @@ class Housekeeper:
             )  # fmt: skip
 
 
-def commands_to_end_replays(ledger: Ledger, *, is_disk_nearly_full: bool) -> list[RemoveConsumer]:
+def commands_to_end_replays(
+    ledger: Ledger, log_time_us: int, *, is_disk_nearly_full: bool
+) -> list[RemoveConsumer]:
     """Return the commands that the leader should propose to remove replays.
 
     A finished replay is kept while it has dead letters or unconfirmed copies, because they are
     reported and redelivered under its name. When the disk is nearly full, unfinished replays are dropped, so that
-    the entries they retain do not cause producers to be rejected.
+    the entries they retain do not cause producers to be rejected. The exception is one that has yet to deliver
+    another consumer's dead letter, which would then expire.
     """
     commands = []
     for replay in ledger.consumers.values():
@@ -246,6 +251,9 @@ def commands_to_end_replays(ledger: Ledger, *, is_disk_nearly_full: bool) -> lis
             )
             commands.append(RemoveConsumer(consumer=replay.id, backlog="drop"))
         elif replay.backlog and is_disk_nearly_full:
+            expiring = ledger.expiring_redeliveries(replay, log_time_us)
+            if any(each.consumer != replay.id for each in expiring):
+                continue
             _log.warn(
                 "cancelling replay {name} with {left:,} pending messages: the disk is nearly full",
                 name=replay.definition.name, left=replay.backlog,

@@ -204,6 +204,11 @@ class NothingEvicted(Check):
         since_s = self._leads_s.setdefault(process, now_s)
         ledger = process.engine.ledger
         past = ledger.expired_dead_letters(ledger.log_time_us, 100)
+        model = self.truth.model
+        if ledger.consumers.keys() == {each.id for each in model.current_consumers()}:
+            for letter in filter(None, map(model.letters.get, past)):
+                if model.max_age_us(letter) > 10**9:
+                    self.fail(f"letter {letter.number} is due, although its max_age was raised")
         self._past_s = {number: self._past_s.get(number, now_s) for number in past}
         for number, past_s in self._past_s.items():
             if now_s - max(since_s, past_s) > EXPIRES_LATE_S:

@@ -549,8 +549,18 @@ DEFINITIONS = (
     ),
     Mutation(
         "a removal expires redeliveries", "only --backlog drop lets a removal delete a pending message",
-        "crowd/admin/ops/consumers.py", "require_no_expiring_redelivery(self.commands.ledger, consumer, self.log_time_us())", "pass",
+        "crowd/admin/ops/consumers.py", "require_no_expiring_redelivery(self.commands, consumer)", "pass",
         test="tests/unit/admin/test_operators.py::test_removal_that_would_delete_an_old_redelivery_requires_drop",
+    ),
+    Mutation(
+        "retention: a replay overtakes a removal", "a removal is checked again when it applies",
+        "crowd/ledger/ledger.py", "return bool(self.expiring_redeliveries(consumer, self.log_time_us))", "return False",
+        test="tests/unit/admin/test_operators.py::test_replay_that_overtakes_a_removal_prevents_it",
+    ),
+    Mutation(
+        "retention: a later max_age is ignored", "a removed consumer's dead letters can be kept longer",
+        "crowd/ledger/dead_letter_retention.py", "longest_us.get(original_name(old.name), 0)", "0",
+        profile="letters", seeds=200,
     ),
     Mutation(
         "revision: a lost variable starts", "a variable that falls back to its default is refused",

@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import random
 
+from msgspec.structs import replace
+
 from crowd.admin.ops.dead_letters import DeadLetterFilter
 from crowd.admin.ops.replays import ReplayRequest
 from crowd.admin.ops.retry import retry_on_leader
@@ -27,6 +29,7 @@ SOON_S = 0.03
 """Delay before an operator reverses a request; sometimes shorter than its commit."""
 AGAIN_S = 0.5
 """Delay before an operator retries a refused request."""
+LONG_AGE_US = 30 * 86_400_000_000
 RATES = ("20/s", "100/s", "1000/s")
 TEXTS = (None, None, "7", "13", "nowhere")
 """Text filters for replays. Bodies consist mostly of digits."""
@@ -105,7 +108,20 @@ class Operators:
         process.consumers.skip_messages(name, through)
 
     def _remove(self, process, name, fault, rng):
+        """Remove a consumer while a replay of its dead letters is in flight, or else create it again."""
+        ledger = process.engine.ledger
+        known = ledger.consumers[ledger.consumer_id(name)]
+        if not fault.power:
+            self._replay_all(process, name, fault, rng)
+        elif not known.replay_of and known.definition.dead.for_us < LONG_AGE_US:
+            self._cluster.world.after(AGAIN_S / 2, self._recreate, known.definition)
         process.consumers.remove(name, drop=fault.power)
+
+    def _recreate(self, old):
+        leader = self._cluster.leader
+        if leader is not None and leader.engine.ledger.consumer_id(old.name) is None:
+            new = replace(old, from_="now", dead=replace(old.dead, for_us=LONG_AGE_US))
+            self._run_request(leader, Operators.define, new)
 
     def _add(self, process, name, fault, rng):
         if self._late >= LATE_MAX:

@@ -17,6 +17,7 @@ from operator import itemgetter
 
 from crowd.config.replays import inherit_consumer_settings
 from crowd.model.command import (
+    KEPT_REDELIVERIES_SINCE,
     NO_FILE_HASH,
     AcceptMessages,
     ApplyConfig,
@@ -255,11 +256,21 @@ class ReferenceModel:
         consumer = self._current(value.consumer)
         if consumer is None or (value.backlog == "refuse" and consumer.own > len(consumer.results)):
             return
-        self._remove(consumer)
-        for replay in [
-            each for each in self.current_consumers() if each.replay_of == consumer.name
-        ]:
-            self._remove(replay)
+        removed = [consumer, *(x for x in self.current_consumers() if x.replay_of == consumer.name)]
+        if value.backlog == "refuse" and ledger.format >= KEPT_REDELIVERIES_SINCE:
+            ids, tomorrow_us = {each.id for each in removed}, ledger.log_time_us + 86_400_000_000
+            queued = (each for each in self.letters.values() if each.target in ids)
+            if any(each.created_us + self.max_age_us(each) < tomorrow_us for each in queued):
+                return
+        for each in removed:
+            self._remove(each)
+
+    def max_age_us(self, letter):
+        """Return the longest age of a letter's owner and of the consumers that have had its name since."""
+        owner = self.consumers[letter.consumer]
+        named = [x for x in self.consumers.values() if x.name == (owner.replay_of or owner.name)]
+        first = max(each.id for each in named if each.id <= owner.id)
+        return max(each.definition.dead.for_us for each in (owner, *named) if each.id >= first)
 
     def _remove(self, consumer):
         consumer.gone = True

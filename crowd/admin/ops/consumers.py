@@ -13,7 +13,6 @@ from crowd.config.codec import decode_consumer
 from crowd.config.definition_json import definition_to_json
 from crowd.config.loader import read_consumer
 from crowd.ledger.route_coverage import count_messages_no_consumer_will_get
-from crowd.ledger.table_changes import EXPIRY_NOTICE_US
 from crowd.model.command import (
     NO_FILE_HASH,
     ApplyConfig,
@@ -60,7 +59,6 @@ class ConsumerAdmin:
     find_misfits: Callable[
         [ConsumerSettings, ConsumerSettings], tuple[list[Misfit], list[Misfit]]
     ] = lambda *_: ([], [])
-    log_time_us: Callable[[], int] = int
 
     def describe_consumers(self) -> list[dict[str, Any]]:
         delivering = {progress.consumer: progress for progress in self.delivery_progress()}
@@ -155,7 +153,7 @@ class ConsumerAdmin:
                 backlog=consumer.backlog,
             )
         if not drop:
-            require_no_expiring_redelivery(self.commands.ledger, consumer, self.log_time_us())
+            require_no_expiring_redelivery(self.commands, consumer)
         # Messages may arrive before this commits, so "refuse" makes the ledger check again.
         command = RemoveConsumer(consumer=consumer.id, backlog="drop" if drop else "refuse")
         self.commands.propose(f"removal of {name}", command)
@@ -175,29 +173,24 @@ def get_consumer_id_or_raise(ledger: Ledger, name: str) -> ConsumerId:
     return found
 
 
-def require_no_expiring_redelivery(ledger: Ledger, consumer: Consumer, log_time_us: int) -> None:
+def require_no_expiring_redelivery(commands: OperatorCommandProposer, consumer: Consumer) -> None:
     """Check the parked and replayed messages, which a removal makes dead without resetting their age."""
-    name, letters = consumer.settings.name, ledger.dead_letters
-    removed = [each.id for each in (consumer, *ledger.replays_of(name))]
+    name, ledger = consumer.settings.name, commands.ledger
+    if not (expiring := ledger.expiring_redeliveries(consumer, commands.log_time_us())):
+        return
+    letter, counts = expiring[0], ledger.dead_letters.count_pending_by_recipient()
+    move = "" if letter.state == "parked" else ", or use `crowd dlq replay NUMBER --to NAME`"
     drop = (
         "run `crowd dlq purge NUMBER`"
         if consumer.replay_of
         else 'pass --backlog drop ("backlog": "drop" in the API)'
     )
-    for letter in (x for each in removed for x in letters.oldest_entries(each)):
-        if ledger.dead_letter_expiry_us(letter) < log_time_us + EXPIRY_NOTICE_US:
-            counts = letters.count_pending_by_recipient()
-            remedy = (
-                "raise that option"
-                if letter.state == "parked"
-                else "use `crowd dlq replay NUMBER --to NAME`"
-            )
-            raise BacklogNotEmptyError(
-                f"removing {name} would delete messages that it has yet to receive, such as number {letter.number} "
-                "in `crowd dlq list --state pending`, because they are near or past dead_letter.max_age. "
-                f"Nothing was changed; wait until they are delivered, or {remedy}. To drop them, {drop}",
-                backlog=sum(counts[each] for each in removed),
-            )
+    raise BacklogNotEmptyError(
+        f"removing {name} would delete messages that it has yet to receive, such as number {letter.number} "
+        "in `crowd dlq list --state pending`, because they are near or past dead_letter.max_age. Nothing was changed; "
+        f"wait until they are delivered, or raise that option of the consumer in that list{move}. To drop them, {drop}",
+        backlog=sum(counts[each.id] for each in (consumer, *ledger.replays_of(name))),
+    )
 
 
 def consumer_ids_by_name(ledger: Ledger, name: str) -> set[ConsumerId]:

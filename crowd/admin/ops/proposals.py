@@ -52,6 +52,10 @@ class OperatorCommandProposer:
         require_cluster_bootstrapped(self.ledger)
         return self.ledger.consumers
 
+    def log_time_us(self) -> int:
+        """Return the present log time, which the last entry of an idle cluster does not show."""
+        return self._engine.current_log_timestamp_us()
+
     def require_proposable(self, command: OperatorCommand) -> None:
         """Raise ChangeRefusedError if `command` is invalid, or a member would not understand it."""
         request = IdempotentOperatorCommand(bytes(REQUEST_ID_BYTES), command)

@@ -179,10 +179,11 @@ class ReplayAdmin:
         """Propose cancelling a replay; return the unsent count and a request to replay the rest."""
         replay = self._get_replay_or_raise(name)
         ledger = self.engine.ledger
-        require_no_expiring_redelivery(ledger, replay, self.engine.current_log_timestamp_us())
+        require_no_expiring_redelivery(self.commands, replay)
         dead = ledger.dead_letters.counts_by_state(replay.id)["dead"]
         dead += ledger.dead_letters.count_pending_by_recipient()[replay.id]
-        self.commands.propose(f"removal of {name}", RemoveConsumer(replay.id, backlog="drop"))
+        command = RemoveConsumer(replay.id, backlog="drop" if replay.backlog else "refuse")
+        self.commands.propose(f"removal of {name}", command)
         return {
             "left": replay.backlog,
             "dead": dead,

@@ -62,7 +62,7 @@ class Node:
         self.ledger = Ledger()
         self.ledger.apply_noop(Index(1), Term(0))
         self.formats = LogFormatNegotiator("a", self.ledger)
-        self.entries = 0
+        self.entries = self.now_us = 0
         self.wanted = {}
         self.applied = []
         self.messages = {}
@@ -78,6 +78,9 @@ class Node:
     def apply(self, command, log_time_us=0):
         index = Index(self.ledger.applied_index + 1)
         self.ledger.apply(index, Term(1), log_time_us, command)
+
+    def current_log_timestamp_us(self):
+        return self.now_us
 
     def accept(self, count):
         self.entries += 1
@@ -675,9 +678,9 @@ def test_removal_that_would_delete_an_old_redelivery_requires_drop(clock, state,
     node.apply(SkipMessages(2, 1))
     recipient = "first" if state == "parked" else "second"
     # An idle cluster's last entry does not show the time.
-    now_us = is_old * node.ledger.consumers[1].settings.dead_letter.max_age_us
+    now_us = node.now_us = is_old * node.ledger.consumers[1].settings.dead_letter.max_age_us
     commands = OperatorCommandProposer(node, clock.seconds, random.Random(1))
-    consumers = ConsumerAdmin(commands, "a", list, list, log_time_us=lambda: now_us)
+    consumers = ConsumerAdmin(commands, "a", list, list)
     if is_old:
         with pytest.raises(BacklogNotEmptyError, match=r"number 1\b.*max_age"):
             consumers.remove(recipient, drop=False)
@@ -695,3 +698,15 @@ def test_replay_reports_the_parked_messages_that_it_cannot_move(recipient, is_re
     job = DeadLetterJob("replay", node.ledger, [1], bool, None, recipient)
     job.queue_next_batch()
     assert ("1 parked message" in "".join(job.omissions())) == is_reported
+
+
+@pytest.mark.parametrize(("log_format", "remains"), [(5, False), (6, True)])
+def test_replay_that_overtakes_a_removal_prevents_it(clock, log_format, remains):
+    node = Node("first")
+    node.apply(UpgradeLogFormat(log_format))
+    node.make_letters(1)
+    commands = OperatorCommandProposer(node, clock.seconds, random.Random(1))
+    consumers_of(commands).remove("first", drop=False)
+    node.apply(ReplayDeadLetters(1, (1,)), node.ledger.retention().max_ages_us[1])
+    node.commit()
+    assert (1 in node.ledger.consumers) == remains

@@ -32,16 +32,16 @@ def history():
 
 def test_replay_is_removed_when_no_messages_or_letters_remain(history):
     ledger = history.ledger
-    assert commands_to_end_replays(ledger, is_disk_nearly_full=False) == []
+    assert commands_to_end_replays(ledger, 0, is_disk_nearly_full=False) == []
     history.settle(3, (1, 2))
     history.create_dead_letters(3, 3)
-    assert commands_to_end_replays(ledger, is_disk_nearly_full=False) == [], (
+    assert commands_to_end_replays(ledger, 0, is_disk_nearly_full=False) == [], (
         "its dead letter is found under its name"
     )
     history.apply(ReplayDeadLetters(3, (1,)))
-    assert commands_to_end_replays(ledger, is_disk_nearly_full=True) == []
+    assert commands_to_end_replays(ledger, 0, is_disk_nearly_full=True) == []
     history.apply(PurgeDeadLetters("operator", (1,)))
-    assert commands_to_end_replays(ledger, is_disk_nearly_full=False) == [
+    assert commands_to_end_replays(ledger, 0, is_disk_nearly_full=False) == [
         RemoveConsumer(3, "refuse")
     ]
 
@@ -50,7 +50,7 @@ def test_replay_is_kept_while_it_has_unconfirmed_copies(history):
     history.settle(3, (1, 2))
     history.create_dead_letters(3, redirected(3, "/welcome"))
     assert history.ledger.dead_letters.redirects(3).unconfirmed_count == 1
-    assert commands_to_end_replays(history.ledger, is_disk_nearly_full=False) == []
+    assert commands_to_end_replays(history.ledger, 0, is_disk_nearly_full=False) == []
 
 
 def test_replay_is_kept_while_other_consumers_letters_are_replayed_to_it(history):
@@ -59,10 +59,19 @@ def test_replay_is_kept_while_other_consumers_letters_are_replayed_to_it(history
     history.define(build_replay_consumer(CRM, "crm.replay-2", (), "9/s", 4, 4))
     history.settle(4, (4, 4))
     history.apply(ReplayDeadLetters(4, (1,)))
-    assert commands_to_end_replays(history.ledger, is_disk_nearly_full=False) == []
+    assert commands_to_end_replays(history.ledger, 0, is_disk_nearly_full=False) == []
 
 
 def test_replay_is_dropped_when_disk_is_nearly_full(history):
-    assert commands_to_end_replays(history.ledger, is_disk_nearly_full=True) == [
+    assert commands_to_end_replays(history.ledger, 0, is_disk_nearly_full=True) == [
         RemoveConsumer(3, "drop")
     ]
+
+
+@pytest.mark.parametrize(("owner", "is_kept"), [(2, True), (3, False)])
+def test_full_disk_does_not_expire_another_consumers_redelivery(history, owner, is_kept):
+    history.create_dead_letters(owner, 1)
+    history.apply(ReplayDeadLetters(3, (1,)))
+    ledger = history.ledger
+    old_us = ledger.retention().expiry_us(ledger.dead_letters[1])
+    assert bool(commands_to_end_replays(ledger, old_us, is_disk_nearly_full=True)) != is_kept

@@ -18,7 +18,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, succeed
 
-from crowd.delivery.restricted_letters import is_restricted
+from crowd.admin.ops.final_outcomes import (
+    DETAIL_LENGTH_MAX,
+    explain_filtering,
+    explain_letter,
+    explain_settlement,
+)
 from crowd.delivery.scheduling.attempt_history import (
     DELIVERED_MAX,
     FAILED_MAX,
@@ -37,12 +42,10 @@ from crowd.delivery.scheduling.outcome import (
 from crowd.delivery.scheduling.retry_state import dead_letter_pseudo_position
 from crowd.delivery.wait_reasons import MessageWithAttempts, WaitReason, explain_why_pending
 from crowd.ledger.message_status import WORST_FIRST, PerConsumerStatus, consumer_status_of
-from crowd.ledger.resends import position_of_resend
 from crowd.model.errors import CorruptEntryError, MalformedMessageError
 from crowd.model.message import Position, decode_message
 from crowd.model.message_view import MessageView
 from crowd.model.redirect_location import format_detail
-from crowd.model.selector import UnreadableBodyError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -50,8 +53,6 @@ if TYPE_CHECKING:
     from crowd.admin.leader_queries import StatusQueryClient
     from crowd.delivery.dispatcher import Dispatcher
     from crowd.delivery.scheduling.attempt_history import AttemptRecord
-    from crowd.ledger import Ledger
-    from crowd.ledger.consumers import Consumer
     from crowd.ledger.dead_letters import DeadLetterEntry
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId
@@ -66,9 +67,6 @@ TIME_SLICE_S: Final = 0.005
 """Time after which to yield to the reactor, as in delivery. The last consumer may overrun it by
 about 10 ms.
 """
-
-DETAIL_LENGTH_MAX: Final = 200
-"""Maximum characters shown of a consumer's response."""
 
 TARGET_MAX: Final = 2_000
 """Maximum characters shown of a request target: as many as most browsers show."""
@@ -215,20 +213,13 @@ class MessageDeliveryExplainer:
         number = ledger.dead_letters.find_dead_letter_number(consumer, position)
         letter = None if number is None else ledger.dead_letters[number]
         state = "delivered" if _was_delivered(attempts, status.state) else status.state
-        other = _other_recipient(attempts, letter)
-        reason = _explain_final_outcome(other or status.name, state, letter, attempts)
-        if state in {"filtered", "settled"}:
-            filtered = (
-                _explain_later_copy(ledger, consumer, position) if state == "filtered" else None
-            )
-            filtered = filtered or _explain_filtered_message(
-                ledger.consumers[consumer], position, state, message
-            )
-            reason = filtered or reason
-        if reason is not None and letter is not None and self._was_unsafe_to_retry(letter):
-            reason = _explain_retry_was_unsafe(status.name, letter, attempts)
-        if reason is not None and letter is not None:
-            reason = _with_replay_flags(reason, letter, other, ledger)
+        if letter is not None and (
+            letter.state == "unconfirmed" or letter.state == state == "dead"
+        ):
+            reason: WaitReason | None = explain_letter(ledger, status.name, letter, attempts)
+        else:
+            reason = explain_filtering(ledger, consumer, position, state, message)
+            reason = reason or explain_settlement(status.name, state, attempts)
         if reason is None:
             queried = MessageWithAttempts(position, position, attempts)
             if letter is not None:
@@ -255,13 +246,6 @@ class MessageDeliveryExplainer:
             "letter": number,
             "last": last or ([] if letter is None else [_describe_last_attempt(letter)]),
         }
-
-    def _was_unsafe_to_retry(self, letter: DeadLetterEntry) -> bool:
-        """Return whether a message was dead-lettered because its consumer has `idempotent = false`."""
-        known = self.engine.ledger.consumers.get(letter.consumer)
-        if known is None or letter.state != "dead" or known.settings.idempotent:
-            return False
-        return letter.status >= 500 or (letter.reason == "attempts" and not letter.status)
 
     def _explain_why_pending(
         self, consumer: ConsumerId, queried: MessageWithAttempts
@@ -342,36 +326,6 @@ def _was_delivered(attempts: Sequence[AttemptRecord], logged_state: str) -> bool
     return logged_state != "rejected" or outcome_of(attempts[-1].result) is Outcome.DELIVERED
 
 
-def _other_recipient(attempts: Sequence[AttemptRecord], letter: DeadLetterEntry | None) -> str:
-    """Return the consumer of ``dlq replay --to``, if its response decided the outcome."""
-    if not attempts:
-        return ""
-    last = attempts[-1]
-    status = last.result.status if isinstance(last.result, ConsumerResponse) else 0
-    is_final = last.is_delivered or (
-        letter
-        and letter.status == status
-        and letter.detail.startswith(dead_letter_error_text(last.result))
-    )
-    return last.replayed_to if is_final else ""
-
-
-def _with_replay_flags(
-    reason: WaitReason, letter: DeadLetterEntry, other_recipient: str, ledger: Ledger
-) -> WaitReason:
-    """Complete the advised replay, so that it works as printed."""
-    flags = "" if letter.consumer in ledger.consumers else " --to NAME"
-    if ledger.consumer_id(other_recipient) is not None:
-        flags = f" --to {other_recipient}"
-    force = (
-        " (with --force, but only if the consumer may receive it)" if is_restricted(letter) else ""
-    )
-    command = f"`crowd dlq replay {letter.number}"
-    return WaitReason(
-        reason.kind, reason.why, reason.do.replace(f"{command}`", f"{command}{flags}`{force}")
-    )
-
-
 def _not_found_explanation(state: str, reason: str, remedy: str) -> dict[str, Any]:
     return {"state": state, "why": reason, "do": remedy}
 
@@ -382,135 +336,6 @@ def _format_request_target(target: bytes) -> str:
         character if character.isprintable() else f"%{ord(character):02X}"
         for character in target[:TARGET_MAX].decode("latin-1")
     )
-
-
-def _explain_final_outcome(
-    consumer_name: str,
-    message_state: str,
-    dead_letter: DeadLetterEntry | None,
-    attempts: Sequence[AttemptRecord],
-) -> WaitReason | None:
-    """Explain how delivery of a message to a consumer ended; None if it is still pending."""
-    if dead_letter is not None and dead_letter.state == "unconfirmed":
-        number = dead_letter.number
-        why = f"{consumer_name} answered {dead_letter.status}, and crowd only guessed that this means success"
-        do = f"Run `crowd dlq show {number}` to see the location. If it means failure, run `crowd dlq replay {number}`"
-        if dead_letter.status == 200:
-            do = (
-                f"The response may have been a login or error page. If {consumer_name} lacks the write in "
-                f"`crowd dlq show {number}`, run `crowd dlq replay {number}`, or enter it by hand"
-            )
-        return WaitReason("delivered", why, do)
-    if message_state == "delivered":
-        answer = f": {describe_result(attempts[-1].result)[:DETAIL_LENGTH_MAX]}" if attempts else ""
-        do = f"If the message seems to be missing, search the logs of {consumer_name} for the message ID, which every delivery includes"
-        return WaitReason("delivered", f"delivered to {consumer_name}" + answer, do)
-    if message_state == "rejected":
-        why = "the upstream rejected the request and the client received that response, so the request will not be retried or replayed"
-        do = "No action is needed. The client can resend the request with the same idempotency key"
-        return WaitReason("rejected", why, do)
-    if message_state == "settled":
-        detail = f"no longer pending for {consumer_name}: it was delivered, skipped, purged or filtered (crowd does not record which)"
-        return WaitReason(
-            "settled", detail, f"Search the logs of {consumer_name} for the message ID"
-        )
-    if dead_letter is not None and dead_letter.state == "dead":
-        return _explain_dead_letter(consumer_name, dead_letter, attempts)
-    return None
-
-
-def _explain_later_copy(
-    ledger: Ledger, consumer_id: ConsumerId, position: Position
-) -> WaitReason | None:
-    """Return why a filtered message needs no replay; None if it may need one."""
-    consumer = ledger.consumers[consumer_id]
-    why = f"the filter of {consumer.settings.name} excluded it"
-    if position in consumer.filtered.replayed:
-        return WaitReason("filtered", f"{why}, but a replay has delivered it since", "")
-    if resend := position_of_resend(ledger, position):
-        resend_id = ledger.ids.id_for_position(Position(resend))
-        why += f", and the provider sent the event again as {resend_id}"
-        return WaitReason("filtered", why, f"Run `crowd why {resend_id}`")
-    return None
-
-
-def _explain_filtered_message(
-    consumer: Consumer, position: Position, state: str, message: MessageView | None
-) -> WaitReason | None:
-    """Return why a consumer's filter excluded a message; None if nothing shows that it did.
-
-    `state` is ``filtered``, or ``settled`` if the outcome is no longer recorded. The log does not
-    record the failed condition, so the current filter is evaluated again.
-    """
-    if state != "filtered" and position > consumer.filtered.horizon:
-        return None
-    name, message_filter = consumer.settings.name, consumer.settings.message_filter
-    condition = ""
-    if message is not None and message_filter is not None:
-        try:
-            condition = message_filter.describe_exclusion(
-                message.for_consumer(
-                    consumer.settings.default_charset, consumer.settings.work_limit_us
-                )
-            )
-        except UnreadableBodyError as error:  # an earlier filter or version decided otherwise
-            condition = f"the current filter {error}" if state == "filtered" else ""
-    # Only the positions that are still recorded as filtered can be selected.
-    selection = "--filtered" if state == "filtered" and not consumer.replay_of else "--since TIME"
-    replay = f"`crowd replay {consumer.replay_of or name} {selection}`"
-    do = f"If {name} needs this message, correct its filter, then run {replay}"
-    if state != "filtered":
-        why = f"no longer pending for {name}, and probably filtered: {condition}"
-        return WaitReason("settled", why, do) if condition else None
-    if message is not None and not condition:
-        why = f"an earlier filter of {name} excluded it; the filter has changed since"
-        if consumer.former_filters:
-            replay += ", with --route if an edit took its route from the consumer"
-        return WaitReason("filtered", why, f"To deliver it, run {replay}")
-    why = f"the filter of {name} excluded it" + (condition and f": {condition}")
-    return WaitReason("filtered", why, do)
-
-
-def _describe_letter_failure(letter: DeadLetterEntry, attempts: Sequence[AttemptRecord]) -> str:
-    """Return the public description of a dead letter's failure."""
-    if letter.status:
-        return f"HTTP {letter.status}"
-    # Only the leader's history has the error code. The dead letter stores the full text.
-    if attempts and dead_letter_error_text(attempts[-1].result) == letter.detail:
-        return describe_result(attempts[-1].result)
-    return describe_stored_failure(letter.detail)
-
-
-def _explain_retry_was_unsafe(
-    consumer_name: str, letter: DeadLetterEntry, attempts: Sequence[AttemptRecord]
-) -> WaitReason:
-    failure = _describe_letter_failure(letter, attempts)
-    why = (
-        f"{consumer_name} may have processed the message ({failure}) and has `idempotent = false`, so the message is not "
-        f"retried. It is dead letter {letter.number}"
-    )
-    do = f"Check whether {consumer_name} processed the message. If so, run `crowd dlq purge {letter.number}`; if not, `crowd dlq replay {letter.number}`"
-    return WaitReason("dead", why, do)
-
-
-def _explain_dead_letter(
-    consumer_name: str, letter: DeadLetterEntry, attempts: Sequence[AttemptRecord]
-) -> WaitReason:
-    answer = _describe_letter_failure(letter, attempts)
-    why = {
-        "undeliverable": f"the message cannot be delivered to {consumer_name}: {answer}",
-        "operator": "an operator moved the message to the dead-letter queue",
-        "attempts": f"delivery to {consumer_name} failed on every attempt that `retry` allows; last error: {answer}",
-        "age": f"delivery to {consumer_name} did not succeed within the time that `retry` allows; last error: {answer}",
-    }.get(letter.reason, f"{consumer_name} rejected it: {answer}")
-    if letter.reason == "answer" and letter.status in {302, 303}:
-        why = f"{consumer_name} {answer}, a redirect that is not known to mean success. Check whether it processed the message"
-    evidence = "response" if letter.status else "error"
-    do = (
-        f"Inspect the message and the {evidence} with `crowd dlq show {letter.number}`, fix the cause, then run "
-        f"`crowd dlq replay {letter.number}`"
-    )
-    return WaitReason("dead", f"{why}. It is dead letter {letter.number}", do)
 
 
 def _attempt_to_json(attempt: AttemptRecord, time_us: int, *, is_last: bool) -> dict[str, Any]:

@@ -141,7 +141,10 @@ class DeadLetterApi:
         body = self.auth.read_json_body(request, DeadLetterJobRequest, _EXAMPLE)
         letters, rate = self._parse_dead_letter_selection(body), _parse_rate(body.rate)
         job = self.letters.start_replay_job(letters, to=body.to, rate=rate, force=body.force)
-        return json_response(202, {"asked": "replay", "order": job})
+        response: dict[str, Any] = {"asked": "replay", "order": job}
+        if warnings := self.letters.replay_warnings(letters, body.to):
+            response["warnings"] = warnings
+        return json_response(202, response)
 
     @route("POST", "/api/dead/purge", BAD_CHANGE)
     def start_purge_job(self, request: Any) -> Reply:

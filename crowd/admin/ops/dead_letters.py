@@ -14,6 +14,7 @@ from twisted.internet.defer import Deferred, succeed
 from crowd.admin.ops.consumers import consumer_ids_by_name, get_consumer_id_or_raise
 from crowd.admin.ops.dead_letter_jobs import DeadLetterJob
 from crowd.admin.ops.proposals import require_cluster_bootstrapped
+from crowd.admin.ops.replay_risks import other_recipient_warnings
 from crowd.admin.ops.search_filter import matches_state_filter
 from crowd.model.errors import ChangeRefusedError, UnknownDeadLetterError
 from crowd.model.redirect_location import label_in_detail
@@ -222,6 +223,19 @@ class DeadLetterAdmin:
                     f'consumer {letters.consumer} was removed; choose another one with --to ("to" in the API)'
                 )
         return self._start_job("replay", letters, rate, target, force=force)
+
+    def replay_warnings(self, letters: DeadLetterSelection, to: str | None) -> list[str]:
+        """Return what the options of the consumer `to` do not ensure for others' dead letters."""
+        ledger = self._ledger
+        if to is None:
+            return []
+        if isinstance(letters, DeadLetterFilter):
+            named = consumer_ids_by_name(ledger, letters.consumer or "")
+            owners = {each for each in named if ledger.dead_letters.stored_bytes(each)}
+        else:
+            owners = {self._get_dead_letter_or_raise(each).consumer for each in letters}
+        recipient = ledger.consumers[get_consumer_id_or_raise(ledger, to)]
+        return other_recipient_warnings(recipient.settings) if owners - {recipient.id} else []
 
     def start_purge_job(self, letters: DeadLetterSelection, *, rate: float | None) -> int:
         """Start a job that permanently deletes dead letters; return its number."""

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import msgspec
 
 from crowd.model.units import format_count
 from crowd.node.route_warnings import abbreviate_names
+
+if TYPE_CHECKING:
+    from crowd.config.settings import ConsumerSettings
 
 _OLD_NAMES = "Stored messages keep a renamed producer's old name, their claim headers, and a body that `bulk` did not split, so check that `filter` and `exclude` cover those. Those that `exclude` cannot judge may become dead letters."
 
@@ -15,6 +20,21 @@ def former_routes_warning(consumer_name: str, paths: list[str]) -> str:
         f"The replay leaves out the messages on {abbreviate_names(paths)}, which {consumer_name} may "
         "have received before its routes changed. To cover them, replay the period with --route."
     )
+
+
+def other_recipient_warnings(recipient: ConsumerSettings) -> list[str]:
+    """Warn of ``dlq replay --to``. The ledger has no dead letter's route or key, so this cannot count them."""
+    name, found = recipient.name, []
+    if recipient.routes:
+        found.append(
+            f"{name} receives these messages even if they are not on its routes ({abbreviate_names(recipient.routes)}). "
+            f"To stop that, run `crowd consumer pause {name}`."
+        )
+    if recipient.order != "none":
+        found.append(
+            f"These messages did not block the ordering keys of {name}, so they can arrive after newer ones."
+        )
+    return found
 
 
 class ReplaySideEffects(msgspec.Struct, frozen=True):

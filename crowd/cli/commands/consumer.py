@@ -175,7 +175,22 @@ def _replay_lines(consumer: JsonObject) -> Iterator[str]:
 def _run_list_pending(options: argparse.Namespace) -> ExitStatus:
     query = {"consumer": options.name, "state": "waiting"}
     query |= {"limit": options.limit, "after": options.after}
-    return search_messages(endpoints_from_options(options), query, as_json=options.json)
+    endpoints = endpoints_from_options(options)
+    replays = list(_pending_in_replays(fetch_consumers(endpoints), options.name))
+    status = search_messages(endpoints, query, as_json=options.json)
+    for replay, count in replays:
+        print_error(f"a replay has {count} too; run `crowd consumer pending {replay}`")
+    return status
+
+
+def _count_redeliveries(consumer: JsonObject) -> int:
+    return int(consumer.get("replaying", 0) + consumer["letters"].get("parked", 0))
+
+
+def _pending_in_replays(consumers: Sequence[JsonObject], name: str) -> Iterator[tuple[str, str]]:
+    for each in consumers:
+        if each.get("replay_of") == name and (count := each["backlog"] + _count_redeliveries(each)):
+            yield each["name"], format_count(count, "pending message")
 
 
 def _run_pause_or_resume(options: argparse.Namespace) -> ExitStatus:
@@ -212,6 +227,8 @@ def _run_skip_messages(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
     poller = ClusterChangePoller(options.wait, options.json)
     name, through = options.name, options.through
+    for warning in _skip_warnings(fetch_consumers(endpoints), name):
+        print_error(f"warning: {warning}")
     if not options.yes:
         backlog = format_count(fetch_consumer(endpoints, name)["backlog"], "pending message")
         scope = "all" if through is None else f"those up to position {through}"
@@ -225,6 +242,16 @@ def _run_skip_messages(options: argparse.Namespace) -> ExitStatus:
         f"consumer {name} skipped messages up to position {last}", "skip", name=name, through=last
     )
     return 0
+
+
+def _skip_warnings(consumers: Sequence[JsonObject], name: str) -> Iterator[str]:
+    if redeliveries := sum(_count_redeliveries(x) for x in consumers if x["name"] == name):
+        yield (
+            f"this does not skip {format_count(redeliveries, 'parked or replayed message')}; "
+            "see `crowd dlq list --state pending`, and `crowd dlq purge`"
+        )
+    for replay, count in _pending_in_replays(consumers, name):
+        yield f"this does not skip {count} of a replay; run `crowd replay cancel {replay}`"
 
 
 def _run_remove(options: argparse.Namespace) -> ExitStatus:
@@ -256,9 +283,9 @@ def _removal_warnings(removed: JsonObject) -> Iterator[str]:
     if dead := letters.get("dead"):
         yield (
             f"{name} has {format_count(dead, 'dead letter')}, which can expire, and cannot block "
-            f"another consumer's ordering keys; run `crowd dlq replay --consumer {name} --all --to NAME`"
+            f"another consumer's ordering keys; run `crowd dlq replay --consumer {name} --all --to NAME`, which ignores the `routes` of NAME"
         )
-    if count := removed.get("replaying", 0) + letters.get("parked", 0):
+    if count := _count_redeliveries(removed):
         yield (
             f"{format_count(count, 'parked or replayed message')} that {name} had not received "
             "became dead, and may expire; see `crowd dlq list`, and `crowd dlq replay --to`"
@@ -296,7 +323,7 @@ def _change_consumer_and_wait(
 
     hint = "the cluster has a leader"
     if action == "remove" and body is None:
-        hint += f", and that {name} gets no new messages, which cancel its removal"
+        hint += f", and that {name} gets no new messages or replayed dead letters, which cancel its removal"
     poller.wait_until(endpoint, is_applied, hint)
     return response
 

@@ -30,6 +30,7 @@ from crowd.cli.terminal import (
     SeverityColor,
     colorize,
     format_table,
+    print_error,
     require_confirmation,
 )
 from crowd.model.errors import CrowdError, UsageError
@@ -82,7 +83,7 @@ def add_arguments(command: CommandParser) -> None:
     replay = add(
         "replay", "redeliver dead letters", _run_replay, "--consumer audit --all --rate 50/s"
     )
-    to_help = "deliver to this consumer instead of the original one"
+    to_help = "deliver to this consumer instead of the original one, regardless of its routes"
     replay.add_name_argument("--to", "consumers", help=to_help)
     force_help = "include restricted dead letters, which the consumer may not be meant to receive"
     replay.add_argument("--force", action="store_true", help=force_help)
@@ -314,7 +315,10 @@ def _run_replay_or_purge(
     endpoint = select_leader_or_freshest_node(endpoints_from_options(options))
     token = endpoint.read_token()
     require_node_up_to_date(endpoint)  # the node selects the dead letters from its own state
-    job_number = endpoint.request("POST", f"/api/dead/{action}", request_body, token=token)["order"]
+    started = endpoint.request("POST", f"/api/dead/{action}", request_body, token=token)
+    for warning in started.get("warnings", ()):
+        print_error(f"warning: {warning}")
+    job_number = started["order"]
     job = _wait_for_dead_letter_job(endpoint, token, job_number, poller)
     processed = format_count(job["done"], "dead letter")
     if job["problem"] is not None:

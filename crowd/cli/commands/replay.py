@@ -326,20 +326,27 @@ def pause_resume_or_cancel_replay(
             return replay is None
         return bool(replay["state"] == "paused") == (action == "pause")
 
-    ClusterChangePoller(UNREACHABLE_S).wait_until(endpoint, is_applied)
+    hint = "the cluster has a leader, and repeat the command"
+    ClusterChangePoller(UNREACHABLE_S).wait_until(endpoint, is_applied, hint)
     if action == "cancel":
-        print_line(
-            f"{name} cancelled with {format_count(response['left'], 'message')} pending. To continue the replay, run:"
-        )
-        print_line(f"  crowd replay {format_args_to_continue_replay(response['again'])}")
-        if dead := response.get("dead"):
-            print_error(
-                f"warning: that command may omit {format_count(dead, 'dead letter')}, which can expire; run "
-                f"`crowd dlq replay --consumer {name} --all --to {response['again']['consumer']}`"
-            )
+        _report_cancellation(name, response)
     else:
         print_line(f"{name} {'paused' if action == 'pause' else 'resumed'}")
     return 0
+
+
+def _report_cancellation(name: str, response: JsonObject) -> None:
+    result = f"{name} cancelled with {format_count(response['left'], 'message')} pending"
+    if response["left"]:
+        print_line(f"{result}. To continue the replay, run:")
+        print_line(f"  crowd replay {format_args_to_continue_replay(response['again'])}")
+    else:
+        print_line(result)
+    if dead := response.get("dead"):
+        print_error(
+            f"warning: the replay also leaves {format_count(dead, 'dead letter')}, which can expire; run "
+            f"`crowd dlq replay --consumer {name} --all --to {response['again']['consumer']}`, which ignores `routes`"
+        )
 
 
 def format_args_to_continue_replay(request: JsonObject) -> str:

@@ -51,6 +51,9 @@ class Letters:
     def fetch_payload(self, number):
         return succeed(self.stored if number == 7 else None)
 
+    def replay_warnings(self, letters, to):
+        return [f"{to} ignores its routes"] if to else []
+
     def start_replay_job(self, letters, *, to, rate, force):
         if self.refusal is not None:
             raise self.refusal
@@ -194,7 +197,8 @@ def test_letters_are_replayed_and_purged(send, letters):
     status, _, body = post(send, "/api/dead/replay", {"letters": [9, 7, 7]})
     assert (status, json.loads(body)) == (202, {"asked": "replay", "order": 3})
     selection = {"consumer": "audit", "all": True, "reason": "age", "since": "1970-01-01T00:00:01Z"}
-    post(send, "/api/dead/replay", {**selection, "to": "other", "rate": "50/s"})
+    *_, body = post(send, "/api/dead/replay", {**selection, "to": "other", "rate": "50/s"})
+    assert json.loads(body)["warnings"] == ["other ignores its routes"]
     assert post(send, "/api/dead/purge", {**selection, "state": "parked"})[0] == 202
     assert letters.calls == [
         ("replay", (7, 9), None, None),

@@ -710,3 +710,25 @@ def test_replay_that_overtakes_a_removal_prevents_it(clock, log_format, remains)
     node.apply(ReplayDeadLetters(1, (1,)), node.ledger.retention().max_ages_us[1])
     node.commit()
     assert (1 in node.ledger.consumers) == remains
+
+
+@pytest.mark.parametrize("selection", [(1,), DeadLetterFilter(consumer="first")])
+@pytest.mark.parametrize(
+    ("options", "warning"),
+    [({"routes": ["/leads"]}, "not on its routes"), ({"order": "json:/id"}, "after newer ones")],
+)
+def test_replay_to_a_recreated_consumer_warns_of_what_it_ignores(
+    clock, selection, options, warning
+):
+    node, table = (
+        Node("second"),
+        ApplyConfig("a", NO_FILE_HASH, (), (definition("first", **options),)),
+    )
+    node.apply(table)
+    node.make_letters(1, consumer=2)
+    letters = DeadLetterAdmin(clock, node, None)
+    assert not any(letters.replay_warnings(selection, to) for to in (None, "first", "second"))
+    node.apply(RemoveConsumer(2, "drop"))
+    node.apply(table)
+    (text,) = letters.replay_warnings(selection, "first")
+    assert warning in text

@@ -537,3 +537,13 @@ def test_removal_reports_the_replays_that_it_cancels(port, tmp_path, capsys):
     warnings = capsys.readouterr().err
     for text in ("r-1, which had 4 pending", "r-1 has 2 dead letters", "r-1 has 3 unconfirmed"):
         assert text in warnings
+
+
+def test_skip_reports_the_messages_that_the_consumer_still_gets(port, tmp_path, capsys):
+    (token := tmp_path / "token").write_text(TOKEN)
+    port.consumers = [consumer(watermark=20, replaying=5), consumer("r-1", replay_of="audit")]
+    where = ["--admin", port.admin, "--token-file", str(token)]
+    assert main(["consumer", "skip", "audit", "--yes", *where]) == 0
+    warnings = capsys.readouterr().err
+    assert "not skip 5 parked or replayed" in warnings
+    assert "3 pending messages of a replay; run `crowd replay cancel r-1`" in warnings

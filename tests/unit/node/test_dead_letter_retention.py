@@ -41,7 +41,9 @@ def cluster(request):
     cluster, owner = with_backlog(start(aged(2))), 1
     if request.param == "cancelled replay":
         table, owner = deliver(cluster).ledger.consumers[1].definition, 2
-        define(cluster, build_replay_consumer(table, f"{table.name}.replay-1", ("/a",), "1/s", 1, 1))
+        define(
+            cluster, build_replay_consumer(table, f"{table.name}.replay-1", ("/a",), "1/s", 1, 1)
+        )
     cluster._command(CreateDeadLetters(owner, (dead_letter_payload(1),)))
     return cluster._command(RemoveConsumer(owner, "drop"))
 

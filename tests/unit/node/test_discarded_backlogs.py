@@ -18,8 +18,11 @@ from crowd.model.command import (
     PurgeDeadLetters,
     ReplayDeadLetters,
 )
+from crowd.node.config_edits import digest_tables
+from crowd.node.discarding_edits import discarding_edit_notes
 from tests.unit.delivery.test_old_messages import crm
 from tests.unit.ledger.history import dead_letter_payload
+from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_revisions import RESTART, post, roll_out, start
 
@@ -162,3 +165,8 @@ def test_lower_limit_waits_for_the_unconfirmed_copies_that_it_would_delete(limit
         with_backlog(cluster)._command(CreateDeadLetters(1, (copy,)))
     assert ("has unconfirmed copies" in objection(cluster, lower)) == is_refused
     assert not objection(cluster._command(PurgeDeadLetters("operator", (1, 2))), lower)
+
+
+def test_check_announces_that_a_lower_size_may_be_refused():
+    before, after = parse(file()), parse(file('dead_letter.max_bytes = "1 MiB"'))
+    assert "unconfirmed copies" in "".join(discarding_edit_notes(digest_tables(before), after))

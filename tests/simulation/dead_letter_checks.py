@@ -226,5 +226,7 @@ class BugsAreContained(Check):
 
     def letter_created(self, _letter, letter_payload, _older):
         position = letter_payload.position
+        if letter_payload.state == "parked":
+            return  # it is still retried, and its last error may be that of a whole batch
         if "cannot encode" in letter_payload.detail and not is_unencodable(position):
             self.fail(f"position {position} is a dead letter because of another message")

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from crowd.config.codec import decode_consumer
 from crowd.config.options import CONSUMER
+from crowd.config.replays import original_name
 from crowd.model.command import REVISIONS_SINCE
 from crowd.model.units import format_count
 from crowd.node.bypassed_consumers import bypasses_after_restore
@@ -49,6 +50,8 @@ if TYPE_CHECKING:
 
 STARTUP_MARGIN_US: Final = 3_600_000_000
 """Dead letters that expire within this time count as expired: the node is not started at once."""
+
+_REMOVED: Final = " (removed)"
 
 
 def record_file_as_baseline(configuration: Configuration, ledger: Ledger, directory: Path) -> None:
@@ -153,11 +156,12 @@ def report_definitions(
         report(f"WARNING: the node may not start with this file and environment: {each}.")
     expired = _count_expired_dead_letters(ledger, at_startup)
     for name, count in expired.items():
-        remedy = (
-            f"To keep them, raise dead_letter.max_age in the table of {name} before you start the node"
-            if name in at_startup
-            else "They cannot be kept, because the consumer was removed"
-        )
+        table = original_name(name.removesuffix(_REMOVED))
+        remedy = f"To keep them, raise dead_letter.max_age in the table of {table} before you start the node"
+        if table not in at_startup:
+            remedy += ", which creates that consumer again; add the table if the file lacks it"
+        if table in differences:
+            remedy += ". The file's present value keeps them only while the node responds 503 on that table's routes"
         report(
             f"WARNING: the node will purge {format_count(count, 'dead letter')} of {name} at startup "
             f"or within an hour, because of the maximum age. {remedy}."
@@ -202,13 +206,11 @@ def _count_expired_dead_letters(
     startup_us = max(ledger.log_time_us, time.time_ns() // 1_000) + STARTUP_MARGIN_US
     expired: Counter[str] = Counter()
     # An edit that the node has yet to apply may already have raised the maximum age.
-    at_startup = ledger.retention(map(decode_consumer, definitions.values()))
-    for number in ledger.expired_dead_letters(startup_us, len(ledger.dead_letters)):
+    at_startup = map(decode_consumer, definitions.values())
+    for number in ledger.expired_dead_letters(startup_us, len(ledger.dead_letters), at_startup):
         letter = ledger.dead_letters[number]
-        if at_startup.expiry_us(letter) > startup_us:
-            continue
         if removed := ledger.removed_consumers.get(letter.consumer):
-            expired[f"{removed.name} (removed)"] += 1
+            expired[removed.name + _REMOVED] += 1
         else:
             expired[ledger.consumers[letter.consumer].settings.name] += 1
     return expired

@@ -1,5 +1,7 @@
 """Expiry of dead letters: the leader proposes to purge those past their maximum age.
 
+It keeps those that its own file would keep, until the operator has decided whether that file applies.
+
 It also evicts unconfirmed messages beyond their limits, which leave half of the space to real dead
 letters, and as many more as new copies need: otherwise a healthy consumer would stop. Eviction
 begins with the most common location, which is normally the page of success.
@@ -68,7 +70,9 @@ class DeadLetterExpiry:
         # Set first, so that an error does not end every run.
         self._expire_s, self._evict_s = now_s + EXPIRE_EVERY_S, now_s + EVICT_EVERY_S
         numbers = self._ledger.expired_dead_letters(
-            self._leadership.current_log_timestamp_us(), EXPIRE_MAX
+            self._leadership.current_log_timestamp_us(),
+            EXPIRE_MAX,
+            self._leadership.undecided_tables(),
         )
         if numbers and self._leadership.try_propose(PurgeDeadLetters("age", tuple(numbers))):
             self._log.info(

@@ -54,6 +54,9 @@ class RaftLeaderOperations(Protocol):
     def has_unapplied_replay(self) -> bool:
         """Return whether a dead letter that the ledger shows as idle may be about to be replayed."""
 
+    def undecided_tables(self) -> Sequence[ConsumerSettings]:
+        """Return the tables of this node's file that may be newer than the definitions in force."""
+
     def try_propose(self, command: Command) -> bool:
         """Append a command to the log; return False if this node is not the leader.
 

@@ -403,14 +403,16 @@ class LedgerQueries:
 
     # --- Other delivery state ---------------------------------------------------------------------
 
-    def expired_dead_letters(self, log_time_us: int, limit: int) -> list[int]:
-        """Return up to `limit` ascending numbers of dead letters expired by `log_time_us`.
+    def expired_dead_letters(
+        self, log_time_us: int, limit: int, edits: Iterable[ConsumerSettings] = ()
+    ) -> list[int]:
+        """Return up to `limit` ascending numbers of dead letters expired by `log_time_us`, even if `edits` apply.
 
         They are only deleted when the leader proposes a purge.
         """
-        expiry_us = self.retention().expiry_us
+        periods = self.retention(), self.retention(edits)
         return self.dead_letters.expired_dead_letter_numbers(
-            lambda each: expiry_us(each) <= log_time_us, limit
+            lambda each: all(x.expiry_us(each) <= log_time_us for x in periods), limit
         )
 
     def retention(self, edits: Iterable[ConsumerSettings] = ()) -> RetentionPeriods:

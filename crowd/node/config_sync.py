@@ -44,6 +44,7 @@ from crowd.node.revision_proposer import RevisionProposer
 from crowd.node.route_gate import (
     BrokenPromises,
     FileRouteGate,
+    is_file_applied,
     retired_routes,
     routes_with_broken_promises,
     routes_with_unlogged_promises,
@@ -101,7 +102,9 @@ class ConfigFileProposer:
         self._broken: BrokenPromises | None = None  # cache
         self._in_conflict: set[str] | None = None  # cache
         self.revoked_access = self._revisions.revoked_access
-        self.route_gate = FileRouteGate(engine, self._revisions, self._own_broken_promises)
+        self.route_gate = FileRouteGate(
+            engine, self._revisions, self._own_broken_promises, lambda: self.configuration
+        )
 
     def start(self) -> None:
         """Record the file, and start to propose it. Call right after the engine has started."""
@@ -456,7 +459,3 @@ class ConfigFileProposer:
     def _on_leadership_changed(self, is_leader: bool) -> None:  # noqa: FBT001  the engine's hook
         if is_leader:
             self._on_entries_applied()
-
-
-def is_file_applied(local_config: Configuration, ledger: Ledger) -> bool:
-    return ledger.config_hash_by_node.get(local_config.node.name) == local_config.file_hash

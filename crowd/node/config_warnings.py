@@ -11,10 +11,10 @@ from crowd.config.options import CONSUMER, IDEMPOTENCY_LIMITS
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import undefined_producer_warnings
 from crowd.node.config_edits import consumers_in_force
-from crowd.node.config_sync import is_file_applied
 from crowd.node.consumer_warnings import ConsumerWarningTracker
 from crowd.node.definition_diff import changed_options
 from crowd.node.key_warnings import cluster_key_warnings
+from crowd.node.route_gate import is_file_applied
 from crowd.node.route_warnings import (
     abbreviate_names,
     disputed_api_warnings,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from crowd.config.replays import original_name
 from crowd.ledger.dead_letters import NO_CONSUMER
 from crowd.model.units import format_count, format_duration
 from crowd.node.alerts import REMOVED_CONSUMER_DEAD_LETTERS, Alert
@@ -40,6 +41,7 @@ def removed_consumer_alerts(ledger: Ledger, log_time_us: int) -> Iterator[Alert]
             name,
             f"The removed consumer {name} has {format_count(count, 'dead letter')}",
             f"The first one expires in {left}",
-            f"Run `crowd dlq replay --consumer {name} --all --to NAME`, which ignores the `routes` of NAME, or purge them",
+            f"Run `crowd dlq replay --consumer {name} --all --to NAME`, which ignores the `routes` of NAME, or purge them. "
+            f"To keep them longer, give a consumer named {original_name(name)} a longer dead_letter.max_age",
             f"crowd dlq list --consumer {name}",
         )

@@ -16,15 +16,20 @@ from crowd.ledger.revisions import consumer_label
 from crowd.model.command import REVISIONS_SINCE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Mapping
+    from collections.abc import Callable, Container, Mapping, Sequence
 
     from crowd.config.loader import Configuration
+    from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.model.command import Command
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import RouteId
     from crowd.node.revision_proposer import RevisionProposer
     from crowd.replica.engine import RaftEngine
+
+
+def is_file_applied(local_config: Configuration, ledger: Ledger) -> bool:
+    return ledger.config_hash_by_node.get(local_config.node.name) == local_config.file_hash
 
 
 def routes_with_broken_promises(
@@ -83,7 +88,9 @@ class FileRouteGate:
         engine: RaftEngine,
         revisions: RevisionProposer,
         broken_promises: Callable[[], BrokenPromises | None],
+        configuration: Callable[[], Configuration],
     ) -> None:
+        self._configuration = configuration
         self._engine, self._revisions, self._broken_promises = engine, revisions, broken_promises
 
     @property
@@ -103,3 +110,16 @@ class FileRouteGate:
         refused = closed.union(broken.paths if broken else ())
         kept = {each.id for path, each in self._engine.ledger.routes.items() if path not in refused}
         return {each for each in kept if served is None or each in served}
+
+    def undecided_tables(self) -> Sequence[ConsumerSettings]:
+        own, ledger = self._configuration(), self._engine.ledger
+        if not is_file_applied(own, ledger):
+            return own.consumer_settings
+        if (served := self.served_routes()) is None:
+            return ()
+        refused = {x.path for x in own.routes} - {
+            p for p, x in ledger.routes.items() if x.id in served
+        }
+        return [
+            each for each in own.consumer_settings if refused.intersection(each.routes or refused)
+        ]

@@ -202,9 +202,7 @@ def _restriction_objection(edit: RestrictingEdit) -> Objection:
     subject, remedy = "this file restricts", f"{remedy}, change it in an earlier edit, or"
     if edit.is_rolled_out:
         subject = "an earlier edit restricted"
-        remedy = (
-            "wait until the messages from before that edit are delivered. If the table fits them,"
-        )
+        remedy = "wait until the messages from before that edit are delivered. If the table fits them, as when the consumer has only moved,"
     return Objection(
         f"{subject} {edit.old_path} by {', '.join(edit.options)}, but consumer {edit.consumer} {effect} of what {messages}",
         f"{remedy} first run `crowd consumer apply --force` with its table",

@@ -61,10 +61,11 @@ from crowd.storage.snapshots import SnapshotTransferManager
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from twisted.python.failure import Failure
 
+    from crowd.config.settings import ConsumerSettings
     from crowd.model.clock import Clock
     from crowd.model.command import Command
     from crowd.model.errors import CorruptEntryError
@@ -464,6 +465,10 @@ class RaftEngine(Service):
     def has_unapplied_replay(self) -> bool:
         """Return whether this leader has appended a replay of dead letters that is not applied."""
         return any(isinstance(each, ReplayDeadLetters) for each in self._unapplied_commands())
+
+    def undecided_tables(self) -> Sequence[ConsumerSettings]:
+        gate = self.proposer.route_gate
+        return () if gate is None else gate.undecided_tables()
 
     def _unapplied_commands(self) -> Iterator[Command]:
         for _, each, _ in self.applier.unapplied_commands:

@@ -73,6 +73,7 @@ from crowd.replica.retry_after import with_jitter
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 
+    from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.ledger.sessions import ProposalSessionTable
     from crowd.model.clock import Clock, Timer
@@ -129,6 +130,9 @@ class RouteGate(Protocol):
 
     def served_routes(self) -> Container[RouteId] | None:
         """Return the routes whose consumers receive what the file promises; None for all routes."""
+
+    def undecided_tables(self) -> Sequence[ConsumerSettings]:
+        """Return the tables that may yet apply: those of a file that is not logged, or of a refused route."""
 
 
 class Proposer:

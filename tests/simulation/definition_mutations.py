@@ -563,6 +563,11 @@ DEFINITIONS = (
         profile="letters", seeds=200,
     ),
     Mutation(
+        "retention: the leader ignores its file", "a file that may yet apply keeps its dead letters",
+        "crowd/delivery/dead_letter_expiry.py", "self._leadership.undecided_tables()", "()",
+        test="tests/unit/node/test_dead_letter_retention.py::test_leader_keeps_what_its_undecided_file_would_keep",
+    ),
+    Mutation(
         "revision: a lost variable starts", "a variable that falls back to its default is refused",
         REFUSALS, "if name in were_set:", "if False:", profile="files", seeds=30,
     ),

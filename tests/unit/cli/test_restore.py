@@ -290,6 +290,7 @@ def test_removed_consumer_is_reported_with_its_expired_dead_letters(tmp_path, ca
     _, output = restore_shop(tmp_path, capsys, shop(), RemoveConsumer(1, "drop"))
     assert "consumer shop is in the file, but was removed from the cluster" in output
     assert "purge 1 dead letter of shop (removed)" in output
+    assert "raise dead_letter.max_age in the table of shop before" in output
 
 
 def test_expired_dead_letters_are_reported_and_a_later_edit_counts(tmp_path, capsys):

@@ -159,6 +159,9 @@ class Cluster:
     def last_proposed_log_index(self):
         return Index(self.ledger.applied_index + len(self.pending))
 
+    def undecided_tables(self):
+        return ()
+
     def has_unapplied_replay(self):
         return any(isinstance(each, ReplayDeadLetters) for each in self.pending)
 

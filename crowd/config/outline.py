@@ -48,6 +48,12 @@ class Outline(NamedTuple):
         return later if self.keys.keys().isdisjoint(later) else []
 
 
+def split_end_marker(text: str) -> tuple[str, str]:
+    """Return a file without its last line, and that line, if it is `END_MARKER`; otherwise the file and ""."""
+    body, newline, last = text.rstrip().rpartition("\n")
+    return (body + newline, f"{END_MARKER}\n") if last.strip() == END_MARKER else (text, "")
+
+
 def outline_of(text: str, content: dict[str, Any]) -> Outline:
     """`content` is the parsed `text`, and must be a valid configuration."""
     keys: dict[str, list[str]] = {}
@@ -56,7 +62,7 @@ def outline_of(text: str, content: dict[str, Any]) -> Outline:
         listed = keys.setdefault(label, [])
         if not (label.startswith("route ") and key in listed):
             listed.append(key)
-    if text.rstrip().rpartition("\n")[2].strip() == END_MARKER:
+    if split_end_marker(text)[1]:
         keys[END_MARKER], label = [], END_MARKER
         if sum(each.strip() == END_MARKER for each in text.splitlines()) > 1:
             keys[INNER_MARKER] = []

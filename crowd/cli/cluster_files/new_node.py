@@ -28,6 +28,7 @@ from crowd.config.files import read_toml_file
 from crowd.config.loader import (
     from_text,
 )
+from crowd.config.outline import split_end_marker
 from crowd.config.shared_file import PEER_ADDRESS, NodeSelection, node_names
 from crowd.config.value_types import parse_listener, split_address
 from crowd.model.errors import DataDirectoryError
@@ -81,7 +82,8 @@ def write_new_node_files(
     content["node"] |= _inherited_listeners(first, first_address, node)
     content["cluster"]["peers"] = peers | {name: node.peer_address}
     path = directory / f"{name}.toml"
-    text = format_toml(content)
+    _, marker = split_end_marker(decode_text_file(paths[0].read_bytes()))
+    text = format_toml(content) + marker
     from_text(text, str(path), directory)
     files = issue_node_certificate(directory, settings.cluster, name, host)
     create_files(directory, files | {path.name: text.encode()})
@@ -106,7 +108,8 @@ def _add_node_to_shared_file(
     own_cluster = {"name": cluster, "ca_file": "authority.pem"}
     alone = {"node": common, "cluster": own_cluster, "nodes": {node.name: own}}
     from_text(format_toml(alone), str(path), path.parent, NodeSelection(node.name))
-    text = f"{decode_text_file(path.read_bytes())}\n{table}"
+    body, marker = split_end_marker(decode_text_file(path.read_bytes()))
+    text = f"{body}\n{table}{marker}"
     files = issue_node_certificate(path.parent, cluster, node.name, node.host)
     with staged_file(path.resolve(), text.encode(), Durability.NONE, mode=OWNER_ONLY) as part:
         read_toml_file(part)  # fails if `nodes` is an inline table, which cannot be extended

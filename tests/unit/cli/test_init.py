@@ -379,3 +379,13 @@ def test_added_node_also_serves_https(tmp_path, layout, table, hosts, listen, ho
     (tmp_path / layout).write_text(format_toml(content))
     node = load_file(write_new_node_files(tmp_path, "d", host, None), NodeSelection("d")).node
     assert (node.http, node.tls.private_key) == ((expected,), str(tmp_path / "tls.key"))
+
+
+@pytest.mark.parametrize("flags", [[], ["--single-file"]])
+@pytest.mark.parametrize("last_line", ["", "# end", "# end\r\n\r\n"])
+def test_adding_a_node_keeps_the_end_marker_last(tmp_path, flags, last_line):
+    assert main(["init", str(tmp_path), *flags]) == 0
+    for each in tmp_path.glob("*.toml"):
+        each.write_text(each.read_text() + last_line)
+    text = write_new_node_files(tmp_path, "d", "127.0.0.1", None).read_text()
+    assert text.endswith("\n# end\n") == text.count("# end") == bool(last_line)

@@ -396,6 +396,11 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         """Return whether a message is a dead letter of any consumer, even of a removed one."""
         return any(position in table.number_by_position for table in self._by_consumer.values())
 
+    def recipients_of(self, position: Position) -> set[ConsumerId]:
+        """Return the consumers for which a message is parked, or queued for a replay."""
+        numbers = (each.number_by_position.get(position) for each in self._by_consumer.values())
+        return {self[each].target for each in numbers if each} - {NO_CONSUMER}
+
     def has_message(self, consumer: ConsumerId, position: Position) -> bool:
         return self.find_dead_letter_number(consumer, position) is not None
 

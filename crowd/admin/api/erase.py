@@ -129,9 +129,11 @@ class EraseApi:
     def _consumers_yet_to_receive(self, position: Position) -> list[str]:
         """Return the first few names of consumers that will miss a message if it is erased now."""
         ledger = self.engine.ledger
+        recipients = ledger.dead_letters.recipients_of(position)
         return [
             known.settings.name
             for known in ledger.consumers.values()
             if not ledger.is_settled(known.id, position)
             or ledger.dead_letters.has_undelivered(known.id, position)
+            or known.id in recipients
         ][:_CONSUMERS_LISTED_MAX]

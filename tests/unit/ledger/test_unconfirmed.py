@@ -136,7 +136,7 @@ def test_location_is_as_old_as_its_oldest_remaining_message():
     assert describe_redirects(ledger, consumer, now_us, 3)["new"] == 2
 
 
-def test_erasure_of_a_copy_cancels_no_delivery(history):
+def cancelled_by_erasure(history):
     engine, commands = (
         SimpleNamespace(ledger=history.ledger),
         SimpleNamespace(propose=lambda *_: b"1"),
@@ -145,4 +145,15 @@ def test_erasure_of_a_copy_cancels_no_delivery(history):
     body = json.dumps({"messages": [history.ledger.ids.id_for_position(each) for each in (1, 4)]})
     headers = BEARER, "Content-Type: application/json"
     _, _, response = send("/api/erase", "POST", headers=headers, body=body.encode())
-    assert [each["waits_for"] for each in json.loads(response)["messages"]] == [["d"], ["c", "d"]]
+    return [each["waits_for"] for each in json.loads(response)["messages"]]
+
+
+def test_erasure_of_a_copy_cancels_no_delivery(history):
+    assert cancelled_by_erasure(history) == [["d"], ["c", "d"]]
+
+
+def test_erasure_names_the_recipient_of_a_removed_consumers_letter(history):
+    history.settle(2, (1, 4))
+    history.apply(RemoveConsumer(1, "drop"))
+    history.apply(ReplayDeadLetters(2, (4,)))
+    assert cancelled_by_erasure(history) == [[], ["d"]]

@@ -318,8 +318,8 @@ class RevisionProposer:
         self._log.warn(
             "this node's file is configuration revision {number}, but revision {in_force} is in "
             "force, which node {node} proposed at {at}. The node serves its own routes, and leaves "
-            "the consumers unchanged. Give it the current file; to roll back instead, load the "
-            "earlier file on the other nodes too",
+            "the consumers unchanged. If the file is outdated, give it the current one. A rollback, or "
+            "an edit that was rolled back before, applies once a majority has loaded it",
             number=own.number, in_force=in_force.number, node=in_force.node,
             at=format_utc_time(in_force.log_time_us // 1_000_000 * 1_000_000),
         )  # fmt: skip

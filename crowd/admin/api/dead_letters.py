@@ -53,6 +53,7 @@ RATE_MAX: Final = 1_000_000.0
 _CONTROL: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]")
 """Control characters other than tab, CR and LF."""
 
+_BOOLEANS: Final = {"true": True, "false": False}
 _EXAMPLE: Final = '{"letters": [7]} or {"consumer": "rest-api", "all": true}'
 
 
@@ -74,6 +75,7 @@ class DeadLetterJobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=Tr
     to: str | None = None
     force: bool = False
     location: str | None = None
+    removed: bool | None = None
 
 
 @dataclass(frozen=True)
@@ -94,6 +96,7 @@ class DeadLetterApi:
             query.get_text("since"),
             query.get_text("until"),
             query.get_text("location"),
+            removed=_BOOLEANS.get(query.get_choice("removed", tuple(_BOOLEANS))),
         )
         after = query.get_int("after", 0, 0, INTEGER_MAX)
         limit = query.get_int("limit", PAGE_DEFAULT, 1, PAGE_MAX)
@@ -141,10 +144,7 @@ class DeadLetterApi:
         body = self.auth.read_json_body(request, DeadLetterJobRequest, _EXAMPLE)
         letters, rate = self._parse_dead_letter_selection(body), _parse_rate(body.rate)
         job = self.letters.start_replay_job(letters, to=body.to, rate=rate, force=body.force)
-        response: dict[str, Any] = {"asked": "replay", "order": job}
-        if warnings := self.letters.replay_warnings(letters, body.to):
-            response["warnings"] = warnings
-        return json_response(202, response)
+        return _job_started("replay", job, self.letters.job_warnings(letters, body.to))
 
     @route("POST", "/api/dead/purge", BAD_CHANGE)
     def start_purge_job(self, request: Any) -> Reply:
@@ -154,11 +154,11 @@ class DeadLetterApi:
             key = "force" if body.force else "to"
             raise ValueError(f"{key}: valid only for a replay, not for a purge")
         job = self.letters.start_purge_job(letters, rate=rate)
-        return json_response(202, {"asked": "purge", "order": job})
+        return _job_started("purge", job, self.letters.job_warnings(letters, None))
 
     def _parse_filter(
         self, consumer: str | None, reason: Reason | None, state: State | None,
-        since: str | None, until: str | None, location: str | None,
+        since: str | None, until: str | None, location: str | None, *, removed: bool | None,
     ) -> DeadLetterFilter:  # fmt: skip
         period = parse_since_and_until(since, until, self.letters.message_position)
         if location == "":
@@ -166,7 +166,12 @@ class DeadLetterApi:
                 "location: found an empty text; expected one that `crowd status` shows"
             )
         return DeadLetterFilter(
-            consumer, reason, state, location=location, **msgspec.structs.asdict(period)
+            consumer,
+            reason,
+            state,
+            location=location,
+            removed=removed,
+            **msgspec.structs.asdict(period),
         )
 
     def _parse_dead_letter_selection(
@@ -175,12 +180,17 @@ class DeadLetterApi:
         """Return a request's dead letter numbers or its filter; ValueError for both or neither."""
         filters = body.consumer, body.reason, body.state, body.since, body.until, body.location
         if body.letters is not None:
-            if body.all or any(each is not None for each in filters):
+            if body.all or any(each is not None for each in (*filters, body.removed)):
                 raise ValueError("select dead letters either by number or by filter, not both")
             return tuple(sorted(set(body.letters)))
         if not body.all or body.consumer is None:
             raise ValueError(f"no dead letters selected; expected {_EXAMPLE}")
-        return self._parse_filter(*filters)
+        return self._parse_filter(*filters, removed=body.removed)
+
+
+def _job_started(kind: str, job: int, warnings: list[str]) -> Reply:
+    response = {"asked": kind, "order": job}
+    return json_response(202, response | {"warnings": warnings} if warnings else response)
 
 
 def _parse_rate(text: str | None) -> float | None:

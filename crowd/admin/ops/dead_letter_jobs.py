@@ -103,7 +103,8 @@ class DeadLetterJob:
 
     def omissions(self) -> Iterator[str]:
         if self.orphaned_count:
-            yield f"{self.orphaned_count} more were not replayed because their consumer was removed; choose another one with --to"
+            whose = "consumer" if self.target_consumer is None else "recipient"
+            yield f"{self.orphaned_count} more were not replayed because their {whose} was removed; choose another one with --to"
         if self.parked_count:
             yield f"left out {format_count(self.parked_count, 'parked message')}; a message can go to another consumer only once it is dead"
         if self.restricted_count:

@@ -62,6 +62,8 @@ class DeadLetterFilter(msgspec.Struct, frozen=True):
     first: int = 0
     end: int = INTEGER_MAX
     location: str | None = None
+    removed: bool | None = None
+    """Whether its consumer was removed. A current consumer can have the same name."""
 
 
 DeadLetterSelection: TypeAlias = tuple[int, ...] | DeadLetterFilter
@@ -141,6 +143,7 @@ class DeadLetterAdmin:
         return {
             "number": letter.number,
             "consumer": self._consumer_name(letter.consumer),
+            "removed": letter.consumer not in self._ledger.consumers,
             "id": self._ledger.ids.id_for_position(letter.position),
             "position": letter.position,
             "state": letter.state,
@@ -189,6 +192,7 @@ class DeadLetterAdmin:
                     or selection.location == label_in_detail(letter.status, letter.detail)
                 )
                 and (consumer_ids is None or letter.consumer in consumer_ids)
+                and selection.removed in {None, letter.consumer not in self._ledger.consumers}
                 and selection.reason in {None, letter.reason}
                 and matches_state_filter(letter.state, selection.state)
                 and selection.first <= letter.position < selection.end
@@ -224,18 +228,29 @@ class DeadLetterAdmin:
                 )
         return self._start_job("replay", letters, rate, target, force=force)
 
-    def replay_warnings(self, letters: DeadLetterSelection, to: str | None) -> list[str]:
-        """Return what the options of the consumer `to` do not ensure for others' dead letters."""
+    def job_warnings(self, letters: DeadLetterSelection, to: str | None) -> list[str]:
+        """Warn of a name that several owners share, and of the options of `to` that do not apply."""
+        ledger, owners, found = self._ledger, self._owners_of(letters), []
+        is_mixed = len({each in ledger.consumers for each in owners}) > 1
+        if is_mixed and isinstance(letters, DeadLetterFilter):
+            found.append(
+                f"Both the current and a removed consumer named {letters.consumer} have dead letters. "
+                'To select one of them, pass --removed or --no-removed ("removed" in the API).'
+            )
+        if to is not None and owners - {recipient := get_consumer_id_or_raise(ledger, to)}:
+            found += other_recipient_warnings(ledger.consumers[recipient].settings)
+        return found
+
+    def _owners_of(self, letters: DeadLetterSelection) -> set[ConsumerId]:
         ledger = self._ledger
-        if to is None:
-            return []
-        if isinstance(letters, DeadLetterFilter):
-            named = consumer_ids_by_name(ledger, letters.consumer or "")
-            owners = {each for each in named if ledger.dead_letters.stored_bytes(each)}
-        else:
-            owners = {self._get_dead_letter_or_raise(each).consumer for each in letters}
-        recipient = ledger.consumers[get_consumer_id_or_raise(ledger, to)]
-        return other_recipient_warnings(recipient.settings) if owners - {recipient.id} else []
+        if not isinstance(letters, DeadLetterFilter):
+            return {self._get_dead_letter_or_raise(each).consumer for each in letters}
+        return {
+            each
+            for each in consumer_ids_by_name(ledger, letters.consumer or "")
+            if ledger.dead_letters.stored_bytes(each)
+            and letters.removed in {None, each not in ledger.consumers}
+        }
 
     def start_purge_job(self, letters: DeadLetterSelection, *, rate: float | None) -> int:
         """Start a job that permanently deletes dead letters; return its number."""

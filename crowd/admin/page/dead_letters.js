@@ -100,7 +100,7 @@ function loadPreviews(rows, signal) {
 export function deadLetterList(getCluster, consumer, viewSignal) {
   let rows = [];
   const reason = select("filter-reason", [["", "All reasons"], ...Object.entries(DEAD_LETTER_REASONS)]);
-  const filter = () => ({consumer, state: "dead", ...(reason.value && {reason: reason.value})});
+  const filter = () => ({consumer, removed: false, state: "dead", ...(reason.value && {reason: reason.value})});
   const selected = () => rows.filter((row) => row.checkbox.checked).map((row) => row.number);
   const selectAll = el("input", {id: "select-all", type: "checkbox", "aria-label": "Select all on this page"});
   const summary = el("span", {id: "selection", class: "note", role: "status"});

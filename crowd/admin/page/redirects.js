@@ -14,7 +14,7 @@ export async function redirectList(consumer, signal) {
     const description = `${formatCount(unconfirmed + dead, "message")} redirected to ${location}`;
     const warning = `This sends ${description} again. If that location means success, they are processed twice.`;
     if (kind === "replay" && !(await confirmAction("Replay messages?", warning, "Replay"))) return;
-    if (await runDeadLetterJob(kind, {consumer, location, all: true}, description)) await load();
+    if (await runDeadLetterJob(kind, {consumer, removed: false, location, all: true}, description)) await load();
   }
 
   const row = (each) => el("tr", {},

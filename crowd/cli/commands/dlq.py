@@ -62,6 +62,7 @@ class DeadLetterFilters(msgspec.Struct, frozen=True, omit_defaults=True):
     since: str | None = None
     until: str | None = None
     location: str | None = None
+    removed: bool | None = None
 
 
 def add_arguments(command: CommandParser) -> None:
@@ -107,6 +108,20 @@ def add_arguments(command: CommandParser) -> None:
     for subcommand in (listing, replay, purge):
         option = subcommand.add_argument
         subcommand.add_name_argument("--consumer", "consumers", help="filter by consumer")
+        owner = subcommand.add_mutually_exclusive_group().add_argument
+        owner(
+            "--removed",
+            action="store_const",
+            const=True,
+            help="only those of removed consumers and cancelled replays",
+        )
+        owner(
+            "--no-removed",
+            action="store_const",
+            const=False,
+            dest="removed",
+            help="leave out those of a removed consumer that had the same name",
+        )
         option("--reason", choices=REASONS, help="filter by the reason for dead-lettering")
         option(
             "--location",
@@ -126,6 +141,7 @@ def _filters_from_options(options: argparse.Namespace) -> DeadLetterFilters:
         options.since,
         options.until,
         options.location,
+        options.removed,
     )
 
 
@@ -194,6 +210,10 @@ def _run_purge(options: argparse.Namespace) -> ExitStatus:
             else f"all matching messages of {options.consumer} in state {options.state or default_state}"
         )
         text_printer(options)(f"{scope} will be deleted permanently")
+        if options.all and options.removed is None:
+            text_printer(options)(
+                "that includes any removed consumer of that name, unless you pass --no-removed"
+            )
         require_confirmation("Purge them? Type yes: ")
     return _run_replay_or_purge(options, "purge", selection)
 
@@ -213,6 +233,8 @@ def fetch_dead_letters(
             "after": cursor,
             "limit": min(PAGE_SIZE_MAX, limit + 1 - len(items)),
         }
+        if filters.removed is not None:
+            query["removed"] = str(filters.removed).lower()
         page = endpoint.request("GET", f"/api/dead?{urlencode(query)}", token=token)
         items += page["letters"]
         cursor = page["next"]
@@ -252,6 +274,9 @@ def format_dead_letter_table(items: Sequence[JsonObject], cursor: int | None) ->
     if any(letter.get("target") not in {None, letter["consumer"]} for letter in items):
         for row, letter in zip(rows, items, strict=True):
             row["recipient"] = letter["target"] or ""
+    if any(letter.get("removed") for letter in items):
+        for row, letter in zip(rows, items, strict=True):
+            row["note"] = "consumer removed" if letter["removed"] else ""
     more = [] if cursor is None else [f"more: --after {cursor}"]
     return format_table(list(rows[0]), [list(row.values()) for row in rows]) + more
 
@@ -325,6 +350,8 @@ def _run_replay_or_purge(
         raise AdminClientError(f"job {job_number} stopped after {processed}: {job['problem']}")
     result = {"replay": "queued for redelivery", "purge": "purged"}[action]
     poller.print_result(f"{processed} {result}", action, order=job_number, letters=job["done"])
+    if "to" in request_body and not (job["done"] or options.state):
+        print_error("to redirect dead letters that are already queued, add --state pending")
     return 0
 
 

@@ -51,7 +51,7 @@ class Letters:
     def fetch_payload(self, number):
         return succeed(self.stored if number == 7 else None)
 
-    def replay_warnings(self, letters, to):
+    def job_warnings(self, letters, to):
         return [f"{to} ignores its routes"] if to else []
 
     def start_replay_job(self, letters, *, to, rate, force):

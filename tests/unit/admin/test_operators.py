@@ -727,8 +727,25 @@ def test_replay_to_a_recreated_consumer_warns_of_what_it_ignores(
     node.apply(table)
     node.make_letters(1, consumer=2)
     letters = DeadLetterAdmin(clock, node, None)
-    assert not any(letters.replay_warnings(selection, to) for to in (None, "first", "second"))
+    assert not any(letters.job_warnings(selection, to) for to in (None, "first", "second"))
     node.apply(RemoveConsumer(2, "drop"))
     node.apply(table)
-    (text,) = letters.replay_warnings(selection, "first")
+    (text,) = letters.job_warnings(selection, "first")
     assert warning in text
+
+
+@pytest.mark.parametrize(("removed", "kept"), [(None, []), (True, [2]), (False, [1])])
+def test_job_can_separate_a_removed_consumer_from_its_successor(clock, removed, kept):
+    node = Node("first")
+    node.make_letters(1)
+    node.apply(RemoveConsumer(1, "drop"))
+    node.apply(ApplyConfig("a", NO_FILE_HASH, (), (definition("first"),)))
+    node.make_letters(2, consumer=2)
+    commands = OperatorCommandProposer(node, clock.seconds, random.Random(1))
+    letters = DeadLetterAdmin(clock, node, DeadLetterJobRunner(clock, commands))
+    selection = DeadLetterFilter("first", removed=removed)
+    assert [letters.describe_dead_letter_by_number(x)["removed"] for x in (1, 2)] == [True, False]
+    assert bool(letters.job_warnings(selection, None)) == (removed is None)
+    letters.start_purge_job(selection, rate=None)
+    node.commit()
+    assert list(node.ledger.dead_letters) == kept

@@ -547,3 +547,11 @@ def test_skip_reports_the_messages_that_the_consumer_still_gets(port, tmp_path, 
     warnings = capsys.readouterr().err
     assert "not skip 5 parked or replayed" in warnings
     assert "3 pending messages of a replay; run `crowd replay cancel r-1`" in warnings
+
+
+@pytest.mark.parametrize(("flag", "value"), [("--removed", True), ("--no-removed", False)])
+def test_choice_between_consumers_of_one_name_reaches_the_node(run, port, flag, value):
+    port.letters = [letter(1) | {"removed": value}]
+    assert ("consumer removed" in run("dlq", "list", flag)) == value
+    run("dlq", "purge", "--consumer", "audit", "--all", "--yes", flag)
+    assert [each[1]["removed"] for each in port.requests] == [json.dumps(value), value]

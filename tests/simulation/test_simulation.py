@@ -83,7 +83,12 @@ def test_trace_is_unaffected_by_earlier_runs():
 
 @pytest.mark.long
 def test_confirmation_reopens_routes_that_every_member_has_closed():
-    cluster = Cluster(make_plan(910_752, profile="files"))
+    """One member misses a revocation, and the others return from images that precede it."""
+    plan = make_plan(910_752, profile="files")
+    common = msgspec.structs.replace(plan.faults[0], for_s=0.1, power=False, draw=0.1)
+    steps = (2, "file-revocation", "c"), (4, "file-old-image", "a"), (8, "file-old-image", "b")
+    faults = (msgspec.structs.replace(common, at_s=s, kind=kind, node=x) for s, kind, x in steps)
+    cluster = Cluster(msgspec.structs.replace(plan, faults=tuple(faults)))
     assert cluster.run().violation is None
     assert any(cluster.files.editions[-2] in each.editions for each in cluster.processes())
 

@@ -286,9 +286,11 @@ class DeadLetterAdmin:
         """
         if isinstance(selection, DeadLetterFilter):
             assert selection.consumer is not None, "a dead-letter job's filter must name a consumer"
-            consumer_ids = consumer_ids_by_name(self._ledger, selection.consumer)
-            numbers = self._ledger.dead_letters.numbers_sorted_by_position(consumer_ids)
-            is_selected = self._build_filter_predicate(selection)
+            owners = self._owners_of(selection)  # a later removal must not change them
+            numbers = self._ledger.dead_letters.numbers_sorted_by_position(owners)
+            is_selected = self._build_filter_predicate(
+                msgspec.structs.replace(selection, removed=None)
+            )
 
             def matches(letter: DeadLetterEntry) -> bool:
                 # By default, those still awaiting delivery are left alone.

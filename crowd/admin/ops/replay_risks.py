@@ -28,7 +28,7 @@ def other_recipient_warnings(recipient: ConsumerSettings) -> list[str]:
     if recipient.routes:
         found.append(
             f"{name} receives these messages even if they are not on its routes ({abbreviate_names(recipient.routes)}). "
-            f"To stop that, run `crowd consumer pause {name}`."
+            f"To stop that, run `crowd consumer pause {name}`, and redirect them with --state pending and --to."
         )
     if recipient.order != "none":
         found.append(

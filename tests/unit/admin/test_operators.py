@@ -749,3 +749,21 @@ def test_job_can_separate_a_removed_consumer_from_its_successor(clock, removed, 
     letters.start_purge_job(selection, rate=None)
     node.commit()
     assert list(node.ledger.dead_letters) == kept
+
+
+@pytest.mark.parametrize(("removed", "kept"), [(True, [2, 3]), (False, [1])])
+def test_removal_during_a_job_does_not_change_its_selection(clock, removed, kept):
+    node = Node("first")
+    node.make_letters(1)
+    node.apply(RemoveConsumer(1, "drop"))
+    node.apply(ApplyConfig("a", NO_FILE_HASH, (), (definition("first"),)))
+    for number in (2, 3):
+        node.make_letters(number, consumer=2)
+    commands = OperatorCommandProposer(node, clock.seconds, random.Random(1))
+    letters = DeadLetterAdmin(clock, node, DeadLetterJobRunner(clock, commands))
+    letters.start_purge_job(DeadLetterFilter("first", removed=removed), rate=1)
+    node.apply(RemoveConsumer(2, "drop"))
+    for _ in range(9):
+        node.commit()
+        clock.advance(1)
+    assert list(node.ledger.dead_letters) == kept

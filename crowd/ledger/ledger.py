@@ -483,8 +483,8 @@ class Ledger(LedgerQueries):
             self.missed.on_skipped(self, consumer, consumer.unsettled_ranges(1, command.through))
             self._record_dropped_backlog(consumer, command.through)
             consumer.skip_messages_through(command.through)
-        elif isinstance(command, RemoveConsumer):
-            self._remove_consumer(consumer, command)
+        elif isinstance(command, RemoveConsumer) and not self._refuses_removal(consumer, command):
+            self._remove_consumer(consumer)
 
     def _create_dead_letters(self, command: CreateDeadLetters, consumer: Consumer | None) -> None:
         self.dead_letters.add_dead_letters(command, consumer, self.log_time_us)
@@ -525,14 +525,16 @@ class Ledger(LedgerQueries):
         self.missed.on_dead_letters_deleted(self, deleted)
         self._record_dropped_letters(deleted)
 
-    def _removal_loses_messages(self, consumer: Consumer) -> bool:
-        if consumer.backlog or self.format < KEPT_REDELIVERIES_SINCE:
-            return bool(consumer.backlog)
+    def _refuses_removal(self, consumer: Consumer, command: RemoveConsumer) -> bool:
+        if command.backlog == "refuse" and consumer.backlog:
+            return True
+        if self.format < KEPT_REDELIVERIES_SINCE:
+            return False
+        if command.backlog == "drop":  # also the cancellation of an unfinished replay
+            return self.is_replay_needed_by_others(consumer, self.log_time_us)
         return bool(self.expiring_redeliveries(consumer, self.log_time_us))
 
-    def _remove_consumer(self, consumer: Consumer, command: RemoveConsumer) -> None:
-        if command.backlog == "refuse" and self._removal_loses_messages(consumer):
-            return
+    def _remove_consumer(self, consumer: Consumer) -> None:
         name, removed = consumer.definition.name, self._definitions.removed
         if len(removed) >= REMOVED_CONSUMERS_MAX:
             counters = self.dead_letters.consumer_counters
@@ -553,7 +555,7 @@ class Ledger(LedgerQueries):
         self.missed.on_consumer_removed(consumer.id)
         self._retry_states.remove(consumer.id)
         for replay in self.replays_of(name):
-            self._remove_consumer(replay, RemoveConsumer(consumer=replay.id, backlog="drop"))
+            self._remove_consumer(replay)
 
     def _bootstrap_cluster(self, command: BootstrapCluster) -> None:
         if self.tag is None:

@@ -427,6 +427,16 @@ class LedgerQueries:
         recipients = consumer, *self.replays_of(consumer.definition.name)
         return list(self.retention().expiring_redeliveries(recipients, log_time_us))
 
+    def is_replay_needed_by_others(self, consumer: Consumer, log_time_us: int) -> bool:
+        """Return whether it is a replay whose removal would soon expire another consumer's message.
+
+        This is part of log format 6.
+        """
+        return consumer.replay_of is not None and any(
+            each.consumer != consumer.id
+            for each in self.expiring_redeliveries(consumer, log_time_us)
+        )
+
     def dead_letter_owners(self, consumer: Consumer) -> dict[ConsumerId, str]:
         """Return the IDs and names of a consumer, its replays, and the removed ones that had its name."""
         name, removed = consumer.definition.name, self.removed_consumers.values()

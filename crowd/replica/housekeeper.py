@@ -7,16 +7,15 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
 
-from crowd.config.replays import is_replay_search_text_erased
-from crowd.model.command import RemoveConsumer, encode_command
+from crowd.model.command import encode_command
 from crowd.model.errors import DrainingError, MalformedError, NoQuorumError
+from crowd.replica.replay_expiry import ReplayExpiry
 
 if TYPE_CHECKING:
     import random
     from collections.abc import Callable
 
     from crowd.ledger import Ledger
-    from crowd.ledger.consumers import Consumer
     from crowd.model.command import BootstrapCluster, Command
     from crowd.replica.components import RaftEngineInterface
     from crowd.replica.peer_dispatcher import PeerDispatcher
@@ -62,6 +61,7 @@ class Housekeeper:
 
     def __post_init__(self) -> None:
         self._slow_disk = SlowDiskDetector()
+        self._replay_expiry = ReplayExpiry()
         self._retried: dict[str, tuple[Callable[[Ledger], bool], Callable[[], Command]]] = {}
         self._appended: dict[str, tuple[int, int]] = {}  # term and index of unapplied proposals
         self._last_invalid_reason = ""
@@ -182,7 +182,7 @@ class Housekeeper:
         if permit is not None and not raft.is_replicated_on_quorum(permit.index):
             # A quorum must first store those entries, including their dead letter payloads.
             permit = None
-        removals = commands_to_end_replays(
+        removals = self._replay_expiry.due_removals(
             replica.ledger,
             replica.current_log_timestamp_us(),
             is_disk_nearly_full=replica.backpressure.is_disk_nearly_full,
@@ -225,43 +225,3 @@ class Housekeeper:
                 "Correct that setting; the cluster keeps its current state",
                 command=type(command).__name__, error=error,
             )  # fmt: skip
-
-
-def commands_to_end_replays(
-    ledger: Ledger, log_time_us: int, *, is_disk_nearly_full: bool
-) -> list[RemoveConsumer]:
-    """Return the commands that the leader should propose to remove replays.
-
-    A finished replay is kept while it has dead letters or unconfirmed copies, because they are
-    reported and redelivered under its name. When the disk is nearly full, unfinished replays are dropped, so that
-    the entries they retain do not cause producers to be rejected. The exception is one that has yet to deliver
-    another consumer's dead letter, which would then expire.
-    """
-    commands = []
-    for replay in ledger.consumers.values():
-        if replay.replay_of is None:
-            continue
-        if not replay.backlog and not _replay_has_dead_letters(ledger, replay):
-            commands.append(RemoveConsumer(consumer=replay.id, backlog="refuse"))
-        elif is_replay_search_text_erased(replay.definition):
-            # Only in a restored backup that has the erased definition but not the entry that
-            # ended the replay.
-            _log.warn(
-                "cancelling replay {name}: its search text was erased", name=replay.definition.name
-            )
-            commands.append(RemoveConsumer(consumer=replay.id, backlog="drop"))
-        elif replay.backlog and is_disk_nearly_full:
-            expiring = ledger.expiring_redeliveries(replay, log_time_us)
-            if any(each.consumer != replay.id for each in expiring):
-                continue
-            _log.warn(
-                "cancelling replay {name} with {left:,} pending messages: the disk is nearly full",
-                name=replay.definition.name, left=replay.backlog,
-            )  # fmt: skip
-            commands.append(RemoveConsumer(consumer=replay.id, backlog="drop"))
-    return commands
-
-
-def _replay_has_dead_letters(ledger: Ledger, replay: Consumer) -> bool:
-    stored = ledger.dead_letters.consumer_counters(replay.id).queued_message_count
-    return stored > 0 or bool(ledger.dead_letters.dead_letters_to_redeliver(replay.id, 0, 1))

@@ -558,6 +558,11 @@ DEFINITIONS = (
         test="tests/unit/admin/test_operators.py::test_replay_that_overtakes_a_removal_prevents_it",
     ),
     Mutation(
+        "retention: a replay overtakes a cancellation", "a cancellation is checked again when it applies",
+        "crowd/ledger/ledger.py", "return self.is_replay_needed_by_others(consumer, self.log_time_us)", "return False",
+        test="tests/unit/replica/test_replay_expiry.py::test_cancellation_is_checked_again_when_it_applies",
+    ),
+    Mutation(
         "retention: a later max_age is ignored", "a removed consumer's dead letters can be kept longer",
         "crowd/ledger/dead_letter_retention.py", "longest_us.get(original_name(old.name), 0)", "0",
         profile="letters", seeds=200,

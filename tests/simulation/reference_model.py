@@ -257,9 +257,11 @@ class ReferenceModel:
         if consumer is None or (value.backlog == "refuse" and consumer.own > len(consumer.results)):
             return
         removed = [consumer, *(x for x in self.current_consumers() if x.replay_of == consumer.name)]
-        if value.backlog == "refuse" and ledger.format >= KEPT_REDELIVERIES_SINCE:
+        if ledger.format >= KEPT_REDELIVERIES_SINCE:
             ids, tomorrow_us = {each.id for each in removed}, ledger.log_time_us + 86_400_000_000
             queued = (each for each in self.letters.values() if each.target in ids)
+            if value.backlog == "drop":
+                queued = [x for x in queued if consumer.replay_of and x.consumer != consumer.id]
             if any(each.created_us + self.max_age_us(each) < tomorrow_us for each in queued):
                 return
         for each in removed:

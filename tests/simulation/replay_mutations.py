@@ -78,8 +78,8 @@ REPLAYS = (
     Mutation(
         "a finished replay is never removed",
         "the leader removes a replay that has no messages or letters left",
-        "crowd/replica/housekeeper.py",
-        "        if not replay.backlog and not _replay_has_dead_letters(ledger, replay):\n",
+        "crowd/replica/replay_expiry.py",
+        "        if not replay.backlog and not _has_dead_letters(ledger, replay):\n",
         "        if False:\n",
         profile="replays", seeds=20,
     ),

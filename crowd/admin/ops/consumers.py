@@ -152,7 +152,8 @@ class ConsumerAdmin:
                 'wait until they are delivered, or send "backlog": "drop"',
                 backlog=consumer.backlog,
             )
-        if not drop:
+        now_us = self.commands.log_time_us()
+        if not drop or self.commands.ledger.is_replay_needed_by_others(consumer, now_us):
             require_no_expiring_redelivery(self.commands, consumer)
         # Messages may arrive before this commits, so "refuse" makes the ledger check again.
         command = RemoveConsumer(consumer=consumer.id, backlog="drop" if drop else "refuse")

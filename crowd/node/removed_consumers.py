@@ -41,7 +41,7 @@ def removed_consumer_alerts(ledger: Ledger, log_time_us: int) -> Iterator[Alert]
             name,
             f"The removed consumer {name} has {format_count(count, 'dead letter')}",
             f"The first one expires in {left}",
-            f"Run `crowd dlq replay --consumer {name} --removed --all --to NAME`, which ignores the `routes` of NAME, or purge them with --removed. "
+            f"Run `crowd dlq replay --consumer {name} --owner removed --all --to NAME`, which ignores the `routes` of NAME, or purge them with --owner removed. "
             f"To keep them longer, give a consumer named {original_name(name)} a longer dead_letter.max_age",
-            f"crowd dlq list --consumer {name} --removed",
+            f"crowd dlq list --consumer {name} --owner removed",
         )

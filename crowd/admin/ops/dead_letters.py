@@ -231,12 +231,18 @@ class DeadLetterAdmin:
     def job_warnings(self, letters: DeadLetterSelection, to: str | None) -> list[str]:
         """Warn of a name that several owners share, and of the options of `to` that do not apply."""
         ledger, owners, found = self._ledger, self._owners_of(letters), []
-        is_mixed = len({each in ledger.consumers for each in owners}) > 1
-        if is_mixed and isinstance(letters, DeadLetterFilter):
-            found.append(
-                f"Both the current and a removed consumer named {letters.consumer} have dead letters. "
-                'To select one of them, pass --removed or --no-removed ("removed" in the API).'
-            )
+        if isinstance(letters, DeadLetterFilter):
+            removed = owners - ledger.consumers.keys()
+            if removed and removed != owners:
+                found.append(
+                    f"Both the current and a removed consumer named {letters.consumer} have dead letters. "
+                    'To select one of them, pass --owner ("removed" in the API).'
+                )
+            if len(removed) > 1:
+                found.append(
+                    f"{len(removed)} removed consumers named {letters.consumer} have dead letters. "
+                    "To select one of them, pass --since and --until, or their numbers."
+                )
         if to is not None and owners - {recipient := get_consumer_id_or_raise(ledger, to)}:
             found += other_recipient_warnings(ledger.consumers[recipient].settings)
         return found

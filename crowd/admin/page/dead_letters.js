@@ -100,7 +100,9 @@ function loadPreviews(rows, signal) {
 export function deadLetterList(getCluster, consumer, viewSignal) {
   let rows = [];
   const reason = select("filter-reason", [["", "All reasons"], ...Object.entries(DEAD_LETTER_REASONS)]);
-  const filter = () => ({consumer, removed: false, state: "dead", ...(reason.value && {reason: reason.value})});
+  const owner = select("filter-owner", [["current", "This consumer"], ["removed", "Removed ones of this name"]]);
+  const isRemoved = () => owner.value === "removed";
+  const filter = () => ({consumer, removed: isRemoved(), state: "dead", ...(reason.value && {reason: reason.value})});
   const selected = () => rows.filter((row) => row.checkbox.checked).map((row) => row.number);
   const selectAll = el("input", {id: "select-all", type: "checkbox", "aria-label": "Select all on this page"});
   const summary = el("span", {id: "selection", class: "note", role: "status"});
@@ -112,9 +114,9 @@ export function deadLetterList(getCluster, consumer, viewSignal) {
 
   async function runOnAll(kind) {
     const total = getCluster().consumers.find(({name}) => name === consumer)?.letters.dead ?? 0;
-    const description = reason.value
-      ? `all dead letters of ${consumer} with the reason “${DEAD_LETTER_REASONS[reason.value]}”`
-      : `all dead letters of ${consumer} (currently ${formatCount(total, "message")})`;
+    let description = `all dead letters of ${isRemoved() ? "every removed consumer named " : ""}${consumer}`;
+    if (reason.value) description += ` with the reason “${DEAD_LETTER_REASONS[reason.value]}”`;
+    else if (!isRemoved()) description += ` (currently ${formatCount(total, "message")})`;
     if (await runDeadLetterJob(kind, {...filter(), all: true}, description)) pager.restart();
   }
 
@@ -153,12 +155,13 @@ export function deadLetterList(getCluster, consumer, viewSignal) {
     if (event.target === selectAll) for (const row of rows) row.checkbox.checked = selectAll.checked;
     updateControls();
   });
-  reason.addEventListener("change", pager.restart);
+  for (const each of [owner, reason]) each.addEventListener("change", pager.restart);
   // A dead letter may have been replayed or purged from its timeline. Reloading clears the selection.
   viewSignal.addEventListener("resume", () => selected().length || pager.reload());
   pager.restart();
   return [
-    el("div", {class: "toolbar"}, labelled("Reason", reason), el("span", {class: "buttons"}, allButtons)),
+    el("div", {class: "toolbar"}, labelled("Owner", owner), labelled("Reason", reason),
+      el("span", {class: "buttons"}, allButtons)),
     el("div", {class: "toolbar"}, el("span", {class: "buttons"}, selectionButtons), summary),
     pager.element];
 }

@@ -283,7 +283,7 @@ def _removal_warnings(removed: JsonObject) -> Iterator[str]:
     if dead := letters.get("dead"):
         yield (
             f"{name} has {format_count(dead, 'dead letter')}, which can expire, and cannot block "
-            f"another consumer's ordering keys; run `crowd dlq replay --consumer {name} --removed --all --to NAME`, which ignores the `routes` of NAME"
+            f"another consumer's ordering keys; run `crowd dlq replay --consumer {name} --owner removed --all --to NAME`, which ignores the `routes` of NAME"
         )
     if count := _count_redeliveries(removed):
         yield (

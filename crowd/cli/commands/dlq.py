@@ -52,6 +52,8 @@ _STATE_SEVERITIES: Final = {
     "replay": SeverityColor.GOOD,
 }
 
+_IS_REMOVED: Final = {"current": False, "removed": True}
+
 
 class DeadLetterFilters(msgspec.Struct, frozen=True, omit_defaults=True):
     """Filters that a dead letter must all match. Times are RFC 3339 or message IDs."""
@@ -108,19 +110,10 @@ def add_arguments(command: CommandParser) -> None:
     for subcommand in (listing, replay, purge):
         option = subcommand.add_argument
         subcommand.add_name_argument("--consumer", "consumers", help="filter by consumer")
-        owner = subcommand.add_mutually_exclusive_group().add_argument
-        owner(
-            "--removed",
-            action="store_const",
-            const=True,
-            help="only those of removed consumers and cancelled replays",
-        )
-        owner(
-            "--no-removed",
-            action="store_const",
-            const=False,
-            dest="removed",
-            help="leave out those of a removed consumer that had the same name",
+        option(
+            "--owner",
+            choices=_IS_REMOVED,
+            help="only those of current consumers, or of removed ones and cancelled replays, which can have the same name",
         )
         option("--reason", choices=REASONS, help="filter by the reason for dead-lettering")
         option(
@@ -141,7 +134,7 @@ def _filters_from_options(options: argparse.Namespace) -> DeadLetterFilters:
         options.since,
         options.until,
         options.location,
-        options.removed,
+        _IS_REMOVED.get(options.owner),
     )
 
 
@@ -210,9 +203,9 @@ def _run_purge(options: argparse.Namespace) -> ExitStatus:
             else f"all matching messages of {options.consumer} in state {options.state or default_state}"
         )
         text_printer(options)(f"{scope} will be deleted permanently")
-        if options.all and options.removed is None:
+        if options.all and options.owner is None:
             text_printer(options)(
-                "that includes any removed consumer of that name, unless you pass --no-removed"
+                "that includes any removed consumer of that name, unless you pass --owner current"
             )
         require_confirmation("Purge them? Type yes: ")
     return _run_replay_or_purge(options, "purge", selection)

@@ -767,3 +767,15 @@ def test_removal_during_a_job_does_not_change_its_selection(clock, removed, kept
         node.commit()
         clock.advance(1)
     assert list(node.ledger.dead_letters) == kept
+
+
+def test_job_warns_of_several_removed_consumers_of_one_name(clock):
+    node, selection = Node("first"), DeadLetterFilter(consumer="first", removed=True)
+    letters = DeadLetterAdmin(clock, node, None)
+    for consumer in (1, 2):
+        assert not letters.job_warnings(selection, None)
+        node.make_letters(consumer, consumer=consumer)
+        node.apply(RemoveConsumer(consumer, "drop"))
+        node.apply(ApplyConfig("a", NO_FILE_HASH, (), (definition("first"),)))
+    (text,) = letters.job_warnings(selection, None)
+    assert text.startswith("2 removed consumers named first")

@@ -9,7 +9,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from crowd.cli import main
+from crowd.cli import build_parser, main
 from crowd.cli.commands.consumer import format_consumer_table
 from crowd.cli.terminal import format_table
 from crowd.config.definition_json import definition_to_json
@@ -549,9 +549,14 @@ def test_skip_reports_the_messages_that_the_consumer_still_gets(port, tmp_path, 
     assert "3 pending messages of a replay; run `crowd replay cancel r-1`" in warnings
 
 
-@pytest.mark.parametrize(("flag", "value"), [("--removed", True), ("--no-removed", False)])
+@pytest.mark.parametrize(("flag", "value"), [("--owner=removed", True), ("--owner=current", False)])
 def test_choice_between_consumers_of_one_name_reaches_the_node(run, port, flag, value):
     port.letters = [letter(1) | {"removed": value}]
     assert ("consumer removed" in run("dlq", "list", flag)) == value
     run("dlq", "purge", "--consumer", "audit", "--all", "--yes", flag)
     assert [each[1]["removed"] for each in port.requests] == [json.dumps(value), value]
+
+
+@pytest.mark.parametrize("command", ["list", "replay", "purge"])
+def test_released_abbreviation_of_reason_is_unambiguous(command):
+    assert build_parser("dlq").parse_args(["dlq", command, "--re", "age"]).reason == "age"

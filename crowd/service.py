@@ -366,6 +366,7 @@ class Node(Service):
             self.engine, self.dispatcher, self.ingress, self._waits, self._history, self._config,
             self._config_monitor, self._traffic,
             reload_failure=lambda: self._reload.failure,
+            keeps_credential=lambda: self._reload.keeps_credential,
             file_warnings=lambda: self._reload.file_warnings(self.engine.ledger.members),
             log_metrics=self._node_log.metric_samples,
             http_certificate_expiry=None if tls is None else lambda: tls.expires,

@@ -53,6 +53,7 @@ class NodeStatusCallbacks(NamedTuple):
     own_routes: Callable[[], Iterable[str]] = tuple
     config_drift: Callable[[], str] = str
     reload_failure: Callable[[], type[ConfigurationError] | None] = lambda: None
+    keeps_credential: Callable[[], bool] = bool
     file_warnings: Callable[[], list[str]] = list
     last_backup_s: Callable[[], float] = float
     traffic_metrics: Callable[[], Mapping[str, float]] = dict
@@ -138,7 +139,10 @@ class NodeStatusReporter:
             self._check_accepting(warnings),
             self._check_consumers(warnings),
             check_configuration(
-                sources.file_warnings(), sources.reload_failure(), sources.config_drift()
+                sources.file_warnings(),
+                sources.reload_failure(),
+                sources.config_drift(),
+                keeps_credential=sources.keeps_credential(),
             ),
             ReadinessCheck("format", True, self._describe_raft_log_format()),
         ]

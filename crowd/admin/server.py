@@ -67,6 +67,7 @@ class RunningNodeServices(NamedTuple):
     config_monitor: ConfigMonitor
     traffic: TrafficMonitor
     reload_failure: Callable[[], type[ConfigurationError] | None]
+    keeps_credential: Callable[[], bool]
     file_warnings: Callable[[], list[str]]
     log_metrics: Callable[[], dict[str, float]]
     http_certificate_expiry: Callable[[], datetime] | None
@@ -95,6 +96,7 @@ class AdminServer:
             own_routes=config.route_paths_in_file,
             config_drift=node.config_monitor.describe_drift,
             reload_failure=node.reload_failure,
+            keeps_credential=node.keeps_credential,
             file_warnings=node.file_warnings,
             last_backup_s=last_backup.timestamp_s,
             traffic_metrics=lambda: node.traffic.metric_samples() | node.log_metrics(),

@@ -40,6 +40,7 @@ class WarningKind(StrEnum):
     CERTIFICATE_EXPIRING = auto()
     CERTIFICATE_EXPIRED = auto()
     RELOAD_FAILED = auto()
+    CREDENTIAL_KEPT = auto()
     RELOAD_NEEDS_UPGRADE = auto()
     RESTART_NEEDED = auto()
 

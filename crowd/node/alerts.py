@@ -61,7 +61,12 @@ CONSUMER_WARNINGS: Final = {
 """The alert for each kind of `crowd.node.consumer_warnings`."""
 
 _FILE_WARNINGS: Final = frozenset(
-    {WarningKind.RELOAD_FAILED, WarningKind.RELOAD_NEEDS_UPGRADE, WarningKind.RESTART_NEEDED}
+    {
+        WarningKind.RELOAD_FAILED,
+        WarningKind.RELOAD_NEEDS_UPGRADE,
+        WarningKind.RESTART_NEEDED,
+        WarningKind.CREDENTIAL_KEPT,
+    }
 )
 _ACCESS_WARNINGS: Final = frozenset({WarningKind.ACCESS_CLOSED, WarningKind.ACCESS_OUTDATED})
 _EXPIRY_WARNINGS: Final = frozenset(
@@ -211,6 +216,9 @@ def _file_alert(name: str, check: ReadinessCheck) -> Alert:
     if check.warning is WarningKind.RELOAD_NEEDS_UPGRADE:
         do = "Once every member is upgraded and connected, send the node SIGHUP to reload the file"
         command = "crowd status"
+    elif check.warning is WarningKind.CREDENTIAL_KEPT:
+        title = f"Node {name} failed to reload a token, certificate or secret"
+        command = "crowd check --secrets FILE"
     elif check.warning is WarningKind.RESTART_NEEDED:  # reloaded, but not all of it applies yet
         title = f"The file of node {name} has changes that apply at its next start"
         do = "First make any edit that the cause names, and reload. If this alert remains, restart the node, one at a time"

@@ -30,6 +30,10 @@ STARTUP_POLL_S: Final = 0.25
 """Polling interval until the node is ready for the first time."""
 
 _RELOAD_FAILURES: Final = {
+    WarningKind.CREDENTIAL_KEPT: (
+        "a token, certificate or secret could not be reloaded, so the previous one stays in use, "
+        "and the node may fail to restart: the node's log names it"
+    ),
     WarningKind.RELOAD_FAILED: (
         "the configuration file is invalid or was refused, so the node keeps its previous configuration "
         "and may fail to restart: the node's log has the reason"
@@ -42,7 +46,11 @@ _RELOAD_FAILURES: Final = {
 
 
 def check_configuration(
-    file_warnings: Sequence[str], reload_failure: type[ConfigurationError] | None, drift: str
+    file_warnings: Sequence[str],
+    reload_failure: type[ConfigurationError] | None,
+    drift: str,
+    *,
+    keeps_credential: bool = False,
 ) -> ReadinessCheck:
     """Return the check of the node's file. A failed reload outranks a pending restart.
 
@@ -50,6 +58,9 @@ def check_configuration(
     """
     warnings = list(file_warnings)
     kind = WarningKind.RESTART_NEEDED if warnings else None
+    if keeps_credential:
+        kind = WarningKind.CREDENTIAL_KEPT
+        warnings.append(_RELOAD_FAILURES[kind])
     if reload_failure is not None:
         needs_upgrade = issubclass(reload_failure, UpgradeRequiredError)
         kind = WarningKind.RELOAD_NEEDS_UPGRADE if needs_upgrade else WarningKind.RELOAD_FAILED

@@ -138,6 +138,8 @@ class ConfigReloader:
         self._is_scheduled = False
         self.failure: type[ConfigurationError] | None = None
         """The type of error that the last reload logged, or None if it succeeded."""
+        self.keeps_credential = False
+        """Whether the last reload found an invalid token, certificate or secret."""
         self._file = self.loaded.configuration
         """The file as last accepted, including the sections that apply only after a restart."""
         self._pending_key_changes: list[str] = []
@@ -187,7 +189,8 @@ class ConfigReloader:
 
     async def _reload(self) -> bytes:
         """Return the result for `crowd reload`."""
-        result = RELOADED if self.reload_files() else RELOADED + KEEPING_CREDENTIAL
+        self.keeps_credential = not self.reload_files()
+        result = RELOADED + KEEPING_CREDENTIAL if self.keeps_credential else RELOADED
         if self.path is None:
             self._log.info("certificates and token reloaded; this node has no configuration file")
             return result

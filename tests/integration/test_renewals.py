@@ -111,3 +111,5 @@ def test_reload_command_warns_of_each_invalid_credential(nodes, capsys):
             file.write_text(text)
             assert main(command) == 0
             assert ("previous one stays in use" in capsys.readouterr().err) == (text != valid)
+            main(["status", "--admin", nodes.nodes["a"].admin])
+            assert ("failed to reload a token" in capsys.readouterr().out) == (text != valid)

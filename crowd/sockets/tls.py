@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Any, Final
 
 from cryptography import x509
@@ -27,6 +28,9 @@ _SUPPORTED_KEY_TYPES: Final = (
 )  # fmt: skip
 """Key types that can sign a TLS 1.2 or 1.3 handshake."""
 
+_PEM_BEGIN: Final = re.compile(rb"^-----BEGIN |^-----[BEGIN]+\Z", re.MULTILINE)
+_PEM_END: Final = re.compile(rb"-----END [^-]+-----")
+
 _NOT_TRUSTED: Final = "is not signed by a trusted CA"
 _VERIFY_ERRORS: Final = {
     2: _NOT_TRUSTED, 9: "is not yet valid according to the local clock", 10: "has expired",
@@ -37,11 +41,18 @@ _VERIFY_ERRORS: Final = {
 
 
 def read_certificates(pem: bytes) -> list[x509.Certificate]:
-    """Return the certificates in `pem`. Raises ValueError if there are none."""
+    """Return the certificates in `pem`. Raises ValueError if there are none, or one is cut off."""
     try:
-        return x509.load_pem_x509_certificates(pem)
+        certificates = x509.load_pem_x509_certificates(pem)
     except ValueError:
         raise ValueError("found no certificate; expected one or more in PEM format") from None
+    # The library ignores an unfinished last block, such as a chain's intermediate.
+    if _PEM_BEGIN.search(_PEM_END.split(pem)[-1]):
+        raise ValueError(
+            "found a PEM block without its END line, so the file may be cut off; "
+            "copy it again, or delete that block"
+        )
+    return certificates
 
 
 def read_private_key(pem: bytes) -> Any:

@@ -7,6 +7,7 @@ Removing a client CA revokes its certificates, so that also closes their connect
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -77,17 +78,29 @@ class ProducerTLS:
         """Expiry time of the certificate presented to new connections."""
         self._client_cas: set[bytes] = set()  # see `authority_identity`
         self._factories: list[_ServerTLSProtocolFactory] = []
-        self._load_files(valid_at=None)
+        self._load_files(read_path, valid_at=None)
         if self.expires <= utc_now():
             self._log.error(
                 "{key} has expired; producers will reject it until it is renewed", key=_CERTIFICATE
             )
 
     def reload(self) -> bool:
-        """Reload the files. On error, log the problems, keep the current context and return False."""
+        """Reload the files. On error, log the problems, keep the current certificate and return False.
+
+        A valid client CA file applies even then, because it may revoke access.
+        """
         earlier_cas = self._client_cas
+        is_loaded = self._reload_all_files()
+        if not is_loaded and self._files.client_authority is not None:
+            with suppress(ConfigurationError):  # one of the problems that were just logged
+                self._load_files(self._read_only_client_cas, valid_at=None)
+        if earlier_cas - self._client_cas:
+            self._close_revoked_connections()
+        return is_loaded
+
+    def _reload_all_files(self) -> bool:
         try:
-            self._load_files(valid_at=self._utc_now())
+            self._load_files(self._read_path, valid_at=self._utc_now())
         except ConfigurationError as error:
             for problem in error.problems:
                 self._log.error(
@@ -97,9 +110,11 @@ class ProducerTLS:
         self._log.info(
             "TLS certificate reloaded; it expires {expires}", expires=self.expires.isoformat()
         )
-        if earlier_cas - self._client_cas:
-            self._close_revoked_connections()
         return True
+
+    def _read_only_client_cas(self, path: str) -> bytes:
+        is_kept = path in {self._files.certificate, self._files.private_key}
+        return self.contents[path] if is_kept else self._read_path(path)
 
     def _close_revoked_connections(self) -> None:
         connections = (each for factory in self._factories for each in factory.protocols)
@@ -116,7 +131,7 @@ class ProducerTLS:
         chain = connection.get_verified_chain()
         return not chain or authority_identity(chain[-1].to_cryptography()) not in self._client_cas
 
-    def _load_files(self, valid_at: datetime | None) -> None:
+    def _load_files(self, read_path: Callable[[str], bytes], valid_at: datetime | None) -> None:
         """Load the certificate, key and client CA for new connections, or change nothing.
 
         Raises ConfigurationError if a file is invalid, or if `valid_at` is given and is outside the
@@ -128,7 +143,7 @@ class ProducerTLS:
 
         def read(key: str, file: str, parse: Callable[[bytes], Any]) -> Any:
             try:
-                contents[file] = self._read_path(file)
+                contents[file] = read_path(file)
                 return parse(contents[file])
             except OSError as error:
                 problems.append(f"{key}: {file}: cannot read the file: {error.strerror}")

@@ -218,3 +218,41 @@ class TestHandshakes(TestCase):
             await threads.deferToThread(wait, port)
 
         return defer.ensureDeferred(run())
+
+
+@pytest.fixture
+def pem_files(tmp_path):
+    """The contents of a port's files. The chain and the client CA file have two certificates each."""
+    authority = Authority(tmp_path, "ours")
+    leaf, key = (Path(each).read_bytes() for each in authority.issue("server"))
+    one, two = (Path(authority.issue(name)[0]).read_bytes() for name in ("one", "two"))
+    return {"chain": leaf + one, "key": key, "cas": one + two}
+
+
+def port_tls(files):
+    return ProducerTLS(ProducerPortTLS("chain", "key", "cas", "require"), now, files.__getitem__)
+
+
+@pytest.mark.parametrize("name", ["chain", "cas"])
+def test_file_that_is_cut_off_in_its_last_certificate_is_not_loaded(pem_files, name):
+    tls, complete = port_tls(pem_files), pem_files[name]
+    first = complete.rindex(b"-----BEGIN") + len("-----B")
+    for length in (*range(first, first + 30), *range(len(complete) - 40, len(complete) - 1)):
+        pem_files[name] = complete[:length]
+        assert not tls.reload()
+        assert tls.contents[name] == complete
+
+
+@pytest.mark.parametrize("end", [b"", b"\r\n\r\n", b"\n# from -----BEGIN on\n", b"\n---"])
+def test_text_after_the_last_certificate_is_ignored(pem_files, end):
+    pem_files["chain"] = pem_files["chain"].rstrip() + end
+    assert port_tls(pem_files).reload()
+
+
+def test_client_ca_is_removed_although_the_new_key_is_invalid(pem_files):
+    tls, both = port_tls(pem_files), pem_files["cas"]
+    pem_files["cas"] = both[: both.rindex(b"-----BEGIN")]
+    expected = dict(pem_files)
+    pem_files["key"] = b""
+    assert not tls.reload()
+    assert tls.contents == expected

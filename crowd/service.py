@@ -415,6 +415,10 @@ class Node(Service):
         self._traffic.configure(configuration)
         self._config.replace_configuration(configuration)
 
+    async def _rebuild_routes(self, configuration: Configuration) -> None:
+        activate = await self._run_in_thread(self.ingress.prepare_reload, configuration)
+        activate()
+
     def _reload_files(self) -> bool:
         self._reopen_access_log()
         is_loaded = self._reload_credentials()
@@ -521,6 +525,7 @@ class Node(Service):
             load=lambda file: load_with_defaults_and_warnings(file, self._selection, secret_warning),
             recorded_files=lambda: self._record.files, record_keys=self._record.set_written_keys,
             record_problems=self._record.set_reload_problems, is_record_saved=lambda: not self._record.is_saving,
+            rebuild_routes=self._rebuild_routes,
         )  # fmt: skip
 
     def _peer_transport_factory(

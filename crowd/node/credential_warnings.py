@@ -1,4 +1,4 @@
-"""Warnings of ``crowd check --secrets`` about credentials for consumers and upstreams.
+"""Warnings of ``crowd check --secrets`` and of a reload about credentials for consumers and upstreams.
 
 A node starts without them, but every request that needs one fails.
 """
@@ -6,7 +6,7 @@ A node starts without them, but every request that needs one fails.
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from twisted.internet.task import Clock
 
@@ -27,15 +27,29 @@ if TYPE_CHECKING:
     from crowd.credentials.signing import Secret
 
 
+class _Problem(NamedTuple):
+    text: str
+    is_unreadable: bool = False
+
+
+def unusable_credentials(configuration: Configuration) -> list[str]:
+    return [f"{user}: {each.text}" for user, each in _all_problems(configuration)]
+
+
 def credential_warnings(configuration: Configuration) -> Iterator[str]:
+    """Leave out the unreadable secrets, which `unreadable_secret_warning` reports with their option."""
+    return (f"{user}: {x.text}" for user, x in _all_problems(configuration) if not x.is_unreadable)
+
+
+def _all_problems(configuration: Configuration) -> Iterator[tuple[str, _Problem]]:
     for consumer in configuration.consumer_settings:
-        yield from (f"consumer {consumer.name}: {each}" for each in _problems(consumer))
+        yield from ((f"consumer {consumer.name}", each) for each in _problems(consumer))
     for route in (*configuration.routes, *configuration.pass_through):
         problems = _problems(decode_upstream(route))
-        yield from (f"upstream of route {route.path}: {each}" for each in problems)
+        yield from ((f"upstream of route {route.path}", each) for each in problems)
 
 
-def _problems(service: ServiceSettings) -> Iterator[str]:
+def _problems(service: ServiceSettings) -> Iterator[_Problem]:
     yield from _unusable_secrets(line_secrets(service), clean_single_line_secret)
     if isinstance(service, ConsumerSettings):
         yield from _unusable_secrets(service.signing_secrets, parse_signing_key)
@@ -43,18 +57,19 @@ def _problems(service: ServiceSettings) -> Iterator[str]:
         try:  # nothing connects, so the host is irrelevant
             ConsumerTLS(Clock(), "localhost", service.tls).reload_if_changed()
         except AttemptFailedError as error:
-            yield error.detail
+            yield _Problem(error.detail)
 
 
 def _unusable_secrets(
     references: Iterable[str], parse: Callable[[Secret], object]
-) -> Iterator[str]:
+) -> Iterator[_Problem]:
     for reference in references:
         try:
             secret = load_secret_key(reference, os.getenv, lambda secret: secret)
-        except SecretUnreadableError:
-            continue  # `unreadable_secret_warning` reports it, with its option
+        except SecretUnreadableError as error:
+            yield _Problem(str(error), is_unreadable=True)
+            continue
         try:
             parse(secret)
         except ValueError as error:
-            yield f"the secret {reference} cannot be used: {error}"
+            yield _Problem(f"the secret {reference} cannot be used: {error}")

@@ -1,17 +1,17 @@
 """Configuration reload on SIGHUP.
 
 Changes that are possible at run time are applied, and those that need a restart are logged. An
-invalid or truncated file changes nothing. A node without a file reloads only its credentials.
+invalid or truncated file changes no option. Credentials are reloaded regardless, also without a file.
 """
 
 from __future__ import annotations
 
 import signal
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
-from twisted.internet.defer import Deferred, DeferredLock, maybeDeferred
+from twisted.internet.defer import Deferred, DeferredLock, maybeDeferred, succeed
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
@@ -24,6 +24,7 @@ from crowd.node.api_warnings import listed_apis, replaced_api_warnings
 from crowd.node.auth_warnings import lost_auth_warnings, required_auth
 from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import record_entry
+from crowd.node.credential_warnings import unusable_credentials
 from crowd.node.discarding_edits import discarding_edit_warnings
 from crowd.node.file_warnings import startup_warnings
 from crowd.node.key_scope_warnings import key_scopes, scope_change_warnings
@@ -38,6 +39,7 @@ from crowd.node.reload_result import (
     DIVERTING_ROUTE,
     KEEPING_CREDENTIAL,
     KEEPING_REVOKED_ACCESS,
+    LACKING_CREDENTIAL,
     NEEDING_RESTART,
     NEEDS_EVERY_MEMBER,
     NOT_COMMITTED,
@@ -88,6 +90,15 @@ _RESULT_BY_KIND: Final = {
 }
 
 
+class _SlowWarnings(NamedTuple):
+    """The warnings about a file that are found outside the reactor thread."""
+
+    bypasses: list[str]
+    selectors: list[str]
+    opened: list[str]
+    credentials: list[str]
+
+
 class EarlySighup:
     """The handler until `ConfigReloader.start`. The file may change after startup has read it."""
 
@@ -132,6 +143,8 @@ class ConfigReloader:
     record_problems: Callable[[Sequence[str]], None] = lambda _: None
     """Keeps the reasons for a rejection, which `crowd reload` prints."""
     is_record_saved: Callable[[], bool] = lambda: True
+    rebuild_routes: Callable[[Configuration], Awaitable[None]] = lambda _: succeed(None)
+    """Makes the routes of the configuration in use reread their secrets, as `apply` also does."""
 
     def __post_init__(self) -> None:
         self._reload_lock = DeferredLock()
@@ -196,9 +209,7 @@ class ConfigReloader:
             return result
         old = self.loaded.configuration
         try:
-            checked, bypasses, selectors, opened = await self.run_in_thread(
-                self._load_and_compare, self.path
-            )
+            checked, found = await self.run_in_thread(self._load_and_compare, self.path)
             require_essential_parts(self.path, self.loaded, checked)
             require_complete_file(checked, self.loaded.outline.keys, self.recorded_files())
             read = checked.configuration
@@ -212,28 +223,24 @@ class ConfigReloader:
             if is_edited or _routes_have_secrets(read):
                 await self.apply(effective)
         except ConfigurationError as error:
-            self.failure = type(error)
-            for problem in error.problems:
-                self._log.error("configuration reload failed: {problem}", problem=problem)
-            if error.needs_environment:
-                self._log.error(
-                    "a node reads its environment at startup; restart it to change that"
-                )
-            if isinstance(error, UpgradeRequiredError):
-                return NEEDS_EVERY_MEMBER
-            self.record_problems(error.problems)
-            return WITH_REASONS if await self._wait_until(self.is_record_saved) else REJECTED
+            return await self._reject(error)
         self.record_problems(())
         self._file = read
         self.record_keys(checked.outline.keys)
         self.loaded, self.failure = checked._replace(configuration=effective), None
         for warning in startup_warnings(checked):
             self._log.warn("configuration warning: {warning}", warning=warning)
-        lost_auth = [*lost_auth_warnings(required_auth(old), read), *opened]
+        lost_auth = [*lost_auth_warnings(required_auth(old), read), *found.opened]
         replaced_apis = list(replaced_api_warnings(listed_apis(old), read))
         # `crowd.node.definition_log` logs these when the table applies.
         discards = list(discarding_edit_warnings(old.consumers, read.consumers))
-        for warning in (*lost_auth, *bypasses, *selectors, *replaced_apis):
+        for warning in (
+            *lost_auth,
+            *found.bypasses,
+            *found.selectors,
+            *replaced_apis,
+            *found.credentials,
+        ):
             self._log.warn("configuration reloaded: {warning}", warning=warning)
         self._log_changes(old, read)
         result += RAISING_FORMAT if raises_format else b""
@@ -242,14 +249,28 @@ class ConfigReloader:
         if any(changed_keys_needing_restart(old, read)):
             result += NEEDING_RESTART
         warned = {
-            BYPASSING_CONSUMER: bypasses,
-            CHANGING_SELECTOR: selectors,
+            BYPASSING_CONSUMER: found.bypasses,
+            CHANGING_SELECTOR: found.selectors,
             REPLACING_API: replaced_apis,
             DISCARDING: discards,
+            LACKING_CREDENTIAL: found.credentials,
         }
         result += b"".join(part for part, warnings in warned.items() if warnings)
         result += await self._report_effect_on_cluster()
         return result + REMOVING_AUTH if lost_auth else result
+
+    async def _reject(self, error: ConfigurationError) -> bytes:
+        self.failure = type(error)
+        if _routes_have_secrets(self.loaded.configuration):  # one may have been revoked
+            await self.rebuild_routes(self.loaded.configuration)
+        for problem in error.problems:
+            self._log.error("configuration reload failed: {problem}", problem=problem)
+        if error.needs_environment:
+            self._log.error("a node reads its environment at startup; restart it to change that")
+        if isinstance(error, UpgradeRequiredError):
+            return NEEDS_EVERY_MEMBER
+        self.record_problems(error.problems)
+        return WITH_REASONS if await self._wait_until(self.is_record_saved) else REJECTED
 
     async def _wait_until(self, condition: Callable[[], bool]) -> bool:
         for _ in range(_COMMIT_POLLS_MAX):
@@ -273,15 +294,18 @@ class ConfigReloader:
             self._log.warn("configuration reloaded: {words}", words=each.one_line_text)
         return b"".join(sorted({_RESULT_BY_KIND[each.kind] for each in warnings}))
 
-    def _load_and_compare(
-        self, path: Path
-    ) -> tuple[CheckedConfiguration, list[str], list[str], list[str]]:
-        """Return the file, and the warnings about bypassed consumers, changed selectors and opened methods. Runs in a thread."""
+    def _load_and_compare(self, path: Path) -> tuple[CheckedConfiguration, _SlowWarnings]:
+        """Return the file and its warnings. Runs in a thread."""
         checked, previous = self.load(path), record_entry(self.loaded.configuration)
         edit = previous, checked.configuration
         opened = list(opened_method_warnings(previous.open_methods, checked.configuration))
         opened += exemption_warnings(*edit)
-        return checked, list(bypass_warnings(*edit)), list(changed_value_warnings(*edit)), opened
+        return checked, _SlowWarnings(
+            bypasses=list(bypass_warnings(*edit)),
+            selectors=list(changed_value_warnings(*edit)),
+            opened=opened,
+            credentials=unusable_credentials(checked.configuration),
+        )
 
     def _warn_of_key_changes(self, old: Configuration, effective: Configuration) -> bool:
         """Log the changes of idempotency keys, and return whether there are any."""

@@ -181,7 +181,8 @@ def test_webhook_signature_is_verified_across_secret_rotation(open_node, tmp_pat
     secret.write_text("")
     os.kill(node.pid, signal.SIGHUP)
     eventually("the reload error in the log", lambda: "cannot load the secret" in nodes.log("a"))
-    assert post(own).status_code == 403  # a failed reload changes nothing
+    emptied = hmac.digest(b"another one", b"Hello, World!", "sha256").hex()
+    eventually("the emptied secret is revoked", lambda: post(emptied).status_code == 503)
     log = nodes.log("a")
     assert "Everybody" not in log
     assert "another one" not in log

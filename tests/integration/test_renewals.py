@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hmac
 import os
 import signal
 import socket
@@ -113,3 +114,24 @@ def test_reload_command_warns_of_each_invalid_credential(nodes, capsys):
             assert ("previous one stays in use" in capsys.readouterr().err) == (text != valid)
             main(["status", "--admin", nodes.nodes["a"].admin])
             assert ("failed to reload a token" in capsys.readouterr().out) == (text != valid)
+
+
+def test_secret_is_revoked_although_the_file_is_rejected(tmp_path, request):
+    secret, old, new = tmp_path / "secret", b"o" * 32, b"n" * 32
+    secret.write_bytes(old)
+    route = {"path": "/leads", "signature": {"type": "github", "secrets": [f"file:{secret}"]}}
+    nodes = Nodes(tmp_path, size=1, extra={"route": [route]})
+    request.addfinalizer(nodes.close)
+
+    def status(key):
+        headers = {"X-Hub-Signature-256": f"sha256={hmac.new(key, b'{}', 'sha256').hexdigest()}"}
+        return nodes.post("a", b"{}", headers=headers)[0]
+
+    assert (status(old), status(new)) == (200, 403)
+    secret.write_bytes(new)
+    file = tmp_path / "nodes/a.toml"
+    valid = file.read_text()
+    request.addfinalizer(lambda: file.write_text(valid))  # stopping the node reads it
+    file.write_text("not TOML")
+    assert main(["reload", str(nodes.nodes["a"].pid)]) == 1
+    assert (status(old), status(new)) == (403, 200)

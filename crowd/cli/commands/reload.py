@@ -24,6 +24,7 @@ from crowd.node.reload_result import (
     DIVERTING_ROUTE,
     KEEPING_CREDENTIAL,
     KEEPING_REVOKED_ACCESS,
+    LACKING_CREDENTIAL,
     NEEDING_RESTART,
     NEEDS_EVERY_MEMBER,
     NOT_COMMITTED,
@@ -55,6 +56,8 @@ _WARNINGS: Final = {
         "a token, certificate or secret could not be loaded, so the previous one stays "
         "in use; the node's log names it"
     ),
+    LACKING_CREDENTIAL: "a secret or certificate for a consumer or upstream is unusable, so this node's requests to it fail; "
+    "the node's log names it",
     REFUSING_MESSAGES: "the node now responds 503 on some routes; `crowd status` names them",
     STILL_WITHHELD: "the node still withholds this file, and is not ready; `crowd status` has the reason and the steps",
     NOT_IN_FORCE: (

@@ -83,3 +83,13 @@ def test_reload_of_a_file_that_stays_withheld_does_not_blame_the_quorum(node, ca
     signal.signal(signal.SIGHUP, lambda *_: (node.reload.reload(), clock.pump([0.05] * 70)))
     assert main(["reload", str(os.getpid())]) == int(is_refused)
     assert "still withholds" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("content", [None, "", "valid"])
+def test_unusable_secret_of_a_consumer_is_reported(node, capsys, tmp_path, content):
+    secret = tmp_path / "bearer"
+    if content is not None:
+        secret.write_text(content)
+    node.reload.path.write_text(FILE + f'auth.bearer = "file:{secret}"')
+    assert main(["reload", str(os.getpid())]) == 0
+    assert ("is unusable" in capsys.readouterr().err) == (content != "valid")

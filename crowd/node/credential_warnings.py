@@ -1,4 +1,4 @@
-"""Warnings of ``crowd check --secrets`` and of a reload about credentials for consumers and upstreams.
+"""Warnings of ``crowd check --secrets`` and of a reload about credentials for outgoing requests.
 
 A node starts without them, but every request that needs one fails.
 """
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from twisted.internet.task import Clock
 
-from crowd.config.codec import decode_upstream
+from crowd.config.codec import decode_consumer, decode_upstream
 from crowd.config.settings import ConsumerSettings
 from crowd.credentials.files import line_secrets
 from crowd.credentials.http_auth import clean_single_line_secret
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from crowd.config.loader import Configuration
-    from crowd.config.settings import ServiceSettings
+    from crowd.config.settings import ServiceSettings, TlsSettings
     from crowd.credentials.signing import Secret
 
 
@@ -47,15 +47,24 @@ def _all_problems(configuration: Configuration) -> Iterator[tuple[str, _Problem]
     for route in (*configuration.routes, *configuration.pass_through):
         problems = _problems(decode_upstream(route))
         yield from ((f"upstream of route {route.path}", each) for each in problems)
+    for policy in configuration.policies:
+        if policy.jwt is not None:
+            yield from ((f"jwt of route {policy.path}", x) for x in _tls_problems(policy.jwt.tls))
+    if configuration.notify is not None:
+        yield from (("notify", each) for each in _problems(decode_consumer(configuration.notify)))
 
 
 def _problems(service: ServiceSettings) -> Iterator[_Problem]:
     yield from _unusable_secrets(line_secrets(service), clean_single_line_secret)
     if isinstance(service, ConsumerSettings):
         yield from _unusable_secrets(service.signing_secrets, parse_signing_key)
-    if service.tls.has_files:
+    yield from _tls_problems(service.tls)
+
+
+def _tls_problems(tls: TlsSettings) -> Iterator[_Problem]:
+    if tls.has_files:
         try:  # nothing connects, so the host is irrelevant
-            ConsumerTLS(Clock(), "localhost", service.tls).reload_if_changed()
+            ConsumerTLS(Clock(), "localhost", tls).reload_if_changed()
         except AttemptFailedError as error:
             yield _Problem(error.detail)
 

@@ -39,7 +39,7 @@ class PeerCertificates:
     def reload(self) -> bool:
         """Reload the files. On failure, log the problems, keep the certificate and return False."""
         try:
-            self.security.reload_credentials(self._wall(), **self._read_pem_files())
+            closed = self.security.reload_credentials(self._wall(), **self._read_pem_files())
         except ConfigurationError as error:
             for problem in error.problems:
                 self._log.error(
@@ -49,6 +49,8 @@ class PeerCertificates:
             return False
         expires = self.security.expires.isoformat()
         self._log.info("peer certificate reloaded; it expires {expires}", expires=expires)
+        if closed:
+            self._log.info("a cluster CA was removed; connections closed: {count}", count=closed)
         return True
 
     def _read_pem_files(self) -> dict[str, bytes]:

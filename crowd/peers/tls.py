@@ -30,6 +30,8 @@ from crowd.model.errors import ConfigurationError, PeerRejectedError
 from crowd.peers.certificates import node_dns_name
 from crowd.sockets.tls import (
     ReloadableTLSContext,
+    authority_identity,
+    close_revoked_connections,
     describe_verify_error,
     key_matches_certificate,
     make_certificate_options,
@@ -71,16 +73,22 @@ class MutualTLS:
         self._cluster = cluster
         self._name = name
         self._context, self.expires = self._build_context(certificate, private_key, authority)
+        self._authorities = _identities(authority)
         self._creator: Any = _CertificateErrorReporter(lambda: self._context)
 
     def reload_credentials(
         self, now: datetime, *, certificate: bytes, private_key: bytes, authority: bytes
-    ) -> None:
+    ) -> int:
         """Replace the credentials and CAs used for new connections. `now` is in UTC.
 
+        Closes the connections of a removed CA, and returns their number. Renewed peers reconnect.
         Raises ConfigurationError listing every problem, in which case nothing is changed.
         """
         self._context, self.expires = self._build_context(certificate, private_key, authority, now)
+        earlier, self._authorities = self._authorities, _identities(authority)
+        if earlier <= self._authorities:
+            return 0
+        return close_revoked_connections(self._creator.protocols, self._authorities)
 
     def _build_context(
         self, certificate: bytes, private_key: bytes, authority: bytes, now: datetime | None = None
@@ -151,6 +159,10 @@ class MutualTLS:
         return identities
 
 
+def _identities(authorities: bytes) -> set[bytes]:
+    return set(map(authority_identity, read_certificates(authorities)))
+
+
 def _identify_peer(
     transport: Any,
     dns_name_by_allowed_node: Callable[[x509.Certificate], dict[str, str]],
@@ -173,8 +185,14 @@ def _identify_peer(
 class _CertificateErrorReporter(ReloadableTLSContext):
     """TLS connection factory that reports why a certificate was rejected; OpenSSL omits that."""
 
+    def __init__(self, current_context: Callable[[], SSL.Context]) -> None:
+        super().__init__(current_context)
+        self.protocols: weakref.WeakSet[Any] = weakref.WeakSet()
+        """The accepted and dialed connections, some of which may have closed."""
+
     def serverConnectionForTLS(self, tlsProtocol: Any) -> SSL.Connection:  # noqa: N802, N803  Twisted's names
         connection = super().serverConnectionForTLS(tlsProtocol)
+        self.protocols.add(tlsProtocol)
         protocol = weakref.ref(tlsProtocol)  # the protocol owns the connection; avoid a cycle
 
         def verify(

@@ -19,7 +19,7 @@ from twisted.internet.ssl import Certificate, CertificateOptions, trustRootFromC
 from zope.interface import implementer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Container, Iterable, Sequence
     from datetime import datetime
 
 _SUPPORTED_KEY_TYPES: Final = (
@@ -76,6 +76,26 @@ def key_matches_certificate(key: Any, certificate: x509.Certificate) -> bool:
         return bool(certificate.public_key() == key.public_key())
     except (UnsupportedAlgorithm, ValueError):
         return False
+
+
+def close_revoked_connections(protocols: Iterable[Any], trusted: Container[bytes]) -> int:
+    """Abort the connections that a removed CA may have verified, and return their number.
+
+    `trusted` has the `authority_identity` of each remaining CA.
+    """
+    revoked = [x for x in protocols if x.connected and _may_be_revoked(x.getHandle(), trusted)]
+    for each in revoked:
+        each.abortConnection()
+    return len(revoked)
+
+
+def _may_be_revoked(connection: SSL.Connection, trusted: Container[bytes]) -> bool:
+    if connection.get_peer_finished() is None:
+        return True  # its handshake would finish with the earlier CAs
+    if connection.get_peer_certificate() is None:
+        return False
+    chain = connection.get_verified_chain()
+    return not chain or authority_identity(chain[-1].to_cryptography()) not in trusted
 
 
 def authority_identity(certificate: x509.Certificate) -> bytes:

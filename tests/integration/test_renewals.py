@@ -135,3 +135,22 @@ def test_secret_is_revoked_although_the_file_is_rejected(tmp_path, request):
     file.write_text("not TOML")
     assert main(["reload", str(nodes.nodes["a"].pid)]) == 1
     assert (status(old), status(new)) == (403, 200)
+
+
+def test_peer_of_a_removed_ca_is_disconnected_until_it_is_renewed(nodes):
+    """Node b accepts one of its two connections, and dials the other."""
+    files, (new, new_key) = nodes.directory / "nodes", create_cluster_ca("crowd")
+    authorities = files / "authority.pem"
+    authorities.write_bytes(authorities.read_bytes() + new)
+    reload(nodes, "a", "b", "c")
+    for name in nodes.nodes:
+        certificate, key = create_node_certificate(new, new_key, "crowd", name)
+        (files / f"{name}.pem").write_bytes(certificate)
+        (files / f"{name}.key").write_bytes(key)
+    reload(nodes, "a", "c")
+    authorities.write_bytes(new)
+    reload(nodes, "a", "c")
+    assert nodes.post("b")[0] in {503, 504}
+    eventually("the others serve", lambda: nodes.post("a")[0] == 200)
+    reload(nodes, "b")
+    eventually("b rejoins", lambda: nodes.post("b")[0] == 200)

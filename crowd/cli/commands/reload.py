@@ -56,7 +56,7 @@ _WARNINGS: Final = {
         "a token, certificate or secret could not be loaded, so the previous one stays "
         "in use; the node's log names it"
     ),
-    LACKING_CREDENTIAL: "a secret or certificate for a consumer or upstream is unusable, so this node's requests to it fail; "
+    LACKING_CREDENTIAL: "a secret or certificate for outgoing requests is unusable, so they fail on this node; "
     "the node's log names it",
     REFUSING_MESSAGES: "the node now responds 503 on some routes; `crowd status` names them",
     STILL_WITHHELD: "the node still withholds this file, and is not ready; `crowd status` has the reason and the steps",

@@ -23,6 +23,7 @@ from crowd.model.errors import ConfigurationError
 from crowd.sockets.tls import (
     ReloadableTLSContext,
     authority_identity,
+    close_revoked_connections,
     key_matches_certificate,
     make_certificate_options,
     read_certificates,
@@ -95,7 +96,9 @@ class ProducerTLS:
             with suppress(ConfigurationError):  # one of the problems that were just logged
                 self._load_files(self._read_only_client_cas, valid_at=None)
         if earlier_cas - self._client_cas:
-            self._close_revoked_connections()
+            connections = (each for factory in self._factories for each in factory.protocols)
+            count = close_revoked_connections(connections, self._client_cas)
+            self._log.info("a client CA was removed; connections closed: {count}", count=count)
         return is_loaded
 
     def _reload_all_files(self) -> bool:
@@ -115,21 +118,6 @@ class ProducerTLS:
     def _read_only_client_cas(self, path: str) -> bytes:
         is_kept = path in {self._files.certificate, self._files.private_key}
         return self.contents[path] if is_kept else self._read_path(path)
-
-    def _close_revoked_connections(self) -> None:
-        connections = (each for factory in self._factories for each in factory.protocols)
-        revoked = [each for each in connections if self._may_be_revoked(each.getHandle())]
-        for each in revoked:
-            each.abortConnection()
-        self._log.info("a client CA was removed; connections closed: {count}", count=len(revoked))
-
-    def _may_be_revoked(self, connection: SSL.Connection) -> bool:
-        if connection.get_peer_finished() is None:
-            return True  # its handshake would finish with the earlier CAs
-        if connection.get_peer_certificate() is None:
-            return False
-        chain = connection.get_verified_chain()
-        return not chain or authority_identity(chain[-1].to_cryptography()) not in self._client_cas
 
     def _load_files(self, read_path: Callable[[str], bytes], valid_at: datetime | None) -> None:
         """Load the certificate, key and client CA for new connections, or change nothing.

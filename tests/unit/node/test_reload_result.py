@@ -93,3 +93,17 @@ def test_unusable_secret_of_a_consumer_is_reported(node, capsys, tmp_path, conte
     node.reload.path.write_text(FILE + f'auth.bearer = "file:{secret}"')
     assert main(["reload", str(os.getpid())]) == 0
     assert ("is unusable" in capsys.readouterr().err) == (content != "valid")
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        '[notify]\nurl = "https://h"\n',
+        '[[route]]\npath = "/j"\n[route.jwt]\nissuer = "https://h"\naudience = "x"\n',
+    ],
+)
+def test_empty_ca_file_of_another_service_is_reported(node, capsys, tmp_path, table):
+    (tmp_path / "ca.pem").touch()
+    node.reload.path.write_text(f'{FILE}{table}tls.ca_file = "{tmp_path}/ca.pem"')
+    assert main(["reload", str(os.getpid())]) == 0
+    assert "is unusable" in capsys.readouterr().err

@@ -434,3 +434,18 @@ tests:
               summary: growing is still paused, and its backlog is growing
               runbook_url: docs/reference/alerts.md#crowdconsumerpaused
       - {alertname: CrowdConsumerPaused, eval_time: 22m, exp_alerts: []}
+
+  - name: issuers
+    interval: 1m
+    input_series:
+      - {series: 'crowd_jwks_failing{job="crowd", instance="a"}', values: "1x9 0x5"}
+    alert_rule_test:
+      - {alertname: CrowdIssuerDown, eval_time: 4m, exp_alerts: []}
+      - alertname: CrowdIssuerDown
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {job: crowd, instance: a, severity: ticket}
+            exp_annotations:
+              summary: a cannot fetch the signing keys of a JWT issuer
+              runbook_url: docs/reference/alerts.md#crowdissuerdown
+      - {alertname: CrowdIssuerDown, eval_time: 12m, exp_alerts: []}

@@ -227,6 +227,14 @@ groups:
           summary: "Old pending messages prevent {{ $labels.job }} from compacting its log"
           runbook_url: docs/reference/alerts.md#crowdlogpinned
 
+      - alert: CrowdIssuerDown
+        expr: crowd_jwks_failing > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} cannot fetch the signing keys of a JWT issuer"
+          runbook_url: docs/reference/alerts.md#crowdissuerdown
+
       - alert: CrowdCertificateEnds
         expr: |
           crowd_http_certificate_end_seconds - time() < 14 * 86400

@@ -136,6 +136,7 @@ class NodeStatusReporter:
                 "draining", not self.ingress.draining, "yes" if self.ingress.draining else "no"
             ),
             *self._check_certificates(),
+            *self._check_issuers(),
             self._check_accepting(warnings),
             self._check_consumers(warnings),
             check_configuration(
@@ -146,6 +147,11 @@ class NodeStatusReporter:
             ),
             ReadinessCheck("format", True, self._describe_raft_log_format()),
         ]
+
+    def _check_issuers(self) -> Iterator[ReadinessCheck]:
+        if self.ingress.metric_samples().get("crowd_jwks_failing"):
+            detail = "the last fetch of signing keys failed, so withdrawn keys may still work, and new ones get 503"
+            yield ReadinessCheck("jwt", True, detail, WarningKind.ISSUER_DOWN)
 
     def _check_split(self) -> Iterator[ReadinessCheck]:
         """Fail while this node rejects messages because of another cluster, or looks for one."""

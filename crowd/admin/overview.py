@@ -31,6 +31,7 @@ from crowd.node.alerts import (
 )
 from crowd.node.redirect_report import NOTIFIED_FOR_S, describe_redirects, new_redirect_alerts
 from crowd.node.removed_consumers import removed_consumer_alerts
+from crowd.node.separated_members import separated_member_alerts, unreachable_members
 from crowd.node.storage_alerts import StorageReport, local_storage_report, storage_alerts
 from crowd.node.traffic_monitor import RouteTraffic  # noqa: TC001  msgspec resolves it
 from crowd.raft.membership import MembershipState
@@ -75,6 +76,8 @@ class NodeStatusReport(msgspec.Struct, frozen=True):
     traffic: tuple[RouteTraffic, ...] | None = None
     """None from release 0.3 and earlier."""
     upstream_addresses: tuple[InstanceStatus, ...] = ()
+    unreachable_members: tuple[str, ...] = ()
+    """Empty from release 0.5.0 and earlier."""
 
 
 def _without_traffic(report: NodeStatusReport) -> dict[str, Any]:
@@ -110,6 +113,7 @@ class ClusterOverview:
         self._storage_reports: dict[str, StorageReport] = {}
         self._peer_traffic: dict[str, tuple[RouteTraffic, ...]] = {}
         self._peer_upstreams: dict[str, tuple[InstanceStatus, ...]] = {}
+        self._started_s = self.clock.seconds()
         self._peers_queried_s = float("-inf")
         self._backlog_ages = BacklogAgeCalculator(self.engine)
         self._reasons = DeadLetterReasonCache(self.engine.ledger)
@@ -296,6 +300,11 @@ class ClusterOverview:
             alerts.append(no_leader_alert(engine, unavailable.why, unavailable.do))
         foreign = engine.peers.foreign.names
         alerts += map(foreign_node_alert, foreign)
+        alerts += separated_member_alerts({
+            name: report.unreachable_members
+            for name, (_, report) in self._peer_reports.items()
+            if name in names and membership.is_connected(name)
+        })  # fmt: skip
         for name in names:
             is_connected = membership.is_connected(name)
             received_s, report = self._peer_reports.get(name, (None, None))
@@ -343,4 +352,5 @@ class ClusterOverview:
             storage=local_storage_report(engine),
             traffic=self.route_traffic(),
             upstream_addresses=self.upstream_addresses(),
+            unreachable_members=unreachable_members(engine, self._started_s, self.clock.seconds()),
         )

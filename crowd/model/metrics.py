@@ -156,6 +156,8 @@ METRICS: Final = (
         "Duration of a log write including its fdatasync. Every message waits for such a write on a quorum of nodes."),
     Metric("crowd_journal_write_seconds_total", _COUNTER, "Time spent writing to the Raft log."),
     Metric("crowd_journal_written_bytes_total", _COUNTER, "Bytes written to the Raft log."),
+    Metric("crowd_jwks_failing", _GAUGE,
+        "JWT issuers for which the last fetch of signing keys failed, summed over all workers."),
     Metric("crowd_jwks_fetch_failures_total", _COUNTER,
         "Failed attempts to fetch the signing keys of a JWT issuer. Cached keys stay in use. The log has the reason."),
     Metric("crowd_last_backup_timestamp_seconds", _GAUGE,

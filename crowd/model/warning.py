@@ -41,6 +41,7 @@ class WarningKind(StrEnum):
     CERTIFICATE_EXPIRED = auto()
     RELOAD_FAILED = auto()
     CREDENTIAL_KEPT = auto()
+    ISSUER_DOWN = auto()
     RELOAD_NEEDS_UPGRADE = auto()
     RESTART_NEEDED = auto()
 

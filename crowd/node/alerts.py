@@ -48,7 +48,7 @@ REMOVED_CONSUMER_DEAD_LETTERS: Final = "CrowdRemovedConsumerDeadLetters"
 
 NON_URGENT: Final = (
     STATE_DIVERGED, "CrowdNodeDown", "CrowdNodeNotReady", "CrowdDiskDamaged", "CrowdConsumerDuplicate", "CrowdMessagesWait",
-    REDELIVERY_PENDING, CONSUMER_PAUSED, ADDRESS_DOWN,
+    REDELIVERY_PENDING, CONSUMER_PAUSED, ADDRESS_DOWN, "CrowdIssuerDown",
     LOG_PINNED, ROUTE_NEVER_ACCEPTED, "CrowdDeadLetters", REMOVED_CONSUMER_DEAD_LETTERS,
     NEW_REDIRECT, "CrowdConsumerOrphaned", "CrowdCertificateEnds", "CrowdKeysForgotten",
 )  # fmt: skip
@@ -195,6 +195,7 @@ def local_node_alerts(engine: RaftEngine, checks: Sequence[ReadinessCheck]) -> l
         do = "If the node has just started, wait for it to catch up. Otherwise check its log"
         found.append(Alert("CrowdNodeNotReady", name, title, "; ".join(failed), do))
     found += [_file_alert(name, each) for each in checks if each.warning in _FILE_WARNINGS]
+    found += [_issuer_alert(name, x) for x in checks if x.warning is WarningKind.ISSUER_DOWN]
     if engine.repairs.corrupt_entry_count or engine.store.corruption_reports:
         title = f"Corrupt data on the disk of node {name}"
         detail = next(each.detail for each in checks if each.name == "damage")
@@ -208,6 +209,12 @@ def local_node_alerts(engine: RaftEngine, checks: Sequence[ReadinessCheck]) -> l
         do = "Replace the certificate file with a renewed one, then send the node SIGHUP"
         found.append(Alert("CrowdCertificateEnds", name, title, "; ".join(expiring), do))
     return found
+
+
+def _issuer_alert(name: str, check: ReadinessCheck) -> Alert:
+    title = f"Node {name} cannot fetch the signing keys of a JWT issuer"
+    do = "The node's log names the issuer and the error. The fetch is retried automatically"
+    return Alert("CrowdIssuerDown", name, title, check.detail, do)
 
 
 def _file_alert(name: str, check: ReadinessCheck) -> Alert:

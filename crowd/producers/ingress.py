@@ -378,6 +378,7 @@ class InProcessIngress(Service):
             "crowd_http_connections_refused_total": producers.connections_refused,
             "crowd_idempotency_missing_total": self._routes.counters.missing_ids,
             "crowd_http_in_flight_bytes": producers.budget.used,
+            "crowd_jwks_failing": self._routes.signing_keys.count_failing(),
             "crowd_jwks_fetch_failures_total": self._routes.signing_keys.fetch_failures,
             'crowd_pass_through_in_flight{kind="request"}': in_use(ConnectionLimitKind.REQUEST),
             'crowd_pass_through_in_flight{kind="stream"}': in_use(ConnectionLimitKind.STREAM),

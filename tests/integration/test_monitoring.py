@@ -38,6 +38,7 @@ ONLY_WITH_PROMTOOL = {
     "CrowdRouteNeverAccepted",
     "CrowdUpstreamDown",
     "CrowdAddressDown",
+    "CrowdIssuerDown",
     "CrowdConsumerPaused",
     "CrowdRedeliveryPending",
     "CrowdRemovedConsumerDeadLetters",

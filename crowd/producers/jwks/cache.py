@@ -86,6 +86,10 @@ class SigningKeyCache:
         except (OSError, ValueError) as error:
             self._log_file_error("read", error)
 
+    @property
+    def is_failing(self) -> bool:
+        return bool(self._error)
+
     def current_keys(self) -> Sequence[PublicKey]:
         return self._keys if self._wall_s() < self._fetched_s + STALE_MAX_S else ()
 
@@ -187,6 +191,9 @@ class SigningKeyRegistry:
         self._reactor = reactor
         self._wall_s = wall_s
         self._caches: dict[object, SigningKeyCache] = {}
+
+    def count_failing(self) -> int:
+        return sum(each.is_failing for each in list(self._caches.values()))
 
     def caches_by_route(self, configuration: Configuration) -> dict[str, SigningKeyCache]:
         """Return the cache of each route that has ``jwt``. May be called in any thread."""

@@ -131,6 +131,7 @@ class Ingress:
 
     draining = False
     connection_count = 1
+    failing_issuers = 0
 
     def metric_samples(self):
         own = (
@@ -139,7 +140,8 @@ class Ingress:
                                   "crowd_idempotency_missing_", "crowd_jwks_"))
             and m.name != "crowd_http_certificate_end_seconds"
         )  # fmt: skip
-        return {m.name + "".join(f'{{{label}="1"}}' for label in m.labels): 1 for m in own}
+        samples = {m.name + "".join(f'{{{label}="1"}}' for label in m.labels): 1 for m in own}
+        return samples | {"crowd_jwks_failing": self.failing_issuers}
 
     def readiness_checks(self):
         return [ReadinessCheck("workers", True, "2 of 2")]
@@ -468,3 +470,11 @@ def test_readiness_reports_certificate_expiry(left, detail):
     status = view(Engine("a"), NOW + left)
     (check,) = [each for each in status.readiness_checks() if each.name == "certificate"]
     assert (check.is_ok, check.text) == (True, detail)
+
+
+def test_failing_issuer_warns_but_leaves_the_node_ready():
+    reporter = view(Engine())
+    healthy = reporter.readiness_checks()
+    reporter.ingress.failing_issuers = 1
+    (check,) = (each for each in reporter.readiness_checks() if each not in healthy)
+    assert (check.name, check.is_ok, check.text[:8]) == ("jwt", True, "WARNING:")

@@ -169,3 +169,14 @@ def test_every_node_reports_the_member_whose_state_hash_differs(cluster):
         found = overview_on(cluster, name)
         assert alerts(found) == [("CrowdStateDiverged", odd)]
         assert not any(each["said"]["alerts"] for each in found["nodes"]), "0.3 would fail on it"
+
+
+def test_leader_shows_followers_that_cannot_reach_each_other(cluster):
+    one, other = sorted(cluster.followers)
+    cluster.wires.cut.add(frozenset((one, other)))
+    cluster.wires.disconnect(one, other, "firewall")
+    assert alerts(overview_on(cluster, cluster.leader)) == [], "they may be reconnecting"
+    (alert,) = overview_on(cluster, cluster.leader, 4)["alerts"]
+    assert alert["title"] == f"Nodes {one} and {other} cannot reach each other"
+    cluster.wires.heal()
+    assert alerts(overview_on(cluster, cluster.leader)) == []

@@ -34,6 +34,7 @@ def engine():
         ),
         (WarningKind.CERTIFICATE_EXPIRING, "reworded", [("CrowdCertificateEnds", "")]),
         (WarningKind.CERTIFICATE_EXPIRED, "reworded", [("CrowdCertificateEnds", "")]),
+        (WarningKind.ISSUER_DOWN, "reworded", [("CrowdIssuerDown", "")]),
         (None, "WARNING: only looks like one", []),
     ],
 )

@@ -80,9 +80,11 @@ def test_without_keys_the_response_is_503_until_the_issuer_is_back(tmp_path):
     response = node.request(bearer())
     assert (problem_of(response), response.fields[b"retry-after"]) == (UNAVAILABLE, b"5")
     assert node.routes.signing_keys.fetch_failures == 1
+    assert node.routes.signing_keys.count_failing() == 1
     node.publish(KEY)
     node.serve_issuer(RETRY_S)
     assert node.request(bearer()).status == 200
+    assert node.routes.signing_keys.count_failing() == 0
 
 
 @pytest.mark.usefixtures("node")

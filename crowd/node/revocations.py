@@ -10,7 +10,8 @@ An earlier file on a new disk may be an old image. It counts once the member edi
 has the grant, unless that file has revoked access itself.
 
 A member *reinstates* a grant for itself by an edit on its own disk, of a file that is at least as recent as
-the removal. If that file has another revoked grant, the member must also complete a majority.
+the removal. If that file has another revoked grant, the member must also complete a majority,
+or wait until a majority has made such an edit.
 The revocation ends once a majority has reinstated it.
 """
 
@@ -40,6 +41,8 @@ class Revocation:
         self._had_majority = False
         self.is_in_force = False
         self.reinstated_by: set[str] = set()
+        self._edited_by: set[str] = set()
+        """Those members, and the ones whose edit waits for a majority."""
         self.removal = 0
         """The number of the last change that removed it before it was revoked."""
 
@@ -55,20 +58,28 @@ class Revocation:
         """Apply a change. A file that neither has nor lacks the grant inherits it, unless it is revoked."""
         node, had = change.node, self._had(change)
         keeps = not change.is_removal and (has or (had and not lacks and not self.is_in_force))
-        if self.is_in_force and keeps and self.allows(change):
-            self.reinstated_by.add(node)
+        if self.is_in_force and keeps:
+            self._count_edit(change)
         self._members = members_after(change, self._members)
         self._having = (self._having | {node} if keeps else self._having - {node}) & self._members
         self.reinstated_by &= self._having
+        self._edited_by &= self._having
         if keeps:
             self._unconfirmed.pop(node, None)
         if self.is_in_force:
-            if change.baseline and self._is_majority(len(self.reinstated_by)):
+            if change.baseline and self._is_majority(len(self._edited_by)):
+                self._edited_by = set()
                 self.is_in_force, self.reinstated_by, self._removed_by = False, set(), set()
         elif keeps:
             self._removed_by.discard(node)
         elif had or (lacks and node in self._unconfirmed):
             self._remove(number, change)
+
+    def _count_edit(self, change: AccessChange) -> None:
+        if self.allows(change):
+            self.reinstated_by.add(change.node)
+        if change.node not in self._having and change.baseline >= self._revision:
+            self._edited_by.add(change.node)
 
     def _had(self, change: AccessChange) -> bool:
         if change.node in self._members or not change.is_joining:

@@ -563,6 +563,11 @@ DEFINITIONS = (
         test="tests/unit/replica/test_replay_expiry.py::test_cancellation_is_checked_again_when_it_applies",
     ),
     Mutation(
+        "an early confirmation is forgotten", "a majority reinstates access in any order",
+        "crowd/node/revocations.py", "len(self._edited_by)", "len(self.reinstated_by)",
+        test="tests/unit/node/test_reinstatement_order.py::test_outdated_member_counts_if_it_had_loaded_the_removal",
+    ),
+    Mutation(
         "retention: a later max_age is ignored", "a removed consumer's dead letters can be kept longer",
         "crowd/ledger/dead_letter_retention.py", "longest_us.get(original_name(old.name), 0)", "0",
         profile="letters", seeds=200,

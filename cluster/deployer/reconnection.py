@@ -14,7 +14,7 @@ from cryptography import x509
 from cluster.deployer.directory import local_name
 from cluster.deployer.machine import DeployError
 from cluster.systemd.installer import CONFIG_DIR
-from crowd.peers.tls import is_issued_by
+from crowd.sockets.tls import is_issued_by
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

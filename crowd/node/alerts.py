@@ -206,7 +206,7 @@ def local_node_alerts(engine: RaftEngine, checks: Sequence[ReadinessCheck]) -> l
     expiring = [f"{each.name}: {each.text}" for each in checks if each.warning in _EXPIRY_WARNINGS]
     if expiring:
         title = f"A certificate of node {name} has expired or expires soon"
-        do = "Replace the certificate file with a renewed one, then send the node SIGHUP"
+        do = "Renew the certificate, or its CA if that expires first, then send the node SIGHUP"
         found.append(Alert("CrowdCertificateEnds", name, title, "; ".join(expiring), do))
     return found
 

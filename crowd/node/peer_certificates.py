@@ -1,10 +1,12 @@
 """Loading of the peer TLS certificate, key and CA, at startup and on reload.
 
-``crowd.peers.tls`` validates the contents. A reload with invalid files changes nothing.
+``crowd.peers.tls`` validates the contents. A reload with invalid files keeps the certificate and key.
+A CA file that fits them still applies, because it may revoke a peer.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -46,12 +48,18 @@ class PeerCertificates:
                     "failed to reload the peer certificate, keeping the current one: {problem}",
                     problem=problem,
                 )
+            with suppress(ConfigurationError, OSError):  # then the previous CAs stay too
+                authority = Path(self._cluster.authority).read_bytes()
+                self._log_closed(self.security.reload_authorities(authority))
             return False
         expires = self.security.expires.isoformat()
         self._log.info("peer certificate reloaded; it expires {expires}", expires=expires)
-        if closed:
-            self._log.info("a cluster CA was removed; connections closed: {count}", count=closed)
+        self._log_closed(closed)
         return True
+
+    def _log_closed(self, count: int) -> None:
+        if count:
+            self._log.info("a cluster CA was removed; connections closed: {count}", count=count)
 
     def _read_pem_files(self) -> dict[str, bytes]:
         read: dict[str, bytes] = {}

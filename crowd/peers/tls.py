@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 from OpenSSL import SSL
 from service_identity import CertificateError, VerificationError
 from service_identity.cryptography import extract_patterns
@@ -31,8 +30,10 @@ from crowd.peers.certificates import node_dns_name
 from crowd.sockets.tls import (
     ReloadableTLSContext,
     authority_identity,
+    chain_expiry,
     close_revoked_connections,
     describe_verify_error,
+    is_issued_by,
     key_matches_certificate,
     make_certificate_options,
     read_certificates,
@@ -56,7 +57,7 @@ class MutualTLS:
 
     `certificate` (followed by any intermediates), `private_key` and `authority` (one CA
     certificate, or several during a rotation) are PEM contents, not paths. Raises
-    ConfigurationError listing every problem in them. `expires` is the certificate's expiry, in UTC.
+    ConfigurationError listing every problem in them. `expires` is when the certificate or its CA expires, in UTC.
     """
 
     def __init__(
@@ -73,7 +74,7 @@ class MutualTLS:
         self._cluster = cluster
         self._name = name
         self._context, self.expires = self._build_context(certificate, private_key, authority)
-        self._authorities = _identities(authority)
+        self._own, self._authorities = (certificate, private_key), _identities(authority)
         self._creator: Any = _CertificateErrorReporter(lambda: self._context)
 
     def reload_credentials(
@@ -85,6 +86,15 @@ class MutualTLS:
         Raises ConfigurationError listing every problem, in which case nothing is changed.
         """
         self._context, self.expires = self._build_context(certificate, private_key, authority, now)
+        self._own = certificate, private_key
+        return self._close_untrusted(authority)
+
+    def reload_authorities(self, authority: bytes) -> int:
+        """Do the same as `reload_credentials`, but keep the certificate and key."""
+        self._context, self.expires = self._build_context(*self._own, authority)
+        return self._close_untrusted(authority)
+
+    def _close_untrusted(self, authority: bytes) -> int:
         earlier, self._authorities = self._authorities, _identities(authority)
         if earlier <= self._authorities:
             return 0
@@ -93,7 +103,7 @@ class MutualTLS:
     def _build_context(
         self, certificate: bytes, private_key: bytes, authority: bytes, now: datetime | None = None
     ) -> tuple[Any, datetime]:
-        """Return a TLS context and its certificate's expiry. Checks validity at `now`, if given."""
+        """Return a TLS context and its certificate's expiry. A reload passes `now`, to check its dates and usage."""
         problems: list[str] = []
 
         def parse(option: str, read: Callable[[bytes], Any], pem: bytes) -> Any:
@@ -109,7 +119,9 @@ class MutualTLS:
         if not problems:
             identity = node_dns_name(self._cluster, self._name)
             problems = _find_credential_mismatches(identity, chain, key, authorities)
-            if now is not None and (detail := validity_period_error(chain[0], now)):
+            if now is not None and (
+                detail := validity_period_error(chain[0], now) or _usage_error(chain[0])
+            ):
                 problems.append(f"cluster.certificate: {detail}")
         if problems:
             raise ConfigurationError(tuple(problems))
@@ -119,7 +131,9 @@ class MutualTLS:
             )
         except ValueError as error:
             raise ConfigurationError((f"cluster.certificate: {error}",)) from None
-        return options.getContext(), chain[0].not_valid_after_utc
+        return options.getContext(), chain_expiry(
+            chain[0], [*chain[1:], *authorities], depth=len(chain)
+        )
 
     def wrap_server_factory(self, factory: Any) -> Any:
         return _UnbufferedTLSFactory(self._creator, False, factory, cast("Any", self._clock))
@@ -353,9 +367,12 @@ def _find_credential_mismatches(
     return problems
 
 
-def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
-    try:
-        certificate.verify_directly_issued_by(issuer)
-    except (ValueError, TypeError, InvalidSignature):
-        return False
-    return True
+def _usage_error(certificate: x509.Certificate) -> str:
+    """Check that it is valid at both ends of a connection, as it is without the extension."""
+    with suppress(
+        x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, ValueError
+    ):
+        usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+        if not {x509.OID_SERVER_AUTH, x509.OID_CLIENT_AUTH} <= set(usages):
+            return "expected the extended key usages serverAuth and clientAuth; issue it with both"
+    return ""

@@ -6,7 +6,7 @@ import re
 from typing import TYPE_CHECKING, Any, Final
 
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from OpenSSL import SSL
@@ -28,6 +28,7 @@ _SUPPORTED_KEY_TYPES: Final = (
 )  # fmt: skip
 """Key types that can sign a TLS 1.2 or 1.3 handshake."""
 
+_COMMENT: Final = re.compile(rb"^#[^\r\n]*", re.MULTILINE)
 _PEM_BEGIN: Final = re.compile(rb"^-----BEGIN |^-----[BEGIN]+\Z", re.MULTILINE)
 _PEM_END: Final = re.compile(rb"-----END [^-]+-----")
 
@@ -35,13 +36,14 @@ _NOT_TRUSTED: Final = "is not signed by a trusted CA"
 _VERIFY_ERRORS: Final = {
     2: _NOT_TRUSTED, 9: "is not yet valid according to the local clock", 10: "has expired",
     18: _NOT_TRUSTED, 19: _NOT_TRUSTED, 20: _NOT_TRUSTED, 21: _NOT_TRUSTED, 23: "is revoked",
-    26: "is not valid for server authentication",
+    26: "lacks the key usage for its role, serverAuth or clientAuth",
 }  # fmt: skip
 """Descriptions of OpenSSL's common verification errors (X509_V_ERR_...)."""
 
 
 def read_certificates(pem: bytes) -> list[x509.Certificate]:
     """Return the certificates in `pem`. Raises ValueError if there are none, or one is cut off."""
+    pem = _COMMENT.sub(b"", pem)  # OpenSSL ignores a block that is commented out
     try:
         certificates = x509.load_pem_x509_certificates(pem)
     except ValueError:
@@ -117,6 +119,24 @@ def validity_period_error(certificate: x509.Certificate, now: datetime) -> str:
         not_before = certificate.not_valid_before_utc.isoformat()
         return f"the certificate is not valid until {not_before}; check the system clock"
     return ""
+
+
+def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(issuer)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
+
+
+def chain_expiry(
+    certificate: x509.Certificate, issuers: Sequence[x509.Certificate], *, depth: int
+) -> datetime:
+    """Return when the certificate or one of the next `depth` CAs expires. A renewed CA replaces its old copy."""
+    own = certificate.not_valid_after_utc
+    signers = [x for x in issuers if depth and x != certificate and is_issued_by(certificate, x)]
+    rest = [each for each in issuers if each not in signers]
+    return min(own, max((chain_expiry(x, rest, depth=depth - 1) for x in signers), default=own))
 
 
 def describe_verify_error(error_code: int, depth: int) -> str:

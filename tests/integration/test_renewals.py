@@ -149,7 +149,8 @@ def test_peer_of_a_removed_ca_is_disconnected_until_it_is_renewed(nodes):
         (files / f"{name}.key").write_bytes(key)
     reload(nodes, "a", "c")
     authorities.write_bytes(new)
-    reload(nodes, "a", "c")
+    (files / "c.key").write_text("")  # this must not preserve the CA
+    reload(nodes, "a", "c", until="a cluster CA was removed")
     assert nodes.post("b")[0] in {503, 504}
     eventually("the others serve", lambda: nodes.post("a")[0] == 200)
     reload(nodes, "b")

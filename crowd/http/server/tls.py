@@ -8,7 +8,6 @@ Removing a client CA revokes its certificates, so that also closes their connect
 from __future__ import annotations
 
 from contextlib import suppress
-from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -23,6 +22,7 @@ from crowd.model.errors import ConfigurationError
 from crowd.sockets.tls import (
     ReloadableTLSContext,
     authority_identity,
+    chain_expiry,
     close_revoked_connections,
     key_matches_certificate,
     make_certificate_options,
@@ -33,6 +33,7 @@ from crowd.sockets.tls import (
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from datetime import datetime
 
     from twisted.python.failure import Failure
 
@@ -76,7 +77,7 @@ class ProducerTLS:
         self.contents: dict[str, bytes] = {}
         """Contents of the files in use, by path. This includes the private key."""
         self.expires: datetime
-        """Expiry time of the certificate presented to new connections."""
+        """Expiry time of the certificate presented to new connections, or of its issuer."""
         self._client_cas: set[bytes] = set()  # see `authority_identity`
         self._factories: list[_ServerTLSProtocolFactory] = []
         self._load_files(read_path, valid_at=None)
@@ -169,7 +170,8 @@ class ProducerTLS:
             context.set_verify(SSL.VERIFY_PEER)  # a certificate is optional, but must be valid
         self._context, self.contents = context, contents
         self._client_cas = set(map(authority_identity, trusted or ()))
-        self.expires = chain[0].not_valid_after_utc.astimezone(UTC)
+        # Clients ignore an expired cross-signature further up, if they trust that root.
+        self.expires = chain_expiry(chain[0], chain[1:], depth=1)
 
     def wrap_factory(self, factory: Any, clock: Clock) -> Any:
         current: Any = ReloadableTLSContext(lambda: self._context)  # zope interfaces are untyped

@@ -519,7 +519,8 @@ def test_socket_is_written_immediately_and_remainder_is_buffered_in_order(room, 
 def test_renewal_rejects_expired_or_not_yet_valid_certificate(authority, reactor):
     """It would lock this node out at its next connection."""
     now = datetime.now(UTC)
-    certificate, key = create_node_certificate(*authority, "leads", "a")
+    issued = now - timedelta(hours=12)  # so that it expires before its CA
+    certificate, key = create_node_certificate(*authority, "leads", "a", now=issued)
     files = {"certificate": certificate, "private_key": key, "authority": authority[0]}
     security = MutualTLS(reactor, cluster="leads", name="a", **files)
     before = security.expires
@@ -532,3 +533,37 @@ def test_renewal_rejects_expired_or_not_yet_valid_certificate(authority, reactor
     younger, key = create_node_certificate(*authority, "leads", "a", now=now + timedelta(minutes=1))
     security.reload_credentials(now, authority=authority[0], certificate=younger, private_key=key)
     assert security.expires > before
+
+
+def reissued(pem, authority, *, days=30, usages=None):
+    (old,), now = read_certificates(pem), datetime.now(UTC)
+    builder = x509.CertificateBuilder(old.issuer, old.subject, old.public_key(), 1)
+    builder = builder.not_valid_before(now - timedelta(9)).not_valid_after(now + timedelta(days))
+    for each in old.extensions:
+        is_replaced = usages and isinstance(each.value, x509.ExtendedKeyUsage)
+        value = x509.ExtendedKeyUsage(usages) if is_replaced else each.value
+        builder = builder.add_extension(value, each.critical)
+    signed = builder.sign(read_private_key(authority[1]), hashes.SHA256())
+    return signed.public_bytes(serialization.Encoding.PEM)
+
+
+@pytest.fixture
+def files(authority):
+    certificate, key = create_node_certificate(*authority, "leads", "a")
+    return {"certificate": certificate, "private_key": key, "authority": authority[0]}
+
+
+@pytest.mark.parametrize(("lifetimes", "days"), [([3], 2), ([-1], -2), ([-1, 50, 3], 49)])
+def test_certificate_expires_with_the_latest_copy_of_its_ca(authority, files, lifetimes, days):
+    copies = (reissued(authority[0], authority, days=each) for each in lifetimes)
+    files["authority"] = b"".join(copies) + create_cluster_ca("leads")[0]
+    security = MutualTLS(None, cluster="leads", name="a", **files)
+    assert (security.expires - datetime.now(UTC)).days == days
+
+
+@pytest.mark.parametrize("usage", [x509.OID_SERVER_AUTH, x509.OID_CLIENT_AUTH])
+def test_reload_refuses_a_certificate_for_only_one_role(authority, files, usage):
+    security = MutualTLS(None, cluster="leads", name="a", **files)
+    files["certificate"] = reissued(files["certificate"], authority, usages=[usage])
+    with pytest.raises(ConfigurationError, match="serverAuth and clientAuth"):
+        security.reload_credentials(datetime.now(UTC), **files)

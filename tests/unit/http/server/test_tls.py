@@ -30,6 +30,7 @@ from crowd.http.server.listener import (
 from crowd.http.server.response import make_reply
 from crowd.http.server.tls import ProducerTLS
 from crowd.model.errors import ConfigurationError
+from crowd.sockets.tls import read_certificates
 from tests.integration.single_node import Authority
 
 
@@ -256,3 +257,17 @@ def test_client_ca_is_removed_although_the_new_key_is_invalid(pem_files):
     pem_files["key"] = b""
     assert not tls.reload()
     assert tls.contents == expected
+
+
+def test_certificate_that_is_commented_out_is_ignored(pem_files):
+    both = pem_files["cas"]
+    second = both.rindex(b"-----BEGIN")
+    text = both[:second] + b"# " + both[second:].replace(b"\n", b"\n# ")
+    assert read_certificates(text) == read_certificates(both)[:1]
+
+
+def test_certificate_expires_with_its_issuer(tmp_path, pem_files):
+    authority = Authority(tmp_path, "intermediate")
+    leaf, key = (Path(each).read_bytes() for each in authority.issue("server", days=900))
+    tls = port_tls(pem_files | {"chain": leaf + Path(authority.file).read_bytes(), "key": key})
+    assert (tls.expires - now()).days == 364

@@ -51,6 +51,12 @@ if TYPE_CHECKING:
 PEER_POLL_INTERVAL_S: Final = 10.0
 """Interval at which a leader with `notify.url` queries its peers' reports."""
 
+_ALERTS_OF_EVERY_RELEASE: Final = frozenset({
+    "CrowdCertificateEnds", "CrowdDiskDamaged", "CrowdDiskLow", "CrowdMessagesUnclaimed",
+    "CrowdNodeNotReady", "CrowdProducersRefused",
+})  # fmt: skip
+"""Never extend this: up to 0.5.0, an unknown name in a peer's `alerts` fails the whole overview."""
+
 
 class NodeStatusReport(msgspec.Struct, frozen=True):
     """A node's report of its own status. Later versions may add fields."""
@@ -78,12 +84,19 @@ class NodeStatusReport(msgspec.Struct, frozen=True):
     upstream_addresses: tuple[InstanceStatus, ...] = ()
     unreachable_members: tuple[str, ...] = ()
     """Empty from release 0.5.0 and earlier."""
+    newer_alerts: tuple[Alert, ...] = ()
+    """The alerts that are not in `_ALERTS_OF_EVERY_RELEASE`."""
+
+    @property
+    def all_alerts(self) -> tuple[Alert, ...]:
+        return (*self.alerts, *self.newer_alerts)
 
 
 def _without_traffic(report: NodeStatusReport) -> dict[str, Any]:
     """Return a report as JSON, without the traffic that the overview has already summed."""
-    described: dict[str, Any] = msgspec.to_builtins(msgspec.structs.replace(report, traffic=None))
-    del described["traffic"]
+    report = msgspec.structs.replace(report, traffic=None, alerts=report.all_alerts)
+    described: dict[str, Any] = msgspec.to_builtins(report)
+    del described["traffic"], described["newer_alerts"]
     return described
 
 
@@ -316,7 +329,7 @@ class ClusterOverview:
             left_s = None if is_connected else engine.peers.disconnected_at_s.get(name)
             away_s = None if left_s is None else self.clock.seconds() - left_s
             if is_connected:
-                alerts += () if report is None else report.alerts
+                alerts += () if report is None else report.all_alerts
             elif engine.raft.leader is not None and name not in foreign:
                 alerts.append(unreachable_node_alert(name, address, away_s))
             found.append({
@@ -335,12 +348,15 @@ class ClusterOverview:
         engine, space = self.engine, self.engine.backpressure.disk_space
         checks = self.readiness()
         alerts = *local_node_alerts(engine, checks), *config_alerts(self.route_refusals())
+        if engine.raft.leader is None:
+            alerts = ()
         return NodeStatusReport(
             name=engine.member.node,
             version=__version__,
             role=engine.role,
             ready=all(each.is_ok for each in checks),
-            alerts=() if engine.raft.leader is None else alerts,
+            alerts=tuple(x for x in alerts if x.name in _ALERTS_OF_EVERY_RELEASE),
+            newer_alerts=tuple(x for x in alerts if x.name not in _ALERTS_OF_EVERY_RELEASE),
             applied_index=engine.raft.applied_index,
             connections=self.connections(),
             disk_bytes=space.total_bytes,

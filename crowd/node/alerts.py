@@ -100,7 +100,9 @@ class Alert(msgspec.Struct, frozen=True):
 
 
 def sort_by_severity(alerts: Iterable[Alert]) -> list[Alert]:
-    return sorted(alerts, key=lambda alert: (*URGENT, UNCLAIMED, *NON_URGENT).index(alert.name))
+    """Put the alerts that only a later release knows last."""
+    ranks = {name: rank for rank, name in enumerate((*URGENT, UNCLAIMED, *NON_URGENT))}
+    return sorted(alerts, key=lambda alert: ranks.get(alert.name, len(ranks)))
 
 
 def why_node_rejects_messages(engine: RaftEngine) -> str:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from crowd.admin.overview import ClusterOverview
 from crowd.model.instance_status import InstanceStatus
 from crowd.model.warning import ConfigWarning, ReadinessCheck, WarningKind
+from crowd.node.alerts import Alert, local_node_alerts
 from crowd.node.history import ThroughputHistory
 from tests.unit.admin.test_leader_queries import MESSAGE, Member
 from tests.unit.replica.cluster import Cluster
@@ -180,3 +182,22 @@ def test_leader_shows_followers_that_cannot_reach_each_other(cluster):
     assert alert["title"] == f"Nodes {one} and {other} cannot reach each other"
     cluster.wires.heal()
     assert alerts(overview_on(cluster, cluster.leader)) == []
+
+
+@pytest.mark.parametrize("kind", WarningKind)
+def test_older_members_get_only_alerts_that_they_know(cluster, kind):
+    """Up to 0.5.0, an unknown name in a peer's `alerts` fails the whole overview."""
+    one, other = cluster.followers
+    cluster.parts[other] = [CHECKS[0], ReadinessCheck("any", True, "detail", kind)]
+    sent = {each.name for each in cluster.overviews[other].local_node_report().alerts}
+    assert sent <= {"CrowdCertificateEnds", "CrowdMessagesUnclaimed"}
+    raised = local_node_alerts(cluster.engines[other], cluster.parts[other])
+    assert alerts(overview_on(cluster, one)) == [(each.name, other) for each in raised]
+
+
+def test_alert_of_a_later_release_is_shown(cluster):
+    one, other = cluster.followers
+    report = cluster.overviews[other].local_node_report()
+    unknown = Alert("CrowdUnknown", other, "title", "why", "do")
+    cluster.members[other].node_report = lambda: replace(report, newer_alerts=(unknown,))
+    assert alerts(overview_on(cluster, one)) == [("CrowdUnknown", other)]

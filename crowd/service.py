@@ -70,6 +70,7 @@ from crowd.node.reload import ConfigReloader, EarlySighup
 from crowd.node.reopen_signal import install_reopen_handler
 from crowd.node.stale_files import PidFile, remove_stale_socket
 from crowd.node.startup_refusals import require_safe_start
+from crowd.node.startup_signals import signals_ignored
 from crowd.node.systemd import SystemdNotifier
 from crowd.node.traffic_monitor import TrafficMonitor
 from crowd.node.truncated_files import require_complete_since_last_load
@@ -129,11 +130,12 @@ def _dashboard_url(endpoint: str) -> str:
         return endpoint
 
 
+@signals_ignored(signal.SIGUSR1)
 def makeService(options: PluginOptions) -> Service:  # noqa: N802  Twisted's name
     """Build the node from the options; exit the process if the configuration is invalid."""
+    signal.signal(signal.SIGHUP, EarlySighup())
     from twisted.internet import reactor  # noqa: PLC0415  installed by now, and not before
 
-    signal.signal(signal.SIGHUP, EarlySighup())
     try:
         path = None if options["config"] is None else Path(options["config"]).absolute()
         checked = options.load_configuration()

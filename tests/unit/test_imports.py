@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]
 
 LAYERS = (
     "crowd.cli",
-    "crowd.service",
+    "crowd.plugin", "crowd.service",
     "crowd.admin",
     "crowd.workers",
     "crowd.node",

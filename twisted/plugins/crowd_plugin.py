@@ -4,7 +4,7 @@ from twisted.application.service import ServiceMaker
 
 crowd = ServiceMaker(
     "crowd",
-    "crowd.service",
+    "crowd.plugin",
     "A replicated, durable HTTP ingestion proxy.",
     "crowd",
 )

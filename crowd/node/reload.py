@@ -335,7 +335,7 @@ class ConfigReloader:
 
 def _routes_have_secrets(configuration: Configuration) -> bool:
     routes = (*configuration.routes, *configuration.pass_through)
-    return any(each.signature or each.handshake for each in configuration.policies) or any(
+    return any(x.signature or x.handshake or x.jwt for x in configuration.policies) or any(
         credential_files(decode_upstream(each)) for each in routes if each.upstream is not None
     )
 

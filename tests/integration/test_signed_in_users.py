@@ -25,6 +25,7 @@ from joserfc import jwt
 from joserfc.errors import JoseError
 from joserfc.jwk import KeySet
 
+from crowd.cli import main
 from tests.integration.cluster import Nodes, eventually, free_ports
 from tests.integration.openid import AUDIENCE, CLIENT_SECRET, OpenIdProvider, install_provider
 
@@ -188,6 +189,23 @@ def test_every_order_arrives_under_its_user(tmp_path):
     if reason := install_provider():
         pytest.skip(reason)
     run_scenario(tmp_path, token_s=4, outage_s=9)
+
+
+def test_reload_revokes_a_withdrawn_key(tmp_path, request):
+    if reason := install_provider():
+        pytest.skip(reason)
+    port = free_ports(1)
+    provider = OpenIdProvider(tmp_path, port + 6, token_s=600)
+    request.addfinalizer(provider.stop)
+    provider.start_with_new_key()
+    nodes = start_cluster(tmp_path, provider, port + 5)
+    request.addfinalizer(nodes.close)
+    user, node = User("alice", provider, nodes), nodes.nodes["a"]
+    eventually("an accepted order", lambda: user.post(node, 1).ok)
+    provider.keys.clear()
+    provider.start_with_new_key()
+    assert main(["reload", str(node.pid)]) == 0
+    eventually("a rejection", lambda: user.post(node, 2).status_code == 401)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Cache of the signing keys of JWT issuers. Each process that serves producers has its own.
 
-A key set is fetched at startup, every `REFRESH_S`, and when a token names an unknown key. A fetch
+A key set is fetched at startup, on reload, every `REFRESH_S`, and for an unknown key. A fetch
 replaces all keys, so a key that the issuer has withdrawn stops working. If a fetch fails, the
 previous keys stay in use for `STALE_MAX_S`.
 
@@ -76,6 +76,7 @@ class SigningKeyCache:
         self._next_allowed_s = -inf
         self._error = ""
         self._is_saving = False
+        self._is_outdated = False  # whether a reload followed the start of the last fetch
         self._keys: Sequence[PublicKey] = ()
         self._fetched_s = 0
         try:
@@ -94,10 +95,13 @@ class SigningKeyCache:
         return self._keys if self._wall_s() < self._fetched_s + STALE_MAX_S else ()
 
     def start(self, disk: DiskThread, on_failure: Callable[[], None]) -> None:
-        """Start fetching, unless already started. `on_failure` is called for each failed fetch."""
+        """Fetch as soon as possible, also if running. `on_failure` is called for each failed fetch."""
         if self._disk is None:
             self._disk, self._on_failure = disk, on_failure
             self._start_fetch()
+        else:
+            self._is_outdated = True
+            self._fetch_early()
 
     def stop(self) -> None:
         self._disk = None
@@ -113,18 +117,23 @@ class SigningKeyCache:
         """
         if self._disk is None or len(self._waiters) >= WAITERS_MAX:
             return None
-        delay_s = max(0.0, self._next_allowed_s - self._clock.seconds())
-        if self._timer is not None and not self._waiters:
-            self._timer.cancel()
-            self._timer = self._clock.callLater(delay_s, self._start_fetch)
+        delay_s = self._fetch_early()
         if delay_s and self._error:
             return None  # the issuer failed moments ago
         waiter: Deferred[bool] = Deferred()
         self._waiters.append(waiter)
         return waiter
 
+    def _fetch_early(self) -> float:
+        """Move the next fetch to the end of the rate limit, and return the seconds until then."""
+        delay_s = max(0.0, self._next_allowed_s - self._clock.seconds())
+        if self._timer is not None and not self._waiters:
+            self._timer.cancel()
+            self._timer = self._clock.callLater(delay_s, self._start_fetch)
+        return delay_s
+
     def _start_fetch(self) -> None:
-        self._timer = None
+        self._timer, self._is_outdated = None, False
         Deferred.fromCoroutine(self._fetch_and_reschedule())
 
     async def _fetch_and_reschedule(self) -> None:
@@ -141,6 +150,8 @@ class SigningKeyCache:
         self._next_allowed_s = self._clock.seconds() + INTERVAL_MIN_S
         self._timer = self._clock.callLater(RETRY_S if error else REFRESH_S, self._start_fetch)
         self._release_waiters(is_fresh=not error)
+        if self._is_outdated:
+            self._fetch_early()
 
     def _replace_keys(self, document: bytes) -> None:
         self._keys, self._fetched_s = parse_key_set(document), int(self._wall_s())
@@ -205,7 +216,7 @@ class SigningKeyRegistry:
         }
 
     def activate(self, configuration: Configuration, disk: DiskThread) -> None:
-        """Start the caches that `configuration` uses, and discard the others."""
+        """Start or refresh the caches that `configuration` uses, and discard the others."""
         in_use = set(self.caches_by_route(configuration).values())
         for source, cache in list(self._caches.items()):
             if cache in in_use:

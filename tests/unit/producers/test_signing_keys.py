@@ -75,6 +75,28 @@ def test_withdrawn_key_stops_working(node, remaining, status):
     assert client.statuses == [status]
 
 
+def test_reloads_fetch_the_keys_within_the_rate_limit(node):
+    node.publish(NEXT_KEY)
+    for _ in range(3):
+        node.reload(JWT)
+        node.serve_issuer(1)
+    assert node.fetched == [DISCOVERY, KEYS]
+    node.serve_issuer(INTERVAL_MIN_S - 3)
+    node.serve_issuer(RETRY_S)
+    assert node.fetched == [DISCOVERY, KEYS] * 2
+    client = node.send(bearer())
+    node.serve_issuer()
+    assert client.statuses == [401]
+
+
+def test_fetch_that_began_before_a_reload_is_repeated(node):
+    node.reactor.advance(REFRESH_S)
+    node.reload(JWT)
+    node.serve_issuer()
+    node.serve_issuer(INTERVAL_MIN_S)
+    assert node.fetched == [DISCOVERY, KEYS] * 3
+
+
 def test_without_keys_the_response_is_503_until_the_issuer_is_back(tmp_path):
     node = Node(tmp_path, JWT, is_issuer_up=False)
     response = node.request(bearer())

@@ -238,7 +238,8 @@ class Node(Service):
         self._peer_certificates = peer_certificates
         self._pid_file = pid_file
         self._node_log = node_log or NodeLog()
-        self._selection, self._warnings = selection, tuple(startup_warnings(checked))
+        self._selection, self._warnings = selection, list(startup_warnings(checked))
+        self._warnings += peer_certificates.warnings() if peer_certificates else []
         self._rng = random.Random()  # noqa: S311  not for secrets: jitter, timeouts, ids
         # By default callLater follows the wall clock, so a backward step would delay every
         # heartbeat.

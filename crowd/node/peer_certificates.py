@@ -38,6 +38,11 @@ class PeerCertificates:
         self._wall = wall_clock
         self.security = MutualTLS(clock, cluster=cluster.name, name=name, **self._read_pem_files())
 
+    def warnings(self) -> list[str]:
+        """Describe a problem with which the node starts, but cannot reach its peers."""
+        problem = len(self._cluster.peers) > 1 and self.security.connection_problem(self._wall())
+        return [f"peer connections will fail: {problem}"] if problem else []
+
     def reload(self) -> bool:
         """Reload the files. On failure, log the problems, keep the certificate and return False."""
         try:
@@ -50,7 +55,7 @@ class PeerCertificates:
                 )
             with suppress(ConfigurationError, OSError):  # then the previous CAs stay too
                 authority = Path(self._cluster.authority).read_bytes()
-                self._log_closed(self.security.reload_authorities(authority))
+                self._log_closed(self.security.reload_authorities(self._wall(), authority))
             return False
         expires = self.security.expires.isoformat()
         self._log.info("peer certificate reloaded; it expires {expires}", expires=expires)

@@ -36,6 +36,7 @@ from crowd.sockets.tls import (
     is_issued_by,
     key_matches_certificate,
     make_certificate_options,
+    mutual_handshake_error,
     read_certificates,
     read_private_key,
     validity_period_error,
@@ -50,6 +51,8 @@ if TYPE_CHECKING:
 
     from crowd.model.clock import Clock
     from crowd.peers.dialer import PeerEndpoint
+
+_EXPIRED_CA: Final = "cluster.certificate: its root or intermediate CA has expired; renew that CA"
 
 
 class MutualTLS:
@@ -85,14 +88,24 @@ class MutualTLS:
         Closes the connections of a removed CA, and returns their number. Renewed peers reconnect.
         Raises ConfigurationError listing every problem, in which case nothing is changed.
         """
-        self._context, self.expires = self._build_context(certificate, private_key, authority, now)
-        self._own = certificate, private_key
+        context, expires = self._build_context(certificate, private_key, authority)
+        if problem := _date_problem(certificate, expires, now) or _trust_problem(context):
+            raise ConfigurationError((problem,))
+        self._context, self.expires, self._own = context, expires, (certificate, private_key)
         return self._close_untrusted(authority)
 
-    def reload_authorities(self, authority: bytes) -> int:
-        """Do the same as `reload_credentials`, but keep the certificate and key."""
-        self._context, self.expires = self._build_context(*self._own, authority)
+    def reload_authorities(self, now: datetime, authority: bytes) -> int:
+        """Do the same as `reload_credentials`, but keep the certificate, even if it has expired."""
+        context, expires = self._build_context(*self._own, authority)
+        if problem := _EXPIRED_CA if expires <= now < self.expires else _trust_problem(context):
+            raise ConfigurationError((problem,))
+        self._context, self.expires = context, expires
         return self._close_untrusted(authority)
+
+    def connection_problem(self, now: datetime) -> str:
+        """Return why a peer with the same CA file would reject this node, or "". A start allows that."""
+        certificate, _ = self._own
+        return _date_problem(certificate, self.expires, now) or _trust_problem(self._context)
 
     def _close_untrusted(self, authority: bytes) -> int:
         earlier, self._authorities = self._authorities, _identities(authority)
@@ -101,9 +114,9 @@ class MutualTLS:
         return close_revoked_connections(self._creator.protocols, self._authorities)
 
     def _build_context(
-        self, certificate: bytes, private_key: bytes, authority: bytes, now: datetime | None = None
+        self, certificate: bytes, private_key: bytes, authority: bytes
     ) -> tuple[Any, datetime]:
-        """Return a TLS context and its certificate's expiry. A reload passes `now`, to check its dates and usage."""
+        """Return a TLS context and its certificate's expiry."""
         problems: list[str] = []
 
         def parse(option: str, read: Callable[[bytes], Any], pem: bytes) -> Any:
@@ -119,10 +132,6 @@ class MutualTLS:
         if not problems:
             identity = node_dns_name(self._cluster, self._name)
             problems = _find_credential_mismatches(identity, chain, key, authorities)
-            if now is not None and (
-                detail := validity_period_error(chain[0], now) or _usage_error(chain[0])
-            ):
-                problems.append(f"cluster.certificate: {detail}")
         if problems:
             raise ConfigurationError(tuple(problems))
         try:
@@ -367,12 +376,16 @@ def _find_credential_mismatches(
     return problems
 
 
-def _usage_error(certificate: x509.Certificate) -> str:
-    """Check that it is valid at both ends of a connection, as it is without the extension."""
-    with suppress(
-        x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, ValueError
-    ):
-        usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-        if not {x509.OID_SERVER_AUTH, x509.OID_CLIENT_AUTH} <= set(usages):
-            return "expected the extended key usages serverAuth and clientAuth; issue it with both"
+def _date_problem(certificate: bytes, chain_expires: datetime, now: datetime) -> str:
+    if detail := validity_period_error(read_certificates(certificate)[0], now):
+        return f"cluster.certificate: {detail}"
+    return _EXPIRED_CA if chain_expires <= now else ""
+
+
+def _trust_problem(context: SSL.Context) -> str:
+    if detail := mutual_handshake_error(context):
+        return (
+            f"cluster.certificate: {detail}; expected a certificate for servers and clients, "
+            "followed by its intermediates, and their root in cluster.ca_file"
+        )
     return ""

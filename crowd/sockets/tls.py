@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from cryptography import x509
@@ -36,9 +37,12 @@ _NOT_TRUSTED: Final = "is not signed by a trusted CA"
 _VERIFY_ERRORS: Final = {
     2: _NOT_TRUSTED, 9: "is not yet valid according to the local clock", 10: "has expired",
     18: _NOT_TRUSTED, 19: _NOT_TRUSTED, 20: _NOT_TRUSTED, 21: _NOT_TRUSTED, 23: "is revoked",
+    25: "has a path length limit that the chain exceeds",
     26: "lacks the key usage for its role, serverAuth or clientAuth",
 }  # fmt: skip
 """Descriptions of OpenSSL's common verification errors (X509_V_ERR_...)."""
+
+_DATE_ERRORS: Final = frozenset({9, 10})
 
 
 def read_certificates(pem: bytes) -> list[x509.Certificate]:
@@ -144,6 +148,37 @@ def describe_verify_error(error_code: int, depth: int) -> str:
     return f"{subject} {_VERIFY_ERRORS.get(error_code, f'is invalid (OpenSSL verify error {error_code})')}"
 
 
+def mutual_handshake_error(context: SSL.Context) -> str:
+    """Return why two ends that both use `context` cannot connect, or "". Ignores validity periods."""
+    reasons = []
+
+    def verify(_connection: Any, _certificate: X509, error_code: int, depth: int, ok: int) -> bool:
+        if not ok and error_code not in _DATE_ERRORS:
+            reasons.append(describe_verify_error(error_code, depth))
+        return not reasons
+
+    sender, receiver = SSL.Connection(context, None), SSL.Connection(context, None)
+    sender.set_connect_state()
+    receiver.set_accept_state()
+    for each in (sender, receiver):
+        each.set_verify(SSL.VERIFY_PEER | SSL.VERIFY_FAIL_IF_NO_PEER_CERT, verify)
+    try:
+        while True:
+            with suppress(SSL.WantReadError):
+                sender.do_handshake()
+            receiver.bio_write(sender.bio_read(1 << 20))
+            sender, receiver = receiver, sender
+    except SSL.WantReadError:  # neither end has more to send
+        return ""
+    except SSL.Error as error:
+        return reasons[0] if reasons else f"the handshake fails ({_openssl_reason(error)})"
+
+
+def _openssl_reason(error: SSL.Error) -> str:
+    reasons = [entry[-1] for entry in error.args[0]] if error.args else []
+    return str(reasons[-1]) if reasons else "no reason given"
+
+
 @implementer(IOpenSSLServerConnectionCreator, IOpenSSLClientConnectionCreator)
 class ReloadableTLSContext:
     """TLS connection creator that calls `context` for each connection, so reloads take effect."""
@@ -186,9 +221,8 @@ def make_certificate_options(
                 context.add_extra_chain_cert(intermediate)
             context.use_privatekey(key)
         except SSL.Error as error:
-            reasons = [entry[-1] for entry in error.args[0]] if error.args else []
             raise ValueError(
-                f"OpenSSL rejected the certificate ({reasons[-1] if reasons else 'no reason given'}); "
+                f"OpenSSL rejected the certificate ({_openssl_reason(error)}); "
                 "use an RSA key of at least 2048 bits or an EC key of at least 256 bits"
             ) from None
     return options

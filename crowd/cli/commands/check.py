@@ -139,6 +139,7 @@ def check_file(file: str, node: str | None = None, *, loads_secrets: bool = Fals
     nodes: list[CheckedConfiguration] = []
     problems: list[str] = []
     unusable: list[str] = []
+    credentials: list[str] = []
 
     def warning_of(reference: str) -> str:
         if warning := secret_warning(reference):
@@ -151,7 +152,7 @@ def check_file(file: str, node: str | None = None, *, loads_secrets: bool = Fals
         try:
             nodes.append(load_with_defaults_and_warnings(file, selection, warning_of))
             if loads_secrets:
-                _load_credentials(nodes[-1].configuration)
+                credentials += _load_credentials(nodes[-1].configuration)
             else:
                 _check_token_file_if_readable(nodes[-1].configuration.node.admin_token or "")
         except ConfigurationError as error:
@@ -164,12 +165,10 @@ def check_file(file: str, node: str | None = None, *, loads_secrets: bool = Fals
         setting = each.configuration.node.access_log
         warnings |= dict.fromkeys(access_log_warnings(setting, is_on_node=loads_secrets))
         if loads_secrets:
-            credentials = list(_credential_warnings(each.configuration))
-            warnings |= dict.fromkeys(credentials)
             paths = (Path(file).parent / path for path in each.files)
-            unusable += credentials
             unusable += [f"cannot read {path}" for path in paths if not os.access(path, os.R_OK)]
-    warnings |= dict.fromkeys(_shared_data_dir_warnings(nodes))
+    warnings |= dict.fromkeys([*credentials, *_shared_data_dir_warnings(nodes)])
+    unusable += credentials
     return FileVerdict(nodes, [], list(warnings), tuple(dict.fromkeys(unusable)))
 
 
@@ -188,21 +187,17 @@ def _check_token_file_if_readable(reference: str) -> None:
         read_shared_token(reference)
 
 
-def _load_credentials(configuration: Configuration) -> None:
-    """Raise the ConfigurationError with which an unusable key or secret would stop the node."""
+def _load_credentials(configuration: Configuration) -> list[str]:
+    """Describe the unusable keys and secrets. Raises ConfigurationError if one would stop the node."""
     # Imported here because they load the whole server.
     from twisted.internet.task import Clock  # noqa: PLC0415
 
+    from crowd.node.credential_warnings import credential_warnings  # noqa: PLC0415
     from crowd.service import load_credentials  # noqa: PLC0415
 
-    load_credentials(configuration, Clock())
-
-
-def _credential_warnings(configuration: Configuration) -> Iterator[str]:
-    # Imported here because it loads Twisted and OpenSSL.
-    from crowd.node.credential_warnings import credential_warnings  # noqa: PLC0415
-
-    return credential_warnings(configuration)
+    peers, _ = load_credentials(configuration, Clock())
+    own = [f"node {configuration.node.name}: {x}" for x in (peers.warnings() if peers else ())]
+    return [*own, *credential_warnings(configuration)]
 
 
 def _shared_data_dir_warnings(nodes: list[CheckedConfiguration]) -> Iterator[str]:

@@ -220,6 +220,17 @@ def test_secrets_flag_finds_a_file_without_which_the_node_would_not_start(check,
     assert (status, missing in err) == (1, True)
 
 
+def test_secrets_flag_warns_of_a_peer_chain_without_its_root(check):
+    for directory in (".", "other"):
+        assert main(["init", directory, "--single-file"]) == 0
+    Path("a.pem").write_text(Path("a.pem").read_text() + Path("authority.pem").read_text())
+    text = Path("cluster.toml").read_text() + CONSUMER
+    assert check(text, "--node", "a", "--secrets", "--strict")[0] == 0
+    Path("other/authority.pem").replace("authority.pem")
+    status, _, err = check(text, "--node", "a", "--secrets")
+    assert (status, "node a: peer connections will fail" in err) == (0, True)
+
+
 def test_secrets_flag_warns_of_a_consumers_missing_secret(check):
     status, _, err = check(CONSUMER + 'auth.bearer = "file:/nonexistent"', "--secrets")
     assert status == 0

@@ -535,13 +535,12 @@ def test_renewal_rejects_expired_or_not_yet_valid_certificate(authority, reactor
     assert security.expires > before
 
 
-def reissued(pem, authority, *, days=30, usages=None):
+def reissued(pem, authority, *, days=30, extension=None):
     (old,), now = read_certificates(pem), datetime.now(UTC)
     builder = x509.CertificateBuilder(old.issuer, old.subject, old.public_key(), 1)
     builder = builder.not_valid_before(now - timedelta(9)).not_valid_after(now + timedelta(days))
     for each in old.extensions:
-        is_replaced = usages and isinstance(each.value, x509.ExtendedKeyUsage)
-        value = x509.ExtendedKeyUsage(usages) if is_replaced else each.value
+        value = extension if type(extension) is type(each.value) else each.value
         builder = builder.add_extension(value, each.critical)
     signed = builder.sign(read_private_key(authority[1]), hashes.SHA256())
     return signed.public_bytes(serialization.Encoding.PEM)
@@ -564,6 +563,60 @@ def test_certificate_expires_with_the_latest_copy_of_its_ca(authority, files, li
 @pytest.mark.parametrize("usage", [x509.OID_SERVER_AUTH, x509.OID_CLIENT_AUTH])
 def test_reload_refuses_a_certificate_for_only_one_role(authority, files, usage):
     security = MutualTLS(None, cluster="leads", name="a", **files)
-    files["certificate"] = reissued(files["certificate"], authority, usages=[usage])
-    with pytest.raises(ConfigurationError, match="serverAuth and clientAuth"):
+    files["certificate"] = reissued(
+        files["certificate"], authority, extension=x509.ExtendedKeyUsage([usage])
+    )
+    with pytest.raises(ConfigurationError, match="serverAuth or clientAuth"):
         security.reload_credentials(datetime.now(UTC), **files)
+
+
+@pytest.fixture
+def chained(authority):
+    """Return the files of a node whose certificate an intermediate CA issued, and that CA."""
+    pem, key = create_cluster_ca("intermediate")
+    (root,), (old,) = read_certificates(authority[0]), read_certificates(pem)
+    builder = x509.CertificateBuilder(root.subject, old.subject, old.public_key(), 2)
+    builder = builder.not_valid_before(old.not_valid_before_utc)
+    builder = builder.not_valid_after(old.not_valid_after_utc)
+    for each in old.extensions:
+        builder = builder.add_extension(each.value, each.critical)
+    signed = builder.sign(read_private_key(authority[1]), hashes.SHA256())
+    intermediate = signed.public_bytes(serialization.Encoding.PEM)
+    leaf, leaf_key = create_node_certificate(intermediate, key, "leads", "a")
+    unlimited = reissued(authority[0], authority, extension=x509.BasicConstraints(True, None))
+    files = {"certificate": leaf + intermediate, "private_key": leaf_key, "authority": unlimited}
+    return files, intermediate
+
+
+@pytest.mark.parametrize(
+    ("mistake", "reason"),
+    [
+        ("other root", "not signed by a trusted CA"),
+        ("no root", "not signed by a trusted CA"),
+        ("root for leaves only", "path length"),
+        ("expired root", "expired"),
+    ],
+)
+def test_reload_refuses_a_ca_file_that_would_isolate_the_node(authority, chained, mistake, reason):
+    (files, intermediate), now = chained, datetime.now(UTC)
+    security = MutualTLS(None, cluster="leads", name="a", **files)
+    security.reload_credentials(now, **files)
+    files["authority"] = {
+        "other root": create_cluster_ca("other")[0],
+        "no root": intermediate,
+        "root for leaves only": authority[0],
+        "expired root": reissued(files["authority"], authority, days=-1),
+    }[mistake]
+    with pytest.raises(ConfigurationError, match=reason):
+        security.reload_credentials(now, **files)
+    with pytest.raises(ConfigurationError, match=reason):
+        security.reload_authorities(now, files["authority"])
+    assert not security.connection_problem(now)
+    assert reason in MutualTLS(None, cluster="leads", name="a", **files).connection_problem(now)
+
+
+def test_node_with_an_expired_certificate_can_still_remove_a_ca(authority, files):
+    files["certificate"] = reissued(files["certificate"], authority, days=-1)
+    files["authority"] += create_cluster_ca("leads")[0]
+    security = MutualTLS(None, cluster="leads", name="a", **files)
+    assert security.reload_authorities(datetime.now(UTC), authority[0]) == 0

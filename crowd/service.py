@@ -68,6 +68,7 @@ from crowd.node.plugin_options import PluginOptions
 from crowd.node.readiness import ReadinessReporter
 from crowd.node.reload import ConfigReloader, EarlySighup
 from crowd.node.reopen_signal import install_reopen_handler
+from crowd.node.short_secrets import short_secret_warnings
 from crowd.node.stale_files import PidFile, remove_stale_socket
 from crowd.node.startup_refusals import require_safe_start
 from crowd.node.startup_signals import signals_ignored
@@ -239,6 +240,7 @@ class Node(Service):
         self._pid_file = pid_file
         self._node_log = node_log or NodeLog()
         self._selection, self._warnings = selection, list(startup_warnings(checked))
+        self._warnings += short_secret_warnings(checked.configuration)
         self._warnings += peer_certificates.warnings() if peer_certificates else []
         self._rng = random.Random()  # noqa: S311  not for secrets: jitter, timeouts, ids
         # By default callLater follows the wall clock, so a backward step would delay every

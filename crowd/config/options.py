@@ -371,7 +371,7 @@ _SIGNATURE.add_field("name", NAME, lambda context: context["type"], """
 _SIGNATURE.add_field("secrets", value_types.SIGNATURE_SECRETS, REQUIRED, """
     References to the signing secrets, stored exactly as the provider displays them. Any listed secret is accepted.
     Changed secret files are reloaded within a minute, or immediately on SIGHUP. An unreadable secret prevents the
-    node from starting; on a running node, requests get 503.""")
+    node from starting; on a running node, requests get 503. `crowd check`, a start and a reload report a secret under 12 bytes.""")
 # A lower limit would reject slight clock skew, and a higher one would allow late replay attacks.
 _SIGNATURE.add_field("tolerance", duration_s_type("1 s", "24 h"), "5 min", """
     Maximum difference between a signature's timestamp and the node's clock.""", "tolerance_s")

@@ -52,10 +52,12 @@ from crowd.node.reload_result import (
     REPLACING_API,
     STILL_REFUSED,
     STILL_WITHHELD,
+    USING_SHORT_SECRET,
     WITH_REASONS,
     WITHOUT_CONSUMER,
     send_reload_result,
 )
+from crowd.node.short_secrets import short_secret_warnings
 from crowd.node.truncated_files import require_complete_file
 from crowd.node.value_warnings import changed_value_warnings
 from crowd.producers.shared_keys import inherit_kept_keys, kept_keys
@@ -97,6 +99,7 @@ class _SlowWarnings(NamedTuple):
     selectors: list[str]
     opened: list[str]
     credentials: list[str]
+    short_secrets: list[str]
 
 
 class EarlySighup:
@@ -240,6 +243,7 @@ class ConfigReloader:
             *found.selectors,
             *replaced_apis,
             *found.credentials,
+            *found.short_secrets,
         ):
             self._log.warn("configuration reloaded: {warning}", warning=warning)
         self._log_changes(old, read)
@@ -254,6 +258,7 @@ class ConfigReloader:
             REPLACING_API: replaced_apis,
             DISCARDING: discards,
             LACKING_CREDENTIAL: found.credentials,
+            USING_SHORT_SECRET: found.short_secrets,
         }
         result += b"".join(part for part, warnings in warned.items() if warnings)
         result += await self._report_effect_on_cluster()
@@ -305,6 +310,7 @@ class ConfigReloader:
             selectors=list(changed_value_warnings(*edit)),
             opened=opened,
             credentials=unusable_credentials(checked.configuration),
+            short_secrets=list(short_secret_warnings(checked.configuration)),
         )
 
     def _warn_of_key_changes(self, old: Configuration, effective: Configuration) -> bool:

@@ -137,6 +137,22 @@ def test_secret_is_revoked_although_the_file_is_rejected(tmp_path, request):
     assert (status(old), status(new)) == (403, 200)
 
 
+@pytest.mark.parametrize(
+    ("scheme", "text"), [("github", "abc\n"), ("standard", "whsec_YWJjZGVmZ2hp")]
+)
+def test_short_signature_secret_is_reported(tmp_path, request, capsys, scheme, text):
+    (secret := tmp_path / "secret").write_text(text)
+    route = {"path": "/leads", "signature": {"type": scheme, "secrets": [f"file:{secret}"]}}
+    nodes = Nodes(tmp_path, size=1, extra={"route": [route]})
+    request.addfinalizer(nodes.close)
+    eventually("a warning", lambda: f"{secret} is shorter than 12 bytes" in nodes.log("a"))
+    for rest in ("", "A" * 12):
+        secret.write_text(text.strip() + rest)
+        for command in (["reload", nodes.nodes["a"].pid], ["check", tmp_path / "nodes/a.toml"]):
+            assert main(list(map(str, command))) == 0
+            assert ("signature secret" in capsys.readouterr().err) == (not rest)
+
+
 def test_peer_of_a_removed_ca_is_disconnected_until_it_is_renewed(nodes):
     """Node b accepts one of its two connections, and dials the other."""
     files, (new, new_key) = nodes.directory / "nodes", create_cluster_ca("crowd")

@@ -31,6 +31,7 @@ from crowd.node.file_warnings import (
     upgrade_notes,
 )
 from crowd.node.guard_notes import script_name_warnings
+from crowd.node.short_secrets import short_secret_warnings
 
 if TYPE_CHECKING:
     import argparse
@@ -116,7 +117,7 @@ def run_check(options: argparse.Namespace) -> ExitStatus:
             print_error(f"WARNING: {file}: {warning}")  # only errors start with the file name
         notes = (
             note
-            for find in (upgrade_notes, refusal_notes)
+            for find in (upgrade_notes, refusal_notes, short_secret_warnings)
             for each in verdict.nodes
             for note in find(each.configuration)
         )

@@ -36,6 +36,7 @@ from crowd.node.reload_result import (
     REPLACING_API,
     STILL_REFUSED,
     STILL_WITHHELD,
+    USING_SHORT_SECRET,
     WITH_REASONS,
     WITHOUT_CONSUMER,
     result_address,
@@ -58,6 +59,7 @@ _WARNINGS: Final = {
     ),
     LACKING_CREDENTIAL: "a secret or certificate for outgoing requests is unusable, so they fail on this node; "
     "the node's log names it",
+    USING_SHORT_SECRET: "a signature secret is so short that it may be cut off; the node's log names it",
     REFUSING_MESSAGES: "the node now responds 503 on some routes; `crowd status` names them",
     STILL_WITHHELD: "the node still withholds this file, and is not ready; `crowd status` has the reason and the steps",
     NOT_IN_FORCE: (

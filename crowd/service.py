@@ -375,6 +375,8 @@ class Node(Service):
             file_warnings=lambda: self._reload.file_warnings(self.engine.ledger.members),
             log_metrics=self._node_log.metric_samples,
             http_certificate_expiry=None if tls is None else lambda: tls.expires,
+            client_ca_expiry=lambda: None if tls is None else tls.client_ca_expiry(),
+            is_notifier_failing=lambda: self._notifier is not None and self._notifier.is_failing,
             peer_certificate_expiry=None if peer is None else lambda: peer.security.expires,
         )  # fmt: skip
         self._admin = AdminServer(self._reactor, components, token, self._rng, self._run_in_thread)

@@ -449,3 +449,25 @@ tests:
               summary: a cannot fetch the signing keys of a JWT issuer
               runbook_url: docs/reference/alerts.md#crowdissuerdown
       - {alertname: CrowdIssuerDown, eval_time: 12m, exp_alerts: []}
+
+  - name: notifications and client CAs
+    interval: 1m
+    input_series:
+      - {series: 'crowd_notify_failing{job="crowd", instance="a"}', values: "1x9 0x5"}
+      - {series: 'crowd_http_client_ca_end_seconds{job="crowd", instance="a"}', values: "87120x15"}
+    alert_rule_test:
+      - alertname: CrowdNotificationsFailing
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {job: crowd, instance: a, severity: ticket}
+            exp_annotations:
+              summary: a cannot send notifications
+              runbook_url: docs/reference/alerts.md#crowdnotificationsfailing
+      - {alertname: CrowdNotificationsFailing, eval_time: 12m, exp_alerts: []}
+      - alertname: CrowdCertificateEnds
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: crowd, instance: a, severity: ticket}
+            exp_annotations:
+              summary: A certificate of a expires in 1d 0h 0m 0s
+              runbook_url: docs/reference/alerts.md#crowdcertificateends

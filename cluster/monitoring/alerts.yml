@@ -235,9 +235,18 @@ groups:
           summary: "{{ $labels.instance }} cannot fetch the signing keys of a JWT issuer"
           runbook_url: docs/reference/alerts.md#crowdissuerdown
 
+      - alert: CrowdNotificationsFailing
+        expr: crowd_notify_failing == 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} cannot send notifications"
+          runbook_url: docs/reference/alerts.md#crowdnotificationsfailing
+
       - alert: CrowdCertificateEnds
         expr: |
           crowd_http_certificate_end_seconds - time() < 14 * 86400
+            or crowd_http_client_ca_end_seconds - time() < 14 * 86400
             or crowd_peer_certificate_end_seconds - time() < 14 * 86400
         for: 10m
         labels: {severity: ticket}

@@ -59,6 +59,8 @@ class NodeStatusCallbacks(NamedTuple):
     traffic_metrics: Callable[[], Mapping[str, float]] = dict
     http_certificate_expiry: Callable[[], datetime] | None = None
     peer_certificate_expiry: Callable[[], datetime] | None = None
+    client_ca_expiry: Callable[[], datetime | None] = lambda: None
+    is_notifier_failing: Callable[[], bool] = bool
 
 
 @dataclass(eq=False)
@@ -137,6 +139,7 @@ class NodeStatusReporter:
             ),
             *self._check_certificates(),
             *self._check_issuers(),
+            *self._check_notifier(),
             self._check_accepting(warnings),
             self._check_consumers(warnings),
             check_configuration(
@@ -152,6 +155,11 @@ class NodeStatusReporter:
         if self.ingress.metric_samples().get("crowd_jwks_failing"):
             detail = "the last fetch of signing keys failed, so withdrawn keys may still work, and new ones get 503"
             yield ReadinessCheck("jwt", True, detail, WarningKind.ISSUER_DOWN)
+
+    def _check_notifier(self) -> Iterator[ReadinessCheck]:
+        if self.sources.is_notifier_failing():
+            detail = "the last request to notify.url failed, so problems may go unnoticed"
+            yield ReadinessCheck("notify", True, detail, WarningKind.NOTIFICATIONS_FAILING)
 
     def _check_split(self) -> Iterator[ReadinessCheck]:
         """Fail while this node rejects messages because of another cluster, or looks for one."""
@@ -241,6 +249,8 @@ class NodeStatusReporter:
             yield self._check_expiry("certificate", http(), "clients will reject it")
         if peer is not None:
             yield self._check_expiry("peer certificate", peer(), "new peer connections will fail")
+        if expires := self.sources.client_ca_expiry():
+            yield self._check_expiry("client CA", expires, "client certificates are rejected")
 
     def _check_expiry(self, name: str, expires: datetime, consequence: str) -> ReadinessCheck:
         """Report a certificate's expiry date. `consequence` is appended if it has passed."""
@@ -279,6 +289,7 @@ class NodeStatusReporter:
         values: dict[str, float | LatencyHistogram] = {
             "crowd_node_ready": all(each.is_ok for each in self.readiness_checks()),
             **node_metrics(self.engine, ingress_samples),
+            "crowd_notify_failing": self.sources.is_notifier_failing(),
             "crowd_last_backup_timestamp_seconds": self.sources.last_backup_s(),
             **waiting_producer_metrics(self.waits),
             **upstream_metrics(self.ingress.upstream_addresses()),
@@ -295,4 +306,6 @@ class NodeStatusReporter:
             values["crowd_http_certificate_end_seconds"] = expiry().timestamp()
         if expiry := self.sources.peer_certificate_expiry:
             values["crowd_peer_certificate_end_seconds"] = expiry().timestamp()
+        if expires := self.sources.client_ca_expiry():
+            values["crowd_http_client_ca_end_seconds"] = expires.timestamp()
         return values

@@ -72,6 +72,8 @@ class RunningNodeServices(NamedTuple):
     log_metrics: Callable[[], dict[str, float]]
     http_certificate_expiry: Callable[[], datetime] | None
     peer_certificate_expiry: Callable[[], datetime] | None
+    client_ca_expiry: Callable[[], datetime | None]
+    is_notifier_failing: Callable[[], bool]
 
 
 class AdminServer:
@@ -102,6 +104,8 @@ class AdminServer:
             traffic_metrics=lambda: node.traffic.metric_samples() | node.log_metrics(),
             http_certificate_expiry=node.http_certificate_expiry,
             peer_certificate_expiry=node.peer_certificate_expiry,
+            client_ca_expiry=node.client_ca_expiry,
+            is_notifier_failing=node.is_notifier_failing,
         )
         timeout_s = configuration.limits.acknowledge_within_s
         self.status = NodeStatusReporter(

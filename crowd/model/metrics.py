@@ -115,6 +115,8 @@ METRICS: Final = (
     Metric("crowd_http_accepting", _GAUGE, "1 while the node or any of its workers accepts new connections."),
     Metric("crowd_http_certificate_end_seconds", _GAUGE,
         "Expiry time of the TLS certificate served to producers, as a Unix timestamp. Alert a few weeks ahead."),
+    Metric("crowd_http_client_ca_end_seconds", _GAUGE,
+        "Next expiry time of a CA in node.tls.client_ca_file, or the last one if all have expired, as a Unix timestamp."),
     Metric("crowd_http_connections", _GAUGE, "Open producer connections, at most 20,000."),
     Metric("crowd_http_connections_refused_total", _COUNTER,
         "Connections closed immediately because of the connection limit, a shutdown, or a missing PROXY protocol header from "
@@ -174,6 +176,7 @@ METRICS: Final = (
     Metric("crowd_node_log_dropped_total", _COUNTER,
         "Lines of the node's own log that were dropped because standard output was too slow or not writable, or the disk was nearly full."),
     Metric("crowd_node_ready", _GAUGE, "1 while /readyz returns 200."),
+    Metric("crowd_notify_failing", _GAUGE, "1 if the last request of this node to notify.url failed, until one succeeds or the node reloads."),
     Metric("crowd_pass_through_in_flight", _GAUGE,
         "Pass-through requests in progress, by the limit they count against: request (limits.max_proxy_requests) or stream "
         "(limits.max_streams).", ("kind",)),

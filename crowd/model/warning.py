@@ -42,6 +42,7 @@ class WarningKind(StrEnum):
     RELOAD_FAILED = auto()
     CREDENTIAL_KEPT = auto()
     ISSUER_DOWN = auto()
+    NOTIFICATIONS_FAILING = auto()
     RELOAD_NEEDS_UPGRADE = auto()
     RESTART_NEEDED = auto()
 

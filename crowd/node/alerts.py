@@ -19,7 +19,7 @@ from crowd.raft.membership import MembershipState
 from crowd.replica.backpressure import LOW_DISK_FACTOR
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from crowd.delivery.status import DeliveryProgress
     from crowd.ledger import Ledger
@@ -48,7 +48,7 @@ REMOVED_CONSUMER_DEAD_LETTERS: Final = "CrowdRemovedConsumerDeadLetters"
 
 NON_URGENT: Final = (
     STATE_DIVERGED, "CrowdNodeDown", "CrowdNodeNotReady", "CrowdDiskDamaged", "CrowdConsumerDuplicate", "CrowdMessagesWait",
-    REDELIVERY_PENDING, CONSUMER_PAUSED, ADDRESS_DOWN, "CrowdIssuerDown",
+    REDELIVERY_PENDING, CONSUMER_PAUSED, ADDRESS_DOWN, "CrowdIssuerDown", "CrowdNotificationsFailing",
     LOG_PINNED, ROUTE_NEVER_ACCEPTED, "CrowdDeadLetters", REMOVED_CONSUMER_DEAD_LETTERS,
     NEW_REDIRECT, "CrowdConsumerOrphaned", "CrowdCertificateEnds", "CrowdKeysForgotten",
 )  # fmt: skip
@@ -197,7 +197,7 @@ def local_node_alerts(engine: RaftEngine, checks: Sequence[ReadinessCheck]) -> l
         do = "If the node has just started, wait for it to catch up. Otherwise check its log"
         found.append(Alert("CrowdNodeNotReady", name, title, "; ".join(failed), do))
     found += [_file_alert(name, each) for each in checks if each.warning in _FILE_WARNINGS]
-    found += [_issuer_alert(name, x) for x in checks if x.warning is WarningKind.ISSUER_DOWN]
+    found += _service_alerts(name, checks)
     if engine.repairs.corrupt_entry_count or engine.store.corruption_reports:
         title = f"Corrupt data on the disk of node {name}"
         detail = next(each.detail for each in checks if each.name == "damage")
@@ -213,10 +213,16 @@ def local_node_alerts(engine: RaftEngine, checks: Sequence[ReadinessCheck]) -> l
     return found
 
 
-def _issuer_alert(name: str, check: ReadinessCheck) -> Alert:
-    title = f"Node {name} cannot fetch the signing keys of a JWT issuer"
-    do = "The node's log names the issuer and the error. The fetch is retried automatically"
-    return Alert("CrowdIssuerDown", name, title, check.detail, do)
+def _service_alerts(name: str, checks: Sequence[ReadinessCheck]) -> Iterator[Alert]:
+    for check in checks:
+        if check.warning is WarningKind.ISSUER_DOWN:
+            title = f"Node {name} cannot fetch the signing keys of a JWT issuer"
+            do = "The node's log names the issuer and the error. The fetch is retried automatically"
+            yield Alert("CrowdIssuerDown", name, title, check.detail, do)
+        elif check.warning is WarningKind.NOTIFICATIONS_FAILING:
+            title = f"Node {name} cannot send notifications"
+            do = "The node's log has the error. Fix the receiver or its credentials, then reload the node"
+            yield Alert("CrowdNotificationsFailing", name, title, check.detail, do)
 
 
 def _file_alert(name: str, check: ReadinessCheck) -> Alert:

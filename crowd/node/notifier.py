@@ -188,6 +188,8 @@ class WebhookNotifier:
         self._is_leader = False
         self._queue: deque[_Notification] = deque()
         self._attempts = 0
+        self.is_failing = False
+        """Whether the last attempt failed. A reload resets it, because it may have fixed the cause."""
         self._retry_timer: Timer | None = None
         self._engine.leading_hooks.append(self._on_leadership_changed)
 
@@ -228,6 +230,7 @@ class WebhookNotifier:
         except ConfigurationError as error:
             self._log.error("keeping the current notify.url: {error}", error=error)
             return False
+        self.is_failing = False
         if replaced is not self._busy_sender:
             replaced.close()
         if self._retry_timer is not None:
@@ -372,7 +375,8 @@ class WebhookNotifier:
         if sender is not None and sender is not self._sender:
             sender.close()
         delay_s = 0.0
-        if outcome_of(response) is Outcome.DELIVERED:
+        self.is_failing = outcome_of(response) is not Outcome.DELIVERED
+        if not self.is_failing:
             self._dequeue_notification(notification)
         elif self._clock.seconds() - notification.since_s >= EXPIRY_S:
             self._log.error(

@@ -143,6 +143,12 @@ def chain_expiry(
     return min(own, max((chain_expiry(x, rest, depth=depth - 1) for x in signers), default=own))
 
 
+def authority_expiries(authorities: Iterable[x509.Certificate]) -> list[datetime]:
+    """Return when each CA expires, earliest first. A renewed CA replaces its old copy."""
+    by_expiry = sorted(authorities, key=lambda each: each.not_valid_after_utc)
+    return sorted({authority_identity(x): x.not_valid_after_utc for x in by_expiry}.values())
+
+
 def describe_verify_error(error_code: int, depth: int) -> str:
     subject = "a CA certificate" if depth else "the certificate"
     return f"{subject} {_VERIFY_ERRORS.get(error_code, f'is invalid (OpenSSL verify error {error_code})')}"

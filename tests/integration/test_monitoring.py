@@ -39,6 +39,7 @@ ONLY_WITH_PROMTOOL = {
     "CrowdUpstreamDown",
     "CrowdAddressDown",
     "CrowdIssuerDown",
+    "CrowdNotificationsFailing",
     "CrowdConsumerPaused",
     "CrowdRedeliveryPending",
     "CrowdRemovedConsumerDeadLetters",

@@ -21,6 +21,7 @@ from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
 from crowd.model.errors import ConfigurationError
 from crowd.sockets.tls import (
     ReloadableTLSContext,
+    authority_expiries,
     authority_identity,
     chain_expiry,
     close_revoked_connections,
@@ -85,6 +86,11 @@ class ProducerTLS:
             self._log.error(
                 "{key} has expired; producers will reject it until it is renewed", key=_CERTIFICATE
             )
+
+    def client_ca_expiry(self) -> datetime | None:
+        """Return when the next client CA expires, or else the last one did. Bundles keep retired CAs."""
+        expiries, now = self._client_ca_expiries, self._utc_now()
+        return next((each for each in expiries if each > now), max(expiries, default=None))
 
     def reload(self) -> bool:
         """Reload the files. On error, log the problems, keep the current certificate and return False.
@@ -170,6 +176,7 @@ class ProducerTLS:
             context.set_verify(SSL.VERIFY_PEER)  # a certificate is optional, but must be valid
         self._context, self.contents = context, contents
         self._client_cas = set(map(authority_identity, trusted or ()))
+        self._client_ca_expiries = authority_expiries(trusted or ())
         # Clients ignore an expired cross-signature further up, if they trust that root.
         self.expires = chain_expiry(chain[0], chain[1:], depth=1)
 

@@ -138,7 +138,7 @@ class Ingress:
             m for m in METRICS
             if m.name.startswith(("crowd_http_", "crowd_worker", "crowd_read", "crowd_door_", "crowd_pass_", "crowd_proxy_",
                                   "crowd_idempotency_missing_", "crowd_jwks_"))
-            and m.name != "crowd_http_certificate_end_seconds"
+            and not m.name.endswith("_end_seconds")
         )  # fmt: skip
         samples = {m.name + "".join(f'{{{label}="1"}}' for label in m.labels): 1 for m in own}
         return samples | {"crowd_jwks_failing": self.failing_issuers}
@@ -163,6 +163,7 @@ WAITS = SimpleNamespace(in_flight=3, counters=ResponseWaitCounters(delivered=5))
 def view(engine, expires=EXPIRY, **sources):
     sources |= {
         "http_certificate_expiry": lambda: expires,
+        "client_ca_expiry": lambda: expires,
         "peer_certificate_expiry": lambda: EXPIRY,
     }
     return NodeStatusReporter(
@@ -478,3 +479,9 @@ def test_failing_issuer_warns_but_leaves_the_node_ready():
     reporter.ingress.failing_issuers = 1
     (check,) = (each for each in reporter.readiness_checks() if each not in healthy)
     assert (check.name, check.is_ok, check.text[:8]) == ("jwt", True, "WARNING:")
+
+
+def test_expired_client_ca_and_failing_notifications_warn():
+    reporter = view(Engine(), NOW, is_notifier_failing=lambda: True)
+    warned = {each.name for each in reporter.readiness_checks() if each.is_ok and each.warning}
+    assert {"client CA", "notify"} <= warned

@@ -288,6 +288,18 @@ def test_notification_is_retried_with_the_same_id_until_it_expires():
     assert len(names) == 1
     assert 55 < len(node.calls) < 70
     assert [metadata.attempt for _, metadata, _ in node.calls][:3] == [1, 2, 3]
+    assert node.notifier.is_failing
+    node.notifier.reload_credentials()
+    assert not node.notifier.is_failing
+
+
+def test_notifier_is_failing_until_a_notification_arrives():
+    node = Node()
+    node.pipeline.scheduler.breaker.is_open = True
+    for status in (404, 200):
+        node.pass_s(DEBOUNCE_S + 2)
+        node.answer(status)
+        assert node.notifier.is_failing == (status == 404)
 
 
 def test_reload_replaces_the_sender_without_aborting_a_notification():

@@ -271,3 +271,10 @@ def test_certificate_expires_with_its_issuer(tmp_path, pem_files):
     leaf, key = (Path(each).read_bytes() for each in authority.issue("server", days=900))
     tls = port_tls(pem_files | {"chain": leaf + Path(authority.file).read_bytes(), "key": key})
     assert (tls.expires - now()).days == 364
+
+
+@pytest.mark.parametrize(("lifetimes", "days"), [([50, 3], 2), ([-9, 50], 49), ([-9, -1], -2)])
+def test_next_client_ca_to_expire_is_reported(tmp_path, pem_files, lifetimes, days):
+    authority = Authority(tmp_path, "root")
+    cas = (Path(authority.issue("ca", days=each)[0]).read_bytes() for each in lifetimes)
+    assert (port_tls(pem_files | {"cas": b"".join(cas)}).client_ca_expiry() - now()).days == days

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock
     from crowd.peers.dialer import PeerEndpoint
 
-_EXPIRED_CA: Final = "cluster.certificate: its root or intermediate CA has expired; renew that CA"
+_EXPIRED_CA: Final = "cluster.certificate: its root or intermediate CA has expired; renew that CA, also in cluster.ca_file"
 
 
 class MutualTLS:
@@ -141,7 +141,7 @@ class MutualTLS:
         except ValueError as error:
             raise ConfigurationError((f"cluster.certificate: {error}",)) from None
         return options.getContext(), chain_expiry(
-            chain[0], [*chain[1:], *authorities], depth=len(chain)
+            chain[0], chain[1:], authorities, depth=len(chain) + len(authorities)
         )
 
     def wrap_server_factory(self, factory: Any) -> Any:

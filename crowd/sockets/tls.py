@@ -134,13 +134,24 @@ def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> boo
 
 
 def chain_expiry(
-    certificate: x509.Certificate, issuers: Sequence[x509.Certificate], *, depth: int
+    certificate: x509.Certificate,
+    sent: Sequence[x509.Certificate],
+    trusted: Sequence[x509.Certificate] = (),
+    *,
+    depth: int,
 ) -> datetime:
-    """Return when the certificate or one of the next `depth` CAs expires. A renewed CA replaces its old copy."""
+    """Return when the certificate or one of the next `depth` CAs expires.
+
+    A renewed CA replaces its old copy. But OpenSSL prefers even an expired `trusted` copy to a `sent` one.
+    """
     own = certificate.not_valid_after_utc
-    signers = [x for x in issuers if depth and x != certificate and is_issued_by(certificate, x)]
-    rest = [each for each in issuers if each not in signers]
-    return min(own, max((chain_expiry(x, rest, depth=depth - 1) for x in signers), default=own))
+    if not depth or is_issued_by(certificate, certificate):
+        return own
+    signers = [each for each in trusted if is_issued_by(certificate, each)]
+    signers = signers or [each for each in sent if is_issued_by(certificate, each)]
+    sent, trusted = ([x for x in each if x not in signers] for each in (sent, trusted))
+    expiries = (chain_expiry(each, sent, trusted, depth=depth - 1) for each in signers)
+    return min(own, max(expiries, default=own))
 
 
 def authority_expiries(authorities: Iterable[x509.Certificate]) -> list[datetime]:

@@ -4,13 +4,14 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from OpenSSL.crypto import X509
+from OpenSSL.crypto import X509, X509Store, X509StoreContext, X509StoreContextError
 from twisted.internet.endpoints import TCP4ClientEndpoint, TCP4ServerEndpoint, wrapClientTLS
 from twisted.internet.interfaces import IHandshakeListener
 from twisted.internet.pollreactor import PollReactor
@@ -620,3 +621,26 @@ def test_node_with_an_expired_certificate_can_still_remove_a_ca(authority, files
     files["authority"] += create_cluster_ca("leads")[0]
     security = MutualTLS(None, cluster="leads", name="a", **files)
     assert security.reload_authorities(datetime.now(UTC), authority[0]) == 0
+
+
+@pytest.mark.parametrize("root_days", [-1, 9])
+@pytest.mark.parametrize("trusted", [[], [-1], [9], [-1, 9], [9, -1]])
+@pytest.mark.parametrize("sent", [[], [-1], [9], [-1, 9], [9, -1]])
+def test_expiry_agrees_with_openssl(authority, chained, sent, trusted, root_days):
+    """`sent` and `trusted` are the lifetimes of the intermediate's copies in each file."""
+    files, intermediate = chained
+    files["certificate"] = files["certificate"].removesuffix(intermediate)
+    files["authority"] = reissued(files["authority"], authority, days=root_days)
+    for name, lifetimes in (("certificate", sent), ("authority", trusted)):
+        files[name] += b"".join(reissued(intermediate, authority, days=each) for each in lifetimes)
+    leaf, *rest = map(X509.from_cryptography, read_certificates(files["certificate"]))
+    store = X509Store()
+    for each in read_certificates(files["authority"]):
+        store.add_cert(X509.from_cryptography(each))
+    is_valid = is_accepted = False
+    with suppress(X509StoreContextError):
+        is_valid = bool(X509StoreContext(store, leaf, rest).get_verified_chain())
+    with suppress(ConfigurationError):
+        security = MutualTLS(None, cluster="leads", name="a", **files)
+        is_accepted = not security.connection_problem(datetime.now(UTC))
+    assert is_accepted == is_valid

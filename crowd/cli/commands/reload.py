@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.cli.admin_client import config_directory, discover_endpoints
 from crowd.cli.terminal import ExitStatus, print_error, print_line
-from crowd.model.errors import CrowdError, UsageError
+from crowd.model.errors import ConfigurationError, CrowdError, UsageError
 from crowd.node.reload_result import (
     BYPASSING_CONSUMER,
     CHANGING_KEYS,
@@ -158,7 +158,14 @@ def _find_running_nodes(directory: str | None) -> tuple[list[int], list[int]]:
     else:
         default = Path(from_text("", "defaults").node.directory)
         # A node's own token is in its data directory.
-        tokens = [each.token_file for each in discover_endpoints(None, directory, None)]
+        try:
+            tokens = [each.token_file for each in discover_endpoints(None, directory, None)]
+        except ConfigurationError as error:
+            advice = (
+                "no node was reloaded; to reload a node's secrets and certificates before its "
+                "file is fixed, pass its PID, or its data directory as --directory"
+            )
+            raise ConfigurationError((*error.problems, advice)) from None
         data_dirs = list(dict.fromkeys(token.parent if token else default for token in tokens))
     pids = [pid for each in data_dirs if (pid := _node_holding(each / LOCK_NAME))]
     if not pids:

@@ -94,3 +94,17 @@ def test_only_a_node_with_its_file_here_counts_as_skipped(tmp_path, monkeypatch,
         record = {"config_path": bytes(tmp_path / file)} if file else {}
         (tmp_path / "other/config-record.json").write_bytes(msgspec.json.encode(record))
         assert main(["reload"]) == status
+
+
+@pytest.mark.parametrize("arguments", [[], ["--directory", "."]])
+def test_invalid_shared_file_explains_how_to_reload_secrets(
+    tmp_path, monkeypatch, capsys, arguments
+):
+    monkeypatch.chdir(tmp_path)
+    assert main(["init", ".", "--single-file"]) == 0
+    file = tmp_path / "cluster.toml"
+    file.write_text(f"invalid\n{file.read_text()}")
+    with process_in(tmp_path / "a", "node"):
+        assert main(["reload", *arguments]) == 1
+        assert "no node was reloaded" in capsys.readouterr().err
+        assert main(["reload", "--directory", "a"]) == 0

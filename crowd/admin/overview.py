@@ -17,6 +17,7 @@ from crowd.admin.traffic import alerts_for_routes, describe_routes
 from crowd.model.instance_status import InstanceStatus  # noqa: TC001  msgspec reads the type
 from crowd.node.address_alerts import address_alerts
 from crowd.node.alerts import (
+    UNCLAIMED,
     Alert,
     backlog_full_alerts,
     config_alerts,
@@ -84,19 +85,25 @@ class NodeStatusReport(msgspec.Struct, frozen=True):
     upstream_addresses: tuple[InstanceStatus, ...] = ()
     unreachable_members: tuple[str, ...] = ()
     """Empty from release 0.5.0 and earlier."""
-    newer_alerts: tuple[Alert, ...] = ()
-    """The alerts that are not in `_ALERTS_OF_EVERY_RELEASE`."""
+    alert_names: tuple[str, ...] = ()
+    """The real names of `alerts`, which use only `_ALERTS_OF_EVERY_RELEASE`. Empty up to 0.5.0."""
 
     @property
-    def all_alerts(self) -> tuple[Alert, ...]:
-        return (*self.alerts, *self.newer_alerts)
+    def named_alerts(self) -> tuple[Alert, ...]:
+        pairs = zip(self.alerts, self.alert_names, strict=False)
+        return tuple(msgspec.structs.replace(x, name=name) for x, name in pairs) or self.alerts
+
+
+def _for_every_release(alert: Alert) -> Alert:
+    is_known = alert.name in _ALERTS_OF_EVERY_RELEASE
+    return alert if is_known else msgspec.structs.replace(alert, name=UNCLAIMED)
 
 
 def _without_traffic(report: NodeStatusReport) -> dict[str, Any]:
     """Return a report as JSON, without the traffic that the overview has already summed."""
-    report = msgspec.structs.replace(report, traffic=None, alerts=report.all_alerts)
+    report = msgspec.structs.replace(report, traffic=None, alerts=report.named_alerts)
     described: dict[str, Any] = msgspec.to_builtins(report)
-    del described["traffic"], described["newer_alerts"]
+    del described["traffic"], described["alert_names"]
     return described
 
 
@@ -329,7 +336,7 @@ class ClusterOverview:
             left_s = None if is_connected else engine.peers.disconnected_at_s.get(name)
             away_s = None if left_s is None else self.clock.seconds() - left_s
             if is_connected:
-                alerts += () if report is None else report.all_alerts
+                alerts += () if report is None else report.named_alerts
             elif engine.raft.leader is not None and name not in foreign:
                 alerts.append(unreachable_node_alert(name, address, away_s))
             found.append({
@@ -355,8 +362,8 @@ class ClusterOverview:
             version=__version__,
             role=engine.role,
             ready=all(each.is_ok for each in checks),
-            alerts=tuple(x for x in alerts if x.name in _ALERTS_OF_EVERY_RELEASE),
-            newer_alerts=tuple(x for x in alerts if x.name not in _ALERTS_OF_EVERY_RELEASE),
+            alerts=tuple(map(_for_every_release, alerts)),
+            alert_names=tuple(each.name for each in alerts),
             applied_index=engine.raft.applied_index,
             connections=self.connections(),
             disk_bytes=space.total_bytes,

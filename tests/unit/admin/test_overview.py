@@ -189,9 +189,10 @@ def test_older_members_get_only_alerts_that_they_know(cluster, kind):
     """Up to 0.5.0, an unknown name in a peer's `alerts` fails the whole overview."""
     one, other = cluster.followers
     cluster.parts[other] = [CHECKS[0], ReadinessCheck("any", True, "detail", kind)]
-    sent = {each.name for each in cluster.overviews[other].local_node_report().alerts}
-    assert sent <= {"CrowdCertificateEnds", "CrowdMessagesUnclaimed"}
+    sent = cluster.overviews[other].local_node_report().alerts
+    assert {each.name for each in sent} <= {"CrowdCertificateEnds", "CrowdMessagesUnclaimed"}
     raised = local_node_alerts(cluster.engines[other], cluster.parts[other])
+    assert [each.title for each in sent] == [each.title for each in raised]
     assert alerts(overview_on(cluster, one)) == [(each.name, other) for each in raised]
 
 
@@ -199,5 +200,5 @@ def test_alert_of_a_later_release_is_shown(cluster):
     one, other = cluster.followers
     report = cluster.overviews[other].local_node_report()
     unknown = Alert("CrowdUnknown", other, "title", "why", "do")
-    cluster.members[other].node_report = lambda: replace(report, newer_alerts=(unknown,))
+    cluster.members[other].node_report = lambda: replace(report, alerts=(unknown,))
     assert alerts(overview_on(cluster, one)) == [("CrowdUnknown", other)]

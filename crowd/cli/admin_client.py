@@ -286,6 +286,8 @@ def _format_error_response(admin: str, status: int, payload: bytes) -> str:
     if problem.get("type") == "/problems/unknown-route":
         return f"{admin} runs an older version that does not support this command; upgrade it, or use --admin with an upgraded node"
     text = f"{admin}: {problem.get('title', status)}: {problem.get('detail', '')}"
+    if "contains unknown field" in text or "unknown query parameter" in text:
+        text += ". If that node runs an older version, use --admin with an upgraded one"
     return text.removesuffix(": ")
 
 

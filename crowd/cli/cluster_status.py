@@ -130,6 +130,22 @@ def most_up_to_date_node(status: JsonObject) -> JsonObject:
     return best
 
 
+def supported_format(node: JsonObject) -> int:
+    """Return the newest log format that a node supports, which orders the releases."""
+    return int(node.get("format", {}).get("members", {}).get(node["name"], 1))
+
+
+def newest_release_node(status: JsonObject) -> JsonObject:
+    """Like `most_up_to_date_node`, but prefer the newest release among the leader's voters."""
+    best = most_up_to_date_node(status)
+    voters = (
+        node
+        for node in status["nodes"]
+        if node.get("standing") == "voter" and node.get("leader") == best["name"]
+    )
+    return max((best, *voters), key=supported_format)
+
+
 def endpoint_of(node: JsonObject, endpoints: Sequence[AdminEndpoint]) -> AdminEndpoint:
     """Return the endpoint from which the status `node` was fetched."""
     return next(endpoint for endpoint in endpoints if endpoint.admin == node["admin"])
@@ -175,7 +191,7 @@ def select_leader_or_freshest_node(
 def fetch_cluster_status(
     endpoints: Sequence[AdminEndpoint], *, state_hash_at_index: int | None = None
 ) -> JsonObject:
-    """Fetch the nodes' statuses, plus alerts and unqueried members from the most up-to-date node.
+    """Fetch the nodes' statuses, plus alerts and unqueried members from `newest_release_node`.
 
     An operator can often reach only one node's admin port; ``others`` is that node's view of the
     nodes that were not queried. If a queried node did not respond, disconnected nodes are omitted,
@@ -184,7 +200,7 @@ def fetch_cluster_status(
     status = fetch_statuses(endpoints, state_hash_at_index=state_hash_at_index, sends_token=True)
     responding = [node for node in status["nodes"] if "error" not in node]
     while responding:
-        best = most_up_to_date_node(status | {"nodes": responding})
+        best = newest_release_node(status | {"nodes": responding})
         endpoint = endpoint_of(best, endpoints)
         try:
             status = _merge_peer_status_reports(status, endpoint.request("GET", "/api/cluster"))

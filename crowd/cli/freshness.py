@@ -15,7 +15,13 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from crowd.cli.admin_client import AdminClientError, AdminEndpoint, AdminResponseError, JsonObject
-from crowd.cli.cluster_status import select_leader_or_freshest_node
+from crowd.cli.cluster_status import (
+    endpoint_of,
+    fetch_statuses,
+    most_up_to_date_node,
+    newest_release_node,
+    select_leader_or_freshest_node,
+)
 from crowd.cli.terminal import print_error
 
 if TYPE_CHECKING:
@@ -56,6 +62,20 @@ def find_staleness_reason(endpoint: AdminEndpoint) -> str | None:
         if time.monotonic() >= deadline_s:
             return f"node {status['name']} {reason}"
         time.sleep(POLL_S)
+
+
+def select_newest_current_node(endpoints: Sequence[AdminEndpoint]) -> AdminEndpoint:
+    """Prefer an upgraded, current follower to the leader. Raises CrowdError.
+
+    The node that receives a command checks it, and an older release refuses fewer harmful ones.
+    """
+    if len(endpoints) > 1:
+        status = fetch_statuses(endpoints)
+        newest = newest_release_node(status)
+        endpoint = endpoint_of(newest, endpoints)
+        if newest is most_up_to_date_node(status) or find_staleness_reason(endpoint) is None:
+            return endpoint
+    return select_leader_or_freshest_node(endpoints)
 
 
 def require_node_up_to_date(endpoint: AdminEndpoint) -> None:

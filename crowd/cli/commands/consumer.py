@@ -24,7 +24,9 @@ from crowd.cli.consumer_queries import (
     settings_of,
 )
 from crowd.cli.formatting import mask_last_error
+from crowd.cli.freshness import select_newest_current_node
 from crowd.cli.output import fetch_and_print
+from crowd.cli.redelivery_guard import require_protected_redeliveries
 from crowd.cli.terminal import (
     ExitStatus,
     SeverityColor,
@@ -267,7 +269,11 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
         )
     replays = [each for each in fetch_consumers(endpoints) if each.get("replay_of") == name]
     body = {"backlog": "drop"} if drop else None
-    _change_consumer_and_wait(endpoints, poller, name, "remove", body)
+    endpoint = select_newest_current_node(endpoints)
+    if not drop:
+        names = {each["name"] for each in (consumer, *replays)}
+        require_protected_redeliveries(endpoint, names, "pass --backlog drop")
+    _change_consumer_and_wait([endpoint], poller, name, "remove", body)
     hint = "also delete it from the configuration files, or the next edit of its table recreates it"
     poller.print_result(f"consumer {name} removed; {hint}", "remove", name=name)
     for each in (consumer, *replays):
@@ -309,7 +315,7 @@ def _change_consumer_and_wait(
     body: Any = None,
 ) -> JsonObject:
     """POST `action` on the consumer `name` and wait until it is applied; return the response."""
-    endpoint = select_leader_or_freshest_node(endpoints)
+    endpoint = select_newest_current_node(endpoints)
     path = f"/api/consumers/{quote(name, '')}/{action}"
     response = endpoint.request("POST", path, body, token=endpoint.read_token())
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from typing import TYPE_CHECKING, Final, Literal
-from urllib.parse import urlencode
 
 import msgspec
 
@@ -16,12 +15,13 @@ from crowd.cli.admin_client import (
 )
 from crowd.cli.arguments import LIMIT_DEFAULT, CommandParser, normalize_rate_text
 from crowd.cli.change_poller import ClusterChangePoller
-from crowd.cli.cluster_status import select_leader_or_freshest_node
+from crowd.cli.dead_letter_queries import DeadLetterFilters, fetch_dead_letters
 from crowd.cli.formatting import format_message, format_time, without_credentials_of
 from crowd.cli.freshness import (
     check_if_node_is_stale,
     get_json_with_node_failover,
     require_node_up_to_date,
+    select_newest_current_node,
 )
 from crowd.cli.output import CommandOutput, fetch_and_print, print_output, text_printer
 from crowd.cli.terminal import (
@@ -43,9 +43,6 @@ if TYPE_CHECKING:
 
 REASONS = ("answer", "attempts", "age", "undeliverable", "operator", "window")
 
-PAGE_SIZE_MAX: Final = 1_000
-"""The maximum page size of a node (`crowd.admin.api.dead_letters.PAGE_MAX`)."""
-
 _STATE_SEVERITIES: Final = {
     "dead": SeverityColor.BAD,
     "parked": SeverityColor.WARNING,
@@ -53,18 +50,6 @@ _STATE_SEVERITIES: Final = {
 }
 
 _IS_REMOVED: Final = {"current": False, "removed": True}
-
-
-class DeadLetterFilters(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Filters that a dead letter must all match. Times are RFC 3339 or message IDs."""
-
-    consumer: str | None = None
-    reason: str | None = None
-    state: str | None = None
-    since: str | None = None
-    until: str | None = None
-    location: str | None = None
-    removed: bool | None = None
 
 
 def add_arguments(command: CommandParser) -> None:
@@ -146,7 +131,7 @@ def _run_list(options: argparse.Namespace) -> ExitStatus:
         after = dead_letter_number_of_message(endpoints, after)
 
     def fetch() -> CommandOutput:
-        endpoint = select_leader_or_freshest_node(endpoints)
+        endpoint = select_newest_current_node(endpoints)
         is_stale = check_if_node_is_stale(endpoint)
         items, cursor = fetch_dead_letters(endpoint, filters, after=after, limit=limit)
         is_partial = is_stale or (cursor is not None and options.limit is None)
@@ -209,29 +194,6 @@ def _run_purge(options: argparse.Namespace) -> ExitStatus:
             )
         require_confirmation("Purge them? Type yes: ")
     return _run_replay_or_purge(options, "purge", selection)
-
-
-def fetch_dead_letters(
-    endpoint: AdminEndpoint, filters: DeadLetterFilters, *, after: int, limit: int
-) -> tuple[list[JsonObject], int | None]:
-    """Fetch up to `limit` dead letters numbered above `after`, and the next page's cursor.
-
-    The cursor is None on the last page. Raises CrowdError.
-    """
-    token = endpoint.read_token()
-    items: list[JsonObject] = []
-    cursor: int | None = after
-    while cursor is not None and len(items) <= limit:  # an extra one shows that more follow
-        query = msgspec.to_builtins(filters) | {
-            "after": cursor,
-            "limit": min(PAGE_SIZE_MAX, limit + 1 - len(items)),
-        }
-        if filters.removed is not None:
-            query["removed"] = str(filters.removed).lower()
-        page = endpoint.request("GET", f"/api/dead?{urlencode(query)}", token=token)
-        items += page["letters"]
-        cursor = page["next"]
-    return items[:limit], items[limit - 1]["number"] if len(items) > limit else None
 
 
 def dead_letter_number_of_message(endpoints: Sequence[AdminEndpoint], message_id: str) -> int:
@@ -330,7 +292,7 @@ def _run_replay_or_purge(
     Raises CrowdError if the job is rejected, stops early or times out. It outlives a timeout.
     """
     poller = ClusterChangePoller(options.wait, options.json)
-    endpoint = select_leader_or_freshest_node(endpoints_from_options(options))
+    endpoint = select_newest_current_node(endpoints_from_options(options))
     token = endpoint.read_token()
     require_node_up_to_date(endpoint)  # the node selects the dead letters from its own state
     started = endpoint.request("POST", f"/api/dead/{action}", request_body, token=token)

@@ -23,8 +23,13 @@ from crowd.cli.admin_client import (
     JsonObject,
     endpoints_from_options,
 )
-from crowd.cli.cluster_status import fetch_statuses, select_leader_or_freshest_node
-from crowd.cli.freshness import MEMBER_STATES, fetch_peer_status_reports, require_node_up_to_date
+from crowd.cli.cluster_status import fetch_statuses
+from crowd.cli.freshness import (
+    MEMBER_STATES,
+    fetch_peer_status_reports,
+    require_node_up_to_date,
+    select_newest_current_node,
+)
 from crowd.cli.output import text_printer
 from crowd.cli.terminal import ExitStatus, print_error, print_line, require_confirmation
 from crowd.model.command import ERASE_BATCH_MAX
@@ -127,7 +132,7 @@ def erase_messages(
     def report(text: str, fields: JsonObject) -> None:
         print_line(msgspec.json.encode(fields).decode() if as_json else text)
 
-    endpoint = select_leader_or_freshest_node(endpoints)
+    endpoint = select_newest_current_node(endpoints)
     token, request_id = endpoint.read_token(), ""
     require_node_up_to_date(endpoint)
     for start in range(0, len(ids), ERASE_BATCH_MAX):

@@ -23,8 +23,13 @@ from crowd.cli.arguments import CommandParser, normalize_rate_text
 from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.formatting import format_log_start_time, format_time
-from crowd.cli.freshness import check_if_node_is_stale, require_node_up_to_date
+from crowd.cli.freshness import (
+    check_if_node_is_stale,
+    require_node_up_to_date,
+    select_newest_current_node,
+)
 from crowd.cli.output import CommandOutput, print_output
+from crowd.cli.redelivery_guard import require_protected_redeliveries
 from crowd.cli.terminal import (
     CLEAR_LINE,
     ExitStatus,
@@ -119,7 +124,7 @@ def start_replay(
     endpoints: Sequence[AdminEndpoint], request: JsonObject, *, confirm: bool, watch: bool
 ) -> ExitStatus:
     """Preview a replay, prompt if `confirm`, start it, and show its progress if `watch`."""
-    endpoint = select_leader_or_freshest_node(endpoints)
+    endpoint = select_newest_current_node(endpoints)
     token = endpoint.read_token()
     require_node_up_to_date(endpoint)  # the node decides from its own state where the replay ends
     preview = endpoint.request("POST", "/api/replays/count", request, token=token)
@@ -315,8 +320,10 @@ def pause_resume_or_cancel_replay(
     endpoints: Sequence[AdminEndpoint], name: str, action: str
 ) -> ExitStatus:
     """Pause, resume or cancel a replay. After a cancel, print the command that continues it."""
-    endpoint = select_leader_or_freshest_node(endpoints)
+    endpoint = select_newest_current_node(endpoints)
     require_node_up_to_date(endpoint)
+    if action == "cancel":
+        require_protected_redeliveries(endpoint, {name}, "purge them with `crowd dlq purge`")
     path = f"/api/replays/{quote(name, '')}/{action}"
     response = endpoint.request("POST", path, token=endpoint.read_token())
 

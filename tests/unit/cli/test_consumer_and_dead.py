@@ -41,7 +41,7 @@ class FakeAdminApi:
 
     def __init__(self):
         self.requests = []
-        self.status = fake_admin.status()
+        self.status = fake_admin.status(format={"members": {"a": 6}})
         self.consumers = [consumer()]
         self.letters = [letter(number) for number in range(1, 2_501)]
         self.message = {

@@ -26,7 +26,7 @@ def node(monkeypatch, tmp_path):
     """Yield a fake node that serves `responses` in turn for GET requests and records all others."""
     (tmp_path / "token").write_text("5e" * 32)
     (tmp_path / "token").chmod(0o600)
-    admin = fake_admin.FakeAdmin({"/api/status": fake_admin.status()})
+    admin = fake_admin.FakeAdmin({"/api/status": fake_admin.status(format={"members": {"a": 6}})})
     port = AdminEndpoint(admin.admin, tmp_path / "token")
     monkeypatch.setattr("crowd.cli.admin_client.discover_endpoints", lambda *_: [port])
     clock = fake_admin.use_fake_time(monkeypatch)

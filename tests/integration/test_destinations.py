@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import time
 import tomllib
 from base64 import b64decode
 from collections import Counter
@@ -70,13 +71,17 @@ def acknowledged(nodes):
 
 
 def wait_for_messages(server, queue, ids):
-    """Wait until the queue contains all `ids`, and return its messages."""
+    """Wait until the queue contains all `ids`, and return its messages. Fail if they stop arriving."""
 
-    def all_arrived():
+    def more_arrived():
         messages = server.had(queue)
-        return messages if ids <= {message.id for message in messages} else None
+        return messages if missing & {message.id for message in messages} else None
 
-    return eventually(f"{queue} has all {len(ids)}", all_arrived)
+    messages = server.had(queue)
+    while missing := ids - {message.id for message in messages}:
+        messages = eventually(f"{queue} gets its last {len(missing)} of {len(ids)}", more_arrived)
+        time.sleep(0.2)
+    return messages
 
 
 def twice(messages):

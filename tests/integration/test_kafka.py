@@ -187,7 +187,7 @@ def test_deleted_topic_is_not_created_and_works_once_it_exists_again(kafka, writ
 def test_only_the_offending_record_is_refused(kafka, writer, topic, config, offender):
     kafka.create_topic(topic, 1, config)
     leads = writer(topic)
-    assert leads.send_one() is CONFIRMED
+    eventually("the brokers know the topic", lambda: leads.send_one() is CONFIRMED)
     results = leads.send(*({"key": key} for key in KEYS), offender, {"key": "last"})
     assert results.pop(-2).kind is FailureKind.REFUSED
     assert set(results) == {CONFIRMED}

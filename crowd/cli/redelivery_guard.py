@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.cli.cluster_status import supported_format
 from crowd.cli.dead_letter_queries import PAGE_SIZE_MAX, DeadLetterFilters, fetch_dead_letters
+from crowd.cli.freshness import require_node_up_to_date
 from crowd.model.errors import CrowdError
 
 if TYPE_CHECKING:
@@ -26,6 +27,7 @@ def require_protected_redeliveries(
     """Raise CrowdError if the node is older, and one of `names` awaits a redelivery."""
     if supported_format(endpoint.request("GET", "/api/status")) >= _EXPIRY_CHECK_SINCE:
         return
+    require_node_up_to_date(endpoint)  # or it may not know of a redelivery
     for name in _recipients(endpoint):
         if name in names:
             raise CrowdError(

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import gzip
 import json
-import time
 import tomllib
 from base64 import b64decode
 from collections import Counter
@@ -21,7 +20,7 @@ import requests
 
 from crowd.cli import main
 from tests.checker import lines
-from tests.integration.cluster import Nodes, eventually
+from tests.integration.cluster import WITHIN_S, Nodes, eventually
 from tests.integration.destinations import SERVERS
 from tests.integration.destinations.destination import code_block
 
@@ -70,18 +69,14 @@ def acknowledged(nodes):
     return {response["id"] for response in lines(nodes.loads) if response["status"] == 200}
 
 
-def wait_for_messages(server, queue, ids):
-    """Wait until the queue contains all `ids`, and return its messages. Fail if they stop arriving."""
+def wait_for_messages(server, queue, ids, within_s=WITHIN_S):
+    """Wait until the queue contains all `ids`, and return its messages."""
 
-    def more_arrived():
+    def all_arrived():
         messages = server.had(queue)
-        return messages if missing & {message.id for message in messages} else None
+        return messages if ids <= {message.id for message in messages} else None
 
-    messages = server.had(queue)
-    while missing := ids - {message.id for message in messages}:
-        messages = eventually(f"{queue} gets its last {len(missing)} of {len(ids)}", more_arrived)
-        time.sleep(0.2)
-    return messages
+    return eventually(f"{queue} has all {len(ids)}", all_arrived, within_s)
 
 
 def twice(messages):
@@ -249,7 +244,8 @@ def test_leader_kill_under_load_loses_no_message_and_keeps_order(server, tmp_pat
         nodes.start()
         nodes.finish(load)
         ids = acknowledged(nodes)
-        messages = wait_for_messages(server, "ordered", ids)
+        # Ordered delivery takes one round trip per message.
+        messages = wait_for_messages(server, "ordered", ids, 2 * WITHIN_S)
         first = {}
         for offset, message in enumerate(messages):
             first.setdefault(message.position, offset)

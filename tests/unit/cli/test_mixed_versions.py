@@ -66,6 +66,12 @@ def test_old_member_alone_keeps_redeliveries(nodes, command, state, owner, targe
     assert old.posted[-1] == {"backlog": "drop"}
 
 
+def test_old_member_that_is_behind_removes_no_consumer(nodes, capsys):
+    nodes["a"].routes["/api/status"]["last_index"] = 12
+    assert (run("consumer remove x", "a"), nodes["a"].posted) == (1, [])
+    assert "3 log entries behind" in capsys.readouterr().err
+
+
 def test_status_has_the_alerts_of_the_upgraded_member(nodes):
     alerts = nodes["b"].routes["/api/cluster"]["alerts"] = [{"name": "CrowdIssuerDown"}]
     endpoints = [AdminEndpoint(each.admin, None) for each in nodes.values()]

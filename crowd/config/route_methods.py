@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from functools import cache, lru_cache, partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from crowd.config.policy import ANY_METHOD
 from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import parse_route_pattern
+from crowd.model.route_regions import may_share_path
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from crowd.config.loader import Configuration
-    from crowd.model.definition import RouteDefinition
 
 USUAL_METHODS: Final = ("DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT")
 """The methods that ``Allow`` lists for a route that accepts every method."""
@@ -23,7 +23,15 @@ ALL_METHODS: Final = (*USUAL_METHODS, ANY_METHOD)
 READ_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 
 
-def served_methods(route: RouteDefinition) -> Sequence[str] | None:
+class HasMethods(Protocol):
+    @property
+    def methods(self) -> Sequence[str]: ...
+
+    @property
+    def reads(self) -> str: ...
+
+
+def served_methods(route: HasMethods) -> Sequence[str] | None:
     """Return those that it stores or proxies, or None for all."""
     if ANY_METHOD in route.methods:
         return None
@@ -108,7 +116,7 @@ def _fallback_chains(patterns: OverlapIndex, path: str) -> list[list[str]]:
         for each in patterns.overlapping(path)
         if own.specificity <= (pattern := parse_route_pattern(each)).specificity
         and pattern.shape != own.shape
-        and own.overlaps(pattern)
+        and may_share_path(path, each)
     )
     examples = own.example_paths() if ranked else []
     full = [x for x in ranked if all(map(parse_route_pattern(x[1]).covers, examples))]

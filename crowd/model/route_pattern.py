@@ -4,15 +4,16 @@ The router and ``path:`` selectors both match with `RoutePattern`, so a selector
 that its route accepted. The syntax, converters and precedence are those of Klein (Werkzeug):
 
 - A trailing slash is optional, unless it follows text after a ``<path:...>`` variable.
-- A final ``/<path:name>`` also matches the bare prefix, where the variable is absent.
-- PatternSegment by segment, literal text precedes a variable, which precedes the rest of the path.
+- A final ``/<path:name>`` also matches the bare prefix, where the variable is absent. A route
+  for that prefix with its slash precedes it.
+- Segment by segment, literal text precedes a variable, which precedes the rest of the path.
 """
 
 from __future__ import annotations
 
 import re
 from functools import cached_property, lru_cache
-from itertools import chain, product, zip_longest
+from itertools import chain, product, takewhile, zip_longest
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID
 
@@ -41,6 +42,11 @@ _LENIENT_REGEXES: Final = {
 }
 """What applications accept in place of a converter's format, such as ``+7`` or ``7abc`` for 7."""
 
+_CHARACTERS: Final = {"int": r"\d", "float": r"[\d.]", "uuid": r"[-0-9a-fA-F]"}
+"""Of the converters that do not accept any text."""
+
+_SEPARATORS: Final = {"float": ".", "uuid": "-"}
+
 Rank = tuple[Any, ...]
 """Sort key of one segment. The lower one is more specific."""
 
@@ -51,7 +57,16 @@ _URL_MAP: Final = Map()
 class _Variable(NamedTuple):
     name: str
     converter: BaseConverter
-    lenient_regex: str
+    kind: str
+    """The converter's name."""
+
+    @property
+    def lenient_regex(self) -> str:
+        return _LENIENT_REGEXES.get(self.kind, self.converter.regex)
+
+    def may_contain(self, character: str) -> bool:
+        is_sign = character == "-" and getattr(self.converter, "signed", False)
+        return is_sign or bool(re.fullmatch(_CHARACTERS.get(self.kind, "(?s:.)"), character))
 
 
 class PatternSegment(NamedTuple):
@@ -107,6 +122,19 @@ class PatternSegment(NamedTuple):
         )
         return [] if len(self.variables) > 1 else sorted(map("".join, product(*choices)))
 
+    @property
+    def last(self) -> PatternSegment:
+        """The part after its last literal slash."""
+        return PatternSegment(tuple(takewhile(lambda x: x != "/", self.tokens[::-1]))[::-1])
+
+    def lacks_characters_of(self, other: PatternSegment) -> bool:
+        """Return whether every text of `other` has a character that this cannot match."""
+        texts = (x if isinstance(x, str) else _SEPARATORS.get(x.kind, "") for x in other.tokens)
+        return not all(
+            any(each in x if isinstance(x, str) else x.may_contain(each) for x in self.tokens)
+            for each in "".join(texts)
+        )
+
     def matches(self, text: str) -> bool:
         if not self.variables:
             return self.shape == text
@@ -124,7 +152,8 @@ def join_segments(segments: Sequence[PatternSegment]) -> PatternSegment:
 class PathRule:
     """One of the one or two forms of path that a route matches. Paths are percent-decoded."""
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, *, is_bare_prefix: bool = False) -> None:
+        self.is_bare_prefix = is_bare_prefix
         self.segments = _parse_segments(text)
         last = self.segments[-1]
         self.has_trailing_slash = not last.tokens
@@ -205,7 +234,7 @@ class RoutePattern:
         self.rules = [PathRule(text)]
         prefix, wildcard, _ = text.rpartition("/<path:")
         if wildcard and text.endswith(">"):
-            self.rules.append(PathRule(prefix + "/"))
+            self.rules.append(PathRule(prefix + "/", is_bare_prefix=True))
         self.names = self.rules[0].names
         self.shape = PLACEHOLDER.sub(r"<\1(\2)>", text)
         self.specificity = tuple(each.rank for each in self.rules[0].segments)
@@ -238,11 +267,6 @@ class RoutePattern:
         return (
             shared if self.rules[0].accepts(shared) and other.rules[0].accepts(shared) else simple
         )
-
-    def overlaps(self, other: RoutePattern) -> bool:
-        # A pattern's own example may be the bare prefix of the other's ``<path:...>``.
-        examples = (x.example_path(y) for x, y in ((self, other), (self, None), (other, None)))
-        return any(self.covers(each) and other.covers(each) for each in examples)
 
     def example_paths(self) -> list[str]:
         """Return `example_path`, and for a final ``<path:>`` one that is deeper than other routes."""
@@ -313,7 +337,7 @@ def _parse_segments(text: str) -> list[PatternSegment]:
         if name:
             args, kwargs = parse_converter_args(arguments or "")
             converter = _URL_MAP.converters[kind or "default"](_URL_MAP, *args, **kwargs)
-            token = _Variable(name, converter, _LENIENT_REGEXES.get(kind, converter.regex))
+            token = _Variable(name, converter, kind or "default")
         segments[-1] = PatternSegment((*segments[-1].tokens, token))
     return segments
 

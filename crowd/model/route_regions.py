@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from crowd.model.route_pattern import PatternSegment, join_segments, parse_route_pattern
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     _Segments = Sequence[PatternSegment]
 
@@ -34,20 +34,39 @@ def matching_rules(
             if _contains(rule.segments, form)
         )
         for form in forms
-        if _may_overlap(form[0], form[-1])
+        if _may_overlap(form[0], form[-1], _may_share_text)
     ]
 
 
-def _may_overlap(own: _Segments, other: _Segments) -> bool:
+def may_share_path(route: str, other: str) -> bool:
+    """Return whether both patterns may match one path as it is written."""
+    pairs = product(*(parse_route_pattern(each).rules for each in (route, other)))
+    return any(_may_overlap(x.segments, y.segments, _may_share_exact_text) for x, y in pairs)
+
+
+def _may_overlap(
+    own: _Segments, other: _Segments, may_share: Callable[[PatternSegment, PatternSegment], bool]
+) -> bool:
     for depth, (first, second) in enumerate(zip(own, other, strict=False)):
         if first.spans_slashes or second.spans_slashes:
-            return _may_share_text(join_segments(own[depth:]), join_segments(other[depth:]))
-        if not _may_share_text(first, second):
+            return may_share(join_segments(own[depth:]), join_segments(other[depth:]))
+        if not may_share(first, second):
             return False
     return len(own) == len(other)
 
 
+def _may_share_exact_text(first: PatternSegment, second: PatternSegment) -> bool:
+    pairs = [(first, second)]
+    if not (first.last.spans_slashes or second.last.spans_slashes):
+        pairs.append((first.last, second.last))
+    return all(
+        _may_share_text(x, y) and not (x.lacks_characters_of(y) or y.lacks_characters_of(x))
+        for x, y in pairs
+    )
+
+
 def _may_share_text(first: PatternSegment, second: PatternSegment) -> bool:
+    """Let a number be any text, because a guard on ``<int:n>`` also covers ``7abc``."""
     for own, other in ((first, second), (second, first)):
         if texts := own.all_texts:
             return any(other.matches(each) for each in texts)

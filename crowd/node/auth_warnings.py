@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from crowd.config.route_methods import ALL_METHODS, MethodTable
 from crowd.config.value_types import is_secret_reference
 from crowd.model.route_pattern import parse_route_pattern
+from crowd.model.route_regions import may_share_path
 from crowd.node.route_warnings import abbreviate_names
 
 if TYPE_CHECKING:
@@ -70,7 +71,9 @@ def _successors(path: str, paths: set[str], table: MethodTable) -> set[str]:
         return {path}
     own = parse_route_pattern(path)
     rivals = ((each, parse_route_pattern(each)) for each in paths if "<" in each)
-    inner = {x for x, each in rivals if each.specificity < own.specificity and own.overlaps(each)}
+    inner = {
+        x for x, each in rivals if each.specificity < own.specificity and may_share_path(path, x)
+    }
     return inner.union(*(table.serving(path, each) for each in ALL_METHODS))
 
 

@@ -40,6 +40,6 @@ def tie_breakers(patterns: Iterable[RoutePattern]) -> Iterator[list[list[int]]]:
 
 def precedence(rule: PathRule, places: Sequence[int], *, path_has_slash: bool) -> list[Rank]:
     """Return a sort key. Of the rules that match a path, the lowest gets it."""
-    end = _END_RANKS[path_has_slash][rule.has_trailing_slash]
+    end = (*_END_RANKS[path_has_slash][rule.has_trailing_slash], rule.is_bare_prefix)
     ranks = *(each.rank for each in rule.segments), end
     return [(*rank, place) for rank, place in zip(ranks, places, strict=True)]

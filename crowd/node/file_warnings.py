@@ -52,6 +52,7 @@ from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import no_consumer_warning_text
 from crowd.node.selector_edits import changed_body_notes
 from crowd.node.selector_warnings import selector_warnings
+from crowd.node.shadowed_routes import bare_prefix_warnings, shadowed_route_warnings
 from crowd.node.startup_refusals import refusals_from_record
 from crowd.node.truncated_files import require_complete_since_last_load
 from crowd.node.value_warnings import changed_value_warnings
@@ -79,6 +80,7 @@ def startup_warnings(checked: CheckedConfiguration) -> Iterator[str]:
     yield from lost_header_warnings(configuration)
     yield from shared_credential_warnings(configuration)
     yield from shared_key_warnings(configuration)
+    yield from shadowed_route_warnings(configuration)
     for consumer in configuration.consumer_settings:
         if error := error_text_if_library_missing(consumer):
             yield f"consumer {consumer.name}: {error}"
@@ -254,6 +256,8 @@ def warnings_since(last: FileDigests, configuration: Configuration) -> Iterator[
     """Warn of what changes if a node that loaded `last` starts with `configuration`."""
     yield from lost_auth_warnings(last.required_auth, configuration)
     yield from opened_method_warnings(last.open_methods, configuration)
+    if not last.routes:  # the record of 0.5.0 or earlier
+        yield from bare_prefix_warnings(configuration)
     if last.kept_keys is None:  # 0.4.0 wrote the record, and earlier releases have none
         yield from _lost_burst_warnings(configuration)
         yield from _keepalive_warnings(configuration)

@@ -26,15 +26,15 @@ def random_route(rng):
 
 
 def werkzeug_router(routes):
-    rules = []
+    rules, prefixes = [], []
     for number, (path, methods) in enumerate(routes):
         rules.append(Rule(path, endpoint=str(number), methods=methods))
         prefix, wildcard, name = path.rpartition("<path:")
         if (
             wildcard and prefix.endswith("/") and name.endswith(">")
         ):  # it matches the bare prefix too
-            rules.append(Rule(prefix, endpoint=str(number), methods=methods))
-    return Map(rules, strict_slashes=False, merge_slashes=False).bind("")
+            prefixes.append(Rule(prefix, endpoint=str(number), methods=methods))
+    return Map(rules + prefixes, strict_slashes=False, merge_slashes=False).bind("")
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -67,3 +67,13 @@ def test_table_agrees_with_werkzeug_on_random_routes(seed):
             assert found.pattern.variables(path) == {k: str(v) for k, v in variables.items()}
             matched += 1
     assert matched > 1_000
+
+
+@pytest.mark.parametrize("step", [1, -1])
+@pytest.mark.parametrize(
+    ("route", "path"), [("/", "/"), ("/a/", "/a/"), ("/a/", "/a"), ("/<x>/", "/a")]
+)
+def test_route_precedes_the_bare_prefix_of_a_wildcard_in_any_order(route, path, step):
+    routes = [f"{route}<path:rest>", route][::step]
+    table = RouteTable([Endpoint(each, parse_route_pattern(each), None) for each in routes])
+    assert table.find(b"POST", path).name == route

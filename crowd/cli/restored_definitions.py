@@ -37,6 +37,7 @@ from crowd.node.route_gate import routes_with_broken_promises
 from crowd.node.startup_refusals import refusals_from_ledger
 from crowd.node.table_terms import paths_by_broken_term
 from crowd.node.truncated_files import cuts_on_new_disk
+from crowd.node.withheld_file import stale_value_objections
 from crowd.storage.journal import DiskFileSystem
 
 if TYPE_CHECKING:
@@ -154,6 +155,8 @@ def report_definitions(
         *cuts_on_new_disk(configuration, ledger),
     ):
         report(f"WARNING: the node may not start with this file and environment: {each}.")
+    for objection in stale_value_objections(configuration, ledger, ()):
+        report(f"WARNING: the nodes may respond 503 with this file, because {objection}.")
     expired = _count_expired_dead_letters(ledger, at_startup)
     for name, count in expired.items():
         table = original_name(name.removesuffix(_REMOVED))

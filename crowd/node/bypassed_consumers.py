@@ -136,7 +136,7 @@ def bypasses_after_restore(
     found, own = [], route_shapes(config)
     for each in consumers:
         paths = (x for x in each.routes or ledger.routes if x in ledger.routes)
-        routes = {x: RouteShape(ledger.routes[x].definition.methods) for x in paths}
+        routes = {x: RouteShape.of(ledger.routes[x].definition) for x in paths}
         has_all_routes = all(path in own for path in each.routes)
         if predecessor and has_all_routes and not passes_no_producer(decode_consumer(each), own):
             # An older format has no digests, and nothing shows that an existing route changed.

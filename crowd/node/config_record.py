@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Sequence
 
     from crowd.config.outline import WrittenKeys
+    from crowd.model.definition import RouteDefinition
     from crowd.storage.journal.interfaces import FileSystem, IoExecutor
 
 FILE_NAME: Final = "config-record.json"
@@ -74,6 +75,11 @@ class RouteShape(msgspec.Struct, frozen=True, omit_defaults=True):
     methods: tuple[str, ...]
     message: MessageShape | None = None
     is_stored: bool = True
+    reads: str = "refuse"
+
+    @classmethod
+    def of(cls, route: RouteDefinition, message: MessageShape | None = None) -> RouteShape:
+        return cls(route.methods, message, reads=route.reads)
 
 
 class FileDigests(msgspec.Struct, frozen=True):
@@ -108,6 +114,11 @@ class FileDigests(msgspec.Struct, frozen=True):
     schema_fields: dict[str, SchemaFields] = {}
     open_methods: dict[str, dict[str, str]] = {}
     """As in `crowd.node.opened_methods`."""
+
+    def checks_of(self, path: str) -> object:
+        """Return a value that is equal for files which admit and store the same requests on a route."""
+        shape = self.routes.get(path)
+        return self.restrictions.get(path), shape and (shape.methods, shape.message)
 
 
 class _Contents(msgspec.Struct, frozen=True):

@@ -100,12 +100,11 @@ def _restored_files(
     path: str, previous: FileDigests, own: FileDigests, recorded: Sequence[FileDigests]
 ) -> list[bytes]:
     """Return the files that have the checks of `own`, a credential that it adds, or a check that it relaxes."""
-    checks = own.restrictions[path], own.routes[path]
     added = _credentials(own, path) - _credentials(previous, path)
     return [
         x.file_hash
         for x in recorded
-        if (x.restrictions.get(path), x.routes.get(path)) == checks
+        if x.checks_of(path) == own.checks_of(path)
         or added & _credentials(x, path)
         or _undoes_option(path, x, previous, own)
     ]

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
+    from crowd.model.command import Layout
 
 UNKNOWN_FILE: Final = FileDigests(b"", {})
 
@@ -66,6 +67,18 @@ def replaced_member(node: str, ledger: Ledger) -> str:
         return node if node in ledger.revisions.files else current_member(ledger)
     former = {name for each in ledger.route_layouts.uses for name in each.members}
     return node if node in former else min(former, default="")
+
+
+def replaced_layouts(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> tuple[dict[str, Layout], dict[str, RouteShape]]:
+    """Return the layouts of `replaced_member`, and its routes."""
+    node = config.node.name
+    layouts = dict(ledger.route_layouts.of_member(replaced_member(node, ledger)))
+    file = logged_file(node, ledger, recorded)
+    if file and layouts.keys() == {path for path, each in file.routes.items() if each.is_stored}:
+        return layouts, file.routes
+    return layouts, {path: RouteShape.of(ledger.routes[path].definition) for path in layouts}
 
 
 def current_member(ledger: Ledger) -> str:
@@ -119,7 +132,7 @@ def shapes_of(file: FileDigests, config: Configuration, ledger: Ledger) -> dict[
         message = None if file.message_shape else MessageShape()
         if is_unchanged:
             message = own[path].message if path in own else MessageShape()
-        shapes[path] = RouteShape(route.definition.methods, message)
+        shapes[path] = RouteShape.of(route.definition, message)
     return shapes
 
 

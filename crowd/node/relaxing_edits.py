@@ -16,8 +16,6 @@ from crowd.config.restrictions import SCHEMA
 from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.ledger.route_checks import RouteChecks
-from crowd.model.route_overlap import OverlapIndex
-from crowd.model.route_pattern import parse_route_pattern
 from crowd.node.config_edits import digest_tables
 from crowd.node.config_record import RouteShape
 from crowd.node.exposed_routes import promised_by_others
@@ -30,6 +28,7 @@ from crowd.node.restricted_routes import (
 )
 from crowd.node.restricting_edits import options_relied_on
 from crowd.node.route_edits import route_shapes
+from crowd.node.route_moves import route_moves
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -106,7 +105,7 @@ def find_widened_consumers(
     if not (outside and previous and node in ledger.promises.files):
         return
     unstored = ledger.unstored_routes.of_member(node)
-    shapes = {x: RouteShape(methods, is_stored=False) for x, methods in unstored}
+    shapes = {x: RouteShape(methods, is_stored=False, reads="proxy") for x, methods in unstored}
     for old, path in merged_routes(
         shapes | shapes_of(previous, config, ledger), route_shapes(config)
     ):
@@ -125,14 +124,8 @@ def _sends_more(later: ConsumerDefinition, table: ConsumerDefinition | None, pat
 def merged_routes(
     old: Mapping[str, RouteShape], new: Mapping[str, RouteShape]
 ) -> Iterator[tuple[str, str]]:
-    """Yield each route that gives up requests, with each less specific one that may now store them."""
-    index = OverlapIndex({path for path in old.keys() & new.keys() if new[path].is_stored})
-    for path, shape in old.items():
-        if path not in new or not {*shape.methods} <= {*new[path].methods}:
-            rank = parse_route_pattern(path).specificity
-            for each in index.overlapping(path):
-                if rank < parse_route_pattern(each).specificity:
-                    yield path, each
+    """Yield each route that gives up requests, with each existing one that now stores them."""
+    return ((x.old_path, x.path) for x in route_moves(old, new).given_up() if x.is_stored)
 
 
 def _relaxed_beyond_schema(previous: FileDigests, own: FileDigests) -> list[RestrictedRoute]:

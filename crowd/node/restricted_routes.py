@@ -47,8 +47,11 @@ def restricted_routes(
 ) -> list[RestrictedRoute]:
     """`own` has the digests of `config`."""
     old, new = previous.restrictions.keys(), own.restrictions.keys()
-    pairs = [(path, route.path) for route, path in routes_and_predecessors(config, old)]
-    removed, added = old - new - {path for path, _ in pairs}, sorted(new - old)[:_NEW_NAMES_MAX]
+    pairs = [
+        (x, route.path) for route, x in routes_and_predecessors(config, previous.routes) if x in old
+    ]
+    replaced = {old_path for old_path, path in pairs if path not in old}
+    removed, added = old - new - replaced, sorted(new - old)[:_NEW_NAMES_MAX]
     found = [_compare(previous, own, *each) for each in pairs]
     for each in found:
         ranks = [parse_route_pattern(x).specificity for x in (each.path, each.old_path)]

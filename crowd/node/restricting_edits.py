@@ -164,9 +164,13 @@ def _files_with_same_checks(
     file_hash: bytes, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> list[FileDigests]:
     """Return the accepted files whose tables are written for the requests that this one admits."""
-    checks = [(x.restrictions, x.routes) for x in recorded if x.file_hash == file_hash]
+
+    def checks_of(file: FileDigests) -> dict[str, object]:
+        return {path: file.checks_of(path) for path in file.routes}
+
+    checks = [checks_of(each) for each in recorded if each.file_hash == file_hash]
     accepted = (each for each in recorded if each.file_hash in ledger.revisions.history)
-    return [each for each in accepted if (each.restrictions, each.routes) in checks]
+    return [each for each in accepted if checks_of(each) in checks]
 
 
 class _Change(NamedTuple):

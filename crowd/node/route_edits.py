@@ -10,16 +10,14 @@ that it receives gets another route, or another value that its filter reads:
 from __future__ import annotations
 
 from functools import cache, cached_property
-from itertools import product
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.credentials import producers_by_credential
-from crowd.config.policy import ANY_METHOD
 from crowd.config.stored_values import settings_by_value, value_read_by
-from crowd.model.route_overlap import OverlapIndex
-from crowd.model.route_pattern import PLACEHOLDER, most_specific_route, parse_route_pattern
+from crowd.model.route_pattern import PLACEHOLDER, parse_route_pattern
 from crowd.node.config_record import MessageShape, RouteShape
 from crowd.node.producer_filters import named_producers, possible_renames, selects_alike
+from crowd.node.route_moves import route_moves
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -60,9 +58,11 @@ class Bypass(NamedTuple):
 
 def route_shapes(config: Configuration) -> dict[str, RouteShape]:
     messages = {each.path: _message_shape(each) for each in config.policies}
-    shapes = {each.path: RouteShape(each.methods, is_stored=False) for each in config.pass_through}
+    shapes = {
+        x.path: RouteShape(x.methods, is_stored=False, reads=x.reads) for x in config.pass_through
+    }
     for each in config.routes:
-        shapes[each.path] = RouteShape(each.methods, messages.get(each.path, MessageShape()))
+        shapes[each.path] = RouteShape.of(each, messages.get(each.path, MessageShape()))
     return shapes
 
 
@@ -75,8 +75,7 @@ class RouteEdit:
 
     def __init__(self, old: Mapping[str, RouteShape], new: Mapping[str, RouteShape]) -> None:
         self._old, self._new = old, new
-        self._old_index, self._new_index = OverlapIndex(old), OverlapIndex(new)
-        self._unmoved = {x for x in old.keys() & new.keys() if old[x].methods == new[x].methods}
+        self._moves = route_moves(old, new)
         stored = {path for path, each in old.items() if each.is_stored}
         self._added = [path for path, each in new.items() if each.is_stored and path not in stored]
         self._added_by_shape = {parse_route_pattern(each).shape: each for each in self._added}
@@ -156,26 +155,9 @@ class RouteEdit:
 
     def _find_successors(self, old_path: str) -> list[str]:
         """Return the stored routes that now get requests of `old_path`, which may be one of them."""
-        stored = (x for x in self._new_index.overlapping(old_path) if self._new[x].is_stored)
-        return [each for each in stored if each == old_path or self._takes(each, old_path)]
-
-    def _takes(self, path: str, old_path: str) -> bool:
-        if path in self._unmoved and old_path in self._unmoved:
-            return False
-        old, new = parse_route_pattern(old_path), parse_route_pattern(path)
-        before = {each: self._old[each] for each in self._old_index.overlapping(path, old_path)}
-        after = {each: self._new[each] for each in self._new_index.overlapping(path, old_path)}
-        # The shared example never has an empty <path:...>, which the other two cover.
-        examples = {old.example_path(new), old.example_path(), new.example_path()}
-        return any(
-            _route_of(after, *request) == path and _route_of(before, *request) == old_path
-            for request in product(self._old[old_path].methods, examples)
-        )
-
-
-def _route_of(routes: Mapping[str, RouteShape], method: str, path: str) -> str:
-    allowing = (x for x, each in routes.items() if {method, ANY_METHOD}.intersection(each.methods))
-    return most_specific_route(allowing, path)
+        moved = [x.path for x in self._moves.leaving(old_path) if x.was_stored and x.is_stored]
+        is_kept = old_path in self._new and self._new[old_path].is_stored
+        return [old_path, *moved] if is_kept else moved
 
 
 def _changed_value(

@@ -10,18 +10,17 @@ from typing import TYPE_CHECKING, Final
 from crowd.config.restrictions import BULK, restrictions_by_route
 from crowd.config.selector_uses import consumer_selectors, route_selectors
 from crowd.config.stored_values import value_read_by
-from crowd.model.route_overlap import OverlapIndex
-from crowd.model.route_pattern import parse_route_pattern
 from crowd.node.producer_filters import possible_renames
 from crowd.node.route_edits import route_shapes
+from crowd.node.route_moves import route_moves
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Iterator, Mapping
 
     from crowd.config.loader import Configuration
     from crowd.model.definition import RouteDefinition
     from crowd.model.selector import MessageFieldSelector
-    from crowd.node.config_record import FileDigests, MessageShape
+    from crowd.node.config_record import FileDigests, MessageShape, RouteShape
 
 ID_REMEDY: Final = (
     "give `idempotency` selectors that are unique to each stored message, among all senders. If the current "
@@ -38,15 +37,16 @@ ORDER_REMEDY: Final = (
 
 
 def routes_and_predecessors(
-    config: Configuration, old_paths: Collection[str]
+    config: Configuration, old: Mapping[str, RouteShape]
 ) -> Iterator[tuple[RouteDefinition, str]]:
-    """Yield each stored route with its path or, if it is new, with each that may have had its requests."""
-    index, kept = OverlapIndex(old_paths), {each.path for each in config.routes}
-    for route in config.routes:
-        rank = parse_route_pattern(route.path).specificity
-        for old in [route.path] if route.path in old_paths else index.overlapping(route.path):
-            if old not in kept or rank <= parse_route_pattern(old).specificity:
-                yield route, old
+    """Yield each stored route with each route that stored some of its requests, which may be itself."""
+    routes, moves = (
+        {each.path: each for each in config.routes},
+        route_moves(old, route_shapes(config)),
+    )
+    for path in (x for x, each in old.items() if each.is_stored):
+        moved = (each.path for each in moves.leaving(path) if each.was_stored and each.is_stored)
+        yield from ((routes[each], path) for each in (path, *moved) if each in routes)
 
 
 def changed_selector_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
@@ -93,8 +93,8 @@ def _bulk_edits(
 ) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Yield each route whose ``bulk`` selector changes, with the new one if it has any."""
     own, before = restrictions_by_route(config), previous.restrictions
-    for route, old_path in routes_and_predecessors(config, before):
-        if before[old_path].get(BULK) != own[route.path].get(BULK):
+    for route, old_path in routes_and_predecessors(config, previous.routes):
+        if old_path in before and before[old_path].get(BULK) != own[route.path].get(BULK):
             yield route.path, own[route.path].get(BULK, ())
 
 

@@ -4,7 +4,7 @@
     2. An edit splits batches with ``bulk``. In an item, ``/id`` is the customer.
 
 Only one event per customer would be stored, so `crowd.node.withheld_file` refuses the file. This compares
-with the ledger, which needs log format 6, and no local record. `crowd.node.selector_edits` warns in any format.
+with the ledger, which needs log format 6. `crowd.node.selector_edits` warns in any format.
 """
 
 from __future__ import annotations
@@ -14,17 +14,19 @@ from typing import TYPE_CHECKING, NamedTuple
 from crowd.config.credentials import credentials_of
 from crowd.config.selector_uses import consumer_selectors, route_selectors
 from crowd.config.stored_values import has_producers, layouts_of, replaces_value
-from crowd.node.previous_file import current_member, is_accepted_file
+from crowd.ledger.producer_names import LAST_MEMBER
+from crowd.node.previous_file import is_accepted_file, replaced_layouts, replaced_member
 from crowd.node.selector_edits import routes_and_predecessors
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from crowd.config.loader import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.model.command import Credentials, Layout
     from crowd.model.selector import MessageFieldSelector
+    from crowd.node.config_record import FileDigests
 
 
 class StaleSelector(NamedTuple):
@@ -34,20 +36,16 @@ class StaleSelector(NamedTuple):
     """The consumer that reads it; empty for the route's ``idempotency``."""
 
 
-def previous_member(config: Configuration, ledger: Ledger) -> str:
-    """Return the member whose layouts the file replaces."""
-    node = config.node.name
-    return node if node in ledger.revisions.files else current_member(ledger)
-
-
-def find_stale_selectors(config: Configuration, ledger: Ledger) -> Iterator[StaleSelector]:
+def find_stale_selectors(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> Iterator[StaleSelector]:
     if is_accepted_file(config, ledger):
         return
-    member = previous_member(config, ledger)
-    before, after = dict(ledger.route_layouts.of_member(member)), dict(layouts_of(config))
+    (before, shapes), after = replaced_layouts(config, ledger, recorded), dict(layouts_of(config))
+    member = replaced_member(config.node.name, ledger) if ledger.revisions.files else LAST_MEMBER
     renaming = _routes_that_rename(config, ledger.producer_names.of_member(member))
     orders = list(_orders(config, ledger))
-    for route, old_path in routes_and_predecessors(config, before):
+    for route, old_path in routes_and_predecessors(config, shapes):
         path, selectors = route.path, route_selectors(route)
         old, new = before[old_path], after[path]
         added = {*selectors} - {*route_selectors(ledger.routes[old_path].definition)}

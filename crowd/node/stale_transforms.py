@@ -14,9 +14,9 @@ from crowd.config.stored_values import layouts_of, replaces_value
 from crowd.ledger.revisions import consumer_label
 from crowd.ledger.route_layouts import transform_selectors
 from crowd.node.config_edits import digest_tables
-from crowd.node.previous_file import logged_file
+from crowd.node.previous_file import logged_file, replaced_layouts
 from crowd.node.selector_edits import routes_and_predecessors
-from crowd.node.stale_selectors import StaleSelector, previous_member
+from crowd.node.stale_selectors import StaleSelector
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -31,9 +31,9 @@ def find_stale_transforms(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> Iterator[StaleSelector]:
     layouts, after = ledger.route_layouts, dict(layouts_of(config))
-    before = dict(layouts.of_member(previous_member(config, ledger)))
+    before, shapes = replaced_layouts(config, ledger, recorded)
     served = {(each.path, each.layout) for each in layouts.uses if each.members}
-    pairs = ((old, route.path) for route, old in routes_and_predecessors(config, before))
+    pairs = ((old, route.path) for route, old in routes_and_predecessors(config, shapes))
     edits = [
         (old, x) for old, x in pairs if before[old] != after[x] and (x, after[x]) not in served
     ]

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from crowd.config.codec import decode_consumer
 from crowd.config.consumer_table import non_default_keys
 from crowd.config.outline import END_MARKER, INNER_MARKER
+from crowd.config.policy import ANY_METHOD
 from crowd.config.stored_values import has_producers, layouts_of
 from crowd.ledger.revisions import consumer_label, digest_consumer, digest_routes, route_label
 from crowd.ledger.table_changes import sets_pace, unsafe_among
@@ -20,6 +21,7 @@ from crowd.node.config_record import RouteShape, read_recorded_files, read_writt
 from crowd.node.previous_file import is_accepted_file, replaced_member, replaces_or_joins
 from crowd.node.relaxing_edits import merged_routes
 from crowd.node.route_edits import route_shapes
+from crowd.node.route_moves import route_moves
 from crowd.node.route_warnings import abbreviate_names
 
 if TYPE_CHECKING:
@@ -129,9 +131,11 @@ def _cut_consumer(config: Configuration, member: str, ledger: Ledger) -> Iterato
 
 
 def _absorbed_routes(old_paths: Iterable[str], config: Configuration) -> list[str]:
-    """Return those whose requests a less specific route now takes, whether or not it stores them."""
-    old, new = (dict.fromkeys(each, RouteShape(())) for each in (old_paths, route_shapes(config)))
-    return sorted({path for path, _ in merged_routes(old, new)})
+    """Return those whose requests another existing route now takes, whether or not it stores them."""
+    new, unknown = route_shapes(config), RouteShape((ANY_METHOD,), is_stored=False)
+    removed = dict.fromkeys(old_paths, unknown)
+    old = {path: each for path, each in new.items() if removed.pop(path, None)}
+    return sorted({each.old_path for each in route_moves(old | removed, new).given_up()})
 
 
 def _unsafe_lost_keys(checked: CheckedConfiguration, previous: WrittenKeys) -> list[str]:

@@ -132,7 +132,7 @@ def find_objections(
     for name, sender in find_changed_senders(config, ledger, record.files):
         yield _sender_objection(name, sender)
     yield from map(_other_name_objection, find_early_names(config, ledger, record.files))
-    yield from map(_selector_objection, find_stale_selectors(config, ledger))
+    yield from stale_value_objections(config, ledger, record.files)
     yield from map(_restriction_objection, find_restricting_edits(config, ledger, record.files))
     for path, cause, remedy in _mismatches(config, ledger, record.files):
         yield Objection(
@@ -141,6 +141,19 @@ def find_objections(
             frozenset({path}),
         )
     yield from map(_discard_objection, find_discards(config, ledger, since_logged, now))
+
+
+def stale_value_objections(
+    config: Configuration, ledger: Ledger, files: Sequence[FileDigests]
+) -> Iterator[Objection]:
+    """Yield those about ``idempotency``, ``order`` and ``transform``. `ledger` may be a backup's."""
+    yield from map(_selector_objection, find_stale_selectors(config, ledger, files))
+    for path, selector, name in find_stale_transforms(config, ledger, files):
+        yield Objection(
+            f"consumer {name} could lose fields: its `transform` reads {selector}, and this file changes `bulk` on {path}",
+            f"if this file is outdated, load the current one. Otherwise {TRANSFORM_REMEDY}",
+            frozenset({path}),
+        )
 
 
 def _discard_objection(discard: Discard) -> Objection:
@@ -172,9 +185,6 @@ def _mismatches(
     for name, old_path, path in find_widened_consumers(config, ledger, files):
         cause = f"consumer {name} has a table that is not in this file, and would get the requests of {old_path}, which move to {path}"
         yield path, cause, OUTSIDE_TABLE_REMEDY
-    for path, selector, name in find_stale_transforms(config, ledger, files):
-        cause = f"consumer {name} could lose fields: its `transform` reads {selector}, and this file changes `bulk` on {path}"
-        yield path, cause, TRANSFORM_REMEDY
     for name, path in find_partial_rollbacks(config, ledger, files):
         cause = f"this file restores earlier checks on {path}, but not the later table of consumer {name}, which could expose or drop those requests, or lose their fields"
         yield path, cause, OUTSIDE_TABLE_REMEDY

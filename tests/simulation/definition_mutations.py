@@ -72,6 +72,21 @@ DEFINITIONS = (
         test="tests/unit/node/test_partial_rollbacks.py::test_absent_member_with_a_file_of_its_own_does_not_feed_a_later_command",
     ),
     Mutation(
+        "routes: a kept route takes no requests", "an edit of the methods or the order bypasses no consumer",
+        "crowd/node/route_moves.py", "if self._old.get(x) != self._new.get(x)", "if (x in self._old) != (x in self._new)",
+        test="tests/unit/node/test_route_moves.py::test_no_move_is_missed_and_few_are_needless",
+    ),
+    Mutation(
+        "routes: a wildcard shadows its prefix", "a route's consumers get its requests in any order of the file",
+        "crowd/model/route_order.py", ", rule.is_bare_prefix)", ", False)",
+        test="tests/unit/producers/test_route_table.py::test_route_precedes_the_bare_prefix_of_a_wildcard_in_any_order",
+    ),
+    Mutation(
+        "restriction: a restore forgets the layouts", "the first file after a restore merges no provider IDs",
+        "crowd/node/previous_file.py", 'return node if node in former else min(former, default="")', 'return ""',
+        test="tests/unit/node/test_stale_selectors.py::test_first_file_after_a_restore_is_checked",
+    ),
+    Mutation(
         "restriction: a schema renames a field", "no filter drops messages by a field's old name",
         "crowd/node/withheld_file.py", "yield each.path, str(each), each.remedy", "yield from ()",
         test="tests/unit/node/test_renamed_fields.py::test_restarted_node_does_not_accept_what_the_filter_would_drop",

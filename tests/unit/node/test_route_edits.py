@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from unittest import mock
-
 import pytest
 
-from crowd.model.route_pattern import RoutePattern
+from crowd.model.route_regions import matching_rules
 from crowd.node.route_edits import RouteEdit, route_shapes
 from tests.unit.node.configured_cluster import parse
 
@@ -54,6 +52,16 @@ POST_HOOKS = route("/h/<x>", 'methods = ["POST"]')
         (HOOKS + ONE + REST, HOOKS + REST, ["/h/one"], ["/h/<x>"]),
         (HOOKS + ONE, HOOKS + PUT_ONE, ["/h/one"], ["/h/<x>"]),
         (HOOKS + PUT_ONE, HOOKS + ONE, ["/h/<x>"], ["/h/one"]),
+        (route("/a/"), route("/a/") + route("/a"), ["/a/"], ["/a"]),
+        (route("/a"), route("/a") + route("/a/"), ["/a"], ["/a/"]),
+        (HOOKS + route("/h/<y>"), route("/h/<y>") + HOOKS, ["/h/<x>"], ["/h/<y>"]),
+        (
+            HOOKS + route("/h/1"),
+            HOOKS + route("/h/1") + route("/h/<int:n>"),
+            ["/h/<x>"],
+            ["/h/<int:n>"],
+        ),
+        (HOOKS + route("/h/<path:p>") + REST, HOOKS + REST, ["/h/<path:p>"], ["/<path:rest>"]),
         (ONE, route("/two"), ["/h/one"], ["/two"]),
         (route("/two") + PROXIED, ONE, ["/two"], ["/h/one"]),
         (HOOKS, HOOKS + ONE, [], []),
@@ -105,11 +113,10 @@ def test_values_that_a_filter_no_longer_finds(old, new, selection, expected):
 
 
 def test_work_grows_linearly_with_the_routes():
-    def matches(count):
-        old = "".join(route(f"/r{number}/<x>") for number in range(count))
-        real = RoutePattern.variables
-        with mock.patch.object(RoutePattern, "variables", autospec=True, side_effect=real) as spy:
-            assert bypasses(old, old + REST, 'filter.producer = "a"') == []
-        return spy.call_count
+    def comparisons(count):
+        old = "".join(route(f"/linear{count}/r{number}/<x>") for number in range(count))
+        before = matching_rules.cache_info().misses
+        assert bypasses(old, old + REST, 'filter.producer = "a"') == []
+        return matching_rules.cache_info().misses - before
 
-    assert 0 < matches(40) <= 2 * matches(20)
+    assert 0 < comparisons(40) <= 2 * comparisons(20)

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from crowd.cli.restored_definitions import report_definitions
 from tests.unit.delivery.test_old_messages import crm
+from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_exposed_routes import objection
+from tests.unit.node.test_restored_routes import rebuild
 from tests.unit.node.test_revisions import replace_disk, roll_out, start
 from tests.unit.node.test_route_edits import keys
 from tests.unit.node.test_selector_edits import BULK, BY_BODY, BY_HEADER, ORDERED, ROUTE
@@ -62,3 +65,35 @@ def test_route_that_takes_requests_is_compared_with_their_old_one(keeps_old):
     wide, split = BY_BODY.replace("/k", "/<any>"), BY_BODY + BULK + crm()
     assert "deduplicates" in objection(start(wide + crm()), wide * keeps_old + split)
     assert not objection(start(split), wide + split)
+
+
+def test_route_that_gains_a_method_is_compared_with_the_one_that_had_it():
+    wide, split = BY_BODY.replace("/k", "/<any>"), BY_BODY + BULK
+    cluster = start(wide + split + 'methods = ["PUT"]\n' + crm())
+    assert "deduplicates" in objection(cluster, wide + split + crm())
+    assert not objection(cluster, wide + split + 'methods = ["PUT", "GET"]\n' + crm())
+
+
+def test_route_that_absorbs_another_is_compared_with_it():
+    wide = ROUTE.replace("/k", "/<any>")
+    assert "ordered" in objection(start(wide + BULK + ROUTE + BY_USER), wide + BULK + BY_USER)
+    assert not objection(start(wide + ROUTE + BY_USER), wide + BY_USER)
+
+
+@each_edit
+def test_first_file_after_a_restore_is_checked(old, step, new):
+    cluster = rebuild(start(old), new, has_record=False)
+    assert all(refused(cluster, each) == ["/k"] for each in "abc")
+    roll_out(roll_out(cluster, step), new)
+    assert not any(refused(cluster, each) for each in "abc")
+
+
+@each_edit
+def test_restore_warns_of_the_refusal(old, step, new):
+    def warns(text):
+        lines = []
+        report_definitions(parse(text), ledger, lines.append)
+        return any("may respond 503 with this file" in each for each in lines)
+
+    ledger = start(old).ledger
+    assert [*map(warns, (old, step, new))] == [False, False, True]

@@ -9,6 +9,7 @@ from crowd.node.selector_edits import changed_body_notes
 from tests.unit.delivery.test_old_layouts import BULK, PLAIN
 from tests.unit.delivery.test_old_messages import crm
 from tests.unit.node.test_exposed_routes import objection, parse
+from tests.unit.node.test_restored_routes import SOURCES, rebuild
 from tests.unit.node.test_revisions import roll_out, start
 
 FIELD = 'transform.a = "json:/a"'
@@ -33,3 +34,13 @@ def test_rollback_is_checked_against_a_commands_transform():
     assert not objection(roll_out(cluster, BULK + crm() + table), adapted)
     consumer = roll_out(cluster, adapted).ledger.consumers[cluster.ledger.consumer_id("new")]
     assert consumer.definition == parse(adapted).consumers[1]
+
+
+@SOURCES
+def test_first_file_after_a_restore_is_checked(has_record):
+    def objections(text):
+        cluster = rebuild(start(BULK + crm(FIELD)), text, has_record)
+        return str(cluster.proposers["a"].objections())
+
+    assert "could lose fields" in objections(PLAIN + crm(FIELD))
+    assert "could lose fields" not in objections(BULK + crm(FIELD) + "concurrency = 2")

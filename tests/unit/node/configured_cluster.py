@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from crowd.config.loader import from_text
 from crowd.model.command import NO_FILE_HASH, ApplyConfig, RemoveConsumer
 from crowd.node.config_edits import consumers_in_force
@@ -23,6 +25,13 @@ def file(crm=1, audit=1, *, keys=1000, method="POST", reply=200, more=""):
 
 
 def parse(text, node="a"):
+    """Parsing would take a third of these tests' time, so reuse what depends only on the text."""
+    has_references = any(each in text for each in ("$", "file", "schema", "env:"))
+    return (_parse.__wrapped__ if has_references else _parse)(text, node)
+
+
+@lru_cache(maxsize=256)
+def _parse(text, node):
     return from_text(f'[node]\nname = "{node}"\n{text}', "node.toml")
 
 

@@ -23,7 +23,10 @@ def test_chunked_body_reaches_django(deployment):
     assert (response.status, response.body) == (201, b"saved")
 
 
-@pytest.mark.parametrize("scenario", ["slow_uploads", "slow_downloads"])
+# The nodes must buffer 192 MiB of downloads within the application's timeout.
+@pytest.mark.parametrize(
+    "scenario", ["slow_uploads", pytest.param("slow_downloads", marks=pytest.mark.alone)]
+)
 def test_slow_clients_do_not_fail_other_requests(deployment, scenario):
     figures = getattr(deployment, scenario)()["crowd"]
     assert (figures.failures, figures.lost, figures.repeated) == ({}, 0, 0)

@@ -31,6 +31,7 @@ def test_configuration_edits_keep_every_promise(tmp_path):
     assert row.notes["promised deliveries"] > 100
 
 
+@pytest.mark.extended
 def test_same_edits_lose_messages_in_0_4(tmp_path):
     row = play(OLD_EDITS, 12, tmp_path / "edits", seed=1)
     if row.skipped is not None:

@@ -27,6 +27,7 @@ from tests.integration.destinations.destination import code_block
 RETRY = {"first": "100 ms", "most": "1 s"}
 BREAKER = {"first": "200 ms", "most": "1 s"}
 RATE, SECONDS = 150, 8
+BROKERS = ("kafka", "rabbitmq")
 
 GUIDES = Path(__file__).parents[2] / "docs/deliver"
 KEY = "crowd_" + "k" * 43
@@ -40,7 +41,11 @@ REQUESTS = (
 )  # fmt: skip
 
 
-@pytest.fixture(scope="module", params=SERVERS, ids=lambda kind: kind.name)
+@pytest.fixture(
+    scope="module",
+    params=[pytest.param(x, marks=[pytest.mark.extended] * (x.name in BROKERS)) for x in SERVERS],
+    ids=lambda kind: kind.name,
+)
 def server(request, tmp_path_factory):
     """A server shared by all tests, as some take a minute to start. Each test has its own queue."""
     if skip_reason := request.param.lack():

@@ -131,7 +131,7 @@ def test_file_that_is_cut_inside_a_table_neither_reloads_nor_starts(shop, capsys
     eventually("the node serves", is_serving)
 
 
-@pytest.mark.parametrize("workers", [0, 1])
+@pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.extended)])
 def test_new_disk_proxies_only_after_it_has_reached_the_cluster(shop, workers):
     file = Path(shop.nodes["c"].config)
     config = load_file(file)

@@ -49,6 +49,8 @@ from tests.integration.kafka.relay import DelayingRelay
 from tests.unit.delivery.conftest import reactor  # noqa: F401  a fixture
 from tests.unit.delivery.test_oauth2 import Provider
 
+pytestmark = pytest.mark.extended
+
 slow = pytest.mark.skipif(
     "CROWD_TEST_KAFKA_FAULTS" not in os.environ,
     reason="set CROWD_TEST_KAFKA_FAULTS=1; takes minutes",

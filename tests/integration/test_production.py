@@ -448,9 +448,8 @@ def test_reload_fails_if_the_node_rejects_the_file_and_data_can_be_moved(machine
     assert "--config /etc/crowd/node.toml" in on_node("cluster/systemd/install")
 
 
-@pytest.mark.parametrize(
-    "has_cluster_table", [True, pytest.param(False, marks=pytest.mark.extended)]
-)
+@pytest.mark.extended
+@pytest.mark.parametrize("has_cluster_table", [True, False])
 def test_a_single_node_becomes_three_and_keeps_its_messages(machines, traffic, has_cluster_table):
     (generate,) = PAGE["1. Generate the configuration"]
     add_files, add_members, renew, add_all = MEMBERSHIP["Grow a single node to three"]

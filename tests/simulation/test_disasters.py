@@ -22,6 +22,7 @@ def test_invariants_hold(seeds):
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_invariants_hold_when_only_a_catching_up_node_survives():
     done = Counter()
     for seed in range(CATCH_UP_EVERY - 1, 6 * CATCH_UP_EVERY, CATCH_UP_EVERY):

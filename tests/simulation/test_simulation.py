@@ -34,7 +34,12 @@ from tests.simulation.world import START_S, World
 
 KEY_COUNTERS = ("replayed", "reused", "evicted", "expired")
 PARKS_INTO_A_FULL_QUEUE = range(830_529, 830_530)
-SEEDS = (range(2), PARKS_INTO_A_FULL_QUEUE, pytest.param(range(2, 40), marks=pytest.mark.long))
+SEEDS = (
+    range(2),
+    PARKS_INTO_A_FULL_QUEUE,
+    pytest.param(range(2, 16), marks=pytest.mark.long),
+    pytest.param(range(16, 40), marks=[pytest.mark.long, pytest.mark.extended]),
+)
 
 
 @pytest.fixture(autouse=True, scope="module")

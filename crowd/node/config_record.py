@@ -76,6 +76,8 @@ class RouteShape(msgspec.Struct, frozen=True, omit_defaults=True):
     message: MessageShape | None = None
     is_stored: bool = True
     reads: str = "refuse"
+    checks: tuple[str, ...] | None = None
+    """A digest of each of its `RouteGuards.checks`; None if they are unknown."""
 
     @classmethod
     def of(cls, route: RouteDefinition, message: MessageShape | None = None) -> RouteShape:

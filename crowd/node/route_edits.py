@@ -9,8 +9,12 @@ that it receives gets another route, or another value that its filter reads:
 
 from __future__ import annotations
 
+import hashlib
 from functools import cache, cached_property
 from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
 
 from crowd.config.credentials import producers_by_credential
 from crowd.config.stored_values import settings_by_value, value_read_by
@@ -18,6 +22,7 @@ from crowd.model.route_pattern import PLACEHOLDER, parse_route_pattern
 from crowd.node.config_record import MessageShape, RouteShape
 from crowd.node.producer_filters import named_producers, possible_renames, selects_alike
 from crowd.node.route_moves import route_moves
+from crowd.producers.admission.guards import RouteGuards
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -63,7 +68,13 @@ def route_shapes(config: Configuration) -> dict[str, RouteShape]:
     }
     for each in config.routes:
         shapes[each.path] = RouteShape.of(each, messages.get(each.path, MessageShape()))
-    return shapes
+    checks = {each.path: _digest_checks(each) for each in config.policies}
+    return {path: replace(each, checks=checks.get(path, ())) for path, each in shapes.items()}
+
+
+def _digest_checks(policy: AdmissionPolicy) -> tuple[str, ...]:
+    encoded = map(msgspec.json.encode, RouteGuards.of(policy).checks)
+    return tuple(hashlib.sha256(each).hexdigest()[:16] for each in encoded)
 
 
 def _message_shape(policy: AdmissionPolicy) -> MessageShape:
@@ -136,13 +147,10 @@ class RouteEdit:
             return name in old.names & new.names and before.index(name) != after.index(name)
         if name not in self._old_variables:
             return bool(old.names)  # an earlier edit may have renamed it
-        example = old.example_path(new)
-        had, has = old.variables(example), new.variables(example)
-        if had is None or has is None:
-            return (name in old.names) != (name in new.names)
-        if name not in has and had.get(name) in path.split("/"):  # the new route fixes its value
-            return condition.matches([had[name]])
-        return had.get(name) != has.get(name)
+        had, has = _example_values(name, old_path, path)
+        if had and has is None and had in path.split("/"):  # the new route fixes its value
+            return condition.matches([had])
+        return had != has
 
     @cached_property
     def _old_variables(self) -> set[str]:
@@ -158,6 +166,22 @@ class RouteEdit:
         moved = [x.path for x in self._moves.leaving(old_path) if x.was_stored and x.is_stored]
         is_kept = old_path in self._new and self._new[old_path].is_stored
         return [old_path, *moved] if is_kept else moved
+
+
+def moves_variable(name: str, old_path: str, path: str) -> bool:
+    """Return whether a request that moves to a route of another shape gets another value for `name`."""
+    is_renamed = parse_route_pattern(old_path).shape == parse_route_pattern(path).shape
+    return not is_renamed and len({*_example_values(name, old_path, path)}) > 1
+
+
+def _example_values(name: str, old_path: str, path: str) -> tuple[str | None, str | None]:
+    """Return a variable's value on both routes; without a shared path, "" stands for any value."""
+    old, new = parse_route_pattern(old_path), parse_route_pattern(path)
+    example = old.example_path(new)
+    had, has = old.variables(example), new.variables(example)
+    if had is None or has is None:
+        had, has = dict.fromkeys(old.names, ""), dict.fromkeys(new.names, "")
+    return had.get(name), has.get(name)
 
 
 def _changed_value(

@@ -1,11 +1,12 @@
 """Finds the requests that an edit moves from one route to another. No I/O.
 
-A request moves if a route is added or removed, or changes its methods, and if two routes of equal rank
-change places. Every check of an edit takes its pairs of routes from here.
+A request moves if a route is added or removed, changes its methods, or changes places with one of equal
+rank. A check moves it too: ``/a/`` belongs to ``/a/<path:rest>``, unless ``/a`` has a check which that lacks.
+Every check of an edit takes its pairs of routes from here.
 
 A route that takes only some of the paths that two others share is ignored, so a reported move may have
-no request. The spellings that follow a route's guards, such as ``/Leads``, are not compared.
-``test_route_moves.py`` checks against the router that no other move is missed.
+no request. Misspellings that follow a route's checks, such as ``/Leads``, are not compared.
+``test_route_moves.py`` confirms against the router that no other move is missed.
 """
 
 from __future__ import annotations
@@ -13,16 +14,19 @@ from __future__ import annotations
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from msgspec.structs import replace
+
 from crowd.config.policy import ANY_METHOD
 from crowd.config.route_methods import served_methods
 from crowd.model.route_order import precedence, tie_breakers
 from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import parse_route_pattern
 from crowd.model.route_regions import matching_rules, may_share_path
-from crowd.node.config_record import RouteShape
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
+
+    from crowd.node.config_record import RouteShape
 
     _Shapes = tuple[tuple[str, RouteShape], ...]
 
@@ -40,17 +44,32 @@ class Move(NamedTuple):
 class _Route(NamedTuple):
     served: frozenset[str]
     stored: frozenset[str]
+    checks: frozenset[str]
+    is_stored: bool
     places: list[list[int]]
+
+    def checks_on(self, method: str) -> frozenset[str]:
+        """Return none for the reads that a stored route proxies."""
+        return self.checks if method in self.stored or not self.is_stored else frozenset()
 
 
 def route_moves(old: Mapping[str, RouteShape], new: Mapping[str, RouteShape]) -> RouteMoves:
     """Compare two files, whose routes are in the order in which they were written."""
-    return _cached_moves(_in_router_order(old), _in_router_order(new))
+    return _cached_moves(_in_router_order(old, new), _in_router_order(new, old))
 
 
-def _in_router_order(shapes: Mapping[str, RouteShape]) -> _Shapes:
+def _in_router_order(shapes: Mapping[str, RouteShape], other: Mapping[str, RouteShape]) -> _Shapes:
+    """Assume that unknown checks equal those of the `other` file."""
     ordered = sorted(shapes.items(), key=lambda each: not each[1].is_stored)
-    return tuple((path, RouteShape(x.methods, None, x.is_stored, x.reads)) for path, x in ordered)
+    return tuple(
+        (
+            path,
+            replace(
+                x, message=None, checks=other.get(path, x).checks if x.checks is None else x.checks
+            ),
+        )
+        for path, x in ordered
+    )
 
 
 @lru_cache(maxsize=8)  # the checks of one reload compare the same few files
@@ -88,7 +107,7 @@ class RouteMoves:
             orders = (_orders(each, rules) for each in (self._old, self._new))
             for before, after in zip(*orders, strict=True):
                 for method in (old.served | new.served) - _NEVER_STORED:
-                    if (_first(before, method), _first(after, method)) == region:
+                    if (_chosen(before, method), _chosen(after, method)) == region:
                         yield Move(old_path, path, method in old.stored, method in new.stored)
 
 
@@ -99,6 +118,8 @@ def _routes_of(shapes: _Shapes) -> dict[str, _Route]:
         routes[path] = _Route(
             frozenset((ANY_METHOD,) if served is None else served),
             frozenset(shape.methods if shape.is_stored else ()),
+            frozenset(shape.checks or ()),
+            shape.is_stored,
             each,
         )
     return routes
@@ -111,7 +132,7 @@ def _has(methods: frozenset[str], method: str) -> bool:
 def _orders(
     routes: Mapping[str, _Route], rules: Iterable[tuple[str, int]]
 ) -> Iterator[list[tuple[str, _Route]]]:
-    """Yield the orders in which the router may try a file's matching `rules`."""
+    """Yield a file's matching `rules` by precedence, for a path without and with a trailing slash."""
     present = [
         (x, parse_route_pattern(x).rules[i], routes[x].places[i]) for x, i in rules if x in routes
     ]
@@ -119,11 +140,16 @@ def _orders(
         ranked = sorted(
             (precedence(rule, at, path_has_slash=has_slash), x) for x, rule, at in present
         )
-        order = [(path, routes[path]) for _, path in ranked]
-        yield order
-        # A guard moves a request to a more specific route of lower precedence.
-        yield sorted(order, key=lambda each: parse_route_pattern(each[0]).specificity)
+        yield [(path, routes[path]) for _, path in ranked]
 
 
-def _first(routes: Iterable[tuple[str, _Route]], method: str) -> str:
-    return next((path for path, each in routes if _has(each.served, method)), "")
+def _chosen(routes: Iterable[tuple[str, _Route]], method: str) -> str:
+    """Follow `crowd.producers.route_matcher`: the first route, or a more specific one with a further check."""
+    chosen, checks = "", frozenset[str]()
+    for path, route in (each for each in routes if _has(each[1].served, method)):
+        if not chosen or (
+            route.checks_on(method) - checks
+            and parse_route_pattern(path).specificity < parse_route_pattern(chosen).specificity
+        ):
+            chosen, checks = path, route.checks_on(method)
+    return chosen

@@ -11,7 +11,7 @@ from crowd.config.restrictions import BULK, restrictions_by_route
 from crowd.config.selector_uses import consumer_selectors, route_selectors
 from crowd.config.stored_values import value_read_by
 from crowd.node.producer_filters import possible_renames
-from crowd.node.route_edits import route_shapes
+from crowd.node.route_edits import moves_variable, route_shapes
 from crowd.node.route_moves import route_moves
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ def changed_selector_warnings(previous: FileDigests, config: Configuration) -> I
     for route, old_path in routes_and_predecessors(config, previous.routes):
         path = route.path
         old, new = previous.routes[old_path].message, shapes[path].message
-        if old is None or new is None or old == new:
+        if old is None or new is None or (old, old_path) == (new, path):
             continue
         if path in with_ids and old.producers and not new.producers:
             yield (
@@ -72,7 +72,8 @@ def changed_selector_warnings(previous: FileDigests, config: Configuration) -> I
                     f"could be discarded. A node may refuse the edit; {ID_REMEDY}"
                 )
         for consumer, each in orders:
-            if path in (consumer.routes or [path]) and _may_change(each, old, new):
+            is_moved = each.source == "path" and moves_variable(each.name, old_path, path)
+            if path in (consumer.routes or [path]) and (is_moved or _may_change(each, old, new)):
                 yield (
                     f"consumer {consumer.name} is ordered by {each}, which may change on {path}, so new messages "
                     f"can overtake its backlog. A node may refuse the edit; {ORDER_REMEDY}"

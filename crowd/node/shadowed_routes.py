@@ -39,5 +39,6 @@ def bare_prefix_warnings(config: Configuration) -> Iterator[str]:
         elif rule.has_trailing_slash and shapes in wildcards:
             yield (
                 f"route {route.path} now gets its requests, with only its own guards; up to 0.5.0, "
-                f"{wildcards[shapes]} took those of its methods. To keep that, remove route {route.path}"
+                f"{wildcards[shapes]} and its consumers got those of its methods. "
+                f"To keep that, remove route {route.path} before you upgrade, or subscribe them to it"
             )

@@ -36,6 +36,7 @@ def bypasses(old, new, selection):
 HOOKS, ONE, REST = route("/h/<x>"), route("/h/one"), route("/<path:rest>")
 PROXIED = route("/h/one", 'store = false\nupstream = "http://api"')
 PUT_ONE = route("/h/one", 'methods = ["PUT"]')
+BELOW_A, LIMITED_A = route("/a/<path:p>"), route("/a", 'rate = "9/s"')
 POST_HOOKS = route("/h/<x>", 'methods = ["POST"]')
 
 
@@ -62,6 +63,9 @@ POST_HOOKS = route("/h/<x>", 'methods = ["POST"]')
             ["/h/<int:n>"],
         ),
         (HOOKS + route("/h/<path:p>") + REST, HOOKS + REST, ["/h/<path:p>"], ["/<path:rest>"]),
+        (BELOW_A + route("/a"), BELOW_A + LIMITED_A, ["/a/<path:p>"], ["/a"]),
+        (BELOW_A + LIMITED_A, BELOW_A + route("/a"), ["/a"], ["/a/<path:p>"]),
+        (BELOW_A + LIMITED_A, BELOW_A + LIMITED_A.replace("9", "8"), ["/a"], []),
         (ONE, route("/two"), ["/h/one"], ["/two"]),
         (route("/two") + PROXIED, ONE, ["/two"], ["/h/one"]),
         (HOOKS, HOOKS + ONE, [], []),

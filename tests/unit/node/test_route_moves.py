@@ -39,9 +39,7 @@ CONVERTERS = (
     ],
     "/a /a/1 /a/2 /a/z /b/1 /b/z /b/edit /c/1 /a/z.json /a/vz /a/vz.json /a/edit /a/z/edit /a/z/z /z/edit /z",
 )  # fmt: skip
-GUARDED = "/<any(b,c):t>/1"
-"""Its key lets it take /b/1 from a route of higher precedence."""
-
+CHECKS = ("", "", "", KEY, 'rate = "9/s"\n')
 METHODS = ("", "", 'methods = ["POST"]\n', 'methods = ["PUT", "GET"]\n', "methods = []\n")
 
 
@@ -54,7 +52,7 @@ def random_files(patterns, rng):
             if rng.random() < 0.6:
                 new.pop(path, None)
             if rng.random() < 0.6:
-                new[path] = rng.choice(KINDS) + rng.choice(METHODS) + KEY * (path == GUARDED)
+                new[path] = rng.choice(KINDS) + rng.choice(METHODS) + rng.choice(CHECKS)
         try:
             config = from_text("".join(route(*each) for each in new.items()), "test")
         except ConfigurationError:

@@ -308,7 +308,12 @@ class Node(Service):
         self._record.set_written_keys(self._reload.loaded.outline.keys)
         self._record.set_config_path(str(self._reload.path or ""))
         self._config_monitor.start()
-        starter = DeliveryStarter(self._reactor, self.dispatcher, self._config.is_file_applied)
+        starter = DeliveryStarter(
+            self._reactor,
+            self.dispatcher,
+            self._config.is_file_applied,
+            self._config.withholds_first_file,
+        )
         self.engine.applied_hooks.append(starter.on_entries_applied)
         self.engine.leading_hooks.append(starter.on_leadership_changed)
         self._start_admin(token)

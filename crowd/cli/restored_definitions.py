@@ -16,6 +16,7 @@ from crowd.config.replays import original_name
 from crowd.model.command import REVISIONS_SINCE
 from crowd.model.units import format_count
 from crowd.node.bypassed_consumers import bypasses_after_restore
+from crowd.node.compared_routes import compared_with_layouts
 from crowd.node.config_edits import (
     consumers_in_force,
     digest_tables,
@@ -37,7 +38,7 @@ from crowd.node.route_gate import routes_with_broken_promises
 from crowd.node.startup_refusals import refusals_from_ledger
 from crowd.node.table_terms import paths_by_broken_term
 from crowd.node.truncated_files import cuts_on_new_disk
-from crowd.node.withheld_file import stale_value_objections
+from crowd.node.withheld_file import filter_objections, stale_value_objections
 from crowd.storage.journal import DiskFileSystem
 
 if TYPE_CHECKING:
@@ -84,7 +85,7 @@ def _report_bypasses(
         report(f"WARNING: {each}.")
     if by_consumer:
         report(
-            "With this file, the nodes are not ready, and may respond 503 on any route. Use the old "
+            "With this file, the nodes are not ready, deliver nothing, and may respond 503 on any route. Use the old "
             "cluster's file. Or start the node, copy each table from `crowd consumer show NAME` into "
             "this file, adapt it to the routes, and reload."
         )
@@ -155,8 +156,13 @@ def report_definitions(
         *cuts_on_new_disk(configuration, ledger),
     ):
         report(f"WARNING: the node may not start with this file and environment: {each}.")
-    for objection in stale_value_objections(configuration, ledger, ()):
-        report(f"WARNING: the nodes may respond 503 with this file, because {objection}.")
+    for objection in (
+        *filter_objections(configuration, ledger, compared_with_layouts(configuration, ledger)),
+        *stale_value_objections(configuration, ledger, ()),
+    ):
+        report(
+            f"WARNING: the nodes may respond 503 with this file, and deliver nothing, because {objection}."
+        )
     expired = _count_expired_dead_letters(ledger, at_startup)
     for name, count in expired.items():
         table = original_name(name.removesuffix(_REMOVED))

@@ -39,6 +39,7 @@ from crowd.node.file_warnings import warnings_since
 from crowd.node.foreign_selections import routes_with_foreign_selections
 from crowd.node.lasting_conflicts import find_conflicts
 from crowd.node.opened_methods import exemption_warnings
+from crowd.node.previous_file import awaits_first_file
 from crowd.node.recent_positions import RecentPositions
 from crowd.node.revision_proposer import RevisionProposer
 from crowd.node.route_gate import (
@@ -65,6 +66,8 @@ if TYPE_CHECKING:
     """The variables that each table has lost, by its label: see `digest_tables`."""
 
 _PROPOSAL: Final = "configuration"
+
+_DELIVERY_WAITS: Final = ". The restored cluster delivers nothing until it accepts a file"
 
 _NEEDS_REVISIONS: Final = (
     "this file takes a route from a consumer, changes a filter together with the routes, or "
@@ -165,6 +168,14 @@ class ConfigFileProposer:
             self._record.set_objections(self.configuration.file_hash, found)
         return self._objections
 
+    def withholds_first_file(self) -> bool:
+        """Return whether a restored cluster has only the backup's definitions, which may be outdated."""
+        if not awaits_first_file(self._engine.ledger):
+            return False
+        return bool(
+            self.objections() if self._is_caught_up else self.objections_to(self.configuration)
+        )
+
     def is_file_refused(self) -> bool:
         """Return whether the file is withheld for a reason that always fails a reload."""
         return not all(each.ends_with_rollout for each in self.objections())
@@ -179,7 +190,13 @@ class ConfigFileProposer:
             max(engine.wall_us(), ledger.log_time_us),
             self._recent.last_old_position(engine.clock.seconds(), ledger.last_position),
         )
-        return list(find_objections(configuration, ledger, self._record, files, now))
+        is_first = awaits_first_file(ledger)
+        # An edit between a restore and the start is the way to give its backlog another table.
+        is_meant = is_first and configuration.file_hash == self._startup_hash
+        found = find_objections(
+            configuration, ledger, self._record, files, now, is_meant_for_backlog=is_meant
+        )
+        return [x._replace(remedy=x.remedy + _DELIVERY_WAITS) if is_first else x for x in found]
 
     def require_log_format_supports_config(self, configuration: Configuration) -> None:
         """Raise ConfigurationError if `configuration` needs a newer Raft log format than the cluster's.

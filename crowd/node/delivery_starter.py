@@ -21,11 +21,13 @@ class DeliveryStarter:
 
     An address may have changed while the cluster was down. The delay is limited to
     `CONFIG_SYNC_TIMEOUT_S`, because the log may be full or a member too old for those settings.
+    It is unlimited while a restored cluster withholds its first file, whose addresses may be newer.
     """
 
     _clock: Clock
     _dispatcher: Dispatcher
     _is_file_applied: Callable[[], bool]
+    _withholds_first_file: Callable[[], bool]
     _is_leader: bool = False
 
     def on_leadership_changed(self, is_leader: bool) -> None:  # noqa: FBT001  the engine's hook
@@ -41,5 +43,7 @@ class DeliveryStarter:
             self._dispatcher.start_delivering()
 
     def _start_if_leader(self) -> None:
-        if self._is_leader:
+        if self._is_leader and self._withholds_first_file():
+            self._clock.callLater(CONFIG_SYNC_TIMEOUT_S, self._start_if_leader)
+        elif self._is_leader:
             self._dispatcher.start_delivering()

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from crowd.config.file_hash import digest_message_shape
+from crowd.ledger.producer_names import LAST_MEMBER
 from crowd.ledger.revisions import consumer_label, digest_consumer, route_label
 from crowd.model.route_overlap import OverlapIndex
 from crowd.node.config_edits import consumers_in_force
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
-    from crowd.model.command import Layout
+    from crowd.model.command import Credentials, Layout
 
 UNKNOWN_FILE: Final = FileDigests(b"", {})
 
@@ -67,6 +68,16 @@ def replaced_member(node: str, ledger: Ledger) -> str:
         return node if node in ledger.revisions.files else current_member(ledger)
     former = {name for each in ledger.route_layouts.uses for name in each.members}
     return node if node in former else min(former, default="")
+
+
+def replaced_credentials(node: str, ledger: Ledger) -> Credentials:
+    member = replaced_member(node, ledger) if ledger.revisions.files else LAST_MEMBER
+    return ledger.producer_names.of_member(member)
+
+
+def awaits_first_file(ledger: Ledger) -> bool:
+    """Return whether the cluster was restored or recovered, and has accepted no file since."""
+    return bool(ledger.ids.origins) and not ledger.config_hash_by_node
 
 
 def replaced_layouts(

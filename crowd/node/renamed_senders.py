@@ -16,23 +16,22 @@ from msgspec.structs import replace
 from crowd.config.codec import decode_consumer
 from crowd.ledger.filter_history import changes_filter
 from crowd.node.config_edits import consumers_in_force
-from crowd.node.previous_file import replaced_shapes
 from crowd.node.producer_filters import (
     defined_producers,
     keeps_selection,
     named_producers,
     possible_renames,
 )
-from crowd.node.route_edits import RouteEdit, route_shapes
-from crowd.node.stale_filters import file_to_compare
+from crowd.node.route_edits import RouteEdit
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Mapping
 
     from crowd.config.loader import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
-    from crowd.node.config_record import FileDigests, RouteShape
+    from crowd.node.compared_routes import ComparedRoutes
+    from crowd.node.config_record import RouteShape
 
 
 class Sender(NamedTuple):
@@ -44,12 +43,10 @@ class Sender(NamedTuple):
 
 
 def find_changed_senders(
-    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+    config: Configuration, ledger: Ledger, routes: ComparedRoutes
 ) -> Iterator[tuple[str, Sender]]:
     """Yield each consumer's name with the senders that it would gain or lose."""
-    if (previous := file_to_compare(config, ledger, recorded)) is None:
-        return
-    old_shapes, shapes = replaced_shapes(previous, config, ledger), route_shapes(config)
+    old_shapes, shapes = routes.old, routes.new
     edit, in_force = RouteEdit(old_shapes, shapes), consumers_in_force(ledger)
     old_names = defined_producers(old_shapes.values())
     for table, new in zip(config.consumers, config.consumer_settings, strict=True):

@@ -19,12 +19,6 @@ from msgspec.structs import replace
 from crowd.config.codec import decode_consumer
 from crowd.ledger.revisions import consumer_label
 from crowd.node.config_edits import consumers_in_force, digest_options
-from crowd.node.previous_file import (
-    is_accepted_file,
-    knows_message_shape,
-    logged_file,
-    replaced_shapes,
-)
 from crowd.node.producer_filters import (
     defined_producers,
     named_producers,
@@ -32,14 +26,14 @@ from crowd.node.producer_filters import (
     possible_renames,
     selects_alike,
 )
-from crowd.node.route_edits import Bypass, RouteEdit, route_shapes
+from crowd.node.route_edits import Bypass, RouteEdit
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
-    from crowd.node.config_record import FileDigests
+    from crowd.node.compared_routes import ComparedRoutes
 
 
 class StaleName(NamedTuple):
@@ -54,23 +48,11 @@ class StaleName(NamedTuple):
     """Whether the node knows the producers of the previous file."""
 
 
-def file_to_compare(
-    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
-) -> FileDigests | None:
-    """Return the previous file; None if `config` has no filter, or a member has accepted it."""
-    has_filter = any(each.message_filter for each in config.consumer_settings)
-    if not has_filter or is_accepted_file(config, ledger):
-        return None
-    return logged_file(config.node.name, ledger, recorded)
-
-
 def find_stale_names(
-    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+    config: Configuration, ledger: Ledger, routes: ComparedRoutes
 ) -> Iterator[StaleName]:
-    if (previous := file_to_compare(config, ledger, recorded)) is None:
-        return
-    shapes, in_force = route_shapes(config), consumers_in_force(ledger)
-    edit = RouteEdit(replaced_shapes(previous, config, ledger), shapes)
+    shapes, in_force = routes.new, consumers_in_force(ledger)
+    edit = RouteEdit(routes.old, shapes)
     for table in config.consumer_settings:
         if not (message_filter := table.message_filter):
             continue
@@ -78,7 +60,7 @@ def find_stale_names(
         defined = defined_producers(shapes[x] for x in table.routes or shapes if x in shapes)
         named = named_producers(table)
         for path, before, after in edit.changed_messages(table):
-            has_record = before is not None and knows_message_shape(previous, recorded)
+            has_record = before is not None and routes.knows_messages
             if before and has_record:
                 renames = possible_renames(before.producers, after.producers)
             elif table.name not in in_force:
@@ -98,13 +80,11 @@ def find_stale_names(
 
 
 def find_stale_filters(
-    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+    config: Configuration, ledger: Ledger, compared: ComparedRoutes
 ) -> Iterator[tuple[str, list[Bypass]]]:
     """Yield the key of each such option, and the requests for which its result may change."""
-    if (previous := file_to_compare(config, ledger, recorded)) is None:
-        return
-    edit = RouteEdit(replaced_shapes(previous, config, ledger), route_shapes(config))
-    has_shapes = knows_message_shape(previous, recorded)
+    previous, old, new, has_shapes = compared
+    edit = RouteEdit(old, new)
     in_force = consumers_in_force(ledger)
     for table, settings in zip(config.consumers, config.consumer_settings, strict=True):
         if not settings.message_filter or (current := in_force.get(table.name)) is None:

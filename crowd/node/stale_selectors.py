@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from crowd.config.credentials import credentials_of
 from crowd.config.selector_uses import consumer_selectors, route_selectors
 from crowd.config.stored_values import has_producers, layouts_of, replaces_value
-from crowd.ledger.producer_names import LAST_MEMBER
-from crowd.node.previous_file import is_accepted_file, replaced_layouts, replaced_member
+from crowd.node.previous_file import is_accepted_file, replaced_credentials, replaced_layouts
+from crowd.node.route_edits import moves_variable
 from crowd.node.selector_edits import routes_and_predecessors
 
 if TYPE_CHECKING:
@@ -42,8 +42,7 @@ def find_stale_selectors(
     if is_accepted_file(config, ledger):
         return
     (before, shapes), after = replaced_layouts(config, ledger, recorded), dict(layouts_of(config))
-    member = replaced_member(config.node.name, ledger) if ledger.revisions.files else LAST_MEMBER
-    renaming = _routes_that_rename(config, ledger.producer_names.of_member(member))
+    renaming = _routes_that_rename(config, replaced_credentials(config.node.name, ledger))
     orders = list(_orders(config, ledger))
     for route, old_path in routes_and_predecessors(config, shapes):
         path, selectors = route.path, route_selectors(route)
@@ -51,10 +50,13 @@ def find_stale_selectors(
         added = {*selectors} - {*route_selectors(ledger.routes[old_path].definition)}
         if not any(each.reads_body or _merges(each, old, new) for each in added):
             yield from [StaleSelector(path, str(x)) for x in selectors if _merges(x, old, new)][:1]
-        for current, table, each in orders if old != new or path in renaming else ():
+        for current, table, each in (
+            orders if old != new or path != old_path or path in renaming else ()
+        ):
             gets_both = old_path in (current.routes or before) and path in (table.routes or after)
             is_renamed = each.reads_producer and path in renaming
-            if gets_both and (is_renamed or replaces_value(each, old, new)):
+            is_moved = each.source == "path" and moves_variable(each.name, old_path, path)
+            if gets_both and (is_renamed or is_moved or replaces_value(each, old, new)):
                 yield StaleSelector(path, str(each), table.name)
 
 

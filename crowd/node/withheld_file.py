@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from crowd.ledger.table_changes import omits_parts
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
+from crowd.node.compared_routes import ComparedRoutes, compared_routes
 from crowd.node.discarding_edits import Discard, Moment, find_discards
 from crowd.node.exposed_routes import Exposure, find_exposures
 from crowd.node.missed_routes import (
@@ -85,6 +86,8 @@ def find_objections(
     record: ConfigRecord,
     since_logged: Sequence[FileDigests],
     now: Moment,
+    *,
+    is_meant_for_backlog: bool,
 ) -> Iterator[Objection]:
     """Yield the reasons to withhold `config`. The ledger must have caught up with the cluster."""
     by_consumer: dict[str, list[Bypass]] = {}
@@ -126,11 +129,7 @@ def find_objections(
             f"{member} may differ in {bypass.filtered_value} that its `exclude` reads",
             "give every member these routes and producers first, and subscribe the consumer in a later edit",
         )
-    for key, bypasses in find_stale_filters(config, ledger, record.files):
-        yield _stale_filter_objection(key, bypasses)
-    yield from map(_stale_name_objection, find_stale_names(config, ledger, record.files))
-    for name, sender in find_changed_senders(config, ledger, record.files):
-        yield _sender_objection(name, sender)
+    yield from filter_objections(config, ledger, compared_routes(config, ledger, record.files))
     yield from map(_other_name_objection, find_early_names(config, ledger, record.files))
     yield from stale_value_objections(config, ledger, record.files)
     yield from map(_restriction_objection, find_restricting_edits(config, ledger, record.files))
@@ -140,7 +139,21 @@ def find_objections(
             f"if this file is outdated, load the current one. Otherwise {remedy}",
             frozenset({path}),
         )
-    yield from map(_discard_objection, find_discards(config, ledger, since_logged, now))
+    for discard in find_discards(config, ledger, since_logged, now):
+        if discard.letter or not is_meant_for_backlog:
+            yield _discard_objection(discard)
+
+
+def filter_objections(
+    config: Configuration, ledger: Ledger, routes: ComparedRoutes | None
+) -> Iterator[Objection]:
+    if routes is None:
+        return
+    for key, bypasses in find_stale_filters(config, ledger, routes):
+        yield _stale_filter_objection(key, bypasses)
+    yield from map(_stale_name_objection, find_stale_names(config, ledger, routes))
+    for name, sender in find_changed_senders(config, ledger, routes):
+        yield _sender_objection(name, sender)
 
 
 def stale_value_objections(

@@ -87,6 +87,16 @@ DEFINITIONS = (
         test="tests/unit/node/test_stale_selectors.py::test_first_file_after_a_restore_is_checked",
     ),
     Mutation(
+        "restriction: a restore skips the filters", "the first file after a restore passes no excluded message",
+        "crowd/node/compared_routes.py", "return compared_with_layouts(config, ledger)", "return None",
+        test="tests/unit/node/test_stale_filters.py::test_first_file_after_a_restore_is_checked",
+    ),
+    Mutation(
+        "restriction: a restore delivers at once", "a withheld first file sends no backlog to an old address",
+        "crowd/node/delivery_starter.py", "if self._is_leader and self._withholds_first_file():", "if False:",
+        test="tests/unit/node/test_delivery_starter.py::test_restored_cluster_waits_until_it_accepts_a_file",
+    ),
+    Mutation(
         "restriction: a schema renames a field", "no filter drops messages by a field's old name",
         "crowd/node/withheld_file.py", "yield each.path, str(each), each.remedy", "yield from ()",
         test="tests/unit/node/test_renamed_fields.py::test_restarted_node_does_not_accept_what_the_filter_would_drop",

@@ -13,7 +13,10 @@ class Leader:
 
     def __init__(self):
         self.clock, self.is_file_applied, self.is_delivering = Clock(), False, False
-        self.starter = DeliveryStarter(self.clock, self, lambda: self.is_file_applied)
+        self.withholds_first_file = False
+        self.starter = DeliveryStarter(
+            self.clock, self, lambda: self.is_file_applied, lambda: self.withholds_first_file
+        )
         self.starter.on_leadership_changed(True)
 
     def start_delivering(self):
@@ -44,3 +47,13 @@ def test_former_leader_stops_and_does_not_start_again():
     leader.starter.on_entries_applied()
     leader.clock.advance(CONFIG_SYNC_TIMEOUT_S)
     assert not leader.is_delivering
+
+
+def test_restored_cluster_waits_until_it_accepts_a_file():
+    leader = Leader()
+    leader.withholds_first_file = True
+    leader.clock.pump([CONFIG_SYNC_TIMEOUT_S] * 5)
+    assert not leader.is_delivering
+    leader.withholds_first_file = False  # another member's file was accepted
+    leader.clock.advance(CONFIG_SYNC_TIMEOUT_S)
+    assert leader.is_delivering

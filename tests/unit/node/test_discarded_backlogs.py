@@ -24,6 +24,7 @@ from tests.unit.delivery.test_old_messages import crm
 from tests.unit.ledger.history import dead_letter_payload
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_exposed_routes import objection
+from tests.unit.node.test_restored_routes import SOURCES, rebuild
 from tests.unit.node.test_revisions import RESTART, post, roll_out, start
 
 SKIP, NARROW = 'when_full = "skip"\n', 'transform.a = "json:/a"\n'
@@ -170,3 +171,10 @@ def test_lower_limit_waits_for_the_unconfirmed_copies_that_it_would_delete(limit
 def test_check_announces_that_a_lower_size_may_be_refused():
     before, after = parse(file()), parse(file('dead_letter.max_bytes = "1 MiB"'))
     assert "unconfirmed copies" in "".join(discarding_edit_notes(digest_tables(before), after))
+
+
+@SOURCES
+def test_edit_between_a_restore_and_the_start_applies_to_the_backlog(has_record):
+    cluster = rebuild(with_backlog(start(file(WIDE))), file(WIDE), has_record, edited=file(NARROW))
+    assert cluster.ledger.consumers[1].definition == parse(file(NARROW)).consumers[0]
+    assert "has a backlog" in objection(cluster, file('transform.c = "json:/c"'))

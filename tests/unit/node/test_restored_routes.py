@@ -33,8 +33,11 @@ SOURCES = pytest.mark.parametrize("has_record", [False, True], ids=["restore", "
 FORMATS = pytest.mark.parametrize("log_format", [PREVIOUS_FORMAT, REVISIONS_SINCE])
 
 
-def rebuild(cluster, text, has_record, others=None):
-    """Make member a the founder of a new cluster. A backup has no record of the files."""
+def rebuild(cluster, text, has_record, others=None, edited=None):
+    """Make member a the founder of a new cluster. A backup has no record of the files.
+
+    `edited` replaces the file between the restore and the start.
+    """
     ledger, disk = cluster.run(1).ledger, cluster.disks["a"]
     cluster.crash(*cluster.names)
     recover(cluster, "a", log_format=required_log_format(parse(text), ledger))
@@ -42,6 +45,7 @@ def rebuild(cluster, text, has_record, others=None):
     if not has_record:
         write_first_record(disk, "/a", digest_tables(parse(text)))
     write_predecessor(disk, "/a", predecessor_of(parse(text), ledger, recorded))
+    text = edited or text
     cluster.files = {"a": text, **dict.fromkeys("bc", others or text)}
     start_empty(cluster.start("a"), "b", "c")
     return cluster.run(5)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from crowd.cli.restored_definitions import report_definitions
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import digest_tables
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_outdated_tables import each_format
+from tests.unit.node.test_restored_routes import rebuild
 from tests.unit.node.test_revisions import post, replace_disk, roll_out, shop, start
 from tests.unit.node.test_route_edits import claim, keys, route, table
 
@@ -258,3 +260,46 @@ def test_second_name_of_an_excluded_key_is_reported(second, is_reported):
     new = parse(keys(**second).replace('"/k"', '"/v2"') + old)
     warnings = "".join(bypass_warnings(digest_tables(parse(old)), new))
     assert ("the same credential is producer b" in warnings) == is_reported
+
+
+def restore_warnings(cluster, text):
+    lines = []
+    report_definitions(parse(text), cluster.ledger, lines.append)
+    return [each for each in lines if "may respond 503 with this file" in each]
+
+
+@each_option
+@pytest.mark.parametrize(
+    ("old", "new", "condition"),
+    [
+        (route("/k"), route("/k", 'bulk = "json:/items"'), '"json:/shop" = "s"'),
+        (keys(a=1), keys(b=1), 'producer = "a"'),
+        (keys(a=1), route("/k"), 'producer = "a"'),
+        (claim("Crowd-Claim-A"), claim("Crowd-Claim-B"), '"header:Crowd-Claim-A" = 1'),
+        (route(SHOPS), route(SHOPS) + route("/shops/a"), '"path:shop" = "a"'),
+    ],
+    ids=["bulk", "renamed producer", "no keys", "claim", "variable"],
+)
+def test_first_file_after_a_restore_is_checked(old, new, condition, option):
+    selection = table(f"{option}.{condition}")
+    cluster = start(old + selection)
+    assert restore_warnings(cluster, new + selection)
+    rebuild(cluster, new + selection, has_record=False)
+    assert all(each.withholds_first_file() for each in cluster.proposers.values())
+    assert not cluster.reload("a", old + selection).run(2).proposers["b"].withholds_first_file()
+    assert [cluster.is_applied(each) for each in "abc"] == [True, False, False]
+
+
+@pytest.mark.parametrize(
+    ("new", "selection"),
+    [
+        (keys(a=2, b=3), 'filter.producer = "a"'),
+        (keys(b=1), 'filter.producer = ["a", "b"]'),
+        (keys(a=1) + 'bulk = "json:/items"\n' + route("/more"), 'filter.producer = "a"'),
+    ],
+    ids=["other keys", "both names", "unread value"],
+)
+def test_restore_accepts_an_edit_that_keeps_the_selection(new, selection):
+    cluster, text = start(keys(a=1) + table('filter.producer = "a"')), new + table(selection)
+    assert not restore_warnings(cluster, text)
+    assert rebuild(cluster, text, has_record=False).is_applied("a")

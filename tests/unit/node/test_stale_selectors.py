@@ -5,13 +5,15 @@ from __future__ import annotations
 import pytest
 
 from crowd.cli.restored_definitions import report_definitions
+from crowd.node.config_edits import digest_tables
+from crowd.node.selector_edits import changed_selector_warnings
 from tests.unit.delivery.test_old_messages import crm
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_restored_routes import rebuild
 from tests.unit.node.test_revisions import replace_disk, roll_out, start
-from tests.unit.node.test_route_edits import keys
+from tests.unit.node.test_route_edits import keys, route
 from tests.unit.node.test_selector_edits import BULK, BY_BODY, BY_HEADER, ORDERED, ROUTE
 
 SERIAL, BY_USER = crm('order = "all"'), crm('order = "json:/user"')
@@ -97,3 +99,12 @@ def test_restore_warns_of_the_refusal(old, step, new):
 
     ledger = start(old).ledger
     assert [*map(warns, (old, step, new))] == [False, False, True]
+
+
+def test_route_that_takes_requests_keeps_their_ordering_variable():
+    shops, by_shop = route("/s/<shop>"), crm('order = "path:shop"')
+    old = shops + route("/s/a", 'methods = ["POST"]') + by_shop
+    new = shops + route("/s/a") + by_shop
+    assert "ordered by path:shop" in objection(start(old), new)
+    assert any(changed_selector_warnings(digest_tables(parse(old)), parse(new)))
+    assert not objection(start(old), old + route("/s/<int:shop>"))

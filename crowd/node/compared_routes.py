@@ -1,0 +1,84 @@
+"""The routes of two files, in the form in which the checks of a filter compare them. No I/O."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
+
+from crowd.config.credentials import credentials_of
+from crowd.config.selector_uses import consumer_selectors
+from crowd.config.stored_values import has_producers, layout_value, layouts_of, value_read_by
+from crowd.node.config_record import MessageShape
+from crowd.node.previous_file import (
+    UNKNOWN_FILE,
+    is_accepted_file,
+    knows_message_shape,
+    logged_file,
+    replaced_credentials,
+    replaced_layouts,
+    replaced_shapes,
+)
+from crowd.node.route_edits import route_shapes
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from crowd.config.loader import Configuration
+    from crowd.ledger import Ledger
+    from crowd.model.command import Credentials, Layout
+    from crowd.node.config_record import FileDigests, RouteShape
+
+
+class ComparedRoutes(NamedTuple):
+    previous: FileDigests
+    old: Mapping[str, RouteShape]
+    new: Mapping[str, RouteShape]
+    knows_messages: bool
+    """False for a record of 0.4.0."""
+
+
+def compared_routes(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> ComparedRoutes | None:
+    """Return None if `config` has no filter, or a member has accepted it."""
+    if not _needs_comparison(config, ledger):
+        return None
+    if (previous := logged_file(config.node.name, ledger, recorded)) is None:
+        return compared_with_layouts(config, ledger)
+    shapes = replaced_shapes(previous, config, ledger), route_shapes(config)
+    return ComparedRoutes(previous, *shapes, knows_message_shape(previous, recorded))
+
+
+def compared_with_layouts(config: Configuration, ledger: Ledger) -> ComparedRoutes | None:
+    """Use what a restore leaves of the previous file (log format 6). `ledger` may be a backup's."""
+    layouts, shapes = replaced_layouts(config, ledger, ())
+    if not layouts or not _needs_comparison(config, ledger):
+        return None
+    selectors = (x for each in config.consumer_settings for _, x in consumer_selectors(each))
+    values = {value_read_by(x): layout_value(x) for x in selectors if not x.reads_producer}
+
+    def with_messages(
+        routes: Mapping[str, RouteShape], by_path: Mapping[str, Layout], credentials: Credentials
+    ) -> dict[str, RouteShape]:
+        # The ledger has the credentials of the whole file, and not their routes.
+        found, producers = dict(routes), dict(credentials)
+        for path, layout in by_path.items():
+            settings = {name: dict(layout).get(each, b"").hex() for name, each in values.items()}
+            message = MessageShape(producers if has_producers(layout) else {}, settings)
+            found[path] = replace(routes[path], message=message)
+        return found
+
+    return ComparedRoutes(
+        UNKNOWN_FILE,
+        with_messages(shapes, layouts, replaced_credentials(config.node.name, ledger)),
+        with_messages(
+            route_shapes(config), dict(layouts_of(config)), credentials_of(config.policies)
+        ),
+        knows_messages=True,
+    )
+
+
+def _needs_comparison(config: Configuration, ledger: Ledger) -> bool:
+    has_filter = any(each.message_filter for each in config.consumer_settings)
+    return has_filter and not is_accepted_file(config, ledger)

@@ -15,7 +15,7 @@ from crowd.config.options import CONSUMER
 from crowd.config.replays import original_name
 from crowd.model.command import REVISIONS_SINCE
 from crowd.model.units import format_count
-from crowd.node.bypassed_consumers import bypasses_after_restore
+from crowd.node.bypassed_consumers import bypassed_tables, bypasses_after_restore
 from crowd.node.compared_routes import compared_with_layouts
 from crowd.node.config_edits import (
     consumers_in_force,
@@ -79,8 +79,15 @@ def _predecessor(configuration: Configuration, ledger: Ledger) -> FileDigests:
 def _report_bypasses(
     configuration: Configuration, ledger: Ledger, report: Callable[[str], None]
 ) -> list[str]:
-    bypasses = bypasses_after_restore(configuration, ledger, _predecessor(configuration, ledger))
-    by_consumer = {each.consumer: each for each in bypasses}
+    predecessor = _predecessor(configuration, ledger)
+    by_consumer = {
+        x.consumer: x for x in bypasses_after_restore(configuration, ledger, predecessor)
+    }
+    for name, each in {
+        x.consumer: x for x in bypassed_tables(configuration, ledger, predecessor)
+    }.items():
+        if name not in by_consumer:
+            report(f"WARNING: {each}; unless that is intended, edit its table too.")
     for each in by_consumer.values():
         report(f"WARNING: {each}.")
     if by_consumer:

@@ -19,6 +19,7 @@ from crowd.ledger.conflicts import undelivered_paths
 from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.revisions import consumer_label
 from crowd.model.warning import ConfigWarning, WarningKind
+from crowd.node.compared_routes import with_stored_values
 from crowd.node.config_edits import consumers_in_force, digest_options
 from crowd.node.config_record import FileDigests, RouteShape
 from crowd.node.previous_file import UNKNOWN_FILE, logged_file, replaced_shapes, shapes_of
@@ -84,7 +85,7 @@ def unconfirmed_bypasses(
         voters = [name for name, each in ledger.members.items() if each.is_voter]
         is_founder = voters == [config.node.name]
         if record.predecessor or not (hashes or is_founder):
-            return bypasses_after_restore(config, ledger, record.predecessor)
+            return bypasses_after_restore(config, ledger, _with_removed_filters(record, config))
     previous = logged_file(config.node.name, ledger, record.files)
     if previous is None or previous.file_hash in {config.file_hash, config.legacy_file_hash}:
         return []
@@ -111,6 +112,25 @@ def unconfirmed_bypasses(
     return [*on_members, *own, *_ended_rollouts(config, ledger)]
 
 
+def _with_removed_filters(record: ConfigRecord, config: Configuration) -> FileDigests | None:
+    """Return the predecessor. A backup has no options, so only the record shows that an edit removed a filter."""
+    predecessor = record.predecessor
+    if predecessor is None or predecessor == UNKNOWN_FILE or predecessor.options:
+        return predecessor
+    unfiltered = {consumer_label(x.name) for x in config.consumer_settings if not x.message_filter}
+    earlier = (x for each in record.files[:1] for x in each.options.items())
+    return replace(predecessor, options={x: each for x, each in earlier if x in unfiltered})
+
+
+def bypassed_tables(
+    config: Configuration, ledger: Ledger, predecessor: FileDigests
+) -> list[Bypass]:
+    """Return the requests that a restored cluster's file takes from its own, existing consumers."""
+    edit = RouteEdit(shapes_of(predecessor, config, ledger), route_shapes(config))
+    tables = (x for x in config.consumer_settings if consumer_label(x.name) in predecessor.tables)
+    return [x for each in tables for x in edit.bypasses(each) if not x.filtered_value]
+
+
 def bypasses_after_restore(
     config: Configuration, ledger: Ledger, predecessor: FileDigests | None
 ) -> list[Bypass]:
@@ -130,8 +150,11 @@ def bypasses_after_restore(
     tables = {*config.consumers}
     consumers = [each for each in consumers_in_force(ledger).values() if each not in tables]
     if predecessor and predecessor != UNKNOWN_FILE:
-        previous = replace(predecessor, routes=shapes_of(predecessor, config, ledger))
-        return _unconfirmed(consumers, previous, config, ledger, is_promised)
+        old, new = shapes_of(predecessor, config, ledger), route_shapes(config)
+        if not predecessor.routes:
+            old, new = with_stored_values(old, config, ledger, map(decode_consumer, consumers))
+        previous = replace(predecessor, routes=old)
+        return _unconfirmed(consumers, previous, config, ledger, is_promised, new)
     # Only each consumer's own routes are known, so any other route may be new.
     found, own = [], route_shapes(config)
     for each in consumers:
@@ -153,9 +176,13 @@ def _unconfirmed(
     config: Configuration,
     ledger: Ledger,
     is_promised: Callable[[Bypass, ConsumerDefinition], bool],
+    routes: Mapping[str, RouteShape] | None = None,
 ) -> list[Bypass]:
-    """Return the bypasses of `consumers` that the tables of `config` do not account for."""
-    edit = RouteEdit(previous.routes, route_shapes(config))
+    """Return the bypasses of `consumers` that the tables of `config` do not account for.
+
+    `routes` replaces those of `config`, if `previous` has its own in another form.
+    """
+    edit = RouteEdit(previous.routes, routes or route_shapes(config))
     tables = {each.name: each for each in config.consumers}
     added = [each for each in config.consumers if consumer_label(each.name) not in previous.tables]
 

@@ -22,9 +22,10 @@ from crowd.node.previous_file import (
 from crowd.node.route_edits import route_shapes
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from crowd.config.loader import Configuration
+    from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.model.command import Credentials, Layout
     from crowd.node.config_record import FileDigests, RouteShape
@@ -55,7 +56,24 @@ def compared_with_layouts(config: Configuration, ledger: Ledger) -> ComparedRout
     layouts, shapes = replaced_layouts(config, ledger, ())
     if not layouts or not _needs_comparison(config, ledger):
         return None
-    selectors = (x for each in config.consumer_settings for _, x in consumer_selectors(each))
+    old, new = with_stored_values(shapes, config, ledger, config.consumer_settings)
+    return ComparedRoutes(UNKNOWN_FILE, old, new, knows_messages=True)
+
+
+def with_stored_values(
+    old: dict[str, RouteShape],
+    config: Configuration,
+    ledger: Ledger,
+    consumers: Iterable[ConsumerSettings],
+) -> tuple[dict[str, RouteShape], dict[str, RouteShape]]:
+    """Return `old` and the routes of `config`, with the values that `consumers` read as the ledger digests them.
+
+    Both are unchanged unless it has the layouts of all of `old`.
+    """
+    layouts, _ = replaced_layouts(config, ledger, ())
+    if layouts.keys() != {path for path, each in old.items() if each.is_stored}:
+        return old, route_shapes(config)
+    selectors = (x for each in consumers for _, x in consumer_selectors(each))
     values = {value_read_by(x): layout_value(x) for x in selectors if not x.reads_producer}
 
     def with_messages(
@@ -69,13 +87,11 @@ def compared_with_layouts(config: Configuration, ledger: Ledger) -> ComparedRout
             found[path] = replace(routes[path], message=message)
         return found
 
-    return ComparedRoutes(
-        UNKNOWN_FILE,
-        with_messages(shapes, layouts, replaced_credentials(config.node.name, ledger)),
+    return (
+        with_messages(old, layouts, replaced_credentials(config.node.name, ledger)),
         with_messages(
             route_shapes(config), dict(layouts_of(config)), credentials_of(config.policies)
         ),
-        knows_messages=True,
     )
 
 

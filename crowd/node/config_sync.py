@@ -67,7 +67,7 @@ if TYPE_CHECKING:
 
 _PROPOSAL: Final = "configuration"
 
-_DELIVERY_WAITS: Final = ". The restored cluster delivers nothing until it accepts a file"
+_DELIVERY_WAITS: Final = ". The restored cluster delivers nothing until then"
 
 _NEEDS_REVISIONS: Final = (
     "this file takes a route from a consumer, changes a filter together with the routes, or "
@@ -98,7 +98,7 @@ class ConfigFileProposer:
             lambda: bool(self.objections()),
         )  # fmt: skip
         self._objections: list[Objection] = []
-        self._are_objections_current = False
+        self._are_objections_current = self._has_withheld_first_file = False
         self._recent = RecentPositions()
         self._members: set[str] = set()
         self._withheld_files: dict[str, tuple[bytes, int]] = {}
@@ -162,6 +162,8 @@ class ConfigFileProposer:
             return []
         if not self._are_objections_current:
             found = self.objections_to(self.configuration)
+            if found and self._record.predecessor and awaits_first_file(self._engine.ledger):
+                self._has_withheld_first_file = True
             for each in found if found != self._objections else ():
                 self._log.error("this node withholds its file: {reason}", reason=str(each))
             self._objections, self._are_objections_current, self._broken = found, True, None
@@ -169,12 +171,20 @@ class ConfigFileProposer:
         return self._objections
 
     def withholds_first_file(self) -> bool:
-        """Return whether a restored cluster has only the backup's definitions, which may be outdated."""
-        if not awaits_first_file(self._engine.ledger):
+        """Return whether a restored cluster has only the backup's definitions, which may be outdated.
+
+        Another member may log the same file first, but only the restored node proposes its edits.
+        """
+        if not self._awaits_first_file():
             return False
-        return bool(
+        return self._has_withheld_first_file or bool(
             self.objections() if self._is_caught_up else self.objections_to(self.configuration)
         )
+
+    def _awaits_first_file(self) -> bool:
+        ledger = self._engine.ledger
+        is_logged = self.configuration.node.name in ledger.config_hash_by_node
+        return awaits_first_file(ledger) or (self._has_withheld_first_file and not is_logged)
 
     def is_file_refused(self) -> bool:
         """Return whether the file is withheld for a reason that always fails a reload."""
@@ -190,7 +200,7 @@ class ConfigFileProposer:
             max(engine.wall_us(), ledger.log_time_us),
             self._recent.last_old_position(engine.clock.seconds(), ledger.last_position),
         )
-        is_first = awaits_first_file(ledger)
+        is_first = self._awaits_first_file()
         # An edit between a restore and the start is the way to give its backlog another table.
         is_meant = is_first and configuration.file_hash == self._startup_hash
         found = find_objections(

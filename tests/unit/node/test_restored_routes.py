@@ -177,3 +177,35 @@ def test_backup_of_an_older_format_is_served_with_an_edited_file():
     cluster = commanded(SPLIT, ON_OLD, first_format=PREVIOUS_FORMAT)
     rebuild(cluster, SPLIT + route("/more"), has_record=False)
     assert all(serves(cluster.sync(), each, "/h/one") for each in "abc")
+
+
+def test_restored_node_waits_for_its_own_file_although_another_is_accepted():
+    cluster = rebuild(commanded(OLD, ON_OLD), SPLIT, has_record=False)
+    assert cluster.proposers["a"].withholds_first_file()
+    assert cluster.reload("b", OLD).run(2).is_applied("b")
+    assert [cluster.proposers[each].withholds_first_file() for each in "ac"] == [True, False]
+    assert not cluster.reload("a", OLD).run(2).proposers["a"].withholds_first_file()
+
+
+@pytest.mark.parametrize("new", [BASE + keys(a=2), KEY_A + route("/b", 'bulk = "json:/b"')])
+def test_edit_that_no_filter_reads_is_accepted(new):
+    assert rebuild(commanded(KEY_A, FROM_A), new, has_record=False).is_applied("a")
+
+
+def test_exclusion_of_a_revoked_producer_can_be_removed():
+    excluding, new = table('exclude.producer = "b"'), BASE + keys(a=1, c=3)
+    cluster = rebuild(start(BASE + keys(a=1, b=2) + excluding), new + excluding, has_record=False)
+    assert "if b is revoked, remove it" in str(cluster.proposers["a"].objections())
+    assert not cluster.proposers["a"].objections_to(parse(new + table()))
+    assert cluster.reload("a", new + table()).run(2).is_applied("a")
+
+
+def test_restore_names_a_bypassed_consumer_of_the_file():
+    def is_named(text):
+        lines = []
+        report_definitions(parse(text), ledger, lines.append)
+        return any("consumer shop may miss requests of /h/<x>" in each for each in lines)
+
+    ledger = start(OLD + ON_OLD).ledger
+    assert is_named(SPLIT + ON_OLD)
+    assert not is_named(OLD + route("/more") + ON_OLD)

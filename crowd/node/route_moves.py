@@ -2,7 +2,7 @@
 
 A request moves if a route is added or removed, changes its methods, or changes places with one of equal
 rank. A check moves it too: ``/a/`` belongs to ``/a/<path:rest>``, unless ``/a`` has a check which that lacks.
-Every check of an edit takes its pairs of routes from here.
+The checks of consumers and selectors take their pairs of routes from here; `crowd.node.grants` compares access.
 
 A route that takes only some of the paths that two others share is ignored, so a reported move may have
 no request. Misspellings that follow a route's checks, such as ``/Leads``, are not compared.

@@ -1,7 +1,7 @@
 """Proposes this node's configuration file.
 
 From log format 5 on it is a revision (`crowd.node.revision_proposer`). Below that, the node proposes
-the edits that `crowd.node.config_edits` selects. A file that ends a subscription, or promises more
+the edits that `crowd.node.edit_selector` selects. A file that ends a subscription, or promises more
 than those edits deliver, waits until the format is raised: only revisions keep members' promises.
 """
 
@@ -9,32 +9,26 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-import msgspec
 from twisted.logger import Logger
 
 from crowd.config.placeholders import placeholders_for
 from crowd.ledger.conflicts import drops_promised_messages
-from crowd.ledger.revisions import consumer_label
-from crowd.ledger.table_changes import with_longer_retention
 from crowd.model.command import NO_FILE_HASH, REVISIONS_SINCE, ApplyConfig, UpgradeLogFormat
 from crowd.model.errors import ConfigurationError, UpgradeRequiredError
 from crowd.node.api_warnings import replaced_api_warnings
 from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import (
-    build_command,
     consumers_in_force,
     digest_tables,
-    edited_tables,
-    is_served_file,
     known_consumer_names,
     needs_rollout,
     reconstruct_baseline,
     record_entry,
 )
-from crowd.node.config_outdated import abandoned_tables, outdated_tables, with_promised_routes
 from crowd.node.config_record import FileDigests
 from crowd.node.definition_log import DefinitionChangeLogger
 from crowd.node.discarding_edits import Moment
+from crowd.node.edit_selector import PROPOSAL, EditSelector
 from crowd.node.file_warnings import warnings_since
 from crowd.node.foreign_selections import routes_with_foreign_selections
 from crowd.node.lasting_conflicts import find_conflicts
@@ -65,8 +59,6 @@ if TYPE_CHECKING:
     LostVariables = Mapping[str, tuple[str, ...]]
     """The variables that each table has lost, by its label: see `digest_tables`."""
 
-_PROPOSAL: Final = "configuration"
-
 _DELIVERY_WAITS: Final = ". The restored cluster delivers nothing until then"
 
 _NEEDS_REVISIONS: Final = (
@@ -90,11 +82,10 @@ class ConfigFileProposer:
         self.configuration = configuration
         self._engine = engine
         self._record = record
-        self._startup_hash = self._last_applied_hash = configuration.file_hash
+        self._edits = EditSelector(engine, record, configuration.file_hash)
         self._may_be_upgrade = False  # the data directory had a log, but no record
-        self._is_rollback = False  # the node started with a file that it had loaded before
         self._revisions = RevisionProposer(
-            engine, configuration, record, self._labels_of_first_revision,
+            engine, configuration, record, lambda: self._edits.first_labels(self.configuration),
             lambda: bool(self.objections()),
         )  # fmt: skip
         self._objections: list[Objection] = []
@@ -113,9 +104,8 @@ class ConfigFileProposer:
         """Record the file, and start to propose it. Call right after the engine has started."""
         engine, record = self._engine, self._record
         record.load()
-        self._is_rollback = record.has_file(self._startup_hash)
+        self._edits.on_record_loaded()
         if record.files:
-            self._last_applied_hash = record.files[-1].file_hash
             last, own = record.files[-1], self.configuration
             for warning in (
                 *warnings_since(last, own),
@@ -191,7 +181,7 @@ class ConfigFileProposer:
         return not all(each.ends_with_rollout for each in self.objections())
 
     def objections_to(self, configuration: Configuration) -> list[Objection]:
-        files, logged = self._files_since_applied(configuration), self._revisions.logged_file
+        files, logged = self._edits.files_since_applied(configuration), self._revisions.logged_file
         if logged and files[0].file_hash != logged.file_hash:
             # The record lost that file, so any option may be left over.
             files = FileDigests(logged.file_hash, {x: b"" for x, _ in logged.tables}), *files
@@ -202,7 +192,7 @@ class ConfigFileProposer:
         )
         is_first = self._awaits_first_file()
         # An edit between a restore and the start is the way to give its backlog another table.
-        is_meant = is_first and configuration.file_hash == self._startup_hash
+        is_meant = is_first and configuration.file_hash == self._edits.startup_hash
         found = find_objections(
             configuration, ledger, self._record, files, now, is_meant_for_backlog=is_meant
         )
@@ -230,7 +220,8 @@ class ConfigFileProposer:
 
     def replace_configuration(self, configuration: Configuration) -> None:
         if configuration.file_hash != self.configuration.file_hash:
-            self._is_rollback, self._objections = False, []
+            self._edits.on_file_edited()
+            self._objections = []
         self.configuration = configuration
         self._record_file()
         self._forget_broken_promises()
@@ -291,7 +282,7 @@ class ConfigFileProposer:
             self._record_file_of_older_release()
             self._forget_broken_promises()
         self._engine.housekeeper.propose_until(
-            _PROPOSAL,
+            PROPOSAL,
             lambda ledger: not self._should_propose(ledger),
             self._next_command,
         )
@@ -311,7 +302,7 @@ class ConfigFileProposer:
         if not formats.rejection_reason(command) or formats.exceeds_limits(command):
             return command
         known = known_consumer_names(self._engine.ledger)
-        new = (each for each in self._build_edits(own).consumers if each.name not in known)
+        new = (each for each in self._edits.build_command(own).consumers if each.name not in known)
         early = tuple(filter(None, map(self._early_definition, new)))
         return self._define(*early) if early else command
 
@@ -331,7 +322,7 @@ class ConfigFileProposer:
         engine, ledger = self._engine, self._engine.ledger
         if ledger.format >= REVISIONS_SINCE:
             return self._revisions.build_command(configuration)
-        command = self._build_edits(configuration)
+        command = self._edits.build_command(configuration)
         definitions = consumers_in_force(ledger) | {each.name: each for each in command.consumers}
         broken = self._broken_promises(configuration, definitions)
         versions = (*self._record.files, digest_tables(configuration))
@@ -339,23 +330,6 @@ class ConfigFileProposer:
         if needs_revisions and not engine.formats.exceeds_limits(command):
             return UpgradeLogFormat(REVISIONS_SINCE)
         return command
-
-    def _build_edits(self, configuration: Configuration) -> ApplyConfig:
-        engine, ledger = self._engine, self._engine.ledger
-        applied_hash = ledger.config_hash_by_node.get(configuration.node.name)
-        edited, outdated = self._select_edits(configuration)
-        command = build_command(
-            configuration, ledger, edited,
-            has_baseline=self._record.has_file(applied_hash),
-            is_ledger_final=engine.housekeeper.is_only_unapplied_change(_PROPOSAL),
-        )  # fmt: skip
-        abandoned = edited - edited_tables(self._files_since_applied(configuration))
-        widened = with_promised_routes(configuration, ledger, outdated)
-        consumers = {each.name: each for each in (*command.consumers, *widened)}
-        for name, current in consumers_in_force(ledger).items():
-            if name in consumers and consumer_label(name) in abandoned:
-                consumers[name] = with_longer_retention(consumers[name], current)
-        return msgspec.structs.replace(command, consumers=tuple(consumers.values()))
 
     def _own_broken_promises(self) -> BrokenPromises | None:
         """Return this file's broken promises, unless it has none or the ledger records them."""
@@ -403,58 +377,8 @@ class ConfigFileProposer:
     def _broken_promises(
         self, configuration: Configuration, definitions: Mapping[str, ConsumerDefinition]
     ) -> set[str]:
-        overridden = self._served_tables(configuration)
+        overridden = self._edits.served_tables(configuration)
         return routes_with_broken_promises(configuration, definitions, overridden)
-
-    def _served_tables(self, configuration: Configuration) -> set[str]:
-        """Return the labels of the consumer tables that a member has served below format 5.
-
-        If such a table is not in force, a later command or edit has overridden it.
-        """
-        ledger = self._engine.ledger
-        hashes = ledger.config_hash_by_node
-        own_hash = hashes.get(configuration.node.name)
-        # A member that had another file may be rolling back the edit that overrode this one.
-        is_unchanged = own_hash in {None, configuration.file_hash, configuration.legacy_file_hash}
-        is_served = (
-            self._record.has_file(own_hash)
-            or (is_unchanged and is_served_file(configuration, ledger))
-            # A restore forgets the hashes, but raises the format unless the file had been served.
-            or (not hashes and ledger.format < REVISIONS_SINCE)
-        )
-        labels = {consumer_label(each.name) for each in configuration.consumers if is_served}
-        return labels - edited_tables(self._files_since_applied(configuration))
-
-    def _labels_of_first_revision(self) -> tuple[set[str], set[str]]:
-        edited, _ = self._select_edits(self.configuration)
-        return edited, self._served_tables(self.configuration)
-
-    def _select_edits(self, configuration: Configuration) -> tuple[set[str], set[str]]:
-        """Return the labels of the edited tables: those that may apply, and the outdated ones."""
-        ledger, files = self._engine.ledger, self._files_since_applied(configuration)
-        edited = edited_tables(files)
-        applied_hash = ledger.config_hash_by_node.get(configuration.node.name)
-        if applied_hash is None:
-            return edited, set()
-        if ledger.format < REVISIONS_SINCE and not self._record.has_file(applied_hash):
-            edited |= abandoned_tables(configuration, ledger)
-        is_rollback = self._is_rollback and configuration.file_hash == self._startup_hash
-        outdated = {*outdated_tables(configuration, ledger, files, is_rollback=is_rollback)}
-        return edited - outdated, edited & outdated
-
-    def _files_since_applied(self, configuration: Configuration) -> tuple[FileDigests, ...]:
-        """Return the versions of the file from the last applied one to `configuration`."""
-        applied_hash = self._engine.ledger.config_hash_by_node.get(configuration.node.name)
-        if applied_hash is None:
-            # The ledger forgets the hash in a recovery, and when the member is removed.
-            since_hash = self._last_applied_hash
-        elif self._record.has_file(applied_hash):
-            since_hash = applied_hash
-        else:
-            # An older release or another disk applied a later file than any in the record.
-            since_hash = self._startup_hash
-        newest = digest_tables(configuration, self._record.files)
-        return (*self._record.files_since(since_hash), newest)
 
     def _on_entries_applied(self) -> None:
         """Propose this node's configuration again if it is not committed.
@@ -478,8 +402,8 @@ class ConfigFileProposer:
         if self._in_conflict is None and self._is_caught_up:
             self._track_conflicts()
         if self._engine.ledger.config_hash_by_node.get(own.node.name) == own.file_hash:
-            if self._last_applied_hash != own.file_hash and self._is_caught_up:
-                self._last_applied_hash = own.file_hash
+            if self._is_caught_up:
+                self._edits.last_applied_hash = own.file_hash
         else:
             self._propose_edits()
 

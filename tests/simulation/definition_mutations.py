@@ -9,6 +9,7 @@ from tests.simulation.mutation import Mutation
 
 EDITS = "crowd/node/config_edits.py"
 SYNC = "crowd/node/config_sync.py"
+SELECTOR = "crowd/node/edit_selector.py"
 PLACEHOLDER_TESTS = "tests/unit/node/test_placeholders.py::test_"
 TESTS = "tests/unit/node/test_config_edits.py::test_"
 LOG_TESTS = "tests/unit/node/test_definition_log.py::test_"
@@ -744,12 +745,12 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: an old format reverts an edit", "a returning member withholds outdated tables",
-        SYNC, "return edited - outdated,", "return edited,",
+        SELECTOR, "return edited - outdated,", "return edited,",
         test="tests/unit/node/test_outdated_files.py::test_member_that_missed_an_edit_changes_nothing",
     ),
     Mutation(
         "revision: an old format keeps a lost disk's filter", "a filter that no file has any more is rolled back",
-        SYNC, "edited |= abandoned_tables(configuration, ledger)", "pass",
+        SELECTOR, "edited |= abandoned_tables(configuration, ledger)", "pass",
         test="tests/unit/node/test_abandoned_edits.py::test_replacing_the_only_edited_member_rolls_back_without_revisions",
     ),
     Mutation(
@@ -804,7 +805,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "file is compared with an outdated record", "the baseline is the file whose hash the ledger has",
-        SYNC, "since_hash = self._startup_hash", "since_hash = self._last_applied_hash",
+        SELECTOR, "since_hash = self.startup_hash", "since_hash = self.last_applied_hash",
         test=TESTS + "record_from_before_a_downgrade_is_not_a_baseline",
     ),
     Mutation(

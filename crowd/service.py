@@ -312,7 +312,7 @@ class Node(Service):
             self._reactor,
             self.dispatcher,
             self._config.is_file_applied,
-            self._config.withholds_first_file,
+            self._config.holds_delivery,
         )
         self.engine.applied_hooks.append(starter.on_entries_applied)
         self.engine.leading_hooks.append(starter.on_leadership_changed)

@@ -31,6 +31,7 @@ class WarningKind(StrEnum):
     ROUTE_REFUSED = auto()
     FILE_WITHHELD = auto()
     EDIT_ON_NEW_DISK = auto()
+    RESTORED_NODE_AWAITED = auto()
     ACCESS_CLOSED = auto()
     ACCESS_OUTDATED = auto()
 

@@ -68,7 +68,9 @@ _FILE_WARNINGS: Final = frozenset(
         WarningKind.CREDENTIAL_KEPT,
     }
 )
-_ACCESS_WARNINGS: Final = frozenset({WarningKind.ACCESS_CLOSED, WarningKind.ACCESS_OUTDATED})
+_MEMBER_WARNINGS: Final = frozenset(
+    {WarningKind.ACCESS_CLOSED, WarningKind.ACCESS_OUTDATED, WarningKind.RESTORED_NODE_AWAITED}
+)
 _EXPIRY_WARNINGS: Final = frozenset(
     {WarningKind.CERTIFICATE_EXPIRING, WarningKind.CERTIFICATE_EXPIRED}
 )
@@ -353,7 +355,7 @@ def config_alerts(config_warnings: Iterable[ConfigWarning]) -> list[Alert]:
     return [
         Alert(
             CONSUMER_WARNINGS.get(each.kind, UNCLAIMED), each.consumer, each.title, each.why, each.do,
-            "crowd status" if each.kind in _ACCESS_WARNINGS else "crowd consumer list",
+            "crowd status" if each.kind in _MEMBER_WARNINGS else "crowd consumer list",
         )
         for each in config_warnings
     ]  # fmt: skip

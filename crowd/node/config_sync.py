@@ -35,6 +35,7 @@ from crowd.node.lasting_conflicts import find_conflicts
 from crowd.node.opened_methods import exemption_warnings
 from crowd.node.previous_file import awaits_first_file
 from crowd.node.recent_positions import RecentPositions
+from crowd.node.restored_node import RestoredNode
 from crowd.node.revision_proposer import RevisionProposer
 from crowd.node.route_gate import (
     BrokenPromises,
@@ -89,7 +90,8 @@ class ConfigFileProposer:
             lambda: bool(self.objections()),
         )  # fmt: skip
         self._objections: list[Objection] = []
-        self._are_objections_current = self._has_withheld_first_file = False
+        self._are_objections_current = False
+        self._restored = RestoredNode()
         self._recent = RecentPositions()
         self._members: set[str] = set()
         self._withheld_files: dict[str, tuple[bytes, int]] = {}
@@ -152,29 +154,26 @@ class ConfigFileProposer:
             return []
         if not self._are_objections_current:
             found = self.objections_to(self.configuration)
-            if found and self._record.predecessor and awaits_first_file(self._engine.ledger):
-                self._has_withheld_first_file = True
             for each in found if found != self._objections else ():
                 self._log.error("this node withholds its file: {reason}", reason=str(each))
             self._objections, self._are_objections_current, self._broken = found, True, None
             self._record.set_objections(self.configuration.file_hash, found)
         return self._objections
 
-    def withholds_first_file(self) -> bool:
-        """Return whether a restored cluster has only the backup's definitions, which may be outdated.
-
-        Another member may log the same file first, but only the restored node proposes its edits.
-        """
-        if not self._awaits_first_file():
-            return False
-        return self._has_withheld_first_file or bool(
+    def holds_delivery(self) -> bool:
+        """Return whether a restored cluster has only the backup's definitions, which may be outdated."""
+        if self.awaited_members():
+            return True
+        # A file that cannot be logged for another reason must not stop delivery.
+        return awaits_first_file(self._engine.ledger) and bool(
             self.objections() if self._is_caught_up else self.objections_to(self.configuration)
         )
 
-    def _awaits_first_file(self) -> bool:
-        ledger = self._engine.ledger
-        is_logged = self.configuration.node.name in ledger.config_hash_by_node
-        return awaits_first_file(ledger) or (self._has_withheld_first_file and not is_logged)
+    def awaited_members(self) -> list[str]:
+        """Return `RestoredNode.awaited`, without this node while it may log the cluster's first file."""
+        ledger, own = self._engine.ledger, self.configuration.node.name
+        awaited = self._restored.awaited(ledger)
+        return [each for each in awaited if each != own or not awaits_first_file(ledger)]
 
     def is_file_refused(self) -> bool:
         """Return whether the file is withheld for a reason that always fails a reload."""
@@ -190,7 +189,7 @@ class ConfigFileProposer:
             max(engine.wall_us(), ledger.log_time_us),
             self._recent.last_old_position(engine.clock.seconds(), ledger.last_position),
         )
-        is_first = self._awaits_first_file()
+        is_first = awaits_first_file(ledger) or configuration.node.name in self.awaited_members()
         # An edit between a restore and the start is the way to give its backlog another table.
         is_meant = is_first and configuration.file_hash == self._edits.startup_hash
         found = find_objections(
@@ -388,6 +387,7 @@ class ConfigFileProposer:
         succession.
         """
         own = self.configuration
+        self._restored.awaited(self._engine.ledger)
         if self._is_caught_up:
             self._recent.on_applied(self._engine.clock.seconds(), self._engine.ledger.last_position)
         if self._engine.ledger.members.keys() != self._members:  # a removal takes a file with it

@@ -14,6 +14,7 @@ from crowd.node.config_edits import consumers_in_force
 from crowd.node.consumer_warnings import ConsumerWarningTracker
 from crowd.node.definition_diff import changed_options
 from crowd.node.key_warnings import cluster_key_warnings
+from crowd.node.restored_node import awaited_node_warning
 from crowd.node.route_gate import is_file_applied
 from crowd.node.route_warnings import (
     abbreviate_names,
@@ -66,8 +67,13 @@ class ConfigMonitor:
         return [*refusals, *kept, *about_routes, *keys, *about_consumers, *overridden]
 
     def refusals(self) -> list[ConfigWarning]:
-        """Warn of the routes that this node refuses, or soon will. Other members cannot find them all in the ledger."""
-        return [*self._file.revoked_access.warnings(), *self._undelivered_routes()]
+        """Warn of what this node refuses to accept or deliver. Other members cannot find it all in the ledger."""
+        awaited = self._file.awaited_members() if self._engine.raft.is_leader else []
+        return [
+            *map(awaited_node_warning, awaited),
+            *self._file.revoked_access.warnings(),
+            *self._undelivered_routes(),
+        ]
 
     def _undelivered_routes(self) -> list[ConfigWarning]:
         own, gate = self._file.configuration, self._file.route_gate

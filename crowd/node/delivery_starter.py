@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -21,13 +22,13 @@ class DeliveryStarter:
 
     An address may have changed while the cluster was down. The delay is limited to
     `CONFIG_SYNC_TIMEOUT_S`, because the log may be full or a member too old for those settings.
-    It is unlimited while a restored cluster withholds its first file, whose addresses may be newer.
+    It is unlimited while a restored cluster waits for a file (`crowd.node.restored_node`).
     """
 
     _clock: Clock
     _dispatcher: Dispatcher
     _is_file_applied: Callable[[], bool]
-    _withholds_first_file: Callable[[], bool]
+    _is_held: Callable[[], bool]
     _is_leader: bool = False
 
     def on_leadership_changed(self, is_leader: bool) -> None:  # noqa: FBT001  the engine's hook
@@ -39,11 +40,16 @@ class DeliveryStarter:
             self._dispatcher.stop_delivering()
 
     def on_entries_applied(self) -> None:
-        if self._is_leader and self._is_file_applied():
+        if self._is_leader and self._is_file_applied() and not self._is_held():
             self._dispatcher.start_delivering()
 
-    def _start_if_leader(self) -> None:
-        if self._is_leader and self._withholds_first_file():
-            self._clock.callLater(CONFIG_SYNC_TIMEOUT_S, self._start_if_leader)
-        elif self._is_leader:
+    def _start_if_leader(self, *, was_held: bool = False) -> None:
+        if not self._is_leader:
+            return
+        is_held = self._is_held()
+        if is_held or was_held:  # the file that ends a hold also needs time to commit
+            self._clock.callLater(
+                CONFIG_SYNC_TIMEOUT_S, partial(self._start_if_leader, was_held=is_held)
+            )
+        else:
             self._dispatcher.start_delivering()

@@ -94,8 +94,13 @@ DEFINITIONS = (
     ),
     Mutation(
         "restriction: a restore delivers at once", "a withheld first file sends no backlog to an old address",
-        "crowd/node/delivery_starter.py", "if self._is_leader and self._withholds_first_file():", "if False:",
+        "crowd/node/delivery_starter.py", "is_held = self._is_held()", "is_held = False",
         test="tests/unit/node/test_delivery_starter.py::test_restored_cluster_waits_until_it_accepts_a_file",
+    ),
+    Mutation(
+        "restriction: another leader ignores the restored node", "a failover sends no backlog to an old address",
+        SYNC, "if self.awaited_members():", "if False:",
+        test="tests/unit/node/test_restored_routes.py::test_every_member_waits_for_the_restored_nodes_file",
     ),
     Mutation(
         "restriction: a schema renames a field", "no filter drops messages by a field's old name",

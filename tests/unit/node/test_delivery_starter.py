@@ -13,9 +13,9 @@ class Leader:
 
     def __init__(self):
         self.clock, self.is_file_applied, self.is_delivering = Clock(), False, False
-        self.withholds_first_file = False
+        self.is_held = False
         self.starter = DeliveryStarter(
-            self.clock, self, lambda: self.is_file_applied, lambda: self.withholds_first_file
+            self.clock, self, lambda: self.is_file_applied, lambda: self.is_held
         )
         self.starter.on_leadership_changed(True)
 
@@ -51,9 +51,21 @@ def test_former_leader_stops_and_does_not_start_again():
 
 def test_restored_cluster_waits_until_it_accepts_a_file():
     leader = Leader()
-    leader.withholds_first_file = True
+    leader.is_held = True
     leader.clock.pump([CONFIG_SYNC_TIMEOUT_S] * 5)
     assert not leader.is_delivering
-    leader.withholds_first_file = False  # another member's file was accepted
+    leader.is_held = False
     leader.clock.advance(CONFIG_SYNC_TIMEOUT_S)
+    assert not leader.is_delivering  # the corrected file may not have committed
+    leader.clock.advance(CONFIG_SYNC_TIMEOUT_S)
+    assert leader.is_delivering
+
+
+def test_leader_with_an_applied_file_waits_for_the_restored_node():
+    leader = Leader()
+    leader.is_file_applied = leader.is_held = True
+    leader.starter.on_entries_applied()
+    assert not leader.is_delivering
+    leader.is_held = False
+    leader.starter.on_entries_applied()
     assert leader.is_delivering

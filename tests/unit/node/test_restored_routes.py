@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 
 from crowd.cli.restored_definitions import report_definitions, required_log_format
-from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE
+from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE, RemoveMember
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.node.config_edits import digest_tables
 from crowd.node.config_record import read_recorded_files, write_first_record, write_predecessor
+from crowd.node.config_warnings import ConfigMonitor
 from crowd.node.previous_file import predecessor_of
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_bypassed_consumers import (
@@ -179,12 +180,41 @@ def test_backup_of_an_older_format_is_served_with_an_edited_file():
     assert all(serves(cluster.sync(), each, "/h/one") for each in "abc")
 
 
-def test_restored_node_waits_for_its_own_file_although_another_is_accepted():
-    cluster = rebuild(commanded(OLD, ON_OLD), SPLIT, has_record=False)
-    assert cluster.proposers["a"].withholds_first_file()
-    assert cluster.reload("b", OLD).run(2).is_applied("b")
-    assert [cluster.proposers[each].withholds_first_file() for each in "ac"] == [True, False]
-    assert not cluster.reload("a", OLD).run(2).proposers["a"].withholds_first_file()
+def holding(cluster):
+    return "".join(x for x in sorted(cluster.engines) if cluster.proposers[x].holds_delivery())
+
+
+def with_withheld_founder(log_format=REVISIONS_SINCE):
+    cluster = rebuild(commanded(OLD, ON_OLD, first_format=log_format), MOVED, False, OLD)
+    assert [cluster.is_applied(each) for each in "abc"] == [False, True, True]
+    return cluster
+
+
+@FORMATS
+@pytest.mark.parametrize("restarted", ["", "a", "b"])
+def test_every_member_waits_for_the_restored_nodes_file(restarted, log_format):
+    cluster = with_withheld_founder(log_format)
+    for name in restarted:
+        cluster.restart(name).run(5)
+    assert holding(cluster) == "abc"
+    assert not holding(cluster.reload("a", OLD).run(3))
+
+
+def test_removal_of_a_lost_restored_node_ends_the_wait():
+    cluster = with_withheld_founder()
+    cluster.crash("a")
+    leader = cluster.run(5).leader
+    (warning,) = ConfigMonitor(cluster.engines[leader], cluster.proposers[leader]).refusals()
+    assert "crowd member remove a" in warning.do
+    assert holding(cluster) == "bc"
+    cluster._command(RemoveMember("a", cluster.ledger.last_membership_change_index))
+    assert not holding(cluster.run(2))
+
+
+def test_wrong_file_of_an_empty_member_does_not_stop_delivery():
+    cluster = rebuild(commanded(OLD, ON_OLD), OLD, has_record=False, others=MOVED)
+    assert not cluster.is_applied("b")
+    assert not holding(cluster)
 
 
 @pytest.mark.parametrize("new", [BASE + keys(a=2), KEY_A + route("/b", 'bulk = "json:/b"')])

@@ -285,8 +285,8 @@ def test_first_file_after_a_restore_is_checked(old, new, condition, option):
     cluster = start(old + selection)
     assert restore_warnings(cluster, new + selection)
     rebuild(cluster, new + selection, has_record=False)
-    assert all(each.withholds_first_file() for each in cluster.proposers.values())
-    assert not cluster.reload("a", old + selection).run(2).proposers["b"].withholds_first_file()
+    assert all(each.holds_delivery() for each in cluster.proposers.values())
+    assert not cluster.reload("a", old + selection).run(2).proposers["b"].holds_delivery()
     assert [cluster.is_applied(each) for each in "abc"] == [True, False, False]
 
 

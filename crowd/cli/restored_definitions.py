@@ -16,7 +16,7 @@ from crowd.config.replays import original_name
 from crowd.model.command import REVISIONS_SINCE
 from crowd.model.units import format_count
 from crowd.node.bypassed_consumers import bypassed_tables, bypasses_after_restore
-from crowd.node.compared_routes import compared_with_layouts
+from crowd.node.compared_routes import compared_after_restore
 from crowd.node.config_edits import (
     consumers_in_force,
     digest_tables,
@@ -35,6 +35,8 @@ from crowd.node.definition_diff import changed_options
 from crowd.node.previous_file import keeps_message_shape, predecessor_of
 from crowd.node.revoked_access import revocations_after_restore
 from crowd.node.route_gate import routes_with_broken_promises
+from crowd.node.route_warnings import abbreviate_names
+from crowd.node.stale_filters import unchecked_filters
 from crowd.node.startup_refusals import refusals_from_ledger
 from crowd.node.table_terms import paths_by_broken_term
 from crowd.node.truncated_files import cuts_on_new_disk
@@ -116,6 +118,24 @@ def _undone_restrictions(configuration: Configuration, ledger: Ledger) -> Iterat
         )
 
 
+def _selector_warnings(configuration: Configuration, ledger: Ledger) -> Iterator[str]:
+    """Warn of the selectors that would read another value, and of those that cannot be checked."""
+    recorded = read_recorded_files(DiskFileSystem(), configuration.node.directory)
+    predecessor = _predecessor(configuration, ledger)
+    routes = compared_after_restore(configuration, ledger, predecessor, recorded)
+    for objection in (
+        *filter_objections(configuration, ledger, routes),
+        *stale_value_objections(configuration, ledger, ()),
+    ):
+        yield f"the nodes may respond 503 with this file, and deliver nothing, because {objection}"
+    if routes is not None and (names := unchecked_filters(configuration, ledger, routes)):
+        yield (
+            f"the file is not the old cluster's, and log format {ledger.format} does not show what changed in its "
+            f"producers, claims or `bulk`. Check that `filter` and `exclude` of {abbreviate_names(names)} still "
+            "read the same values, or use the old cluster's file first"
+        )
+
+
 def required_log_format(configuration: Configuration, ledger: Ledger) -> int:
     """Return the oldest format in which the new cluster drops nothing that the file promises."""
     return REVISIONS_SINCE if _has_broken_promises(configuration, ledger) else 1
@@ -163,13 +183,8 @@ def report_definitions(
         *cuts_on_new_disk(configuration, ledger),
     ):
         report(f"WARNING: the node may not start with this file and environment: {each}.")
-    for objection in (
-        *filter_objections(configuration, ledger, compared_with_layouts(configuration, ledger)),
-        *stale_value_objections(configuration, ledger, ()),
-    ):
-        report(
-            f"WARNING: the nodes may respond 503 with this file, and deliver nothing, because {objection}."
-        )
+    for warning in _selector_warnings(configuration, ledger):
+        report(f"WARNING: {warning}.")
     expired = _count_expired_dead_letters(ledger, at_startup)
     for name, count in expired.items():
         table = original_name(name.removesuffix(_REMOVED))

@@ -22,7 +22,13 @@ from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.compared_routes import with_stored_values
 from crowd.node.config_edits import consumers_in_force, digest_options
 from crowd.node.config_record import FileDigests, RouteShape
-from crowd.node.previous_file import UNKNOWN_FILE, logged_file, replaced_shapes, shapes_of
+from crowd.node.previous_file import (
+    UNKNOWN_FILE,
+    is_first_file,
+    logged_file,
+    replaced_shapes,
+    shapes_of,
+)
 from crowd.node.producer_filters import (
     defined_producers,
     named_producers,
@@ -79,13 +85,8 @@ def unconfirmed_bypasses(
     config: Configuration, ledger: Ledger, record: ConfigRecord
 ) -> list[Bypass]:
     """Return the reasons to withhold a file. The ledger must have caught up with the cluster."""
-    hashes = ledger.config_hash_by_node
-    if ledger.ids.origins and config.node.name not in hashes:
-        # A founder without a predecessor was restored by an older release, which checked nothing.
-        voters = [name for name, each in ledger.members.items() if each.is_voter]
-        is_founder = voters == [config.node.name]
-        if record.predecessor or not (hashes or is_founder):
-            return bypasses_after_restore(config, ledger, _with_removed_filters(record, config))
+    if is_first_file(config.node.name, ledger, record.predecessor):
+        return bypasses_after_restore(config, ledger, _with_removed_filters(record, config))
     previous = logged_file(config.node.name, ledger, record.files)
     if previous is None or previous.file_hash in {config.file_hash, config.legacy_file_hash}:
         return []
@@ -136,7 +137,7 @@ def bypasses_after_restore(
 ) -> list[Bypass]:
     """Return the reasons to withhold a new cluster's first file. `ledger` may be the old cluster's.
 
-    Only the founder has a `predecessor`. Until it has logged its file, the others assume the worst.
+    Only the restored node has a `predecessor`. If it is removed before it logs a file, the others assume the worst.
     """
     if _is_accepted(config, ledger):
         return []

@@ -9,15 +9,17 @@ from msgspec.structs import replace
 from crowd.config.credentials import credentials_of
 from crowd.config.selector_uses import consumer_selectors
 from crowd.config.stored_values import has_producers, layout_value, layouts_of, value_read_by
-from crowd.node.config_record import MessageShape
+from crowd.node.config_record import MessageShape, RouteShape
 from crowd.node.previous_file import (
     UNKNOWN_FILE,
     is_accepted_file,
+    is_first_file,
     knows_message_shape,
     logged_file,
     replaced_credentials,
     replaced_layouts,
     replaced_shapes,
+    shapes_of,
 )
 from crowd.node.route_edits import route_shapes
 
@@ -28,7 +30,7 @@ if TYPE_CHECKING:
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.model.command import Credentials, Layout
-    from crowd.node.config_record import FileDigests, RouteShape
+    from crowd.node.config_record import ConfigRecord, FileDigests
 
 
 class ComparedRoutes(NamedTuple):
@@ -36,25 +38,49 @@ class ComparedRoutes(NamedTuple):
     old: Mapping[str, RouteShape]
     new: Mapping[str, RouteShape]
     knows_messages: bool
-    """False for a record of 0.4.0."""
+    """False for a record of 0.4.0, and for most backups below log format 6."""
 
 
 def compared_routes(
-    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+    config: Configuration, ledger: Ledger, record: ConfigRecord
 ) -> ComparedRoutes | None:
-    """Return None if `config` has no filter, or a member has accepted it."""
-    if not _needs_comparison(config, ledger):
+    """Return None if `config` has no filter, a member has accepted it, or it replaces no file."""
+    if not needs_comparison(config, ledger):
         return None
-    if (previous := logged_file(config.node.name, ledger, recorded)) is None:
-        return compared_with_layouts(config, ledger)
-    shapes = replaced_shapes(previous, config, ledger), route_shapes(config)
-    return ComparedRoutes(previous, *shapes, knows_message_shape(previous, recorded))
+    node, recorded = config.node.name, record.files
+    if (previous := logged_file(node, ledger, recorded)) is not None:
+        shapes = replaced_shapes(previous, config, ledger), route_shapes(config)
+        return ComparedRoutes(previous, *shapes, knows_message_shape(previous, recorded))
+    if is_first_file(node, ledger, record.predecessor):
+        return compared_after_restore(config, ledger, record.predecessor or UNKNOWN_FILE, recorded)
+    return _compared_with_layouts(config, ledger)
 
 
-def compared_with_layouts(config: Configuration, ledger: Ledger) -> ComparedRoutes | None:
-    """Use what a restore leaves of the previous file (log format 6). `ledger` may be a backup's."""
+def compared_after_restore(
+    config: Configuration, ledger: Ledger, predecessor: FileDigests, recorded: Sequence[FileDigests]
+) -> ComparedRoutes | None:
+    """Use what a restore leaves of the previous file. `ledger` may be a backup's.
+
+    Below log format 6, that may show only the paths. An unknown change of keys is then no reason to refuse
+    the file, because they are often rotated after a disaster.
+    """
+    if not needs_comparison(config, ledger) or predecessor.file_hash == config.file_hash:
+        return None
+    if compared := _compared_with_layouts(config, ledger):
+        return compared
+    if predecessor == UNKNOWN_FILE:
+        paths = ledger.routes.keys() - ledger.retired_paths()
+        old = {x: RouteShape.of(each.definition) for x, each in ledger.routes.items() if x in paths}
+    else:
+        old = shapes_of(predecessor, config, ledger)
+    has_messages = all(each.message is not None for each in old.values() if each.is_stored)
+    is_known = has_messages and knows_message_shape(predecessor, recorded)
+    return ComparedRoutes(predecessor, old, route_shapes(config), is_known)
+
+
+def _compared_with_layouts(config: Configuration, ledger: Ledger) -> ComparedRoutes | None:
     layouts, shapes = replaced_layouts(config, ledger, ())
-    if not layouts or not _needs_comparison(config, ledger):
+    if not layouts:
         return None
     old, new = with_stored_values(shapes, config, ledger, config.consumer_settings)
     return ComparedRoutes(UNKNOWN_FILE, old, new, knows_messages=True)
@@ -95,6 +121,6 @@ def with_stored_values(
     )
 
 
-def _needs_comparison(config: Configuration, ledger: Ledger) -> bool:
+def needs_comparison(config: Configuration, ledger: Ledger) -> bool:
     has_filter = any(each.message_filter for each in config.consumer_settings)
     return has_filter and not is_accepted_file(config, ledger)

@@ -35,7 +35,7 @@ from crowd.node.lasting_conflicts import find_conflicts
 from crowd.node.opened_methods import exemption_warnings
 from crowd.node.previous_file import awaits_first_file
 from crowd.node.recent_positions import RecentPositions
-from crowd.node.restored_node import RestoredNode
+from crowd.node.restored_node import RestoredNode, early_file_objections
 from crowd.node.revision_proposer import RevisionProposer
 from crowd.node.route_gate import (
     BrokenPromises,
@@ -153,7 +153,11 @@ class ConfigFileProposer:
         if self.is_file_applied() or not self._is_caught_up:
             return []
         if not self._are_objections_current:
-            found = self.objections_to(self.configuration)
+            own, ledger = self.configuration, self._engine.ledger
+            found = self.objections_to(own)
+            if self._record.predecessor is None:
+                others = [each for each in self.awaited_members() if each != own.node.name]
+                found += early_file_objections(own, ledger, others)
             for each in found if found != self._objections else ():
                 self._log.error("this node withholds its file: {reason}", reason=str(each))
             self._objections, self._are_objections_current, self._broken = found, True, None

@@ -21,7 +21,7 @@ from crowd.config.stored_values import layout_value
 from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.model.route_overlap import OverlapIndex
-from crowd.node.compared_routes import compared_routes
+from crowd.node.compared_routes import needs_comparison
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.previous_file import current_member, knows_message_shape, logged_file, shapes_of
 from crowd.node.producer_filters import keeps_selection, possible_renames, selects_alike
@@ -91,7 +91,7 @@ def find_early_names(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> Iterator[OtherName]:
     """Yield the senders that a filter newly selects or excludes, but not under a member's name for them."""
-    if compared_routes(config, ledger, recorded) is None:
+    if not needs_comparison(config, ledger):
         return
     for member in sorted(ledger.config_hash_by_node.keys() - {config.node.name}):
         if (file := logged_file(member, ledger, recorded)) is None:

@@ -80,6 +80,15 @@ def awaits_first_file(ledger: Ledger) -> bool:
     return bool(ledger.ids.origins) and not ledger.config_hash_by_node
 
 
+def is_first_file(node: str, ledger: Ledger, predecessor: FileDigests | None) -> bool:
+    """Return whether a member's file is compared with the cluster from before a restore or recovery."""
+    if not ledger.ids.origins or node in ledger.config_hash_by_node:
+        return False
+    # A founder without a predecessor was restored by an older release, which checked nothing.
+    is_founder = [name for name, each in ledger.members.items() if each.is_voter] == [node]
+    return predecessor is not None or (awaits_first_file(ledger) and not is_founder)
+
+
 def replaced_layouts(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> tuple[dict[str, Layout], dict[str, RouteShape]]:

@@ -1,7 +1,7 @@
 """Finds the *restored node*, on which a restore or recovery ran, until its file is accepted. No I/O.
 
-Only that node knows the old cluster's file, and the edits that are meant for the backlog. So no leader
-delivers before it has logged its file, even if the file of an empty member was accepted first.
+Only that node knows the old cluster's file, and the edits that are meant for the backlog. So until it
+has logged its file, no leader delivers, and an empty member logs only a file that the old cluster had.
 
 The ledger does not name it. It was the new cluster's only voter, so it is in every set of voters that a
 process has seen. A process that started after the promotions has more candidates, and waits for all of them.
@@ -9,12 +9,19 @@ process has seen. A process that started after the promotions has more candidate
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from crowd.model.warning import ConfigWarning, WarningKind
+from crowd.node.previous_file import is_accepted_file
+from crowd.node.withheld_file import Objection
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
+
+_REMEDY: Final = "start {0}, and correct its file if it withholds it. If it is lost, run `crowd member remove {0}`"
 
 
 class RestoredNode:
@@ -39,11 +46,22 @@ class RestoredNode:
         return is_original and name not in ledger.config_hash_by_node
 
 
+def early_file_objections(
+    config: Configuration, ledger: Ledger, awaited: Sequence[str]
+) -> list[Objection]:
+    """Return why an empty member must wait. The restored node would not check a file that it accepted."""
+    if not awaited or is_accepted_file(config, ledger):
+        return []
+    name, paths = " or ".join(awaited), frozenset(each.path for each in config.routes)
+    cause = f"only the restored node ({name}) can compare it with the old cluster's file, and no file of that node has been accepted"
+    return [Objection(cause, _REMEDY.format(awaited[0]), paths, ends_with_rollout=True)]
+
+
 def awaited_node_warning(name: str) -> ConfigWarning:
     return ConfigWarning(
         WarningKind.RESTORED_NODE_AWAITED,
         "The restored cluster delivers nothing",
         f"no file of node {name} has been accepted since the restore or recovery, and it may have "
         "changes for the backlog",
-        f"start that node, and correct its file if it withholds it. If it is lost, run `crowd member remove {name}`",
+        _REMEDY.format(name),
     )

@@ -106,3 +106,11 @@ def find_stale_filters(
                 )
                 if found := [x for x in changed if x.path in (table.routes or [x.path])]:
                     yield key, found
+
+
+def unchecked_filters(config: Configuration, ledger: Ledger, compared: ComparedRoutes) -> list[str]:
+    """Return the consumers whose unedited filter reads a value that `compared` does not know."""
+    if compared.knows_messages:
+        return []
+    found = find_stale_filters(config, ledger, compared._replace(knows_messages=True))
+    return sorted({bypasses[0].consumer for _, bypasses in found})

@@ -129,7 +129,7 @@ def find_objections(
             f"{member} may differ in {bypass.filtered_value} that its `exclude` reads",
             "give every member these routes and producers first, and subscribe the consumer in a later edit",
         )
-    yield from filter_objections(config, ledger, compared_routes(config, ledger, record.files))
+    yield from filter_objections(config, ledger, compared_routes(config, ledger, record))
     yield from map(_other_name_objection, find_early_names(config, ledger, record.files))
     yield from stale_value_objections(config, ledger, record.files)
     yield from map(_restriction_objection, find_restricting_edits(config, ledger, record.files))

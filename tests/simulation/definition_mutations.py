@@ -89,13 +89,23 @@ DEFINITIONS = (
     ),
     Mutation(
         "restriction: a restore skips the filters", "the first file after a restore passes no excluded message",
-        "crowd/node/compared_routes.py", "return compared_with_layouts(config, ledger)", "return None",
+        "crowd/node/compared_routes.py", "if compared := _compared_with_layouts(config, ledger):", "if compared := None:",
         test="tests/unit/node/test_stale_filters.py::test_first_file_after_a_restore_is_checked",
+    ),
+    Mutation(
+        "restriction: an older backup skips the filters", "a producer's new name passes no `exclude` after a restore",
+        "crowd/node/compared_routes.py", "return ComparedRoutes(predecessor, old, route_shapes(config), is_known)", "return None",
+        test="tests/unit/node/test_stale_filters.py::test_first_file_is_checked_in_an_older_format",
     ),
     Mutation(
         "restriction: a restore delivers at once", "a withheld first file sends no backlog to an old address",
         "crowd/node/delivery_starter.py", "is_held = self._is_held()", "is_held = False",
         test="tests/unit/node/test_delivery_starter.py::test_restored_cluster_waits_until_it_accepts_a_file",
+    ),
+    Mutation(
+        "restriction: an empty member goes first", "the restored node checks every first file",
+        SYNC, "found += early_file_objections(own, ledger, others)", "pass",
+        test="tests/unit/node/test_stale_filters.py::test_older_format_refuses_a_known_change_of_bulk",
     ),
     Mutation(
         "restriction: another leader ignores the restored node", "a failover sends no backlog to an old address",
@@ -369,7 +379,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "bypass: a restore is not checked", "a new cluster's first file bypasses no consumer",
-        "crowd/node/bypassed_consumers.py", "if ledger.ids.origins and", "if False and",
+        "crowd/node/bypassed_consumers.py", "if is_first_file(config.node.name, ledger, record.predecessor):", "if False:",
         test="tests/unit/node/test_restored_routes.py::test_no_member_serves_a_bypassing_file",
     ),
     Mutation(

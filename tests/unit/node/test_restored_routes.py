@@ -186,7 +186,8 @@ def holding(cluster):
 
 def with_withheld_founder(log_format=REVISIONS_SINCE):
     cluster = rebuild(commanded(OLD, ON_OLD, first_format=log_format), MOVED, False, OLD)
-    assert [cluster.is_applied(each) for each in "abc"] == [False, True, True]
+    has_history = log_format >= REVISIONS_SINCE  # which shows that the old cluster had this file
+    assert [cluster.is_applied(each) for each in "abc"] == [False, has_history, has_history]
     return cluster
 
 
@@ -209,6 +210,24 @@ def test_removal_of_a_lost_restored_node_ends_the_wait():
     assert holding(cluster) == "bc"
     cluster._command(RemoveMember("a", cluster.ledger.last_membership_change_index))
     assert not holding(cluster.run(2))
+
+
+@FORMATS
+def test_empty_members_wait_for_the_restored_nodes_checks(log_format):
+    more = OLD + route("/more")
+    cluster = rebuild(commanded(OLD, ON_OLD, first_format=log_format), MOVED, False, more)
+    assert "only the restored node (a)" in str(cluster.proposers["b"].objections())
+    assert not any(serves(cluster, each, "/other") for each in "bc")
+    cluster.reload("a", more).run(3)
+    assert all(serves(cluster.sync(), each, "/more") for each in "abc")
+
+
+def test_empty_members_stop_waiting_for_a_removed_node():
+    cluster = rebuild(commanded(OLD, ON_OLD), MOVED, False, OLD + route("/more"))
+    cluster.crash("a")
+    cluster.run(5)._command(RemoveMember("a", cluster.ledger.last_membership_change_index))
+    assert all(serves(cluster.sync(), each, "/more") for each in "bc")
+    assert not holding(cluster)
 
 
 def test_wrong_file_of_an_empty_member_does_not_stop_delivery():

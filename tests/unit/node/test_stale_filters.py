@@ -5,13 +5,14 @@ from __future__ import annotations
 import pytest
 
 from crowd.cli.restored_definitions import report_definitions
+from crowd.model.command import REVISIONS_SINCE
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import digest_tables
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_outdated_tables import each_format
-from tests.unit.node.test_restored_routes import rebuild
+from tests.unit.node.test_restored_routes import FORMATS, SOURCES, rebuild
 from tests.unit.node.test_revisions import post, replace_disk, roll_out, shop, start
 from tests.unit.node.test_route_edits import claim, keys, route, table
 
@@ -262,10 +263,10 @@ def test_second_name_of_an_excluded_key_is_reported(second, is_reported):
     assert ("the same credential is producer b" in warnings) == is_reported
 
 
-def restore_warnings(cluster, text):
+def restore_warnings(cluster, text, about="may respond 503 with this file"):
     lines = []
     report_definitions(parse(text), cluster.ledger, lines.append)
-    return [each for each in lines if "may respond 503 with this file" in each]
+    return [each for each in lines if about in each]
 
 
 @each_option
@@ -303,3 +304,52 @@ def test_restore_accepts_an_edit_that_keeps_the_selection(new, selection):
     cluster, text = start(keys(a=1) + table('filter.producer = "a"')), new + table(selection)
     assert not restore_warnings(cluster, text)
     assert rebuild(cluster, text, has_record=False).is_applied("a")
+
+
+@SOURCES
+@FORMATS
+@each_option
+@pytest.mark.parametrize(
+    ("old", "new", "condition"),
+    [
+        (keys(a=1), keys(b=1), 'producer = "a"'),
+        (route(SHOPS), route(SHOPS) + route("/shops/a"), '"path:shop" = "a"'),
+    ],
+    ids=["renamed producer", "variable"],
+)
+def test_first_file_is_checked_in_an_older_format(
+    old, new, condition, option, log_format, has_record
+):
+    selection = table(f"{option}.{condition}")
+    cluster = start(old + selection, first_format=log_format)
+    assert restore_warnings(cluster, new + selection)
+    rebuild(cluster, new + selection, has_record)
+    assert not any(map(cluster.is_applied, "abc"))
+    assert cluster.reload("a", old + selection).run(2).is_applied("a")
+
+
+@SOURCES
+@FORMATS
+def test_older_format_accepts_rotated_keys_and_says_what_is_unchecked(log_format, has_record):
+    selection = table('exclude.producer = "a"')
+    cluster, text = start(keys(a=1) + selection, first_format=log_format), keys(a=2) + selection
+    assert not restore_warnings(cluster, keys(a=1) + selection, "does not show what changed")
+    assert restore_warnings(cluster, text, "`exclude` of shop still read the same values")
+    assert not restore_warnings(cluster, text)
+    assert all(map(rebuild(cluster, text, has_record).sync().is_applied, "abc"))
+
+
+@SOURCES
+@FORMATS
+def test_old_clusters_file_may_exclude_a_revoked_producer(log_format, has_record):
+    text = keys(a=1) + table('exclude.producer = "gone"')
+    cluster = rebuild(start(text, first_format=log_format), text, has_record)
+    assert all(map(cluster.sync().is_applied, "abc"))
+
+
+@pytest.mark.parametrize(("old", "has_record"), [(route("/k"), False), (keys(a=1), True)])
+def test_older_format_refuses_a_known_change_of_bulk(old, has_record):
+    selection = table('exclude."json:/shop" = "s"')
+    cluster = start(old + selection, first_format=REVISIONS_SINCE)
+    rebuild(cluster, old + 'bulk = "json:/items"\n' + selection, has_record)
+    assert not any(map(cluster.is_applied, "abc"))

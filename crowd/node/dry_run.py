@@ -77,10 +77,16 @@ class DryRunResult(NamedTuple):
     messages: list[AcceptedMessage]
 
 
-def dry_run_request(configuration: Configuration, request: DryRunRequest) -> DryRunResult:
+def dry_run_request(
+    configuration: Configuration, request: DryRunRequest, *, skips_authentication: bool = False
+) -> DryRunResult:
     """Handle `request` like a node of a healthy cluster. Raises ConfigurationError."""
     clock, log, upstream = Clock(), _MemoryLog(), _UnconnectedEndpoint()
-    router = _build_router(configuration, clock, log, upstream)
+    checked = _without_authentication(configuration) if skips_authentication else configuration
+    router = _build_router(checked, clock, log, upstream)
+    if skips_authentication:
+        # Authentication also decides a request's route: /Leads follows the key of /leads.
+        router.use_matcher(build_matcher(configuration))
     server = HTTPChannelFactory(clock, router, per_process_limits(configuration), time.time)
     channel, transport = HTTPChannel(server), _MemoryTransport(request)
     channel.makeConnection(transport)  # type: ignore[no-untyped-call]  # Twisted's
@@ -124,7 +130,7 @@ def _build_router(
     return builder.build_router(_without_upstream_credentials(configuration))
 
 
-def without_authentication(configuration: Configuration) -> Configuration:
+def _without_authentication(configuration: Configuration) -> Configuration:
     """Return `configuration` with routes that require no API key, signature, certificate or token."""
     policies = tuple(
         replace(each, keys=(), signature=None, certificates=(), jwt=None)

@@ -82,11 +82,14 @@ class KleinRouter:
         self._execute: Callable[..., Any] = app.execute_endpoint
         checks = admissions.by_route if admissions else {}
         guards = {route: each.guards for route, each in checks.items()}
-        self.matcher = RouteMatcher(endpoints_of(app), guards, url_paths, script_names)
-        self._match = self.matcher.match
         self._has_guards = bool(checks or script_names)
-        if admissions is not None:
-            admissions.matcher = self.matcher
+        self.use_matcher(RouteMatcher(endpoints_of(app), guards, url_paths, script_names))
+
+    def use_matcher(self, matcher: RouteMatcher) -> None:
+        """Choose routes with `matcher`, which must have the same endpoints."""
+        self.matcher, self._match = matcher, matcher.match
+        if self._admissions is not None:
+            self._admissions.matcher = matcher
 
     def handle(self, request: Request) -> None:
         """Dispatch `request` to its handler. Never raises: exceptions become error responses."""

@@ -32,7 +32,7 @@ from crowd.model.message import (
     verified_claims,
     verified_user,
 )
-from crowd.node.dry_run import DryRunRequest, dry_run_request, without_authentication
+from crowd.node.dry_run import DryRunRequest, dry_run_request
 from crowd.node.file_warnings import all_warnings
 from crowd.producers.admission.claims import encode_claim
 from crowd.producers.admission.jwt import user_id
@@ -181,7 +181,7 @@ def _run_as_producer(
     configuration: Configuration, request: DryRunRequest, producer: str, subject: bytes,
     claim_headers: Callable[[JwtPolicy], list[Header]],
 ) -> DryRunResult:  # fmt: skip
-    result = dry_run_request(without_authentication(configuration), request)
+    result = dry_run_request(configuration, request, skips_authentication=True)
     jwt = next((each.jwt for each in configuration.policies if each.path == result.route), None)
     added: list[Header] = []
     replaced = producers_with_replaced_keys(kept_keys(configuration), result.route or "")

@@ -218,3 +218,21 @@ def test_record_is_shown_as_its_destination_receives_it(tmp_path, capsys, destin
 def test_null_is_reported_as_no_key(tmp_path, capsys):
     output = preview_record(tmp_path, capsys, KAFKA, '{"shop": null}')
     assert "  no ordering key: json:/shop is null\n" in output
+
+
+@pytest.mark.parametrize(
+    "target", ["/leads", "/Leads", "/leads/", "/leads.json", "/x/../leads", "/other"]
+)
+def test_assumed_producer_gets_the_result_of_its_key(tmp_path, capsys, target):
+    def result(*arguments):
+        main(["test", str(path), target, "-d", "a=1", "--json", *arguments])
+        report = json.loads(capsys.readouterr().out)
+        return report["route"], report["status"]
+
+    path, digest = tmp_path / "node.toml", hashlib.sha256(KEY.encode()).hexdigest()
+    path.write_text(
+        f'[[route]]\npath = "/leads"\nkey = [{{ name = "ads", sha256 = ["{digest}"] }}]\n'
+        '[[route]]\npath = "/leads/<path:rest>"\n[[route]]\npath = "/<path:rest>"\n'
+        '[[consumer]]\nname = "crm"\nurl = "void:"\n'
+    )
+    assert result("--producer", "ads") == result("-H", f"Authorization: Bearer {KEY}")

@@ -14,12 +14,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from crowd.config.credentials import credentials_of
 from crowd.config.selector_uses import consumer_selectors, route_selectors
 from crowd.config.stored_values import has_producers, layouts_of, replaces_value
+from crowd.node.exposed_routes import backlog_ends
 from crowd.node.previous_file import is_accepted_file, replaced_credentials, replaced_layouts
-from crowd.node.route_edits import moves_variable
+from crowd.node.route_edits import moves_variable, route_shapes
 from crowd.node.selector_edits import routes_and_predecessors
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from crowd.config.loader import Configuration
     from crowd.config.settings import ConsumerSettings
@@ -34,6 +35,8 @@ class StaleSelector(NamedTuple):
     selector: str
     consumer: str = ""
     """The consumer that reads it; empty for the route's ``idempotency``."""
+    awaited: Mapping[str, int] = {}
+    """The `backlog_ends`, if only a backlog has the old key."""
 
 
 def find_stale_selectors(
@@ -55,9 +58,39 @@ def find_stale_selectors(
         ):
             gets_both = old_path in (current.routes or before) and path in (table.routes or after)
             is_renamed = each.reads_producer and path in renaming
-            is_moved = each.source == "path" and moves_variable(each.name, old_path, path)
-            if gets_both and (is_renamed or is_moved or replaces_value(each, old, new)):
+            if gets_both and (is_renamed or _changes_key(each, old_path, path, old, new)):
                 yield StaleSelector(path, str(each), table.name)
+    for order in orders:
+        yield from _keys_of_regained_requests(config, ledger, before, *order)
+
+
+def _keys_of_regained_requests(
+    config: Configuration, ledger: Ledger, before: Mapping[str, Layout],
+    current: ConsumerSettings, table: ConsumerSettings, key: MessageFieldSelector,
+) -> Iterator[StaleSelector]:  # fmt: skip
+    """Find the same edit in two steps: one adds a route, and the next subscribes the consumer to it."""
+    gained = {*(table.routes or before)}.intersection(before).difference(current.routes or before)
+    if not gained or (consumer := ledger.consumer_id(current.name)) is None:
+        return
+    after = dict(layouts_of(config))
+    without = {x: each for x, each in route_shapes(config).items() if x not in gained}
+    for route, old_path in routes_and_predecessors(config, without):
+        path, is_own = route.path, old_path in current.routes and old_path in before
+        if (
+            path in gained
+            and is_own
+            and _changes_key(key, old_path, path, before[old_path], after[path])
+        ):
+            mask = ledger.route_bitmask_for_paths([old_path])
+            if awaited := backlog_ends(ledger.consumers[consumer], mask, ledger):
+                yield StaleSelector(path, str(key), table.name, awaited)
+
+
+def _changes_key(
+    key: MessageFieldSelector, old_path: str, path: str, old: Layout, new: Layout
+) -> bool:
+    is_moved = key.source == "path" and moves_variable(key.name, old_path, path)
+    return is_moved or replaces_value(key, old, new)
 
 
 def _merges(selector: MessageFieldSelector, old: Layout, new: Layout) -> bool:

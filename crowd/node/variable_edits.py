@@ -128,13 +128,19 @@ def _indexes(path: str, names: set[str], known: Collection[str]) -> set[int]:
 def missing_variable_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
     """Warn if an edit gives a consumer a route or selector whose variables do not match."""
     known = [*previous.routes, *(stored := [each.path for each in config.routes])]
+    index = OverlapIndex(stored)
     for table, settings in zip(config.consumers, config.consumer_settings, strict=True):
         before, after = previous.options.get(consumer_label(table.name)), digest_options(table)
         for (option, *_), names in _variables_by_use(settings).items() if before else ():
             is_edited = any((before or {}).get(key) != after.get(key) for key in (option, "routes"))
             for path in table.routes or stored:
                 is_new = is_edited or path not in previous.routes
-                if is_new and parse_route_pattern(path).names and not _indexes(path, names, known):
+                # `changed_selector_warnings` reports a new route without variables.
+                is_late = option == "order" and path in previous.routes
+                needs_variable = parse_route_pattern(path).names or (
+                    is_late and any(_indexes(x, names, known) for x in index.overlapping(path))
+                )
+                if is_new and needs_variable and not _indexes(path, names, known):
                     yield (
                         f"the `{option}` of consumer {table.name} reads path:{min(names)}, which its route "
                         f"{path} lacks; unless that is intended, give the variable one name in all its routes"

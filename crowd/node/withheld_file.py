@@ -161,7 +161,7 @@ def stale_value_objections(
 ) -> Iterator[Objection]:
     """Yield those about ``idempotency``, ``order`` and ``transform``. `ledger` may be a backup's."""
     yield from map(_selector_objection, find_stale_selectors(config, ledger, files))
-    for path, selector, name in find_stale_transforms(config, ledger, files):
+    for path, selector, name, _ in find_stale_transforms(config, ledger, files):
         yield Objection(
             f"consumer {name} could lose fields: its `transform` reads {selector}, and this file changes `bulk` on {path}",
             f"if this file is outdated, load the current one. Otherwise {TRANSFORM_REMEDY}",
@@ -236,7 +236,11 @@ def _restriction_objection(edit: RestrictingEdit) -> Objection:
 
 
 def _selector_objection(stale: StaleSelector) -> Objection:
-    path, selector, consumer = stale
+    path, selector, consumer, awaited = stale
+    if awaited:
+        cause = f"consumer {consumer} is ordered by {selector}, which differs on its new route {path}, so those messages could overtake its backlog"
+        remedy = f"wait until the backlog is delivered, or {ORDER_REMEDY}"
+        return Objection(cause, remedy, frozenset({path}), awaited)
     if consumer:
         cause = f"consumer {consumer} is ordered by {selector}, which this file changes on {path}, so messages could be reordered"
         return Objection(cause, ORDER_REMEDY, frozenset({path}))

@@ -103,6 +103,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_delivery_starter.py::test_restored_cluster_waits_until_it_accepts_a_file",
     ),
     Mutation(
+        "restriction: a later subscription changes a key", "no message overtakes a backlog with its key",
+        "crowd/node/stale_selectors.py", "yield from _keys_of_regained_requests(config, ledger, before, *order)", "pass",
+        test="tests/unit/node/test_stale_selectors.py::test_later_subscription_does_not_overtake_the_backlog",
+    ),
+    Mutation(
         "restriction: an empty member goes first", "the restored node checks every first file",
         SYNC, "found += early_file_objections(own, ledger, others)", "pass",
         test="tests/unit/node/test_stale_filters.py::test_older_format_refuses_a_known_change_of_bulk",

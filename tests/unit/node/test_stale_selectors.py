@@ -5,14 +5,16 @@ from __future__ import annotations
 import pytest
 
 from crowd.cli.restored_definitions import report_definitions
+from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import digest_tables
 from crowd.node.selector_edits import changed_selector_warnings
 from tests.unit.delivery.test_old_messages import crm
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_conflicts import refused
+from tests.unit.node.test_discarded_backlogs import deliver
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_restored_routes import rebuild
-from tests.unit.node.test_revisions import replace_disk, roll_out, start
+from tests.unit.node.test_revisions import post, replace_disk, roll_out, start
 from tests.unit.node.test_route_edits import keys, route
 from tests.unit.node.test_selector_edits import BULK, BY_BODY, BY_HEADER, ORDERED, ROUTE
 
@@ -108,3 +110,38 @@ def test_route_that_takes_requests_keeps_their_ordering_variable():
     assert "ordered by path:shop" in objection(start(old), new)
     assert any(changed_selector_warnings(digest_tables(parse(old)), parse(new)))
     assert not objection(start(old), old + route("/s/<int:shop>"))
+
+
+@pytest.mark.parametrize(
+    ("added", "key", "is_refused"),
+    [
+        (route("/s/a"), "path:shop", True),
+        (route("/s/a", 'bulk = "json:/items"'), "json:/user", True),
+        (route("/s/a"), "json:/user", False),
+    ],
+    ids=["variable", "bulk", "same key"],
+)
+def test_later_subscription_does_not_overtake_the_backlog(added, key, is_refused):
+    def file(routes, *subscribed):
+        return (
+            route("/s/<shop>")
+            + routes
+            + crm(f'order = "{key}"\nroutes = {[*subscribed]}', name="shop")
+        )
+
+    cluster = start(file("", "/s/<shop>"))
+    assert post(cluster, "b", "/s/<shop>") is True
+    roll_out(cluster, file(added, "/s/<shop>"))
+    new = file(added, "/s/<shop>", "/s/a")
+    assert ("could overtake its backlog" in objection(cluster, new)) == is_refused
+    assert not objection(deliver(cluster), new)
+
+
+def test_subscription_to_a_route_without_the_ordering_variable_warns():
+    def warnings(added):
+        routes, by_shop = route("/s/<shop>") + route(added), 'order = "path:shop"\nroutes = '
+        old, new = (routes + crm(f"{by_shop}{x}") for x in (["/s/<shop>"], ["/s/<shop>", added]))
+        return " ".join(bypass_warnings(digest_tables(parse(old)), parse(new)))
+
+    assert "reads path:shop, which its route /s/a lacks" in warnings("/s/a")
+    assert not warnings("/other")

@@ -36,6 +36,7 @@ from crowd.node.producer_filters import (
     unexcluded_second_name,
 )
 from crowd.node.route_edits import Bypass, RouteEdit, route_shapes
+from crowd.node.route_moves import route_moves
 from crowd.node.route_warnings import abbreviate_names
 from crowd.node.variable_edits import missing_variable_warnings
 
@@ -68,8 +69,22 @@ def bypass_warnings(previous: FileDigests, config: Configuration) -> Iterator[st
                     f"consumer {table.name} has {abbreviate_names(names)} in its `filter` or `exclude`, but this "
                     "file has no such producer; if that sender now has another name, that must be there too"
                 )
+    yield from _proxied_warnings(previous, config)
     yield from _second_name_warnings(previous, config)
     yield from missing_variable_warnings(previous, config)
+
+
+def _proxied_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
+    """Warn of a route that is still stored, but loses requests to a proxied one."""
+    moves = route_moves(previous.routes, route_shapes(config))
+    for route in config.routes:
+        for each in moves.leaving(route.path):
+            if each.was_stored and not each.is_stored:
+                yield (
+                    f"route {each.path} now proxies some requests that {route.path} stored, so no consumer gets "
+                    "them; unless that is intended, check the `path` and `methods` of both"
+                )
+                break
 
 
 def _second_name_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:

@@ -53,9 +53,8 @@ def relaxing_edit_notes(previous: FileDigests, config: Configuration) -> Iterato
         for label, options in previous.options.items()
     )
     paths = [each.path for each in _relaxed_beyond_schema(previous, own)]
-    merged = list(merged_routes(previous.routes, own.routes))
-    paths += (path for _, path in merged)
-    for old, path in merged[:1]:
+    paths += (path for _, path in merged_routes(previous.routes, own.routes))
+    for old, path in _moves_to_existing(previous.routes, own.routes)[:1]:
         yield f"requests of {old} move to {path}. A node refuses that if a consumer would gain them by a table outside this file; {OUTSIDE_TABLE_REMEDY}"
     if config.cluster and any(
         each.path == each.old_path for each in restricted_routes(previous, own, config)
@@ -106,7 +105,7 @@ def find_widened_consumers(
         return
     unstored = ledger.unstored_routes.of_member(node)
     shapes = {x: RouteShape(methods, is_stored=False, reads="proxy") for x, methods in unstored}
-    for old, path in merged_routes(
+    for old, path in _moves_to_existing(
         shapes | shapes_of(previous, config, ledger), route_shapes(config)
     ):
         for each in outside:
@@ -126,6 +125,15 @@ def merged_routes(
 ) -> Iterator[tuple[str, str]]:
     """Yield each route that gives up requests, with each existing one that now stores them."""
     return ((x.old_path, x.path) for x in route_moves(old, new).given_up() if x.is_stored)
+
+
+def _moves_to_existing(
+    old: Mapping[str, RouteShape], new: Mapping[str, RouteShape]
+) -> list[tuple[str, str]]:
+    """Return `merged_routes`, and the stored routes that take requests by a method, a check or their order."""
+    kept = route_moves(old, new).between_kept_routes()
+    taken = ((x.old_path, x.path) for x in kept if x.was_stored and x.is_stored)
+    return list(dict.fromkeys((*merged_routes(old, new), *taken)))
 
 
 def _relaxed_beyond_schema(previous: FileDigests, own: FileDigests) -> list[RestrictedRoute]:

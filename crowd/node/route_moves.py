@@ -93,6 +93,11 @@ class RouteMoves:
             if new is None or not all(_has(new.served, each) for each in old.served):
                 yield from (each for each in self.leaving(path) if each.path in self._old)
 
+    def between_kept_routes(self) -> Iterator[Move]:
+        """Yield the moves between routes that both files have."""
+        for path in (each for each in self._old if each in self._new):
+            yield from (each for each in self.leaving(path) if each.path in self._old)
+
     def _find_leaving(self, old_path: str) -> list[Move]:
         index = self._index if old_path in self._edited else self._edited_index
         rivals = index.overlapping(old_path) if old_path in self._old else ()

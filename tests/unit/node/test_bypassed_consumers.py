@@ -240,3 +240,14 @@ def test_unedited_table_in_the_file_gets_a_warning(old, new, count):
 def test_outdated_member_refuses_what_a_renamed_consumer_would_miss(old, new, path, expected):
     cluster = roll_out(start(old.replace("shop", "former")), new, "ab").remove("former")
     assert post(cluster, "c", path) is expected
+
+
+@pytest.mark.parametrize(
+    ("path", "methods", "warns"),
+    [("/h/one", "POST", True), ("/h/one", "PURGE", False), ("/api", "POST", False)],
+)
+def test_proxied_route_that_takes_stored_requests_warns(path, methods, warns):
+    proxied = route(path, f'store = false\nupstream = "http://api"\nmethods = ["{methods}"]')
+    found = " ".join(bypass_warnings(digest_tables(parse(OLD)), parse(OLD + proxied)))
+    assert ("route /h/one now proxies some requests that /h/<x> stored" in found) == warns
+    assert bool(found) == warns

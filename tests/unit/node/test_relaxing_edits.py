@@ -5,15 +5,18 @@ from __future__ import annotations
 import pytest
 
 from crowd.cli import main
+from crowd.node.config_edits import digest_tables
+from crowd.node.relaxing_edits import relaxing_edit_notes
 from tests.unit.delivery.test_old_layouts import BULK, CLAIM, PLAIN
 from tests.unit.delivery.test_old_messages import crm
+from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_former_filters import restored
 from tests.unit.node.test_kept_keys import check
 from tests.unit.node.test_restricting_edits import BOTH, ELSEWHERE, ONE, OTHER, TWO, WIDE
 from tests.unit.node.test_revisions import RESTART, replace_disk, roll_out, start
-from tests.unit.node.test_route_edits import keys
+from tests.unit.node.test_route_edits import keys, route
 from tests.unit.node.test_selector_edits import ROUTE
 
 MOVED = crm(ELSEWHERE) + crm("", "new", "new") + OTHER
@@ -118,6 +121,23 @@ def test_consumer_outside_the_file_does_not_inherit_a_removed_route():
     cluster = roll_out(start(WIDE + crm()), WIDE + PLAIN + crm()).apply(WIDE + wide)
     assert "would get the requests of /in" in objection(cluster, WIDE + crm())
     assert not objection(cluster, WIDE + crm() + wide)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (route("/s/<x>") + route("/s/a", 'methods = ["PUT"]'), route("/s/<x>") + route("/s/a")),
+        (route("/s/<x>.a") + route("/s/a.<x>"), route("/s/a.<x>") + route("/s/<x>.a")),
+    ],
+    ids=["method", "order"],
+)
+def test_consumer_outside_the_file_does_not_take_another_routes_requests(old, new):
+    gaining = parse(old).routes[1].path
+    outside = crm(f'routes = ["{gaining}"]', "new", "new")
+    cluster = start(old + crm()).apply(old + outside)
+    assert f"which move to {gaining}" in objection(cluster, new + crm())
+    assert not objection(cluster, new + crm() + outside)
+    assert f"move to {gaining}" in next(relaxing_edit_notes(digest_tables(parse(old)), parse(new)))
 
 
 ON_WIDE = 'routes = ["/<any>"]\n'

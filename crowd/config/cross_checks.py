@@ -12,7 +12,7 @@ from crowd.config.definition_tables import warn_if_batching_loses_query_string
 from crowd.config.destinations import destination_of
 from crowd.config.table_reader import format_for_error, repeated_strings
 from crowd.model.definition import CONSUMERS_MAX, ROUTES_MAX, url_origin
-from crowd.model.route_pattern import most_specific_route
+from crowd.model.route_order import contending_routes
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -94,8 +94,8 @@ def warn_if_consumer_serves_redirect_page(
             continue
         servers = {url_origin(page)}
         if page.startswith("/"):
-            proxy = proxies.get(most_specific_route(proxies, unquote(urlsplit(page).path)))
-            servers = set(decode_upstream(proxy).origins if proxy else ())
+            found = contending_routes(proxies, unquote(urlsplit(page).path))
+            servers = {x for each in found for x in decode_upstream(proxies[each]).origins}
         for consumer in consumers:
             is_subscribed = not consumer.routes or policy.path in consumer.routes
             if is_subscribed and servers and servers <= set(consumer.origins):

@@ -25,8 +25,9 @@ from crowd.model.message import producer_name
 from crowd.model.message_filter import MessageFilter
 from crowd.model.message_view import MessageView
 from crowd.model.request_path import decode_path
+from crowd.model.route_order import contending_routes
 from crowd.model.route_overlap import OverlapIndex
-from crowd.model.route_pattern import most_specific_route
+from crowd.model.route_pattern import parse_route_pattern
 from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
 
 if TYPE_CHECKING:
@@ -50,7 +51,9 @@ def possible_routes(
         route = ledger.route_path(ledger.log_span_containing(position).route)
     except LookupError:
         route = None
-    return [route] if route else [x for x in known if most_specific_route([x], path)]
+    if route:
+        return [route]
+    return [each for each in known if parse_route_pattern(each).variables(path) is not None]
 
 
 def may_match(exclude: AnyOfConditionSets, message: Message, *, if_unreadable: bool = True) -> bool:
@@ -189,14 +192,17 @@ class LayoutGuard:
             for use in self._by_route.get(route, ())
             if use.members or position <= use.end[0] or message.received_us <= use.end[1]
         ]
-        rivals = {each for route in routes for each in self._overlapping(route)}
-        current = list(self._by_route.get(most_specific_route(sorted(rivals), path), ()))
+        current = self._uses_of_request(routes, path)
         # On a member that lacks the route, any later one may have replaced it.
         if lacking := self._members.difference(*(each.members for each in stored)):
             since, own = min((x.since for x in stored), default=0), owner.settings.routes
             later = (x for x in self.uses if x.since > since and lacking.intersection(x.members))
             current += (each for each in later if not own or each.path in own)
         return [*stored, *(each for each in current if each.members)]
+
+    def _uses_of_request(self, stored_on: Iterable[str], path: str) -> list[LayoutUse]:
+        rivals = sorted({each for route in stored_on for each in self._overlapping(route)})
+        return [use for x in contending_routes(rivals, path) for use in self._by_route.get(x, ())]
 
 
 def _reading(table: Iterable[FilterCondition], values: Container[bytes]) -> list[FilterCondition]:

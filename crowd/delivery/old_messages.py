@@ -35,8 +35,9 @@ from crowd.model.message import producer_name
 from crowd.model.message_filter import conditions_for_producer
 from crowd.model.message_view import MessageView
 from crowd.model.request_path import decode_path
+from crowd.model.route_order import contending_routes, precedes
 from crowd.model.route_overlap import OverlapIndex
-from crowd.model.route_pattern import most_specific_route, parse_route_pattern
+from crowd.model.route_pattern import parse_route_pattern
 
 if TYPE_CHECKING:
     from crowd.ledger.consumers import Consumer
@@ -200,14 +201,17 @@ class _RoutesAtDestination:
         self.rollout_end = _rollout_end(ledger, consumer) if self.lacking else 0
         self._bits = {x: 1 << ledger.routes[x].id for x in stored}
         self._files = [(x.stored, x.by_consumer.get(consumer.settings.name, 0)) for x in files]
-        self._more_specific = cache(self._find_more_specific)
+        self._rivals = cache(self._find_rivals)
 
     def taking(self, stored_on: str, method: str, path: str) -> str:
-        """Return the more specific route of a request, if the consumer lacks it."""
-        rivals = self._more_specific(stored_on)
+        """Return a route that the consumer lacks, and that may take a request from `stored_on`."""
+        rivals, rank = self._rivals(stored_on), parse_route_pattern(stored_on).specificity
         allowing = (x for x in rivals if {method, ANY_METHOD}.intersection(self._methods[x]))
-        route = most_specific_route(allowing, path)
-        return route if route in self.lacking else ""
+        for route in filter(self.lacking.__contains__, contending_routes(allowing, path)):
+            is_more_specific = parse_route_pattern(route).specificity < rank
+            if is_more_specific or _takes_trailing_slash(route, stored_on, path):
+                return route
+        return ""
 
     def is_selected_by_a_file(self, wide: str, specific: str) -> bool:
         """Return whether some files store only the `wide` route, and all of those give it to the consumer."""
@@ -217,9 +221,16 @@ class _RoutesAtDestination:
         selected = [promised & bit for stored, promised in self._files if stored & both == bit]
         return bool(selected) and all(selected)
 
-    def _find_more_specific(self, route: str) -> list[str]:
-        rank, index = parse_route_pattern(route).specificity, _shared_index(tuple(self._methods))
-        return [x for x in index.overlapping(route) if parse_route_pattern(x).specificity < rank]
+    def _find_rivals(self, route: str) -> list[str]:
+        return [
+            each for each in _shared_index(tuple(self._methods)).overlapping(route) if each != route
+        ]
+
+
+def _takes_trailing_slash(route: str, stored_on: str, path: str) -> bool:
+    """Return whether `route` takes ``/a/`` from ``/a``, although it is no more specific."""
+    is_matched = bool(parse_route_pattern(stored_on).accepting_rules(path))
+    return is_matched and precedes(route, stored_on, path)
 
 
 @lru_cache(maxsize=16)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from crowd.model.route_pattern import parse_route_pattern
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
@@ -43,3 +45,38 @@ def precedence(rule: PathRule, places: Sequence[int], *, path_has_slash: bool) -
     end = (*_END_RANKS[path_has_slash][rule.has_trailing_slash], rule.is_bare_prefix)
     ranks = *(each.rank for each in rule.segments), end
     return [(*rank, place) for rank, place in zip(ranks, places, strict=True)]
+
+
+def contending_routes(routes: Iterable[str], path: str) -> list[str]:
+    """Return the patterns that may get a decoded `path`, starting with the most specific.
+
+    This is for a caller without the file, whose order and guards also decide: ``/a/`` belongs to
+    ``/a/<path:rest>``, unless ``/a`` has a further check. A check moves it only to a more specific route.
+    """
+    patterns = {each: parse_route_pattern(each) for each in routes}
+    ranks = {
+        x: each.specificity for x, each in patterns.items() if each.variables(path) is not None
+    }
+    return [
+        route
+        for route in sorted(ranks, key=ranks.__getitem__)
+        if not any(
+            ranks[x] <= ranks[route] and precedes(x, route, path) for x in ranks if x != route
+        )
+    ]
+
+
+def precedes(first: str, second: str, path: str) -> bool:
+    """Return whether a decoded `path` gets to `first` before `second`, in any order of a file without guards."""
+    patterns = parse_route_pattern(first), parse_route_pattern(second)
+    rules = [each.accepting_rules(path) for each in patterns]
+    if not all(rules):
+        return bool(rules[0])
+    has_slash = path.endswith("/")
+    # Ties go to the earlier route, so `first` comes last.
+    places = [*tie_breakers(patterns[::-1])][::-1]
+    own, other = (
+        min(precedence(pattern.rules[i], at[i], path_has_slash=has_slash) for i in indexes)
+        for pattern, at, indexes in zip(patterns, places, rules, strict=True)
+    )
+    return own < other

@@ -254,6 +254,11 @@ class RoutePattern:
         spellings = (with_one_leading_slash(path), normalize_path(path))
         return any(rule.accepts(each) for each in spellings for rule in self.rules)
 
+    def accepting_rules(self, path: str) -> list[int]:
+        """Return the indexes of the rules that match a decoded `path` as it is written."""
+        written = _SESSION_ID.sub("", with_one_leading_slash(path))
+        return [index for index, rule in enumerate(self.rules) if rule.accepts(written)]
+
     def example_path(self, other: RoutePattern | None = None) -> str:
         """Return a decoded path that the pattern matches, or that both do if they overlap."""
         own, theirs = self.rules[0].segments, other.rules[0].segments if other else []
@@ -288,12 +293,6 @@ class RoutePattern:
 def parse_route_pattern(text: str) -> RoutePattern:
     """Compile a pattern that the configuration has validated."""
     return RoutePattern(text)
-
-
-def most_specific_route(routes: Iterable[str], path: str) -> str:
-    """Return the most specific of the patterns in `routes` that matches a decoded `path`, or ""."""
-    found = [each for each in routes if parse_route_pattern(each).variables(path) is not None]
-    return min(found, key=lambda each: parse_route_pattern(each).specificity, default="")
 
 
 def _shared_texts(own: Sequence[PatternSegment], other: Sequence[PatternSegment]) -> Iterator[str]:

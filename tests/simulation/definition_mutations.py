@@ -108,6 +108,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_stale_selectors.py::test_later_subscription_does_not_overtake_the_backlog",
     ),
     Mutation(
+        "restriction: only the most specific route takes a request", "no request of another route follows a new destination",
+        "crowd/delivery/old_messages.py", "contending_routes(allowing, path))", "contending_routes(allowing, path)[:1])",
+        test="tests/unit/delivery/test_old_messages.py::test_route_that_takes_a_request_need_not_be_the_most_specific",
+    ),
+    Mutation(
         "restriction: an empty member goes first", "the restored node checks every first file",
         SYNC, "found += early_file_objections(own, ledger, others)", "pass",
         test="tests/unit/node/test_stale_filters.py::test_older_format_refuses_a_known_change_of_bulk",

@@ -25,7 +25,7 @@ from tests.unit.delivery.test_filters import Stage
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_diverted_routes import replay_all
 from tests.unit.node.test_former_filters import restored
-from tests.unit.node.test_route_edits import keys
+from tests.unit.node.test_route_edits import keys, route
 
 OLD, RENAMED, ROTATED = keys(hr=1, shop=2), keys(people=1, shop=2), keys(people=3, shop=2)
 WIDE = '[[route]]\npath = "/<path:rest>"\n'
@@ -190,6 +190,25 @@ def test_requests_of_a_more_specific_route_follow_no_later_destination(batch, st
     stage = Edited(WIDE + on_wide() + batch, state)
     stage.load(SPLIT + on_wide() + batch, SPLIT + on_wide("vendor") + batch)
     assert restored(stage.ledger).consumers[1].destination == stage.ledger.consumers[1].destination
+    stage.assert_hr_needs_force()
+
+
+@each_state
+@pytest.mark.parametrize(
+    ("old", "taking", "path"),
+    [
+        (["/<path:rest>", "/hr"], "/hr/", "hr/"),
+        (["/<path:rest>", "/hr"], "/hr/<path:rest>", "hr/"),
+        (["/<path:rest>", "/<x>r"], "/h<x>", "hr"),
+        (["/<path:rest>", "/hr"], "/<any(HR):x>", "HR"),
+        (["/<x>"], "/<y>/", "hr/"),
+    ],
+    ids=["slash", "bare prefix", "equal rank", "letter case", "no more specific"],
+)
+def test_route_that_takes_a_request_need_not_be_the_most_specific(old, taking, path, state):
+    before, after = ("".join(map(route, each)) for each in (old, [*old, taking]))
+    stage = Edited(before + crm(f"routes = {old}"), state, producers=(path, "shop"))
+    stage.load(after + crm(f"routes = {old}"), after + crm(f"routes = {old}", "vendor"))
     stage.assert_hr_needs_force()
 
 

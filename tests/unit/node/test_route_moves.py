@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import random
-from itertools import product
+from itertools import islice, product
 
 import pytest
 from werkzeug.exceptions import HTTPException
 
 from crowd.config.loader import from_text
+from crowd.config.route_methods import served_methods
 from crowd.model.errors import ConfigurationError
 from crowd.model.request_path import BadPathError
+from crowd.model.route_order import contending_routes
 from crowd.node.dry_run import build_matcher
 from crowd.node.route_edits import route_shapes
 from crowd.node.route_moves import Move, route_moves
@@ -104,3 +106,19 @@ def test_no_move_is_missed_and_few_are_needless(routes, count):
 def test_unchanged_file_moves_nothing():
     shapes = route_shapes(from_text("".join(map(route, PLAIN[0])), "test"))
     assert not any(map(route_moves(shapes, dict(shapes)).leaving, shapes))
+
+
+@pytest.mark.parametrize("routes", [PLAIN, CONVERTERS], ids=["plain", "converters"])
+def test_routers_choice_is_among_the_contending_routes(routes):
+    """Delivery finds a stored request's route without the file's order and guards."""
+    patterns, paths = routes
+    counts = []
+    for config in islice(random_files(patterns, random.Random(2)), 40):
+        shapes = route_shapes(config)
+        for (method, path), (chosen, _) in routes_by_request(config, f"{paths} /A /A/b").items():
+            served = {x: served_methods(each) for x, each in shapes.items()}
+            allowing = [x for x, each in served.items() if each is None or method in each]
+            contending = contending_routes(sorted(allowing), path)
+            assert chosen in contending, (method, path, [*shapes])
+            counts.append(len(contending))
+    assert counts.count(1) > 0.7 * len(counts)

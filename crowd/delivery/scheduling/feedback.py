@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from crowd.delivery.scheduling.circuit_breaker import CircuitBreaker, ProbeFailureCause
 from crowd.delivery.scheduling.concurrency import ConcurrencyLimiter
 from crowd.delivery.scheduling.outcome import (
     AttemptFailure,
+    ConsumerResponse,
     Outcome,
     describe_result,
     has_one_response_for_whole_batch,
@@ -30,6 +31,9 @@ if TYPE_CHECKING:
     from crowd.delivery.scheduling.pending_queue import PendingMessageQueue
     from crowd.delivery.scheduling.retry_state import InFlightAttempt
     from crowd.delivery.scheduling.settings import SchedulerSettings
+
+UNTRIED_URL_PROBE_S: Final = 1.0
+"""Long enough to resolve that URL's host name. Each probe goes to the next address."""
 
 
 class AttemptFeedback:
@@ -128,6 +132,12 @@ class AttemptFeedback:
                 self._on_breaker_change(now_s)
         if not is_pseudo_position(position) and is_overload(result):
             self._record_overload(result, flight, now_s)
+        self._probe_untried_url(result, now_s)
+
+    def _probe_untried_url(self, result: AttemptResult, now_s: float) -> None:
+        """Shorten an open breaker's pause: the response says nothing about a URL that was just added."""
+        if self.breaker.is_open and isinstance(result, ConsumerResponse) and result.has_untried_url:
+            self.breaker.probe_now(now_s + UNTRIED_URL_PROBE_S)
 
     def _record_overload(
         self, result: AttemptResult, flight: InFlightAttempt, now_s: float

@@ -68,6 +68,7 @@ class ConsumerResponse(msgspec.Struct, frozen=True, gc=False):
       delivered for one message.
     - `unavailable_reason`: why the full response could not be kept for a waiting client.
     - `is_isolated`: the instance that responded is down, while another is healthy.
+    - `has_untried_url`: another of the consumer's URLs has had no request yet.
     - `token_error`: why the access token that the consumer rejected could not be replaced. Private.
     """
 
@@ -80,6 +81,7 @@ class ConsumerResponse(msgspec.Struct, frozen=True, gc=False):
     unavailable_reason: str = ""
     is_isolated: bool = False
     token_error: str = ""
+    has_untried_url: bool = False
 
 
 class AttemptFailure(msgspec.Struct, frozen=True, gc=False):

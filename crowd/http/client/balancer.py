@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.http.client.connection import Instance
 from crowd.http.client.endpoint import NamedServer
-from crowd.http.client.instance import FAILING_AVOID_S, confirmed_down_s
+from crowd.http.client.instance import FAILING_AVOID_S, Fault, confirmed_down_s
 from crowd.model.instance_status import InstanceState, InstanceStatus
 from crowd.sockets.error_text import describe_failure
 
@@ -95,19 +95,26 @@ class Balancer:
     # --- Choosing ---------------------------------------------------------------------------------
 
     def choose(
-        self, now_s: float, excluded: Container[Instance] = (), *, for_stream: bool = False
-    ) -> Instance | None:
-        """Return the best instance that is not `excluded`; None if only a lookup can supply one."""
+        self, now_s: float, excluded: Container[Instance] = (), *, for_stream: bool = False,
+        is_retry: bool = False,
+    ) -> Instance | None:  # fmt: skip
+        """Return the best instance that is not `excluded`; None if only a lookup can supply one.
+
+        A retry is no probe while another instance is healthy. Its backoff grows as fast as the
+        avoidance, so without other requests every attempt would be one.
+        """
         if now_s >= self._refresh_s:
             self.refresh()
         instances = self._instances
         if len(instances) == 1 and not (excluded or instances[0].is_down):
             return instances[0]
+        avoids_probe = is_retry and any(each.is_healthy for each in instances)
 
         def rank(instance: Instance) -> tuple[int, float, int]:
             requests = instance.in_flight - (0 if for_stream else len(instance.streams))
             load = (requests + 1) / instance.weight(now_s)
-            if now_s >= instance.avoided_until_s:
+            is_risky = avoids_probe and instance.is_ejected and instance.fault > Fault.UNREACHABLE
+            if now_s >= instance.avoided_until_s and not is_risky:
                 return 0, load, instance.last_turn
             return instance.fault, load, instance.last_turn
 
@@ -145,6 +152,13 @@ class Balancer:
 
     def has_responsive_instance(self, besides: Instance) -> bool:
         return any(each is not besides and each.is_responsive for each in self._instances)
+
+    def has_untried_server(self, besides: Instance) -> bool:
+        """Return whether another of the configured URLs has had no request yet, and could get one."""
+        names = (x.server_index for x in self._names if x.is_resolving and not x.error)
+        usable = {*names, *(each.server_index for each in self._instances)}
+        tried = (each.server_index for each in self._instances if each.last_turn)
+        return bool(usable.difference(tried, [besides.server_index]))
 
     def is_failure_isolated(self, instance: Instance) -> bool:
         """Return whether `instance` is down while another is healthy, so that the service is up."""

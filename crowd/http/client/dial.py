@@ -135,8 +135,9 @@ class Dial:
         self._cancel_timer()
         balancer = self._balancer
         tried = {*self._exchange.errors, *self._attempts}
+        now_s, exchange = self._owner.clock.seconds(), self._exchange
         instance = balancer.choose(
-            self._owner.clock.seconds(), tried, for_stream=self._exchange.opens_stream
+            now_s, tried, for_stream=exchange.opens_stream, is_retry=exchange.is_retry
         )
         if instance is not None:
             self._connect(instance)

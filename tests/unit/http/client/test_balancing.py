@@ -137,11 +137,11 @@ class Service:
         error = AttemptFailedError(FailureKind.CONNECT, "api: DNS lookup failed")
         return succeed(self.dns) if self.dns else fail(error)
 
-    def send(self, method=b"GET", *, delivery=False):
+    def send(self, method=b"GET", *, delivery=False, is_retry=False):
         head = b"%b /%d HTTP/1.1\r\nHost: first\r\n\r\n" % (method, next(self._numbers))
         exchange = (BufferedExchange if delivery else UnstoredRequestExchange)(head, b"")
         if delivery:
-            exchange.is_repeatable = method != b"POST"
+            exchange.is_repeatable, exchange.is_retry = method != b"POST", is_retry
         return self.pool.request(method, b"", None, exchange).addBoth(self.results.append)
 
     def call(self, method=b"GET", **options):
@@ -673,3 +673,25 @@ def test_random_faults_never_repeat_a_post_or_leak_a_connection(seed, keepalive)
     service.wait(TIMEOUT_S)
     assert not service.clock.getDelayedCalls()
     assert not any(each.in_flight for each in service.pool.balancer.statuses())
+
+
+@pytest.mark.parametrize("mode", [503, "hang"])
+def test_retry_is_no_probe_while_another_instance_is_healthy(mode):
+    service = Service(2)
+    service.servers[0].mode = mode
+    for _ in range(2 * SERVER_ERRORS_MAX):
+        service.call(b"POST", delivery=True)
+    for _ in range(3):
+        service.clock.advance(FAILING_AVOID_S[1])
+        assert service.call(b"POST", delivery=True, is_retry=True) == 200
+    assert service.call(b"POST", delivery=True) != 200  # a new message is still a probe
+
+
+def test_retries_find_a_recovered_instance_once_the_other_fails():
+    service = Service(2)
+    service.servers[0].mode = 503
+    for _ in range(2 * SERVER_ERRORS_MAX):
+        service.call(delivery=True)
+    service.servers[0].mode, service.servers[1].mode = 200, 503
+    service.clock.advance(FAILING_AVOID_S[1])
+    assert [service.call(delivery=True, is_retry=True) for _ in range(2)] == [503, 200]

@@ -471,6 +471,16 @@ def test_failure_of_a_down_instance_is_marked_as_isolated(reactor, consumer, rep
     assert [each.is_isolated for each in failures] in ([True], [False, False, True])
 
 
+@pytest.mark.parametrize("count", [1, 3])
+def test_response_reports_an_untried_url_until_each_has_had_a_request(reactor, count):
+    reply = b"HTTP/1.1 503 Busy\r\nConnection: close\r\n\r\n"
+    sender = configured_sender(
+        reactor, f"url = {[serve_reply(reactor, reply) for _ in range(count)]}"
+    )
+    flags = [attempts(reactor, sender)[0].has_untried_url for _ in range(count + 1)]
+    assert flags == [True] * (count - 1) + [False, False]
+
+
 def test_redirect_is_compared_with_the_instance_that_sent_it(reactor):
     reply = b"HTTP/1.1 303 X\r\nConnection: close\r\nLocation: http://%b/thanks\r\n\r\n"
     urls = [serve_reply(reactor, reply % host.encode(), host) for host in (HERE, ELSEWHERE)]

@@ -80,9 +80,12 @@ _OLD_EXCLUSION: Final = (
 
 
 class FilterScanner:
+    """Scans the pending messages above `after`, from the time `start_s` on."""
+
     def __init__(
         self, consumer: ConsumerId, message_filter: MessageFilter | None, ledger: LedgerQueries,
         leadership: RaftLeaderOperations, reader: MessageReader, waiting: PipelineWaits, start_s: float,
+        after: Position,
     ) -> None:  # fmt: skip
         self._consumer = consumer
         self._filter = message_filter or MessageFilter()
@@ -94,7 +97,7 @@ class FilterScanner:
         self._reader = reader
         self._waiting = waiting
         self._old_messages = OldMessageGuard(consumer, ledger)
-        self._cursor = ledger.delivery_watermark(consumer)  # the last position examined
+        self._cursor = max(after, ledger.delivery_watermark(consumer))  # the last position examined
         self._queued_through = self._cursor  # the queue needs no position up to here
         self._recheck_through = 0  # the last position that was queued without passing the filter
         self._earlier_filters: dict[FilterText, MessageFilter] = {}

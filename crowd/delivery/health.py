@@ -13,6 +13,7 @@ from twisted.logger import Logger
 from crowd.delivery.formats.elasticsearch import NEEDS_CREATE, is_index_unwritable
 from crowd.delivery.scheduling.outcome import ConsumerResponse, is_auth_or_routing_error
 from crowd.http.client.failure import FailureKind
+from crowd.model.log_throttle import LogThrottle
 
 if TYPE_CHECKING:
     from crowd.delivery.scheduling.outcome import AttemptResult
@@ -29,6 +30,9 @@ CONDITIONS: Final = {
 
 BREAKER_LOG_AFTER_S: Final = 2.0
 """Delay before logging an open breaker: a rate-limited API opens and closes it every second."""
+
+SKIP_LOG_EVERY_S: Final = 60.0
+"""A full backlog can skip every message for hours."""
 
 _AUTO_RETRY: Final = ". Pending messages are retried automatically"
 _CREDENTIALS: Final = "credentials", "Check the `auth` and `headers` of {name}" + _AUTO_RETRY
@@ -121,10 +125,19 @@ class ConsumerHealth:
         self._stats = stats
         self._is_replay = is_replay
         self._logged_s: dict[str, float] = {}  # the start of each logged, active condition
+        self._skip_throttle = LogThrottle(SKIP_LOG_EVERY_S)
 
     def continue_from(self, predecessor: ConsumerHealth) -> None:
         """Log the end of the conditions that a replaced pipeline logged, and not their start again."""
-        self._logged_s = predecessor._logged_s
+        self._logged_s, self._skip_throttle = predecessor._logged_s, predecessor._skip_throttle
+
+    def log_full_backlog(self, skipped_total: int, now_s: float) -> None:
+        if self._skip_throttle.allow(now_s):
+            self._log.warn(
+                'consumer {consumer}: its backlog is full, so `when_full = "skip"` drops new messages '
+                "({total} skipped in total). To send them later, use `crowd replay {consumer}`",
+                consumer=self._name, total=skipped_total,
+            )  # fmt: skip
 
     def _active_problem_names(self) -> list[str]:
         scheduler = self._scheduler

@@ -298,8 +298,28 @@ DELIVERY = (
     ),
     Mutation(
         "redefinition leaves the old filter scanning", "a superseded pipeline drops no message",
-        "crowd/delivery/pipeline.py", "self._scanner = None  # its filter", "pass  # its filter",
+        "crowd/delivery/pipeline.py", "self._scanner = self._create_scanner(settings, now_s, may_be_sent)", "pass",
         test="tests/unit/delivery/test_consumer_senders.py::test_replaced_filter_drops_nothing_while_attempts_finish",
+    ),
+    Mutation(
+        "redefinition stops the filter", "excluded messages leave the backlog while attempts finish",
+        "crowd/delivery/pipeline.py", "self._create_scanner(settings, now_s, may_be_sent)", "None",
+        test="tests/unit/delivery/test_consumer_senders.py::test_excluded_messages_do_not_fill_the_backlog_while_attempts_finish",
+    ),
+    Mutation(
+        "redefinition filters a message in flight", "a filtered message was never sent",
+        "crowd/delivery/pipeline.py", "(settings, now_s, may_be_sent)", "(settings, now_s, Position(0))",
+        test="tests/unit/delivery/test_consumer_senders.py::test_new_filter_does_not_count_a_message_in_flight_as_filtered",
+    ),
+    Mutation(
+        "redefinition waits for the old URL", "an added URL is tried despite Retry-After",
+        "crowd/delivery/scheduling/feedback.py", "self.breaker.probe_now(now_s + UNTRIED_URL_PROBE_S)", "pass",
+        test="tests/unit/delivery/test_consumer_senders.py::test_added_url_is_tried_although_the_old_one_got_the_first_probe",
+    ),
+    Mutation(
+        "a retry is a probe", "a retry reaches the healthy instance",
+        "crowd/http/client/balancer.py", "avoids_probe = is_retry and", "avoids_probe = False and",
+        test=OF_BALANCING + "test_retry_is_no_probe_while_another_instance_is_healthy",
     ),
     Mutation(
         "release a key before the letter commits",

@@ -6,6 +6,7 @@ import random
 
 import pytest
 from msgspec.structs import replace
+from twisted.logger import capturedLogs, formatEvent
 from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET, Site
 
@@ -189,6 +190,48 @@ def test_replaced_filter_drops_nothing_while_attempts_finish():
     assert node.bodies("c") == [b"1", b"2", b"3"]
 
 
+EXCLUDING = 'exclude = { "header:X-Test" = "1" }'
+SKIPPING = 'when_full = "skip"\nbacklog_messages = 5'
+
+
+@pytest.mark.parametrize("base", ["", "batch.format = 'ndjson'"])
+@pytest.mark.parametrize(("old", "new"), [("", ""), (EXCLUDING, 'order = "all"')])
+def test_excluded_messages_do_not_fill_the_backlog_while_attempts_finish(old, new, base):
+    node = with_attempts_in_flight(SKIPPING, base, old)
+    redefine(node, SKIPPING, base, EXCLUDING, new)
+    for _ in range(10):
+        node.cluster.accept(stored(b"x", headers=((b"X-Test", b"1"),)))
+        node.pass_s(0.3)
+    node.cluster.accept(b"3")
+    node.end()
+    node.respond = lambda *_: OK
+    node.pass_s(TAKEOVER_DELAY_S + 0.5)
+    state = node.cluster.ledger.consumers[1]
+    assert (node.bodies("c"), state.skipped, state.filtered.count) == ([b"1", b"2", b"3"], 0, 10)
+
+
+def test_new_filter_does_not_count_a_message_in_flight_as_filtered():
+    node = Node(Cluster(defined(EXCLUDING)))
+    node.cluster.accept(stored(b"1", headers=((b"X-Test", b"1"),)))
+    node.cluster.define(defined())
+    node.dispatcher.start_delivering()
+    node.pass_s(0.2)
+    assert node.bodies("c") == [b"1"]
+    redefine(node, EXCLUDING)
+    node.pass_s(2)
+    assert node.cluster.ledger.consumers[1].filtered.count == 0
+
+
+def test_skipping_by_a_full_backlog_is_logged_once_a_minute():
+    node = with_attempts_in_flight(SKIPPING)
+    with capturedLogs() as events:
+        for _ in range(8):
+            node.cluster.accept(b"x")
+            node.pass_s(0.2)
+    (line,) = (each for each in map(formatEvent, events) if "when_full" in each)
+    assert (node.cluster.ledger.consumers[1].skipped, "1 skipped in total" in line) == (5, True)
+
+
 @pytest.mark.parametrize("change", [{"timeout_us": 9_000_000}, {"order": "all"}])
 @pytest.mark.parametrize(("status", "state"), [(201, "delivered"), (422, "rejected")])
 def test_waiting_client_gets_the_response_across_changes(change, status, state):
@@ -206,11 +249,11 @@ SUPERSEDING = [FILTER, 'order = "path"', 'order = "all"', "batch.format = 'ndjso
 TRY_LATER = ConsumerResponse(503, 240.0)
 
 
-def with_open_breaker(result):
+def with_open_breaker(result, for_s=100):
     node = Node(Cluster(defined()), respond=lambda *_: result)
     node.dispatcher.start_delivering()
     node.cluster.accept(*(b"%d" % number for number in range(12)))
-    node.pass_s(100, step=0.25)
+    node.pass_s(for_s, step=0.25)
     assert node.dispatcher.progress_of_consumers()[0].breaker == "open"
     return node
 
@@ -223,6 +266,17 @@ def test_corrected_url_is_tried_at_once(result, other):
     redefine(node, other, url="http://corrected")
     node.pass_s(TAKEOVER_DELAY_S + 0.2 if other else 0.2)
     assert node.cluster.ledger.consumers[1].backlog == 0
+
+
+@pytest.mark.parametrize("has_untried_url", [True, False])
+def test_added_url_is_tried_although_the_old_one_got_the_first_probe(has_untried_url):
+    node = with_open_breaker(TRY_LATER, for_s=5)
+    responses = [replace(TRY_LATER, has_untried_url=has_untried_url)]
+    node.respond = lambda *_: responses.pop() if responses else OK
+    redefine(node, url="http://old-and-new")
+    node.pass_s(5)
+    # The first probe's message has its own Retry-After.
+    assert node.cluster.ledger.consumers[1].backlog == (1 if has_untried_url else 12)
 
 
 @pytest.mark.parametrize("base", ["", "batch.format = 'ndjson'"])

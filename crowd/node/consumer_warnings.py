@@ -126,7 +126,7 @@ def _duplicate_consumer_name_pairs(consumers: list[Consumer]) -> Iterator[tuple[
     for consumer in consumers:
         if destination_of(consumer.settings.url) is VOID:
             continue
-        key = _destination_identity(consumer.settings)
+        key = destination_identity(consumer.settings, consumer.settings.message_filter)
         if routes.get(key, 0) & consumer.route_mask:
             older = next(each for each in groups[key] if each.route_mask & consumer.route_mask)
             yield older.settings.name, consumer.settings.name
@@ -134,12 +134,12 @@ def _duplicate_consumer_name_pairs(consumers: list[Consumer]) -> Iterator[tuple[
         routes[key] = routes.get(key, 0) | consumer.route_mask
 
 
-def _destination_identity(settings: ConsumerSettings) -> Hashable:
-    """Return the settings that select a queue, a table or an account, or the messages for it."""
+def destination_identity(settings: ConsumerSettings, selection: object = None) -> Hashable:
+    """Return the settings that select a queue, a table or an account, together with `selection`."""
     address = settings.url.rstrip("/"), settings.path
     target = settings.amqp, settings.kafka, settings.postgresql, settings.sqs
     account = settings.auth, settings.headers, settings.tls.certificate
-    identity = address, target, account, settings.message_filter
+    identity = address, target, account, selection
     return msgspec.json.encode(identity, order="deterministic")
 
 

@@ -61,15 +61,21 @@ def find_discards(
         if changes_nothing(table, consumer, config.node.name, ledger):
             continue
         is_rollback = ledger.revisions.was_in_force(table)
-        if keys := options_discarding_backlog(consumer.definition, table, is_rollback=is_rollback):
-            through = ledger.last_position if consumer.paused else now.last_old_position
-            if any(x <= through for x in consumer.pending_positions(consumer.watermark, 1)):
-                end = consumer.end_of_backlog_on(consumer.route_mask_with_backlog, through)
-                yield Discard(table.name, keys, position=end)
+        keys = options_discarding_backlog(consumer.definition, table, is_rollback=is_rollback)
+        if keys and (end := end_of_old_backlog(consumer, ledger, now)):
+            yield Discard(table.name, keys, position=end)
         if omits_parts(keys):
             yield from _redeliveries(consumer, keys, ledger)
         yield from _past_lower_age(consumer, decode_consumer(table), ledger, now.log_time_us)
         yield from _past_lower_size(consumer, decode_consumer(table), ledger)
+
+
+def end_of_old_backlog(consumer: Consumer, ledger: Ledger, now: Moment) -> int:
+    """Return 0 if it has only the latest messages pending, as a busy consumer always does."""
+    through = ledger.last_position if consumer.paused else now.last_old_position
+    if any(each <= through for each in consumer.pending_positions(consumer.watermark, 1)):
+        return consumer.end_of_backlog_on(consumer.route_mask_with_backlog, through)
+    return 0
 
 
 def _redeliveries(consumer: Consumer, keys: Sequence[str], ledger: Ledger) -> Iterator[Discard]:

@@ -47,6 +47,7 @@ from crowd.node.partial_rollbacks import partial_rollback_notes
 from crowd.node.producer_filters import defined_producers, named_producers
 from crowd.node.record_warnings import lost_header_warnings
 from crowd.node.relaxing_edits import relaxing_edit_notes
+from crowd.node.renamed_consumers import renamed_consumer_notes
 from crowd.node.restricting_edits import earlier_restriction_notes, restricting_edit_warnings
 from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import no_consumer_warning_text
@@ -180,6 +181,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         yield from _route_edit_notes(files[-1], configuration)
         yield from revocation_notes(files[-1], configuration)
         yield from discarding_edit_notes(files[-1], configuration)
+        yield from renamed_consumer_notes(files[-1], configuration)
         yield from earlier_restriction_notes(files, configuration)
         yield from partial_rollback_notes(files, configuration)
     if not files or files[-1].kept_keys is not None:  # 0.4.0 did not write the record

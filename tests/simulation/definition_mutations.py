@@ -113,6 +113,11 @@ DEFINITIONS = (
         test="tests/unit/delivery/test_old_messages.py::test_route_that_takes_a_request_need_not_be_the_most_specific",
     ),
     Mutation(
+        "restriction: a renamed consumer overtakes", "no message overtakes a backlog with its key",
+        "crowd/node/withheld_file.py", "yield from renamed_consumer_objections(config, ledger, now)", "pass",
+        test="tests/unit/node/test_renamed_consumers.py::test_rename_waits_for_the_backlog",
+    ),
+    Mutation(
         "restriction: an empty member goes first", "the restored node checks every first file",
         SYNC, "found += early_file_objections(own, ledger, others)", "pass",
         test="tests/unit/node/test_stale_filters.py::test_older_format_refuses_a_known_change_of_bulk",

@@ -266,7 +266,16 @@ class RevisionProposer:
             return not (self._is_logged and ledger.plan_revision(build()).applied_labels)
 
         if not is_done(self._engine.ledger):
+            self._warn_of_undone_edits(build())
             self._engine.housekeeper.propose_until(_ROLLBACK, is_done, build)
+
+    def _warn_of_undone_edits(self, command: ProposeRevision) -> None:
+        for table in self._engine.ledger.plan_revision(command).unrequested:
+            self._log.warn(
+                "no remaining member has the edit that narrowed the filter of consumer {name}, so this node's whole "
+                "table applies again, and may pass excluded messages. If that edit still holds, repeat it",
+                name=table.name,
+            )
 
     def _propose(self) -> None:
         engine, own = self._engine, self._configuration
@@ -277,7 +286,9 @@ class RevisionProposer:
             self._announce_withheld_file()
             return
         if self._exceeds_limits is None:
-            self._exceeds_limits = engine.formats.exceeds_limits(self.build_command(own))
+            command = self.build_command(own)
+            self._exceeds_limits = engine.formats.exceeds_limits(command)
+            self._warn_of_undone_edits(command)
             engine.housekeeper.is_due = True  # producers are waiting
             engine.scheduler.schedule_tick()
         engine.housekeeper.propose_until(

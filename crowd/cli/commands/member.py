@@ -44,7 +44,7 @@ class MemberChange(msgspec.Struct, frozen=True):
 
 def add_arguments(command: CommandParser) -> None:
     command.set_help_text("Manage cluster membership.", "crowd member list")
-    summary = "list members with their role and replication progress"
+    summary = "list the voters and learners, with their replication progress"
     listing = command.add_subcommand("list", summary, _run_list, "--watch")
     listing.add_output_options("a JSON array")
     summary = "add a member to the cluster, or change its address"

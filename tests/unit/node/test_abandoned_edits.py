@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from twisted.logger import capturedLogs, formatEvent
 
-from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE, UpgradeLogFormat
+from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE, RemoveMember, UpgradeLogFormat
 from crowd.node.config_edits import consumers_in_force
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_conflicts import FORMATS, NARROW, WIDE, keys, refused
@@ -101,3 +102,20 @@ def test_removing_the_edited_member_ends_the_refusals_of_its_successor():
     assert refused(cluster, replaced)
     assert is_in_force(cluster.remove_member(edited, leader).run(3), WIDE)
     assert refused(cluster, replaced) == []
+
+
+@pytest.mark.parametrize("loss", ["disk", "member", "none"])
+def test_rollback_of_a_lost_members_edit_warns(loss):
+    cluster = roll_out(start(WIDE), NARROW, "c")
+    with capturedLogs() as events:
+        if loss == "disk":
+            replace_disk(cluster, "c", WIDE).sync()
+        elif loss == "member":
+            cluster.crash("c")
+            cluster.run(5)._command(RemoveMember("c", cluster.ledger.last_membership_change_index))
+        else:
+            roll_out(cluster, WIDE, "c")
+        cluster.run(3)
+    assert is_in_force(cluster, WIDE)
+    warnings = [each for each in map(formatEvent, events) if "no remaining member" in each]
+    assert bool(warnings) == (loss != "none")

@@ -133,6 +133,7 @@ class _Contents(msgspec.Struct, frozen=True):
     awaits_first_check: bool = False
     reload_problems: tuple[str, ...] = ()
     config_path: bytes = b""
+    restored_hash: bytes = b""
 
 
 def _read(filesystem: FileSystem, directory: str) -> _Contents:
@@ -202,8 +203,13 @@ def read_predecessor(filesystem: FileSystem, directory: str) -> FileDigests | No
 
 
 def write_predecessor(filesystem: FileSystem, directory: str, file: FileDigests) -> None:
-    """Durably add `ConfigRecord.predecessor` to a stopped node's record, which must be readable."""
-    contents = msgspec.structs.replace(_read(filesystem, directory), predecessor=file)
+    """Durably add `ConfigRecord.predecessor` to a stopped node's record, which must be readable.
+
+    Its newest file becomes `ConfigRecord.restored_hash`.
+    """
+    contents = _read(filesystem, directory)
+    newest = contents.files[-1].file_hash if contents.files else b""
+    contents = msgspec.structs.replace(contents, predecessor=file, restored_hash=newest)
     _write(filesystem, directory, contents)
 
 
@@ -255,6 +261,11 @@ class ConfigRecord:
     def predecessor(self) -> FileDigests | None:
         """The old cluster's file, from a restore or recovery until this node has logged its own."""
         return self._contents.predecessor
+
+    @property
+    def restored_hash(self) -> bytes:
+        """While there is a `predecessor`, the file after which edits are meant for the new cluster."""
+        return self._contents.restored_hash if self.predecessor else b""
 
     @property
     def awaits_first_check(self) -> bool:

@@ -42,7 +42,8 @@ class EditSelector:
         """Call before the node records the file that it started with."""
         self._is_rollback = self._record.has_file(self.startup_hash)
         if self._record.files:
-            self.last_applied_hash = self._record.files[-1].file_hash
+            # The last start of a restored node may have ended before its edits were logged.
+            self.last_applied_hash = self._record.restored_hash or self._record.files[-1].file_hash
 
     def on_file_edited(self) -> None:
         self._is_rollback = False

@@ -230,6 +230,19 @@ def test_empty_members_stop_waiting_for_a_removed_node():
     assert not holding(cluster)
 
 
+@SOURCES
+@FORMATS
+def test_edit_before_the_first_start_outlives_a_restart(log_format, has_record):
+    moved = table(name="archive").replace("http://", "http://new.")
+    assert moved != table(name="archive")
+    wrong, right = (each.replace(table(name="archive"), moved) for each in (MOVED, OLD))
+    cluster = commanded(OLD, ON_OLD, first_format=log_format)
+    rebuild(cluster, OLD, has_record, edited=wrong)
+    assert not cluster.restart("a").run(5).is_applied("a")
+    assert cluster.restart("a", right).run(5).is_applied("a")
+    assert "http://new." in cluster.ledger.consumers[1].settings.url
+
+
 def test_wrong_file_of_an_empty_member_does_not_stop_delivery():
     cluster = rebuild(commanded(OLD, ON_OLD), OLD, has_record=False, others=MOVED)
     assert not cluster.is_applied("b")

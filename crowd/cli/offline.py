@@ -196,7 +196,7 @@ def print_startup_instructions(
         "Positions will be reused. If a consumer detects duplicates by storing the highest Crowd-Position it has seen, reset the stored position."
     )
     print_text(
-        f"Start {name}: it delivers the pending messages. New message IDs begin with {cluster_id}."
+        f"Start {name}: once its file is accepted, it delivers the pending messages. New message IDs begin with {cluster_id}."
     )
     if others := sorted(members.keys() - {name}):
         print_text(

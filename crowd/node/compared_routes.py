@@ -39,6 +39,8 @@ class ComparedRoutes(NamedTuple):
     new: Mapping[str, RouteShape]
     knows_messages: bool
     """False for a record of 0.4.0, and for most backups below log format 6."""
+    is_restored: bool = False
+    """Whether no member knows more about the previous file."""
 
 
 def compared_routes(
@@ -48,11 +50,11 @@ def compared_routes(
     if not needs_comparison(config, ledger):
         return None
     node, recorded = config.node.name, record.files
+    if is_first_file(node, ledger, record.predecessor):
+        return compared_after_restore(config, ledger, record.predecessor or UNKNOWN_FILE, recorded)
     if (previous := logged_file(node, ledger, recorded)) is not None:
         shapes = replaced_shapes(previous, config, ledger), route_shapes(config)
         return ComparedRoutes(previous, *shapes, knows_message_shape(previous, recorded))
-    if is_first_file(node, ledger, record.predecessor):
-        return compared_after_restore(config, ledger, record.predecessor or UNKNOWN_FILE, recorded)
     return _compared_with_layouts(config, ledger)
 
 
@@ -75,7 +77,7 @@ def compared_after_restore(
         old = shapes_of(predecessor, config, ledger)
     has_messages = all(each.message is not None for each in old.values() if each.is_stored)
     is_known = has_messages and knows_message_shape(predecessor, recorded)
-    return ComparedRoutes(predecessor, old, route_shapes(config), is_known)
+    return ComparedRoutes(predecessor, old, route_shapes(config), is_known, is_restored=True)
 
 
 def _compared_with_layouts(config: Configuration, ledger: Ledger) -> ComparedRoutes | None:

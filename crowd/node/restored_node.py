@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
 
-_REMEDY: Final = "start {0}, and correct its file if it withholds it. If it is lost, run `crowd member remove {0}`"
+_REMEDY: Final = "correct the file that {0} withholds, or start that node if it is down. If it is lost, run `crowd member remove {0}`"
 
 
 class RestoredNode:

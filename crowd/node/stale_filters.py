@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from crowd.config.loader import Configuration
+    from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.node.compared_routes import ComparedRoutes
 
@@ -63,7 +64,9 @@ def find_stale_names(
             has_record = before is not None and routes.knows_messages
             if before and has_record:
                 renames = possible_renames(before.producers, after.producers)
-            elif table.name not in in_force:
+            elif table.name not in in_force or (
+                routes.is_restored and _names_successors(current, table, defined)
+            ):
                 continue
             else:
                 old_names = named & (named_producers(current) | defined)
@@ -79,11 +82,20 @@ def find_stale_names(
                     break
 
 
+def _names_successors(old: ConsumerSettings, new: ConsumerSettings, defined: set[str]) -> bool:
+    """Return whether `new` adds a producer's name beside each undefined one, and treats both alike."""
+    undefined, message_filter = named_producers(new) - defined, new.message_filter
+    added = (named_producers(new) - named_producers(old)) & defined
+    if message_filter is None or not 0 < len(undefined) <= len(added):
+        return False
+    return all(any(selects_alike(message_filter, x, each) for each in added) for x in undefined)
+
+
 def find_stale_filters(
     config: Configuration, ledger: Ledger, compared: ComparedRoutes
 ) -> Iterator[tuple[str, list[Bypass]]]:
     """Yield the key of each such option, and the requests for which its result may change."""
-    previous, old, new, has_shapes = compared
+    previous, old, new, has_shapes, _ = compared
     edit = RouteEdit(old, new)
     in_force = consumers_in_force(ledger)
     for table, settings in zip(config.consumers, config.consumer_settings, strict=True):

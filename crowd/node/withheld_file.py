@@ -49,8 +49,8 @@ if TYPE_CHECKING:
     from crowd.node.route_edits import Bypass
 
 _WITHOUT_RECORD: Final = (
-    "this node has no record of the previous authentication and `bulk` settings. Load the file on a member "
-    "that has kept its disk, or start this node with the previous file, and then reload"
+    "this node has no record of the previous authentication and `bulk` settings. Start it with the previous file, "
+    "and then reload. Or load the file on a member that has kept its disk, if there is one"
 )
 
 
@@ -299,6 +299,10 @@ def _stale_name_objection(name: StaleName) -> Objection:
         remedy = f"rename it on every member first, and select {name.old} in a later edit"
     else:
         cause += " has only the old name"
+        if (
+            not name.has_record
+        ):  # `new` is any of the route's producers, so it must not be suggested
+            cause = f"the filter of consumer {name.consumer} has producer {name.old}, which this file may have renamed on {name.path}"
         remedy = f"if {name.old} is revoked, remove it from `filter` and `exclude`; if it is renamed, add its new name there"
     if not name.has_record:
         remedy += f". Otherwise: {_WITHOUT_RECORD}"

@@ -94,7 +94,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "restriction: an older backup skips the filters", "a producer's new name passes no `exclude` after a restore",
-        "crowd/node/compared_routes.py", "return ComparedRoutes(predecessor, old, route_shapes(config), is_known)", "return None",
+        "crowd/node/compared_routes.py", "return ComparedRoutes(predecessor, old, route_shapes(config), is_known, is_restored=True)", "return None",
         test="tests/unit/node/test_stale_filters.py::test_first_file_is_checked_in_an_older_format",
     ),
     Mutation(
@@ -116,6 +116,11 @@ DEFINITIONS = (
         "restriction: a renamed consumer overtakes", "no message overtakes a backlog with its key",
         "crowd/node/withheld_file.py", "yield from renamed_consumer_objections(config, ledger, now)", "pass",
         test="tests/unit/node/test_renamed_consumers.py::test_rename_waits_for_the_backlog",
+    ),
+    Mutation(
+        "restriction: a second start forgets an edit", "a restored backlog goes to no old address",
+        SELECTOR, "self._record.restored_hash or ", "",
+        test="tests/unit/node/test_restored_routes.py::test_edit_before_the_first_start_outlives_a_restart",
     ),
     Mutation(
         "restriction: an empty member goes first", "the restored node checks every first file",

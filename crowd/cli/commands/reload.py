@@ -74,7 +74,7 @@ _WARNINGS: Final = {
     ),
     BYPASSING_CONSUMER: (
         "the edit may take messages from a consumer, or bypass its `exclude`; the "
-        "node's log names it. Check its routes and filter"
+        "node's log has the details. Check its routes and filter"
     ),
     DISCARDING: (
         "a consumer's new table can discard messages or fields; "

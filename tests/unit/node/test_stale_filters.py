@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.cli.restored_definitions import report_definitions
-from crowd.model.command import REVISIONS_SINCE
+from crowd.model.command import FORMAT, PREVIOUS_FORMAT, REVISIONS_SINCE
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import digest_tables
@@ -353,3 +353,28 @@ def test_older_format_refuses_a_known_change_of_bulk(old, has_record):
     cluster = start(old + selection, first_format=REVISIONS_SINCE)
     rebuild(cluster, old + 'bulk = "json:/items"\n' + selection, has_record)
     assert not any(map(cluster.is_applied, "abc"))
+
+
+@SOURCES
+@pytest.mark.parametrize("log_format", [PREVIOUS_FORMAT, REVISIONS_SINCE, FORMAT])
+@pytest.mark.parametrize("others_have_old_file", [False, True])
+def test_restored_file_with_both_names_is_accepted(others_have_old_file, log_format, has_record):
+    old, renamed = keys(test=1, shop=2), keys(qa=1, shop=2)
+    only_old, both = (table(f"exclude.producer = {x}") for x in (["test"], ["test", "qa"]))
+    cluster = start(old + only_old, first_format=log_format)
+    rebuild(
+        cluster, renamed + only_old, has_record, old + only_old if others_have_old_file else None
+    )
+    reasons = str(cluster.proposers["a"].objections())
+    assert "add its new name" in reasons
+    assert "become shop" not in reasons
+    assert cluster.reload("a", renamed + both).run(3).is_applied("a")
+
+
+@FORMATS
+def test_restored_file_needs_a_new_name_for_each_old_one(log_format):
+    cluster = start(
+        keys(a=1, b=2) + table('exclude.producer = ["a", "b"]'), first_format=log_format
+    )
+    text = keys(x=1, y=2) + table('exclude.producer = ["a", "b", "x"]')
+    assert not rebuild(cluster, text, has_record=False).is_applied("a")

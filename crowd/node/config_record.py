@@ -134,6 +134,7 @@ class _Contents(msgspec.Struct, frozen=True):
     reload_problems: tuple[str, ...] = ()
     config_path: bytes = b""
     restored_hash: bytes = b""
+    checked_restore_index: int = 0
 
 
 def _read(filesystem: FileSystem, directory: str) -> _Contents:
@@ -209,7 +210,9 @@ def write_predecessor(filesystem: FileSystem, directory: str, file: FileDigests)
     """
     contents = _read(filesystem, directory)
     newest = contents.files[-1].file_hash if contents.files else b""
-    contents = msgspec.structs.replace(contents, predecessor=file, restored_hash=newest)
+    contents = msgspec.structs.replace(
+        contents, predecessor=file, restored_hash=newest, checked_restore_index=0
+    )
     _write(filesystem, directory, contents)
 
 
@@ -266,6 +269,14 @@ class ConfigRecord:
     def restored_hash(self) -> bytes:
         """While there is a `predecessor`, the file after which edits are meant for the new cluster."""
         return self._contents.restored_hash if self.predecessor else b""
+
+    @property
+    def checked_restore_index(self) -> int:
+        """The log index of the last restore whose node is known to have logged a file, or to be removed."""
+        return self._contents.checked_restore_index
+
+    def on_restore_checked(self, index: int) -> None:
+        self._save(msgspec.structs.replace(self._contents, checked_restore_index=index))
 
     @property
     def awaits_first_check(self) -> bool:

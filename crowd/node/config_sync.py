@@ -91,7 +91,7 @@ class ConfigFileProposer:
         )  # fmt: skip
         self._objections: list[Objection] = []
         self._are_objections_current = False
-        self._restored = RestoredNode()
+        self._restored = RestoredNode(record)
         self._recent = RecentPositions()
         self._members: set[str] = set()
         self._withheld_files: dict[str, tuple[bytes, int]] = {}
@@ -129,6 +129,7 @@ class ConfigFileProposer:
         engine.installer.installed_hooks.append(changes.on_snapshot_installed)
         engine.applied_hooks.append(self._on_entries_applied)
         engine.leading_hooks.append(self._on_leadership_changed)
+        engine.applier.define_hooks.append(self._observe_voters)
         engine.applier.define_hooks.append(self._forget_broken_promises)
         engine.applier.remove_hooks.append(self._forget_broken_promises)
         engine.installer.installed_hooks.append(self._forget_broken_promises)
@@ -178,6 +179,9 @@ class ConfigFileProposer:
         ledger, own = self._engine.ledger, self.configuration.node.name
         awaited = self._restored.awaited(ledger)
         return [each for each in awaited if each != own or not awaits_first_file(ledger)]
+
+    def _observe_voters(self, *_: object) -> None:
+        self._restored.awaited(self._engine.ledger)
 
     def is_file_refused(self) -> bool:
         """Return whether the file is withheld for a reason that always fails a reload."""
@@ -391,7 +395,7 @@ class ConfigFileProposer:
         succession.
         """
         own = self.configuration
-        self._restored.awaited(self._engine.ledger)
+        self._observe_voters()
         if self._is_caught_up:
             self._recent.on_applied(self._engine.clock.seconds(), self._engine.ledger.last_position)
         if self._engine.ledger.members.keys() != self._members:  # a removal takes a file with it

@@ -8,9 +8,15 @@ from crowd.cli.restored_definitions import report_definitions, required_log_form
 from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE, RemoveMember
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.node.config_edits import digest_tables
-from crowd.node.config_record import read_recorded_files, write_first_record, write_predecessor
+from crowd.node.config_record import (
+    ConfigRecord,
+    read_recorded_files,
+    write_first_record,
+    write_predecessor,
+)
 from crowd.node.config_warnings import ConfigMonitor
 from crowd.node.previous_file import predecessor_of
+from crowd.node.restored_node import RestoredNode, early_file_objections
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_bypassed_consumers import (
     BASE,
@@ -247,6 +253,20 @@ def test_wrong_file_of_an_empty_member_does_not_stop_delivery():
     cluster = rebuild(commanded(OLD, ON_OLD), OLD, has_record=False, others=MOVED)
     assert not cluster.is_applied("b")
     assert not holding(cluster)
+
+
+def test_restarted_members_do_not_wait_for_an_empty_one():
+    cluster = rebuild(commanded(OLD, ON_OLD), OLD, has_record=False, others=MOVED)
+    assert cluster.restart("a", OLD + route("/more")).run(5).is_applied("a")
+    assert not holding(cluster.restart("c").run(5))
+
+
+def test_only_the_record_shows_a_late_process_that_the_wait_has_ended():
+    cluster = rebuild(commanded(OLD, ON_OLD), OLD, has_record=False, others=MOVED)
+    empty = ConfigRecord(cluster.disks["a"], cluster.writers["a"][1], "/elsewhere")
+    assert RestoredNode(empty).awaited(cluster.ledger) == ["b", "c"]
+    assert not RestoredNode(cluster.proposers["a"]._record).awaited(cluster.ledger)
+    assert not early_file_objections(parse(MOVED, "a"), cluster.ledger, ["b", "c"])
 
 
 @pytest.mark.parametrize("new", [BASE + keys(a=2), KEY_A + route("/b", 'bulk = "json:/b"')])

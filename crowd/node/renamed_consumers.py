@@ -17,11 +17,13 @@ if TYPE_CHECKING:
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
+    from crowd.ledger.consumers import Consumer
+    from crowd.ledger.dead_letters import DeadLetterEntry
     from crowd.node.config_record import FileDigests
     from crowd.node.discarding_edits import Moment
 
 RENAME_REMEDY: Final = (
-    "keep the old name until the backlog is delivered. If its order does not matter, first run "
+    "keep the old name until its backlog and any blocking dead letters are delivered. If their order does not matter, first run "
     "`crowd consumer apply` with the new table"
 )
 
@@ -30,7 +32,9 @@ class RenamedConsumer(NamedTuple):
     old: str
     new: str
     position: int
-    """The end of the old one's backlog."""
+    """The end of the old one's backlog; 0 if it has none."""
+    letter: DeadLetterEntry | None
+    """A dead letter that blocks one of its keys."""
 
 
 def find_renamed_consumers(
@@ -46,9 +50,18 @@ def find_renamed_consumers(
         if table.order == "none" or ledger.consumer_id(table.name) is not None:
             continue
         for each in dropped:
-            is_same = destination_identity(each.settings) == destination_identity(table)
-            if is_same and (end := end_of_old_backlog(each, ledger, now)):
-                yield RenamedConsumer(each.settings.name, table.name, end)
+            if destination_identity(each.settings) != destination_identity(table):
+                continue
+            end, letter = end_of_old_backlog(each, ledger, now), _blocking_letter(each, ledger)
+            if end or letter:
+                yield RenamedConsumer(each.settings.name, table.name, end, letter)
+
+
+def _blocking_letter(consumer: Consumer, ledger: Ledger) -> DeadLetterEntry | None:
+    if consumer.settings.on_dead_letter != "block":
+        return None
+    numbers = ledger.dead_letters.dead_letter_numbers_of(consumer.id, 0, 1)
+    return ledger.dead_letters[numbers[0]] if numbers else None
 
 
 def renamed_consumer_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:

@@ -174,11 +174,12 @@ def stale_value_objections(
 def renamed_consumer_objections(
     config: Configuration, ledger: Ledger, now: Moment
 ) -> Iterator[Objection]:
-    for old, new, position in find_renamed_consumers(config, ledger, now):
+    for old, new, position, letter in find_renamed_consumers(config, ledger, now):
         yield Objection(
-            f"the new consumer {new} would overtake the backlog of {old}, which is ordered and has the same destination",
+            f"the new consumer {new} would overtake the {'backlog' if position else 'dead letters'} of {old}, which is ordered and has the same destination",
             RENAME_REMEDY,
-            awaited={old: position},
+            awaited={old: position} if position else {},
+            awaited_letter=None if position else letter,
         )
 
 

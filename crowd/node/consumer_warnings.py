@@ -81,11 +81,11 @@ class ConsumerWarningTracker:
         for gone in self._from_file.keys() & ledger.removed_consumers.keys():
             del self._from_file[gone]
         self._save_if_changed()
-        pairs = _duplicate_consumer_name_pairs(consumers)
+        pairs = _duplicate_pairs(consumers)
         # During a rename, an outdated file has only the name that is to be removed.
         file = ledger.promises.files.get(current_member(ledger))
         current = file.by_consumer if file else named
-        found = [_duplicate_consumer_warning(older, newer, current) for older, newer in pairs]
+        found = [_duplicate_consumer_warning(*each, current, ledger) for each in pairs]
         found += [
             ConfigWarning(
                 WarningKind.SQS_OVER_HTTP, f"{each.settings.name} needs an sqs:// URL", *warning
@@ -119,8 +119,8 @@ class ConsumerWarningTracker:
         )  # fmt: skip
 
 
-def _duplicate_consumer_name_pairs(consumers: list[Consumer]) -> Iterator[tuple[str, str]]:
-    """Yield the names of an older and a newer consumer with one destination and a common route."""
+def _duplicate_pairs(consumers: list[Consumer]) -> Iterator[tuple[Consumer, Consumer]]:
+    """Yield an older and a newer consumer with one destination and a common route."""
     groups: dict[Hashable, list[Consumer]] = {}
     routes: dict[Hashable, int] = {}
     for consumer in consumers:
@@ -129,7 +129,7 @@ def _duplicate_consumer_name_pairs(consumers: list[Consumer]) -> Iterator[tuple[
         key = destination_identity(consumer.settings, consumer.settings.message_filter)
         if routes.get(key, 0) & consumer.route_mask:
             older = next(each for each in groups[key] if each.route_mask & consumer.route_mask)
-            yield older.settings.name, consumer.settings.name
+            yield older, consumer
         groups.setdefault(key, []).append(consumer)
         routes[key] = routes.get(key, 0) | consumer.route_mask
 
@@ -144,16 +144,35 @@ def destination_identity(settings: ConsumerSettings, selection: object = None) -
 
 
 def _duplicate_consumer_warning(
-    older: str, newer: str, configured_names: Container[str]
+    first: Consumer, second: Consumer, configured_names: Container[str], ledger: Ledger
 ) -> ConfigWarning:
+    older, newer = first.settings.name, second.settings.name
     surplus = newer if older in configured_names else older
     do = f"remove one with `crowd consumer remove {surplus}`"
     if surplus in configured_names:
         do = f"give the two consumers different `routes`, or delete one from the configuration files and run `crowd consumer remove {surplus}`"
+    elif surplus == older and _has_all_pending(second, first, ledger):
+        do += f". If it has a backlog, add `--backlog drop`: {newer} also gets those messages"
+    elif surplus == older and first.backlog:
+        do += f". First let it deliver its backlog, and resume it if it is paused: {newer} may lack those messages"
     return ConfigWarning(WarningKind.DUPLICATE, f"{older} and {newer} deliver every message twice",
         f"consumers {older} and {newer} send the same routes to the same destination",
         do, surplus,
     )  # fmt: skip
+
+
+def _has_all_pending(successor: Consumer, old: Consumer, ledger: Ledger) -> bool:
+    """Return whether `old` has nothing to deliver that its duplicate would not get."""
+    since = max(successor.from_position, successor.position_of_last_route_change)
+    is_unedited = all(x.filter_history.at(old.watermark + 1) is None for x in (old, successor))
+    may_skip = successor.skipped or successor.settings.when_full == "skip"
+    has_more = (
+        old.route_mask_with_backlog & ~successor.route_mask
+        or ledger.replays_of(old.settings.name)
+        or ledger.dead_letters.dead_letter_numbers_of(old.id, 0, 1)
+        or ledger.dead_letters.dead_letters_to_redeliver(old.id, 0, 1)
+    )
+    return old.watermark >= since and is_unedited and not (may_skip or has_more)
 
 
 def _orphaned_consumer_warning(name: str) -> ConfigWarning:

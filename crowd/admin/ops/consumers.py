@@ -149,7 +149,7 @@ class ConsumerAdmin:
         if not drop and consumer.backlog:
             raise BacklogNotEmptyError(
                 f"removing {name} would drop {format_count(consumer.backlog, 'pending message')}; "
-                'wait until they are delivered, or send "backlog": "drop"',
+                'wait until they are delivered, or send "backlog": "drop" (--backlog drop)',
                 backlog=consumer.backlog,
             )
         now_us = self.commands.log_time_us()

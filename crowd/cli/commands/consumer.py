@@ -264,8 +264,8 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
     if (backlog := consumer["backlog"]) and not drop:
         raise CrowdError(
             f"removing {name} would drop {format_count(backlog, 'pending message')}, so nothing was changed; "
-            "wait until its backlog is delivered, or pass --backlog drop. If messages keep arriving, "
-            "first set its `routes` to one that gets none"
+            "wait until its backlog is delivered, or pass --backlog drop. If messages keep arriving after a rename, "
+            "`crowd status` says when dropping is safe. Otherwise first set its `routes` to one that gets none"
         )
     replays = [each for each in fetch_consumers(endpoints) if each.get("replay_of") == name]
     body = {"backlog": "drop"} if drop else None
@@ -369,6 +369,8 @@ def describe_state(consumer: JsonObject) -> str:
     if delivery.get("silent"):
         return "not responding"
     problem = (consumer["backlog"] or consumer.get("replaying")) and delivery.get("last_problem")
+    if not problem and delivery.get("waiting") and not delivery.get("attempts"):
+        problem = "no details, because a previous leader made it"
     return f"retrying; the last attempt failed: {problem}" if problem else "healthy"
 
 

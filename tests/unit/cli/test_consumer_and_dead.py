@@ -10,7 +10,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 from crowd.cli import build_parser, main
-from crowd.cli.commands.consumer import format_consumer_table
+from crowd.cli.commands.consumer import describe_state, format_consumer_table
 from crowd.cli.terminal import format_table
 from crowd.config.definition_json import definition_to_json
 from crowd.config.loader import read_consumer
@@ -560,3 +560,9 @@ def test_choice_between_consumers_of_one_name_reaches_the_node(run, port, flag, 
 @pytest.mark.parametrize("command", ["list", "replay", "purge"])
 def test_released_abbreviation_of_reason_is_unambiguous(command):
     assert build_parser("dlq").parse_args(["dlq", command, "--re", "age"]).reason == "age"
+
+
+@pytest.mark.parametrize(("attempts", "state"), [(0, "retrying"), (3, "healthy")])
+def test_retry_from_a_previous_leader_is_not_healthy(attempts, state):
+    delivery = {"waiting": 1, "attempts": attempts, "last_problem": ""}
+    assert describe_state({"paused": False, "backlog": 9, "delivery": delivery}).startswith(state)

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import pytest
 
+from crowd.model.command import CreateDeadLetters
 from crowd.node.config_edits import digest_tables
+from crowd.node.consumer_warnings import ConsumerWarningTracker
 from crowd.node.renamed_consumers import renamed_consumer_notes
 from tests.unit.delivery.test_old_messages import crm
+from tests.unit.ledger.history import dead_letter_payload
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_discarded_backlogs import deliver, with_backlog
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_outdated_tables import each_format
-from tests.unit.node.test_revisions import start
+from tests.unit.node.test_revisions import roll_out, start
 from tests.unit.node.test_stale_filters import restore_warnings
 
 ROUTE, ORDERED = '[[route]]\npath = "/a"\n', 'order = "json:/k"'
@@ -51,3 +54,28 @@ def test_check_announces_the_refusal():
 
     assert "a node refuses this file" in notes(RENAMED)[0]
     assert not notes(OLD + crm(ORDERED, name="store"))
+
+
+@pytest.mark.parametrize("action", ["block", "continue"])
+def test_rename_waits_for_a_dead_letter_that_blocks_a_key(action):
+    old, new = (f'{each}on_dead_letter = "{action}"\n' for each in (OLD, RENAMED))
+    cluster = with_backlog(start(old))
+    cluster._command(CreateDeadLetters(1, (dead_letter_payload(1),)))
+    assert ("overtake the dead letters of shop" in objection(cluster, new)) == (action == "block")
+
+
+@pytest.mark.parametrize(
+    ("more", "is_delivered", "is_safe"),
+    [("", True, True), ("", False, False), ('when_full = "skip"', True, False)],
+)
+def test_status_says_whether_the_old_names_backlog_can_be_dropped(
+    more, is_delivered, is_safe, tmp_path
+):
+    cluster = with_backlog(start(ROUTE + crm(name="shop")))
+    if is_delivered:
+        deliver(cluster)
+    renamed = ROUTE + crm(more, name="store")
+    with_backlog(roll_out(cluster, renamed))
+    tracker = ConsumerWarningTracker(str(tmp_path), cluster.ledger)
+    advice = tracker.current_warnings(parse(renamed))[0].do
+    assert ("--backlog drop" in advice, "may lack" in advice) == (is_safe, not is_safe)

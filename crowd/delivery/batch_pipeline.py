@@ -64,7 +64,12 @@ class BatchPipeline(DeliveryPipeline):
         if not scheduler.is_full:
             if self._try_add_due_messages_to_batch(now_s):
                 return True
-            if self._has_more and self._load_from_s <= now_s and scheduler.message_count_to_load():
+            loader = self.loader
+            if (
+                loader.has_more
+                and loader.load_from_s <= now_s
+                and scheduler.message_count_to_load()
+            ):
                 return False  # the next ledger poll adds messages or shows that there are no more
         return self._send_batch_if_due(sender, now_s)
 

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from crowd.ledger.consumers import Consumer
 
 RESTART_FIRST_S: Final = 2.0
-"""Delay before the first restart of a pipeline. It exceeds `pipeline.TAKEOVER_DELAY_S`, so the
+"""Delay before the first restart of a pipeline. It exceeds `backlog_loader.TAKEOVER_DELAY_S`, so the
 aborted requests cannot overtake new ones.
 """
 

@@ -549,7 +549,7 @@ class Dispatcher(Service):
             try:
                 pipeline.load_changes_from_ledger(now_s)
                 pipeline.report_progress(now_s)
-                if may_start and (now_s >= slice_ends_s or pipeline.had_long_poll):
+                if may_start and (now_s >= slice_ends_s or pipeline.loader.had_long_poll):
                     self._ran_out_of_time = True
                     now_s = self._clock.seconds()
                     continue

@@ -467,7 +467,7 @@ class NoConsumerStarves(Check):
             ]  # full, Retry-After, or an open breaker
             or known.definition.on_dead == "hold"
             or (
-                pipeline._scanner and pipeline.scheduler.overflow.positions
+                pipeline.loader.scanner and pipeline.scheduler.overflow.positions
             )  # unreadable, never sent
             or _awaits_rejection(self.truth, pipeline)
             or pipeline.scheduler.queue.replay_blocked  # behind a replay

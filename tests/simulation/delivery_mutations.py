@@ -246,7 +246,7 @@ DELIVERY = (
     Mutation(
         "no takeover delay",
         "the previous leader's requests arrive before ordered delivery resumes",
-        "crowd/delivery/pipeline.py",
+        "crowd/delivery/backlog_loader.py",
         "TAKEOVER_DELAY_S: Final = 1.5", "TAKEOVER_DELAY_S: Final = 0.0",
         profile="ordering", seeds=300,
     ),
@@ -298,7 +298,7 @@ DELIVERY = (
     ),
     Mutation(
         "redefinition leaves the old filter scanning", "a superseded pipeline drops no message",
-        "crowd/delivery/pipeline.py", "self._scanner = self._create_scanner(settings, now_s, may_be_sent)", "pass",
+        "crowd/delivery/pipeline.py", "self.loader.scanner = self._create_scanner(settings, now_s, may_be_sent)", "pass",
         test="tests/unit/delivery/test_consumer_senders.py::test_replaced_filter_drops_nothing_while_attempts_finish",
     ),
     Mutation(
@@ -373,15 +373,15 @@ DELIVERY = (
     ),
     Mutation(
         "load blocked keys on every poll", "dead letters are read for their keys at a limited rate",
-        "crowd/delivery/pipeline.py",
-        "has_unread_keys and now_s >= self._load_from_s:", "has_unread_keys:",
+        "crowd/delivery/backlog_loader.py",
+        "has_unread_keys and now_s >= self.load_from_s:", "has_unread_keys:",
         test=OF_DISPATCHER + "test_missing_letter_payloads_are_requested_at_a_limited_rate",
     ),
     Mutation(
         "load blocked keys before applying",
         "a dead letter proposed by the previous pipeline blocks its key",
-        "crowd/delivery/pipeline.py",
-        "ledger.applied_index < self._earlier_results_index", "False",
+        "crowd/delivery/backlog_loader.py",
+        "self._ledger.applied_index < self._earlier_results_index", "False",
         test=OF_DISPATCHER + "test_dead_letter_just_before_an_order_change_blocks_its_key",
     ),
     Mutation(

@@ -150,7 +150,7 @@ class FilteredAreSettled(Check):
             return
         ledger, current = process.engine.ledger, self._since_s.setdefault(process, {})
         for pipeline in process.dispatcher.pipelines():
-            scanner = pipeline._scanner
+            scanner = pipeline.loader.scanner
             if scanner is None or pipeline.consumer not in ledger.consumers:
                 continue
             for position in ledger.pending_positions(pipeline.consumer, 0, 1_000):

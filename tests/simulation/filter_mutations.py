@@ -47,7 +47,7 @@ FILTERS = (
     ),
     Mutation(
         "work: no pause after a key", "the reactor runs between a long key read and the attempt",
-        "crowd/delivery/pipeline.py", "        self.had_long_poll |= reader.has_read_keys_for_long\n", "",
+        "crowd/delivery/backlog_loader.py", "        self.had_long_poll |= reader.has_read_keys_for_long\n", "",
         test=OF_WORK + "test_reactor_runs_between_an_expensive_key_and_the_attempt",
     ),
     Mutation(

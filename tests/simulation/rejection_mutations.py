@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.simulation.mutation import Mutation
 
 LEDGER = "crowd/ledger/ledger.py"
-PIPELINE = "crowd/delivery/pipeline.py"
+LOADER = "crowd/delivery/backlog_loader.py"
 PLAN = "crowd/delivery/scheduling/scheduler.py"
 POLICY = "crowd/waiting/policy.py"
 BYPASS = "crowd/waiting/breaker_bypass.py"
@@ -181,8 +181,8 @@ FRONT = (
         also=((PLAN, "or len(self._in_flight) - self._burst_count >=", "or len(self._in_flight) >="),),
     ),
     Mutation(
-        "new messages overtake a replay", "a key's new messages wait for its replayed ones", PIPELINE,
-        "            scheduler.queue.replay_blocking_key = self._barrier.find_replay_with_pending_key\n", "", profile="replays",
+        "new messages overtake a replay", "a key's new messages wait for its replayed ones", LOADER,
+        "            parts.scheduler.queue.replay_blocking_key = self._barrier.find_replay_with_pending_key\n", "", profile="replays",
     ),
     Mutation(
         "no memory budget", "messages in flight share a limit", "crowd/delivery/budgets.py",
@@ -199,7 +199,7 @@ FRONT = (
     ),
     Mutation(
         "the end of a burst waits", "messages are read as soon as there is capacity",
-        "crowd/delivery/pipeline.py", "if not count and queue.cursor < ledger.last_position:", "if False:",
+        LOADER, "if not count and queue.cursor < ledger.last_position:", "if False:",
         test="tests/unit/delivery/test_properties.py::test_end_of_a_burst_does_not_wait_for_the_progress_timer",
     ),
     Mutation(

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 0.1
 """Polling interval: well below the one-second margin between the end of the old leader's lease and
-the new leader's first delivery (`crowd.delivery.pipeline.TAKEOVER_DELAY_S`).
+the new leader's first delivery (`crowd.delivery.backlog_loader.TAKEOVER_DELAY_S`).
 """
 
 _UNKNOWN_TOPIC_ERRORS: Final = ("UNKNOWN_TOPIC_OR_PART", "_UNKNOWN_TOPIC", "_UNKNOWN_PARTITION")

@@ -12,9 +12,9 @@ from twisted.web.server import NOT_DONE_YET, Site
 
 from crowd.config.codec import decode_consumer
 from crowd.config.loader import from_text
+from crowd.delivery.backlog_loader import TAKEOVER_DELAY_S
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.delivery.http_sender import HTTPSender
-from crowd.delivery.pipeline import TAKEOVER_DELAY_S
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.model.command import (
     PauseOrResumeConsumer,

@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet.task import Clock
 
+from crowd.delivery.backlog_loader import TAKEOVER_DELAY_S
 from crowd.delivery.dead_letter_expiry import EXPIRE_MAX
 from crowd.delivery.dead_letter_loader import KEYS_PER_PASS
 from crowd.delivery.dispatcher import DRAIN_S, LEASE_POLL_S, TIME_SLICE_S
-from crowd.delivery.pipeline import TAKEOVER_DELAY_S
 from crowd.delivery.progress_reporter import (
     LETTERS_BYTES_MAX,
     SAVE_STATE_EVERY_S,

@@ -372,7 +372,7 @@ def test_one_poll_decompresses_only_one_large_body(size):
     stage = Stage(crm())
     body = gzip.compress(CHARGE.ljust(size), 1)
     stage.cluster.accept(*[stored(body, headers=((b"Content-Encoding", b"gzip"),))] * 3)
-    assert stage.node.dispatcher.pipeline(1)._scanner._cursor == 1
+    assert stage.node.dispatcher.pipeline(1).loader.scanner._cursor == 1
 
 
 def test_grouped_events_are_kept_until_the_filter_has_a_star_step():

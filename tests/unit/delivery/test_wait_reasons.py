@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from crowd.delivery.backlog_loader import TAKEOVER_DELAY_S
 from crowd.delivery.formats.elasticsearch import NEEDS_CREATE
 from crowd.delivery.health import failure_cause_and_advice
-from crowd.delivery.pipeline import TAKEOVER_DELAY_S
 from crowd.delivery.scheduling.outcome import AttemptFailure, ConsumerResponse
 from crowd.delivery.scheduling.redirect import Redirect, RedirectMeaning
 from crowd.delivery.scheduling.retry_state import dead_letter_pseudo_position

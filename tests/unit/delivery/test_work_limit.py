@@ -232,7 +232,7 @@ class SlowFilter(MessageFilter):
 def test_reactor_runs_between_expensive_evaluations_of_any_consumers():
     stage, runs = Stage(*(crm({SKU: "tea"}, name) for name in "abc")), []
     for pipeline in stage.node.dispatcher.pipelines():
-        scanner = pipeline._scanner
+        scanner = pipeline.loader.scanner
         scanner._filter = SlowFilter(scanner._filter.only, (), stage.cluster.clock, runs)
     for _ in range(3):
         stage.cluster.accept(EXPENSIVE)
@@ -247,7 +247,7 @@ def test_attempts_start_while_expensive_messages_are_scanned():
     stage.cluster.accept(TEA, *[EXPENSIVE] * 4)
     assert not stage.positions()
     stage.node.pass_s(0.01)
-    assert (stage.positions(), stage.node.dispatcher.pipeline(1)._scanner._cursor) == ([1], 2)
+    assert (stage.positions(), stage.node.dispatcher.pipeline(1).loader.scanner._cursor) == ([1], 2)
 
 
 def test_new_leader_reads_the_keys_of_expensive_dead_letters_one_at_a_time():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from crowd.delivery.pipeline import TAKEOVER_DELAY_S
+from crowd.delivery.backlog_loader import TAKEOVER_DELAY_S
 from crowd.delivery.scheduling.order import ALL, LETTERS_QUEUED_MAX, OrderingKeyExtractor
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.delivery.scheduling.pending_queue import LETTER_LOOKUPS_MAX

@@ -32,6 +32,11 @@ requests that it had just started.
 GATE_POLL_S: Final = 0.01
 """How soon a write that another consumer may still reject is examined again."""
 
+COMMIT_POLL_S: Final = 0.02
+"""How often the filter checks whether an earlier pipeline's results are applied. Until then,
+excluded messages count towards the backlog.
+"""
+
 _EARLIER_ATTEMPTS: Final = "waiting for earlier attempts to finish"
 
 
@@ -70,8 +75,11 @@ class BacklogLoader:
         self._postpone_first_attempt(_EARLIER_ATTEMPTS, now_s)
 
     def extend_delay_if_needed(self, now_s: float) -> None:
-        if now_s >= self.load_from_s and self._ledger.applied_index < self._earlier_results_index:
-            self._postpone_first_attempt(_EARLIER_ATTEMPTS, now_s)
+        if self._ledger.applied_index < self._earlier_results_index:
+            if self.scanner is not None:  # it would report a delivered message as filtered out
+                self.scanner.postpone_scan(now_s + COMMIT_POLL_S)
+            if now_s >= self.load_from_s:
+                self._postpone_first_attempt(_EARLIER_ATTEMPTS, now_s)
 
     def _postpone_first_attempt(self, reason: str, now_s: float, *, briefly: bool = False) -> None:
         self.load_from_s = now_s + (LONG_WORK_S if briefly else TAKEOVER_DELAY_S)

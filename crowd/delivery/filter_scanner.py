@@ -21,6 +21,7 @@ It becomes a dead letter if that edit changed the destination (`crowd.ledger.div
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from contextlib import suppress
 from functools import cache
@@ -80,12 +81,11 @@ _OLD_EXCLUSION: Final = (
 
 
 class FilterScanner:
-    """Scans the pending messages above `after`, from the time `start_s` on."""
+    """Scans the pending messages above `after`."""
 
     def __init__(
         self, consumer: ConsumerId, message_filter: MessageFilter | None, ledger: LedgerQueries,
-        leadership: RaftLeaderOperations, reader: MessageReader, waiting: PipelineWaits, start_s: float,
-        after: Position,
+        leadership: RaftLeaderOperations, reader: MessageReader, waiting: PipelineWaits, after: Position,
     ) -> None:  # fmt: skip
         self._consumer = consumer
         self._filter = message_filter or MessageFilter()
@@ -104,7 +104,7 @@ class FilterScanner:
         self._has_condition_beyond = cache(FilterText.has_condition_beyond)
         self._has_more = True
         self._scan_bytes = 0  # the work of the current scan, towards `READ_BYTES_MAX`
-        self._scan_from_s = start_s
+        self._scan_from_s = -math.inf
         self.rest_s = 0.0
         """The duration of the last poll's scan, if it was long. The next poll pauses for as long,
         which leaves time for the attempts.
@@ -134,6 +134,9 @@ class FilterScanner:
             else:
                 self._propose_at_s = self._scan_from_s = now_s + SETTLE_EVERY_S
         return excluded
+
+    def postpone_scan(self, until_s: float) -> None:
+        self._scan_from_s = max(self._scan_from_s, until_s)
 
     def has_excluded(self, position: Position) -> bool:
         """Return whether a message is filtered out, even if that is not committed yet."""

@@ -298,18 +298,28 @@ DELIVERY = (
     ),
     Mutation(
         "redefinition leaves the old filter scanning", "a superseded pipeline drops no message",
-        "crowd/delivery/pipeline.py", "self.loader.scanner = self._create_scanner(settings, now_s, may_be_sent)", "pass",
+        "crowd/delivery/pipeline.py", "self.loader.scanner = self._create_scanner(settings, may_be_sent)", "pass",
         test="tests/unit/delivery/test_consumer_senders.py::test_replaced_filter_drops_nothing_while_attempts_finish",
     ),
     Mutation(
         "redefinition stops the filter", "excluded messages leave the backlog while attempts finish",
-        "crowd/delivery/pipeline.py", "self._create_scanner(settings, now_s, may_be_sent)", "None",
+        "crowd/delivery/pipeline.py", "self._create_scanner(settings, may_be_sent)", "None",
         test="tests/unit/delivery/test_consumer_senders.py::test_excluded_messages_do_not_fill_the_backlog_while_attempts_finish",
     ),
     Mutation(
         "redefinition filters a message in flight", "a filtered message was never sent",
-        "crowd/delivery/pipeline.py", "(settings, now_s, may_be_sent)", "(settings, now_s, Position(0))",
+        "crowd/delivery/pipeline.py", "(settings, may_be_sent)", "(settings, Position(0))",
         test="tests/unit/delivery/test_consumer_senders.py::test_new_filter_does_not_count_a_message_in_flight_as_filtered",
+    ),
+    Mutation(
+        "redefinition delays the filter", "excluded messages leave the backlog before delivery resumes",
+        "crowd/delivery/backlog_loader.py", "(now_s + COMMIT_POLL_S)", "(now_s + TAKEOVER_DELAY_S)",
+        test="tests/unit/delivery/test_consumer_senders.py::test_excluded_messages_do_not_fill_the_backlog_before_delivery_resumes",
+    ),
+    Mutation(
+        "redefinition filters an uncommitted delivery", "a filtered message was never sent",
+        "crowd/delivery/backlog_loader.py", "self.scanner.postpone_scan(now_s + COMMIT_POLL_S)", "pass",
+        test="tests/unit/delivery/test_consumer_senders.py::test_new_filter_does_not_count_an_uncommitted_delivery_as_filtered",
     ),
     Mutation(
         "redefinition waits for the old URL", "an added URL is tried despite Retry-After",

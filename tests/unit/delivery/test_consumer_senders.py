@@ -17,6 +17,7 @@ from crowd.delivery.dispatcher import Dispatcher
 from crowd.delivery.http_sender import HTTPSender
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.model.command import (
+    MarkMessagesDelivered,
     PauseOrResumeConsumer,
     PurgeDeadLetters,
     RemoveConsumer,
@@ -208,6 +209,31 @@ def test_excluded_messages_do_not_fill_the_backlog_while_attempts_finish(old, ne
     node.pass_s(TAKEOVER_DELAY_S + 0.5)
     state = node.cluster.ledger.consumers[1]
     assert (node.bodies("c"), state.skipped, state.filtered.count) == ([b"1", b"2", b"3"], 0, 10)
+
+
+def test_excluded_messages_do_not_fill_the_backlog_before_delivery_resumes():
+    node = with_attempts_in_flight(SKIPPING)
+    node.end()  # the new pipeline starts before these results are committed
+    redefine(node, SKIPPING, EXCLUDING)
+    for _ in range(10):
+        node.cluster.accept(stored(b"x", headers=((b"X-Test", b"1"),)))
+        node.pass_s(0.1)
+    node.cluster.accept(b"3")
+    node.pass_s(TAKEOVER_DELAY_S)
+    assert (node.bodies("c"), node.cluster.ledger.consumers[1].skipped) == ([b"1", b"2", b"3"], 0)
+
+
+def test_new_filter_does_not_count_an_uncommitted_delivery_as_filtered():
+    node = Node(Cluster(defined(EXCLUDING)))
+    node.cluster.accept(stored(b"1", headers=((b"X-Test", b"1"),)))
+    node.cluster.define(defined())
+    node.dispatcher.start_delivering()
+    node.pass_s(0.2)
+    node.cluster.held = True
+    node.end()
+    redefine(node, EXCLUDING)
+    node.pass_s(2 * TAKEOVER_DELAY_S)
+    assert [type(each) for each in node.cluster.pending] == [MarkMessagesDelivered]
 
 
 def test_new_filter_does_not_count_a_message_in_flight_as_filtered():

@@ -32,7 +32,6 @@ from crowd.node.config_record import (
     write_predecessor,
 )
 from crowd.node.definition_diff import changed_options
-from crowd.node.discarding_edits import Moment
 from crowd.node.previous_file import keeps_message_shape, predecessor_of
 from crowd.node.revoked_access import revocations_after_restore
 from crowd.node.route_gate import routes_with_broken_promises
@@ -43,7 +42,6 @@ from crowd.node.table_terms import paths_by_broken_term
 from crowd.node.truncated_files import cuts_on_new_disk
 from crowd.node.withheld_file import (
     filter_objections,
-    renamed_consumer_objections,
     stale_value_objections,
 )
 from crowd.storage.journal import DiskFileSystem
@@ -128,11 +126,9 @@ def _selector_warnings(configuration: Configuration, ledger: Ledger) -> Iterator
     recorded = read_recorded_files(DiskFileSystem(), configuration.node.directory)
     predecessor = _predecessor(configuration, ledger)
     routes = compared_after_restore(configuration, ledger, predecessor, recorded)
-    everything = Moment(ledger.log_time_us, ledger.last_position)
     for objection in (
         *filter_objections(configuration, ledger, routes),
         *stale_value_objections(configuration, ledger, ()),
-        *renamed_consumer_objections(configuration, ledger, everything),
     ):
         yield f"the nodes may respond 503 with this file, and deliver nothing, because {objection}"
     if routes is not None and (names := unchecked_filters(configuration, ledger, routes)):

@@ -2,7 +2,7 @@
 
 Invariant: nothing is queued while an earlier message could still arrive after it. That message can be
 in flight from the previous leader or pipeline, in a running replay (`crowd.delivery.replay_barrier`),
-or a dead letter that blocks its key.
+a dead letter that blocks its key, or pending for a former name (`crowd.delivery.replaced_consumers`).
 """
 
 from __future__ import annotations
@@ -10,7 +10,10 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Final
 
+from twisted.logger import Logger
+
 from crowd.delivery.message_reader import LONG_WORK_S, REPAIR_WAIT_S
+from crowd.delivery.replaced_consumers import reason_to_delay_start
 from crowd.delivery.replay_barrier import BARRIER_POLL_S, SameKeyReplayBarrier
 from crowd.delivery.replay_filter import SCAN_EVERY_S, SCAN_MESSAGES_MAX
 
@@ -41,6 +44,8 @@ _EARLIER_ATTEMPTS: Final = "waiting for earlier attempts to finish"
 
 
 class BacklogLoader:
+    _log = Logger()
+
     def __init__(
         self, parts: PipelineParts, waiting: PipelineWaits, dead_letters: DeadLetterLoader,
         text_filter: ReplayTextFilter | None,
@@ -58,6 +63,8 @@ class BacklogLoader:
         self.load_from_s = -math.inf
         self.had_long_poll = False
         """Whether the last poll left no time for an attempt."""
+        self.awaits_replaced_consumer = False
+        self._may_start = False  # once true, that consumer no longer matters
         self._earlier_results_index = 0
         self._barrier: SameKeyReplayBarrier | None = None
         settings, order = parts.settings(), parts.scheduler.settings.order
@@ -80,6 +87,19 @@ class BacklogLoader:
                 self.scanner.postpone_scan(now_s + COMMIT_POLL_S)
             if now_s >= self.load_from_s:
                 self._postpone_first_attempt(_EARLIER_ATTEMPTS, now_s)
+        elif not self._may_start and now_s >= self.load_from_s:
+            self._check_replaced_consumer(now_s)
+
+    def _check_replaced_consumer(self, now_s: float) -> None:
+        state = self._ledger.consumers[self._consumer]
+        reason = reason_to_delay_start(state, self._ledger)
+        if bool(reason) != self.awaits_replaced_consumer:
+            log = self._log.warn if reason else self._log.info
+            words = reason or "no longer waits for the consumer that it replaces"
+            log("consumer {consumer}: {words}", consumer=state.settings.name, words=words)
+        self.awaits_replaced_consumer, self._may_start = bool(reason), not reason
+        if reason:
+            self._postpone_first_attempt(reason, now_s)
 
     def _postpone_first_attempt(self, reason: str, now_s: float, *, briefly: bool = False) -> None:
         self.load_from_s = now_s + (LONG_WORK_S if briefly else TAKEOVER_DELAY_S)
@@ -91,7 +111,8 @@ class BacklogLoader:
         if self.scanner is not None and (scan_s := self.scanner.next_run_s()) is not None:
             dues.append(scan_s)
         may_load = self.has_more and not scheduler.paused and scheduler.can_accept_more_work
-        if (may_load and scheduler.message_count_to_load()) or self._dead_letters.has_unread_keys:
+        is_delayed = self.awaits_replaced_consumer or self._dead_letters.has_unread_keys
+        if is_delayed or (may_load and scheduler.message_count_to_load()):
             dues.append(self.load_from_s)
         if self._barrier and (self._barrier.is_reading or scheduler.queue.replay_blocked):
             delay_s = 0.0 if self._barrier.is_reading else BARRIER_POLL_S

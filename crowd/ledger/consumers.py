@@ -244,6 +244,11 @@ class Consumer:
         self._skips_when_full = settings.when_full == "skip"
 
     @property
+    def has_started(self) -> bool:
+        """Whether a message has a result, other than being filtered out or skipped."""
+        return self._passed_count > self.skipped
+
+    @property
     def is_backlog_full(self) -> bool:
         """Whether the backlog has reached its byte or message limit. A limit of 0 is unlimited."""
         return self.backlog_bytes >= self._bytes_max or self.backlog >= self._messages_max

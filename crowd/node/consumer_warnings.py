@@ -17,6 +17,9 @@ import msgspec
 from twisted.logger import Logger
 
 from crowd.config.destinations import VOID, destination_of, sqs_over_http_warning
+from crowd.delivery.replaced_consumers import destination_identity, shares_order
+from crowd.ledger.revisions import consumer_label
+from crowd.ledger.table_changes import altering_options
 from crowd.model.command import NO_FILE_HASH
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.previous_file import current_member
@@ -26,10 +29,10 @@ if TYPE_CHECKING:
     from collections.abc import Container, Hashable, Iterator
 
     from crowd.config.loader import Configuration
-    from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
     from crowd.model.command import ApplyConfig
+    from crowd.node.config_record import FileDigests
 
 FILE_NAME: Final = "file-consumers.json"
 
@@ -134,15 +137,6 @@ def _duplicate_pairs(consumers: list[Consumer]) -> Iterator[tuple[Consumer, Cons
         routes[key] = routes.get(key, 0) | consumer.route_mask
 
 
-def destination_identity(settings: ConsumerSettings, selection: object = None) -> Hashable:
-    """Return the settings that select a queue, a table or an account, together with `selection`."""
-    address = settings.url.rstrip("/"), settings.path
-    target = settings.amqp, settings.kafka, settings.postgresql, settings.sqs
-    account = settings.auth, settings.headers, settings.tls.certificate
-    identity = address, target, account, selection
-    return msgspec.json.encode(identity, order="deterministic")
-
-
 def _duplicate_consumer_warning(
     first: Consumer, second: Consumer, configured_names: Container[str], ledger: Ledger
 ) -> ConfigWarning:
@@ -151,14 +145,32 @@ def _duplicate_consumer_warning(
     do = f"remove one with `crowd consumer remove {surplus}`"
     if surplus in configured_names:
         do = f"give the two consumers different `routes`, or delete one from the configuration files and run `crowd consumer remove {surplus}`"
-    elif surplus == older and _has_all_pending(second, first, ledger):
-        do += f". If it has a backlog, add `--backlog drop`: {newer} also gets those messages"
-    elif surplus == older and first.backlog:
-        do += f". First let it deliver its backlog, and resume it if it is paused: {newer} may lack those messages"
+    elif surplus == older:
+        do += _backlog_advice(first, second, ledger)
     return ConfigWarning(WarningKind.DUPLICATE, f"{older} and {newer} deliver every message twice",
         f"consumers {older} and {newer} send the same routes to the same destination",
         do, surplus,
     )  # fmt: skip
+
+
+def _backlog_advice(old: Consumer, successor: Consumer, ledger: Ledger) -> str:
+    older, newer = old.settings.name, successor.settings.name
+    if not _has_all_pending(successor, old, ledger):
+        advice = f". First let it deliver its backlog, and resume it if it is paused: {newer} may lack those messages"
+        return advice if old.backlog else ""
+    advice = f". If it has a backlog, add `--backlog drop`: {newer} also gets those messages"
+    if not shares_order(old.settings, successor.settings):
+        return advice
+    # If the old one stopped behind its successor, its copy of an older write would stay the last.
+    is_behind = successor.watermark > old.watermark or successor.settled.values_after(
+        old.watermark, 1
+    )
+    if successor.has_started and (is_behind or not successor.paused):
+        return (
+            f". If it has a backlog, pause {newer} and let {older} catch up, until `crowd status` says that you can drop it. "
+            "Otherwise an older message can be the last to arrive"
+        )
+    return f"{advice}. Then resume {newer}" if successor.paused else advice
 
 
 def _has_all_pending(successor: Consumer, old: Consumer, ledger: Ledger) -> bool:
@@ -166,13 +178,14 @@ def _has_all_pending(successor: Consumer, old: Consumer, ledger: Ledger) -> bool
     since = max(successor.from_position, successor.position_of_last_route_change)
     is_unedited = all(x.filter_history.at(old.watermark + 1) is None for x in (old, successor))
     may_skip = successor.skipped or successor.settings.when_full == "skip"
+    may_alter = set(altering_options(old.definition, successor.definition)) - {"name"}
     has_more = (
         old.route_mask_with_backlog & ~successor.route_mask
         or ledger.replays_of(old.settings.name)
         or ledger.dead_letters.dead_letter_numbers_of(old.id, 0, 1)
         or ledger.dead_letters.dead_letters_to_redeliver(old.id, 0, 1)
     )
-    return old.watermark >= since and is_unedited and not (may_skip or has_more)
+    return old.watermark >= since and is_unedited and not (may_skip or may_alter or has_more)
 
 
 def _orphaned_consumer_warning(name: str) -> ConfigWarning:
@@ -181,3 +194,15 @@ def _orphaned_consumer_warning(name: str) -> ConfigWarning:
         f"remove it with `crowd consumer remove {name}`, or keep it with `crowd consumer apply`",
         name,
     )  # fmt: skip
+
+
+def renamed_consumer_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
+    """Name the consumers whose start may be delayed. A record has no destinations."""
+    labels = {consumer_label(each.name) for each in config.consumers}
+    for table in config.consumer_settings if previous.options.keys() - labels else ():
+        if consumer_label(table.name) not in previous.tables:
+            backlog = "" if table.order == "none" else ", or is ordered and has earlier messages"
+            yield (
+                f"if consumer {table.name} replaces one with the same destination, it does not start while that is paused{backlog}; "
+                "to start it at once, remove the old one, or keep both tables in every file"
+            )

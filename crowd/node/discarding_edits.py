@@ -62,7 +62,7 @@ def find_discards(
             continue
         is_rollback = ledger.revisions.was_in_force(table)
         keys = options_discarding_backlog(consumer.definition, table, is_rollback=is_rollback)
-        if keys and (end := end_of_old_backlog(consumer, ledger, now)):
+        if keys and (end := _end_of_old_backlog(consumer, ledger, now)):
             yield Discard(table.name, keys, position=end)
         if omits_parts(keys):
             yield from _redeliveries(consumer, keys, ledger)
@@ -70,7 +70,7 @@ def find_discards(
         yield from _past_lower_size(consumer, decode_consumer(table), ledger)
 
 
-def end_of_old_backlog(consumer: Consumer, ledger: Ledger, now: Moment) -> int:
+def _end_of_old_backlog(consumer: Consumer, ledger: Ledger, now: Moment) -> int:
     """Return 0 if it has only the latest messages pending, as a busy consumer always does."""
     through = ledger.last_position if consumer.paused else now.last_old_position
     if any(each <= through for each in consumer.pending_positions(consumer.watermark, 1)):

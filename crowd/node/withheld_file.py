@@ -26,7 +26,6 @@ from crowd.node.relaxing_edits import (
     find_relaxing_edits,
     find_widened_consumers,
 )
-from crowd.node.renamed_consumers import RENAME_REMEDY, find_renamed_consumers
 from crowd.node.renamed_fields import find_misfits
 from crowd.node.renamed_senders import Sender, find_changed_senders
 from crowd.node.restricting_edits import RestrictingEdit, find_restricting_edits
@@ -140,7 +139,6 @@ def find_objections(
             f"if this file is outdated, load the current one. Otherwise {remedy}",
             frozenset({path}),
         )
-    yield from renamed_consumer_objections(config, ledger, now)
     for discard in find_discards(config, ledger, since_logged, now):
         if discard.letter or not is_meant_for_backlog:
             yield _discard_objection(discard)
@@ -168,18 +166,6 @@ def stale_value_objections(
             f"consumer {name} could lose fields: its `transform` reads {selector}, and this file changes `bulk` on {path}",
             f"if this file is outdated, load the current one. Otherwise {TRANSFORM_REMEDY}",
             frozenset({path}),
-        )
-
-
-def renamed_consumer_objections(
-    config: Configuration, ledger: Ledger, now: Moment
-) -> Iterator[Objection]:
-    for old, new, position, letter in find_renamed_consumers(config, ledger, now):
-        yield Objection(
-            f"the new consumer {new} would overtake the {'backlog' if position else 'dead letters'} of {old}, which is ordered and has the same destination",
-            RENAME_REMEDY,
-            awaited={old: position} if position else {},
-            awaited_letter=None if position else letter,
         )
 
 

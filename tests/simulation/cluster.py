@@ -115,6 +115,8 @@ class Cluster:
             self.nodes[name] = Node(self, name, peers)
         self.consumers = {}
         """All consumer services by name, including removed ones."""
+        self.former_names = {}
+        """By a renamed consumer's new name: the id of the old one."""
         self._consumer_rng = rng
         self.consumer_definitions = tuple(
             self.make_consumer(f"consumer-{number}", (ROUTES[0],) if number == 1 else ())

@@ -78,7 +78,9 @@ def draw(definition, rng, *, settings_profile="", messages, body_bytes):
         batch = msgspec.structs.replace(batch, form="bulk")
     if settings_profile in {"ordering", "poison"} and rng.random() < 0.7:
         batch = None
-    ordered_share = {"ordering": 0.95, "poison": 0.05, "retries": 0.2}.get(settings_profile, 0.45)
+    ordered_share = {"ordering": 0.95, "renames": 0.8, "poison": 0.05, "retries": 0.2}.get(
+        settings_profile, 0.45
+    )
     order = rng.choice(ORDERINGS) if rng.random() < ordered_share else "none"
     blocks_key = order != "none" and rng.random() < 0.4
     small_bytes = messages * (body_bytes // 2 + 150) // 8

@@ -113,9 +113,19 @@ DEFINITIONS = (
         test="tests/unit/delivery/test_old_messages.py::test_route_that_takes_a_request_need_not_be_the_most_specific",
     ),
     Mutation(
-        "restriction: a renamed consumer overtakes", "no message overtakes a backlog with its key",
-        "crowd/node/withheld_file.py", "yield from renamed_consumer_objections(config, ledger, now)", "pass",
-        test="tests/unit/node/test_renamed_consumers.py::test_rename_waits_for_the_backlog",
+        "rename: the new name overtakes", "no message overtakes the backlog of a former name",
+        "crowd/delivery/replaced_consumers.py", "if old.watermark < new.from_position:", "if False:",
+        profile="renames", seeds=40,
+    ),
+    Mutation(
+        "rename: the new name ends a pause", "a paused consumer's destination gets no requests under a new name",
+        "crowd/delivery/replaced_consumers.py", "    if old.paused:\n", "    if False:\n",
+        profile="renames", seeds=40,
+    ),
+    Mutation(
+        "rename: a file's new name is unrelated", "a consumer replaces one that its file lacks",
+        "crowd/delivery/replaced_consumers.py", "    if not files:\n", "    if True:\n",
+        test="tests/unit/node/test_renamed_consumers.py::test_files_show_whether_a_consumer_replaces_another",
     ),
     Mutation(
         "restriction: a second start forgets an edit", "a restored backlog goes to no old address",

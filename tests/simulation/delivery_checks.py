@@ -335,6 +335,33 @@ class OrderKept(Check):
         self._terms[name] = max(newest, request.term)
 
 
+class RenamesWait(Check):
+    """A consumer's first attempt under a new name overtakes none of its earlier messages, and ends no pause."""
+
+    def __init__(self, checks):
+        super().__init__(checks)
+        self._has_been_resumed = {}  # by new name: whether the old one was ever seen running since
+
+    def entry_applied(self, ledger):
+        for name, number in self.cluster.former_names.items():
+            if ledger.consumer_id(name) is not None and not self._has_been_resumed.get(name):
+                is_paused = number in ledger.consumers and self.truth.model.consumers[number].paused
+                self._has_been_resumed[name] = not is_paused
+
+    def attempted(self, request):
+        name, ledger = request.definition.name, request.process.engine.ledger
+        number, model = self.cluster.former_names.get(name), self.truth.model
+        if number not in ledger.consumers or number not in model.names.values():
+            return
+        old = model.consumers[number]
+        if not self._has_been_resumed[name]:
+            self.fail(f"{name} is attempted, although it replaces the paused {old.name}")
+        start = ledger.consumers[request.consumer].from_position
+        pending = (x for x in model.own(old) if x <= start and x not in old.results)
+        if request.definition.order != "none" and (earlier := next(pending, None)):
+            self.fail(f"{name} is attempted before position {earlier} of {old.name}")
+
+
 class OneInFlightPerKey(Check):
     """Ordered delivery: a pipeline has at most one message or letter per key in flight."""
 

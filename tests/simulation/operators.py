@@ -131,6 +131,28 @@ class Operators:
         definition = cluster.make_consumer(f"late-{self._late}", ())
         return self.define(process, definition)
 
+    def _rename(self, process, name, fault, rng):
+        """Define a consumer again under a new name, while it is paused or its destination is down."""
+        cluster, ledger = self._cluster, process.engine.ledger
+        old = ledger.consumers[ledger.consumer_id(name)]
+        if self._late >= LATE_MAX or old.replay_of:
+            return False
+        self._late += 1
+        new = replace(old.definition, name=f"late-{self._late}", from_="now")
+        cluster.make_consumer(new.name, new.routes)
+        cluster.former_names[new.name] = old.id
+        if fault.power:
+            self._pause(process, name, replace(fault, for_s=fault.for_s + 2), rng)
+        else:
+            cluster.consumers[name].set_mode("gone")
+            cluster.world.after(fault.for_s + 2, cluster.consumers[name].set_mode, "well")
+        cluster.world.after(AGAIN_S, self._define_on_leader, new)
+        return None
+
+    def _define_on_leader(self, definition):
+        if (leader := self._cluster.leader) is not None:
+            self._run_request(leader, Operators.define, definition)
+
     def define(self, process, definition):
         """Propose a definition as `crowd.admin.ops.consumers.ConsumerAdmin.apply` does."""
         command = ApplyConfig(process.name, NO_FILE_HASH, (), (definition,))
@@ -344,6 +366,7 @@ COMMANDS = {
     "consumer-skip": Operators._skip,
     "consumer-remove": Operators._remove,
     "consumer-add": Operators._add,
+    "consumer-rename": Operators._rename,
     "consumer-order": Operators._order,
     "consumer-pace": Operators._change_limits,
     "consumer-filter": Operators._filter,

@@ -140,6 +140,7 @@ TARGETED_KINDS = (
     "consumer-retry",
     "consumer-filter",
     "consumer-degraded",
+    "consumer-rename",
     *FILES,
 )
 """Drawn only by the targeted profiles in `TARGETED_PROFILES`, since their preconditions are rare."""
@@ -261,6 +262,10 @@ FAMILIES["bulk"] = (
     "trap-sync", "trap-write", "trap-send", "trap-commit", "power", "replace-disk", "slow-link",
     "messages-erase", "messages-erase", "consumer-poison", "consumer-pause", "consumer-add",
 )  # fmt: skip
+FAMILIES["renames"] = (
+    "consumer-rename", "consumer-failing", "consumer-gone", "consumer-poison", "consumer-pause",
+    "consumer-remove", "letters-replay", "kill", "cut-off", "restart",
+)  # fmt: skip
 FAMILIES["ids"] = FAMILIES["keys"]
 FAMILIES["resends"] = (
     "consumer-filter", "consumer-filter", "consumer-poison", "consumer-pause", "consumer-skip",
@@ -280,7 +285,7 @@ COMBINED = "combined"
 """The profile in which erasure, relocation, snapshots, replaced disks and changed consumers interact."""
 COMBINED_SHARE = 0.15
 """Share of the ordinary seeds that run `COMBINED` instead of the profile that they drew."""
-BIASED_PROFILES = ("letters", "ordering", "retries", "retry-now", "poison")
+BIASED_PROFILES = ("letters", "ordering", "retries", "retry-now", "poison", "renames")
 """Targeted profiles that also bias the consumers' settings."""
 TARGETED_PROFILES = (
     "bugs",

@@ -105,3 +105,14 @@ def format_message(message: JsonObject, *, reveal: bool = False) -> list[str]:
     if body:
         lines.append(repr(body[:256])[2:-1])
     return [*lines, f"({message['body_bytes']:,} bytes of binary data; use --json to get them)"]
+
+
+def last_failure(consumer: JsonObject) -> str:
+    """Return why a consumer's last attempt failed, or "" if that no longer delays a message."""
+    delivery = consumer.get("delivery") or {}
+    is_delayed = consumer.get("backlog") or consumer.get("replaying") or delivery.get("troubles")
+    if is_delayed and delivery.get("last_problem"):
+        return str(delivery["last_problem"])
+    if delivery.get("waiting") and not delivery.get("attempts"):
+        return "no details, because a previous leader made it"
+    return ""

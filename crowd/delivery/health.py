@@ -135,7 +135,7 @@ class ConsumerHealth:
         if self._skip_throttle.allow(now_s):
             self._log.warn(
                 'consumer {consumer}: its backlog is full, so `when_full = "skip"` drops new messages '
-                "({total} skipped in total). To send them later, use `crowd replay {consumer}`",
+                "({total} skipped in total). To send them later, use `crowd replay {consumer} --since TIME`",
                 consumer=self._name, total=skipped_total,
             )  # fmt: skip
 

@@ -311,18 +311,7 @@ def consumer_alerts(
         )
     is_blocked = dead_letters_block and bool(dead_letter_count and report.in_line)
     if not (found or report.paused) and backlog_age_s > OLD_BACKLOG_S:
-        title = f"{name} is falling behind: its oldest pending message is {format_duration(backlog_age_s, coarse=True)} old"
-        why = f"The consumer has {format_count(report.backlog, 'pending message')}, and is receiving {report.per_s:,g} per second"
-        do = "If the consumer can handle more load, raise its `concurrency` or `rate`"
-        # Retries are the cause if the rest of the backlog would drain within a minute.
-        rest = report.backlog - report.waiting - report.in_line
-        if report.waiting and rest < 60 * (report.per_s + 1):
-            why = f"Retrying {format_count(report.waiting, 'message')} after failed deliveries"
-            do = "List these messages with the following command, then run `crowd why ID` to see the errors"
-            show = f"crowd consumer pending {name}"
-        elif is_blocked:
-            do, show = f"Replay or purge its dead letters. {do}", dead_list
-        found.append(Alert("CrowdMessagesWait", name, title, why, do, show))
+        found.append(_old_backlog_alert(report, backlog_age_s, is_blocked=is_blocked))
     if dead_letter_count:
         title = f"{name} has {format_count(dead_letter_count, 'dead letter')}"
         title += ', and on_dead_letter = "block" stops later messages' if is_blocked else ""
@@ -340,6 +329,28 @@ def consumer_alerts(
         )
         found.append(Alert("CrowdDeadLetters", name, title, why, do, dead_list))
     return found
+
+
+def _old_backlog_alert(report: DeliveryProgress, age_s: float, *, is_blocked: bool) -> Alert:
+    name = report.name
+    title = f"{name} is falling behind: its oldest pending message is {format_duration(age_s, coarse=True)} old"
+    why = f"The consumer has {format_count(report.backlog, 'pending message')}, and is receiving {report.per_s:,g} per second"
+    do = "If the consumer can handle more load, raise its `concurrency` or `rate`"
+    show = f"crowd consumer show {name}"
+    # Retries are the cause if the rest of the backlog would drain within a minute.
+    rest = report.backlog - report.waiting - report.in_line
+    if report.held and report.breaker == "closed":
+        why, do = (
+            f"Delivery is suspended: {report.held}",
+            "Remove that cause. Nothing has been lost",
+        )
+    elif report.waiting and rest < 60 * (report.per_s + 1):
+        why = f"Retrying {format_count(report.waiting, 'message')} after failed deliveries"
+        do = "List these messages with the following command, then run `crowd why ID` to see the errors"
+        show = f"crowd consumer pending {name}"
+    elif is_blocked:
+        do, show = f"Replay or purge its dead letters. {do}", f"crowd dlq list --consumer {name}"
+    return Alert("CrowdMessagesWait", name, title, why, do, show)
 
 
 def _describe_open_breaker(report: DeliveryProgress) -> str:

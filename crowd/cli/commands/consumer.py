@@ -23,7 +23,7 @@ from crowd.cli.consumer_queries import (
     fetch_consumers_from_node,
     settings_of,
 )
-from crowd.cli.formatting import mask_last_error
+from crowd.cli.formatting import last_failure, mask_last_error
 from crowd.cli.freshness import select_newest_current_node
 from crowd.cli.output import fetch_and_print
 from crowd.cli.redelivery_guard import require_protected_redeliveries
@@ -368,9 +368,7 @@ def describe_state(consumer: JsonObject) -> str:
         return str(delivery["held"])
     if delivery.get("silent"):
         return "not responding"
-    problem = (consumer["backlog"] or consumer.get("replaying")) and delivery.get("last_problem")
-    if not problem and delivery.get("waiting") and not delivery.get("attempts"):
-        problem = "no details, because a previous leader made it"
+    problem = last_failure(consumer)
     return f"retrying; the last attempt failed: {problem}" if problem else "healthy"
 
 

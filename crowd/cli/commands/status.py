@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from crowd.cli.admin_client import JsonObject, endpoints_from_options
 from crowd.cli.cluster_status import endpoint_of, fetch_cluster_status, most_up_to_date_node
-from crowd.cli.formatting import format_time, mask_last_error
+from crowd.cli.formatting import format_time, last_failure, mask_last_error
 from crowd.cli.output import CommandOutput, print_output
 from crowd.cli.terminal import ExitStatus, SeverityColor, colorize
 from crowd.delivery.scheduling.outcome import DETAILS_WITHHELD
@@ -121,14 +121,15 @@ def format_readiness(node: JsonObject) -> str:
 
 
 def _format_backlog_cause(consumer: JsonObject) -> list[str]:
-    """Format why a consumer's backlog grows: it is paused, or its last delivery attempt failed."""
+    """Format why a consumer's backlog grows: it is paused or suspended, or its last attempt failed."""
     if consumer.get("paused"):
         return [colorize("paused", SeverityColor.WARNING)]
     delivery = consumer.get("delivery") or {}
-    pending = consumer.get("backlog") or consumer.get("replaying")
-    problem = (pending or delivery.get("troubles")) and delivery.get("last_problem")
-    problem = problem and (delivery.get("last_error") or problem)  # it requires the admin token
-    return [colorize(f"the last attempt failed: {problem}", SeverityColor.BAD)] if problem else []
+    if problem := last_failure(consumer):
+        problem = delivery.get("last_error") or problem  # it requires the admin token
+        return [colorize(f"the last attempt failed: {problem}", SeverityColor.BAD)]
+    suspension = consumer.get("backlog") and delivery.get("held")
+    return [colorize(suspension, SeverityColor.WARNING)] if suspension else []
 
 
 def _format_all_filtered(consumer: JsonObject) -> list[str]:

@@ -284,6 +284,11 @@ def test_alerts_are_printed_last_with_advice():
         ({"paused": True}, ", paused"),
         ({"delivery": {"last_problem": "answered 500"}}, ", the last attempt failed: answered 500"),
         ({"delivery": {"last_problem": "answered 422"}, "backlog": 0}, ""),  # already dead-lettered
+        ({"delivery": {"held": "waiting to replace old"}}, ", waiting to replace old"),
+        (
+            {"delivery": {"waiting": 1, "attempts": 0}},
+            ", the last attempt failed: no details, because a previous leader made it",
+        ),
     ],
 )
 def test_a_consumers_line_says_why_its_backlog_grows(more, expected):

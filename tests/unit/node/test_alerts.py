@@ -31,9 +31,10 @@ def test_alert_title_is_specific_to_the_destination_type(answer, title):
     assert answer in alert.why
 
 
-def progress(backlog, waiting, in_line):
+def progress(backlog, waiting, in_line, held=""):
     return SimpleNamespace(
-        name="shop", paused=False, troubles={}, per_s=5.0, backlog=backlog, waiting=waiting, in_line=in_line
+        name="shop", paused=False, troubles={}, per_s=5.0, backlog=backlog, waiting=waiting, in_line=in_line,
+        held=held, breaker="closed",
     )  # fmt: skip
 
 
@@ -54,6 +55,12 @@ def test_alert_suggests_concurrency_only_if_retries_are_not_the_cause(
     )
     assert alert.title == "shop is falling behind: its oldest pending message is 60 minutes old"
     assert text in alert.do
+
+
+def test_alert_names_the_cause_of_a_suspension():
+    report = progress(9_000, 0, 0, held="waiting to replace old")
+    (alert,) = consumer_alerts(report, dead_letter_count=0, backlog_age_s=3600.0)
+    assert ("waiting to replace old" in alert.why, "concurrency" in alert.do) == (True, False)
 
 
 @pytest.mark.parametrize("blocks", [False, True])

@@ -60,7 +60,10 @@ class ConflictTable:
 
     def is_overridden(self, table: ConsumerDefinition) -> bool:
         """Return whether a command overrode this table, so that its filter promises nothing."""
-        return digest_consumer(table) in self._overridden
+        return self.is_digest_overridden(digest_consumer(table))
+
+    def is_digest_overridden(self, table_digest: bytes) -> bool:
+        return table_digest in self._overridden
 
     def has_foreign_filter(
         self, node: str, current: ConsumerDefinition, message_shape: bytes

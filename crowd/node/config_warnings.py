@@ -246,6 +246,7 @@ def _overridden_warning(descriptions: Sequence[str], first_name: str, node: str)
         WarningKind.CONSUMER_OVERRIDDEN,
         "A consumer differs from its table in the configuration file",
         f"the cluster's definition of {abbreviate_names(descriptions)} is in force and differs from node {node}'s file",
-        f"if the file is outdated, load the current one. Otherwise, to keep the definition, edit the table to match `crowd consumer show {first_name}`; "
+        f"if the file is outdated, load the current one. Otherwise, to keep the definition, edit the table to match `crowd consumer show {first_name}`, "
+        "and undo any edit of the routes that it depends on; "
         "to use the table instead, run `crowd consumer apply` with it",
     )

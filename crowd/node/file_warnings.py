@@ -156,7 +156,8 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         yield (
             "on a new disk or with restored data, a node responds 503 while a consumer's "
             "definition differs from its table in more than the pace; "
-            "`crowd consumer apply` with either one ends that"
+            "`crowd consumer apply` with either one ends that. It refuses a copy of the definition that was "
+            "written for other producers, claims or `bulk`, until you apply that with --force"
         )
     if (
         is_upgrade

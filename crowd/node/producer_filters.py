@@ -61,6 +61,15 @@ def undefined_replacements(
     return sorted((after - before if after & defined else after) - defined)
 
 
+def names_successors(old: ConsumerSettings, new: ConsumerSettings, defined: set[str]) -> bool:
+    """Return whether `new` adds a producer's name beside each undefined one, and treats both alike."""
+    undefined, message_filter = named_producers(new) - defined, new.message_filter
+    added = (named_producers(new) - named_producers(old)) & defined
+    if message_filter is None or not 0 < len(undefined) <= len(added):
+        return False
+    return all(any(selects_alike(message_filter, x, each) for each in added) for x in undefined)
+
+
 def passes_only_old_name(
     old: ConsumerSettings, new: ConsumerSettings, name: str, renamed: str
 ) -> bool:

@@ -22,6 +22,7 @@ from crowd.node.config_edits import consumers_in_force, digest_options
 from crowd.node.producer_filters import (
     defined_producers,
     named_producers,
+    names_successors,
     passes_only_old_name,
     possible_renames,
     selects_alike,
@@ -32,7 +33,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from crowd.config.loader import Configuration
-    from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.node.compared_routes import ComparedRoutes
 
@@ -65,7 +65,7 @@ def find_stale_names(
             if before and has_record:
                 renames = possible_renames(before.producers, after.producers)
             elif table.name not in in_force or (
-                routes.is_restored and _names_successors(current, table, defined)
+                routes.is_restored and names_successors(current, table, defined)
             ):
                 continue
             else:
@@ -80,15 +80,6 @@ def find_stale_names(
                 ):
                     yield StaleName(table.name, path, old, new, is_reused, has_record)
                     break
-
-
-def _names_successors(old: ConsumerSettings, new: ConsumerSettings, defined: set[str]) -> bool:
-    """Return whether `new` adds a producer's name beside each undefined one, and treats both alike."""
-    undefined, message_filter = named_producers(new) - defined, new.message_filter
-    added = (named_producers(new) - named_producers(old)) & defined
-    if message_filter is None or not 0 < len(undefined) <= len(added):
-        return False
-    return all(any(selects_alike(message_filter, x, each) for each in added) for x in undefined)
 
 
 def find_stale_filters(

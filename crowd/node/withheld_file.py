@@ -35,6 +35,7 @@ from crowd.node.selector_edits import ID_REMEDY, ORDER_REMEDY, TRANSFORM_REMEDY
 from crowd.node.stale_filters import StaleName, find_stale_filters, find_stale_names
 from crowd.node.stale_selectors import StaleSelector, find_stale_selectors
 from crowd.node.stale_transforms import find_stale_transforms
+from crowd.node.unapplied_tables import AdoptedSelector, find_adopted_selectors
 from crowd.node.undone_commands import extended_subscriptions, undone_options
 from crowd.node.variable_edits import MisreadRoute, find_misread_routes
 
@@ -130,6 +131,7 @@ def find_objections(
             "give every member these routes and producers first, and subscribe the consumer in a later edit",
         )
     yield from filter_objections(config, ledger, compared_routes(config, ledger, record))
+    yield from map(_adoption_objection, find_adopted_selectors(config, ledger, record.files))
     yield from map(_other_name_objection, find_early_names(config, ledger, record.files))
     yield from stale_value_objections(config, ledger, record.files)
     yield from map(_restriction_objection, find_restricting_edits(config, ledger, record.files))
@@ -249,6 +251,17 @@ def _selector_objection(stale: StaleSelector) -> Objection:
         "different events could have the same ID and be discarded"
     )
     return Objection(cause, ID_REMEDY, frozenset({path}))
+
+
+def _adoption_objection(adopted: AdoptedSelector) -> Objection:
+    name, option, value, paths = adopted
+    return Objection(
+        f"the {option} in force for consumer {name} reads {value}, and was written for other producers, claims or `bulk` "
+        f"than this file has on {abbreviate_names(sorted(paths))}, so it could miss or gain messages",
+        "to keep the definition, also use the routes that it was written for. Otherwise adapt the table to this file's routes, "
+        "and run `crowd consumer apply` with it. If the definition fits them as it is, first run `crowd consumer apply --force` with this file",
+        paths,
+    )
 
 
 def _other_name_objection(sender: OtherName) -> Objection:

@@ -123,6 +123,16 @@ class FileDigests(msgspec.Struct, frozen=True):
         return self.restrictions.get(path), shape and (shape.methods, shape.message)
 
 
+class RestoredNodeCandidates(msgspec.Struct, frozen=True):
+    """The members that may be the node of the restore at `restore_index`, and have no accepted file.
+
+    Each has its journal ID, which a new disk changes.
+    """
+
+    restore_index: int = 0
+    members: tuple[tuple[str, bytes], ...] = ()
+
+
 class _Contents(msgspec.Struct, frozen=True):
     files: tuple[FileDigests, ...] = ()
     logged_index: int = 0
@@ -134,7 +144,7 @@ class _Contents(msgspec.Struct, frozen=True):
     reload_problems: tuple[str, ...] = ()
     config_path: bytes = b""
     restored_hash: bytes = b""
-    checked_restore_index: int = 0
+    restored_node: RestoredNodeCandidates = RestoredNodeCandidates()
 
 
 def _read(filesystem: FileSystem, directory: str) -> _Contents:
@@ -211,7 +221,7 @@ def write_predecessor(filesystem: FileSystem, directory: str, file: FileDigests)
     contents = _read(filesystem, directory)
     newest = contents.files[-1].file_hash if contents.files else b""
     contents = msgspec.structs.replace(
-        contents, predecessor=file, restored_hash=newest, checked_restore_index=0
+        contents, predecessor=file, restored_hash=newest, restored_node=RestoredNodeCandidates()
     )
     _write(filesystem, directory, contents)
 
@@ -271,12 +281,12 @@ class ConfigRecord:
         return self._contents.restored_hash if self.predecessor else b""
 
     @property
-    def checked_restore_index(self) -> int:
-        """The log index of the last restore whose node is known to have logged a file, or to be removed."""
-        return self._contents.checked_restore_index
+    def restored_node(self) -> RestoredNodeCandidates:
+        return self._contents.restored_node
 
-    def on_restore_checked(self, index: int) -> None:
-        self._save(msgspec.structs.replace(self._contents, checked_restore_index=index))
+    def set_restored_node(self, candidates: RestoredNodeCandidates) -> None:
+        if candidates != self.restored_node:
+            self._save(msgspec.structs.replace(self._contents, restored_node=candidates))
 
     @property
     def awaits_first_check(self) -> bool:

@@ -94,6 +94,7 @@ class ConfigFileProposer:
         self._restored = RestoredNode(record)
         self._recent = RecentPositions()
         self._members: set[str] = set()
+        self._awaited: list[str] = []
         self._withheld_files: dict[str, tuple[bytes, int]] = {}
         self._broken: BrokenPromises | None = None  # cache
         self._in_conflict: set[str] | None = None  # cache
@@ -395,7 +396,9 @@ class ConfigFileProposer:
         succession.
         """
         own = self.configuration
-        self._observe_voters()
+        if (awaited := self._restored.awaited(self._engine.ledger)) != self._awaited:
+            self._awaited = awaited  # one that lost its disk is still a member
+            self._forget_broken_promises()
         if self._is_caught_up:
             self._recent.on_applied(self._engine.clock.seconds(), self._engine.ledger.last_position)
         if self._engine.ledger.members.keys() != self._members:  # a removal takes a file with it

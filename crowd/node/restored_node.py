@@ -5,7 +5,8 @@ has logged its file, no leader delivers, and an empty member logs only a file th
 
 The ledger does not name it. It was the new cluster's only voter, so it is in every set of voters that a
 process has seen. A member that first saw the cluster after the promotions has more candidates, and waits for
-all of them. Its record keeps the end of the wait, which a checkpoint would not show.
+all of them. Its record keeps them, because a checkpoint would not show that. A member waits only for
+those that voted before it did, so no two wait for each other.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from crowd.model.warning import ConfigWarning, WarningKind
+from crowd.node.config_record import RestoredNodeCandidates
 from crowd.node.previous_file import is_accepted_file
 from crowd.node.withheld_file import Objection
 
@@ -29,28 +31,26 @@ _REMEDY: Final = "correct the file that {0} withholds, or start that node if it 
 class RestoredNode:
     def __init__(self, record: ConfigRecord) -> None:
         self._record = record
-        self._restore_index = 0
-        self._candidates: list[str] = []
 
     def awaited(self, ledger: Ledger) -> list[str]:
         """Return the members that may be the restored node, and have no accepted file.
 
         Call it whenever entries are applied. After a restore, the result only shrinks.
         """
-        if (origins := ledger.ids.origins) and origins[-1].index != self._restore_index:
-            self._restore_index = origins[-1].index
-            is_checked = self._record.checked_restore_index == self._restore_index
-            self._candidates = [] if is_checked else sorted(ledger.members)
-        if self._candidates:
-            self._candidates = [x for x in self._candidates if self._is_awaited(x, ledger)]
-            if not self._candidates:
-                self._record.on_restore_checked(self._restore_index)
-        return self._candidates
-
-    def _is_awaited(self, name: str, ledger: Ledger) -> bool:
-        member = ledger.members.get(name)
-        is_original = member is not None and member.is_voter and member.since == self._restore_index
-        return is_original and name not in ledger.config_hash_by_node
+        if not (origins := ledger.ids.origins):
+            return []
+        index, known = origins[-1].index, self._record.restored_node
+        if known.restore_index == index and not known.members:
+            return []
+        voters = tuple(
+            (name, each.journal_id)
+            for name, each in sorted(ledger.members.items())
+            if each.is_voter and each.since == index and name not in ledger.config_hash_by_node
+        )
+        if known.restore_index == index:
+            voters = tuple(each for each in voters if each in known.members)
+        self._record.set_restored_node(RestoredNodeCandidates(index, voters))
+        return [name for name, _ in voters]
 
 
 def early_file_objections(
@@ -61,7 +61,7 @@ def early_file_objections(
     if not (awaited and is_empty) or is_accepted_file(config, ledger):
         return []
     name, paths = " or ".join(awaited), frozenset(each.path for each in config.routes)
-    cause = f"only the restored node ({name}) can compare it with the old cluster's file, and no file of that node has been accepted"
+    cause = f"only the restored node can compare it with the old cluster's file. That may be {name}, and no file of that node has been accepted"
     return [Objection(cause, _REMEDY.format(awaited[0]), paths, ends_with_rollout=True)]
 
 

@@ -128,6 +128,16 @@ DEFINITIONS = (
         test="tests/unit/node/test_renamed_consumers.py::test_files_show_whether_a_consumer_replaces_another",
     ),
     Mutation(
+        "restriction: a file adopts a filter for other routes", "a table that never applied confirms no edit of the routes",
+        "crowd/node/withheld_file.py", "find_adopted_selectors(config, ledger, record.files))", "())",
+        test="tests/unit/node/test_unapplied_tables.py::test_table_cannot_be_matched_to_a_filter_with_the_old_name",
+    ),
+    Mutation(
+        "restriction: members wait for a lost disk", "the wait for the restored node ends with its disk",
+        "crowd/node/config_sync.py", "still a member\n            self._forget_broken_promises()\n", "still a member\n",
+        test="tests/unit/node/test_restored_routes.py::test_no_member_waits_for_a_restored_node_that_lost_its_disk",
+    ),
+    Mutation(
         "restriction: a second start forgets an edit", "a restored backlog goes to no old address",
         SELECTOR, "self._record.restored_hash or ", "",
         test="tests/unit/node/test_restored_routes.py::test_edit_before_the_first_start_outlives_a_restart",

@@ -222,7 +222,7 @@ def test_removal_of_a_lost_restored_node_ends_the_wait():
 def test_empty_members_wait_for_the_restored_nodes_checks(log_format):
     more = OLD + route("/more")
     cluster = rebuild(commanded(OLD, ON_OLD, first_format=log_format), MOVED, False, more)
-    assert "only the restored node (a)" in str(cluster.proposers["b"].objections())
+    assert "That may be a," in str(cluster.proposers["b"].objections())
     assert not any(serves(cluster, each, "/other") for each in "bc")
     cluster.reload("a", more).run(3)
     assert all(serves(cluster.sync(), each, "/more") for each in "abc")
@@ -259,6 +259,22 @@ def test_restarted_members_do_not_wait_for_an_empty_one():
     cluster = rebuild(commanded(OLD, ON_OLD), OLD, has_record=False, others=MOVED)
     assert cluster.restart("a", OLD + route("/more")).run(5).is_applied("a")
     assert not holding(cluster.restart("c").run(5))
+
+
+@pytest.mark.parametrize("is_seen", [True, False])
+def test_no_member_waits_for_a_restored_node_that_lost_its_disk(is_seen):
+    more = OLD + route("/more")
+    cluster = rebuild(commanded(OLD, ON_OLD), MOVED, False, more)
+    cluster.crash("a")
+    cluster.wipe("a")
+    record = cluster.proposers["b"]._record
+    before = record.restored_node
+    cluster.files["a"] = MOVED
+    cluster.start("a").run(10)
+    if not is_seen:  # as if b had applied the demotion and the promotion together
+        record.set_restored_node(before)
+    assert "a" not in cluster.proposers["b"].awaited_members()
+    assert all(serves(cluster, each, "/more") for each in "bc")
 
 
 def test_only_the_record_shows_a_late_process_that_the_wait_has_ended():

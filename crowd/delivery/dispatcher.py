@@ -15,6 +15,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
@@ -137,7 +138,8 @@ class Dispatcher(Service):
         self._watchdog: Timer | None = None
         self._is_leader = False
         self.since_s = 0.0
-        """When this node last started delivering."""
+        """When this node last started delivering, or became a leader that may not deliver yet."""
+        self.delay_reason = ""
         self._draining = False
         self._failed = False
         self._is_running = False
@@ -151,6 +153,12 @@ class Dispatcher(Service):
 
     # --- Events ---
 
+    def delay_delivery(self, reason: str) -> None:
+        """Record why this leader has not called `start_delivering`, for the consumers' status."""
+        if not self._is_leader:
+            self.since_s = self.since_s if self.delay_reason else self._clock.seconds()
+            self.delay_reason = reason
+
     def start_delivering(self) -> None:
         """Start delivery, once this node is the leader *and* has applied earlier terms' entries.
 
@@ -158,13 +166,14 @@ class Dispatcher(Service):
         """
         if self._is_leader or self._draining or self._failed:
             return
-        self._is_leader = True
+        self._is_leader, self.delay_reason = True, ""
         self.since_s = self._clock.seconds()
         self._log.info("started delivering messages")
         self.on_entries_applied()
 
     def stop_delivering(self) -> None:
         """Stop, ignoring the results of attempts in flight. The next leader repeats them."""
+        self.delay_reason = ""
         if not self._is_leader:
             return
         self._is_leader = False
@@ -586,10 +595,11 @@ class Dispatcher(Service):
     def progress_of_consumers(self) -> tuple[DeliveryProgress, ...]:
         """Return each consumer's delivery status, by id. A follower reports them as idle."""
         ledger, pipelines, now_s = self._ledger, self._pipelines, self._clock.seconds()
-        return tuple(
+        reports = (
             consumer_progress(ledger, each, pipelines.get(each), self.failures.get(each), now_s)
             for each in sorted(ledger.consumers)
         )
+        return tuple(replace(x, held=x.held or self.delay_reason) for x in reports)
 
     def pipeline(self, consumer: ConsumerId) -> DeliveryPipeline | None:
         """Return a consumer's pipeline, if this node delivers to it. Callers must not modify it."""

@@ -15,6 +15,9 @@ if TYPE_CHECKING:
 CONFIG_SYNC_TIMEOUT_S: Final = 2.0
 """How long a new leader delays delivery until its configuration, proposed twice a second, commits."""
 
+_AWAITS_OWN_FILE: Final = "the new leader is logging its configuration file"
+_AWAITS_RESTORED_FILE: Final = "the restored cluster has not accepted its configuration file"
+
 
 @dataclass(eq=False)
 class DeliveryStarter:
@@ -35,6 +38,7 @@ class DeliveryStarter:
         self._is_leader = is_leader
         if is_leader:
             self._clock.callLater(CONFIG_SYNC_TIMEOUT_S, self._start_if_leader)
+            self._dispatcher.delay_delivery(_AWAITS_OWN_FILE)
             self.on_entries_applied()
         else:
             self._dispatcher.stop_delivering()
@@ -48,6 +52,7 @@ class DeliveryStarter:
             return
         is_held = self._is_held()
         if is_held or was_held:  # the file that ends a hold also needs time to commit
+            self._dispatcher.delay_delivery(_AWAITS_RESTORED_FILE if is_held else _AWAITS_OWN_FILE)
             self._clock.callLater(
                 CONFIG_SYNC_TIMEOUT_S, partial(self._start_if_leader, was_held=is_held)
             )

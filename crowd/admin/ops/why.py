@@ -263,6 +263,11 @@ class MessageDeliveryExplainer:
         if pipeline is None and (failure := self.dispatcher.failures.get(consumer)) is not None:
             why = f"the circuit breaker of {known.settings.name} is open ({failure.reason})"
             return WaitReason("held", why, failure.advice)
+        if reason := self.dispatcher.delay_reason:
+            why = f"delivery to {known.settings.name} is suspended: {reason}"
+            return WaitReason(
+                "backlog", why, "If this persists, follow the advice of `crowd status`"
+            )
         if pipeline is None or not engine.lease.is_valid():
             detail = f"{engine.member.node} is the leader, but cannot confirm that it has a quorum, so delivery is suspended"
             do = "Retry in a few seconds. If this persists, run `crowd status` to find the unreachable nodes"

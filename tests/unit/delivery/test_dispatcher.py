@@ -1305,3 +1305,12 @@ def test_attempts_and_deliveries_are_timed(more):
     assert sum(pipeline.stats.delays.counts) == 3
     assert sum(pipeline.stats.attempt_times.counts) == (1 if more else 3)
     assert pipeline.stats.attempt_times.seconds > 0.3
+
+
+@pytest.mark.parametrize("event", ["start_delivering", "stop_delivering"])
+def test_consumers_report_a_delayed_start_until_it_ends(event):
+    dispatcher = Node(Cluster(consumer("c"))).dispatcher
+    dispatcher.delay_delivery("a reason")
+    assert dispatcher.progress_of_consumers()[0].held == "a reason"
+    getattr(dispatcher, event)()
+    assert dispatcher.progress_of_consumers()[0].held == ""

@@ -19,6 +19,9 @@ class Leader:
         )
         self.starter.on_leadership_changed(True)
 
+    def delay_delivery(self, reason):
+        self.delay_reason = reason
+
     def start_delivering(self):
         self.is_delivering = True
 
@@ -69,3 +72,11 @@ def test_leader_with_an_applied_file_waits_for_the_restored_node():
     leader.is_held = False
     leader.starter.on_entries_applied()
     assert leader.is_delivering
+
+
+def test_leader_says_why_it_does_not_deliver():
+    leader = Leader()
+    leader.is_held = True
+    assert "logging its configuration file" in leader.delay_reason
+    leader.clock.advance(CONFIG_SYNC_TIMEOUT_S)
+    assert "restored cluster" in leader.delay_reason

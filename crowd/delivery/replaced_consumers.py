@@ -43,7 +43,7 @@ def reason_to_delay_start(new: Consumer, ledger: LedgerQueries) -> str:
     for old in ledger.non_replay_consumers():
         if old.id >= new.id:
             continue
-        if (reason := _unfinished(old, new, ledger)) and _replaces(new, old, ledger):
+        if (reason := _unfinished(old, new, ledger)) and replaces(new, old, ledger):
             return f"waiting to replace {old.settings.name}, which has the same destination and {reason}"
     return ""
 
@@ -63,7 +63,7 @@ def _unfinished(old: Consumer, new: Consumer, ledger: LedgerQueries) -> str:
     return ""
 
 
-def _replaces(new: Consumer, old: Consumer, ledger: LedgerQueries) -> bool:
+def replaces(new: Consumer, old: Consumer, ledger: LedgerQueries) -> bool:
     """Return whether a member's file has `new` in place of `old`. Without one, only a duplicate counts."""
     if destination_identity(old.settings) != destination_identity(new.settings):
         return False

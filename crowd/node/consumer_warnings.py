@@ -17,8 +17,7 @@ import msgspec
 from twisted.logger import Logger
 
 from crowd.config.destinations import VOID, destination_of, sqs_over_http_warning
-from crowd.delivery.replaced_consumers import destination_identity, shares_order
-from crowd.ledger.revisions import consumer_label
+from crowd.delivery.replaced_consumers import destination_identity, replaces
 from crowd.ledger.table_changes import altering_options
 from crowd.model.command import NO_FILE_HASH
 from crowd.model.warning import ConfigWarning, WarningKind
@@ -32,7 +31,6 @@ if TYPE_CHECKING:
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
     from crowd.model.command import ApplyConfig
-    from crowd.node.config_record import FileDigests
 
 FILE_NAME: Final = "file-consumers.json"
 
@@ -84,7 +82,7 @@ class ConsumerWarningTracker:
         for gone in self._from_file.keys() & ledger.removed_consumers.keys():
             del self._from_file[gone]
         self._save_if_changed()
-        pairs = _duplicate_pairs(consumers)
+        pairs = *_duplicate_pairs(consumers), *_replaced_pairs(consumers, self._from_file, ledger)
         # During a rename, an outdated file has only the name that is to be removed.
         file = ledger.promises.files.get(current_member(ledger))
         current = file.by_consumer if file else named
@@ -137,55 +135,81 @@ def _duplicate_pairs(consumers: list[Consumer]) -> Iterator[tuple[Consumer, Cons
         routes[key] = routes.get(key, 0) | consumer.route_mask
 
 
+def _replaced_pairs(
+    consumers: list[Consumer], from_file: Container[int], ledger: Ledger
+) -> Iterator[tuple[Consumer, Consumer]]:
+    """Yield a consumer that a file has dropped, and one with another filter that takes its place."""
+    files = ledger.promises.files.values()
+    for old in (each for each in consumers if each.id in from_file):
+        name, message_filter = old.settings.name, old.settings.message_filter
+        if (
+            all(name in each.by_consumer for each in files)
+            or destination_of(old.settings.url) is VOID
+        ):
+            continue
+        for new in consumers:
+            is_rival = new.id > old.id and new.route_mask & old.route_mask
+            if (
+                is_rival
+                and new.settings.message_filter != message_filter
+                and replaces(new, old, ledger)
+            ):
+                yield old, new
+
+
 def _duplicate_consumer_warning(
     first: Consumer, second: Consumer, configured_names: Container[str], ledger: Ledger
 ) -> ConfigWarning:
     older, newer = first.settings.name, second.settings.name
-    surplus = newer if older in configured_names else older
-    do = f"remove one with `crowd consumer remove {surplus}`"
+    kept, removed = (first, second) if older in configured_names else (second, first)
+    surplus = removed.settings.name
+    do = (
+        f"remove one with `crowd consumer remove {surplus}`{_backlog_advice(removed, kept, ledger)}"
+    )
     if surplus in configured_names:
         do = f"give the two consumers different `routes`, or delete one from the configuration files and run `crowd consumer remove {surplus}`"
-    elif surplus == older:
-        do += _backlog_advice(first, second, ledger)
-    return ConfigWarning(WarningKind.DUPLICATE, f"{older} and {newer} deliver every message twice",
-        f"consumers {older} and {newer} send the same routes to the same destination",
-        do, surplus,
-    )  # fmt: skip
-
-
-def _backlog_advice(old: Consumer, successor: Consumer, ledger: Ledger) -> str:
-    older, newer = old.settings.name, successor.settings.name
-    if not _has_all_pending(successor, old, ledger):
-        advice = f". First let it deliver its backlog, and resume it if it is paused: {newer} may lack those messages"
-        return advice if old.backlog else ""
-    advice = f". If it has a backlog, add `--backlog drop`: {newer} also gets those messages"
-    if not shares_order(old.settings, successor.settings):
-        return advice
-    # If the old one stopped behind its successor, its copy of an older write would stay the last.
-    is_behind = successor.watermark > old.watermark or successor.settled.values_after(
-        old.watermark, 1
+    elif surplus == newer:
+        do += f". To finish a rename instead, replace {older} with {newer} in the files"
+    why = f"consumers {older} and {newer} send the same routes to the same destination"
+    if first.settings.message_filter != second.settings.message_filter:
+        why += f", and {surplus} still sends what its own filter selects"
+    return ConfigWarning(
+        WarningKind.DUPLICATE, f"{older} and {newer} deliver every message twice", why, do, surplus
     )
-    if successor.has_started and (is_behind or not successor.paused):
-        return (
-            f". If it has a backlog, pause {newer} and let {older} catch up, until `crowd status` says that you can drop it. "
-            "Otherwise an older message can be the last to arrive"
-        )
-    return f"{advice}. Then resume {newer}" if successor.paused else advice
 
 
-def _has_all_pending(successor: Consumer, old: Consumer, ledger: Ledger) -> bool:
-    """Return whether `old` has nothing to deliver that its duplicate would not get."""
-    since = max(successor.from_position, successor.position_of_last_route_change)
-    is_unedited = all(x.filter_history.at(old.watermark + 1) is None for x in (old, successor))
-    may_skip = successor.skipped or successor.settings.when_full == "skip"
-    may_alter = set(altering_options(old.definition, successor.definition)) - {"name"}
+def _backlog_advice(surplus: Consumer, kept: Consumer, ledger: Ledger) -> str:
+    """Advise dropping a backlog only if all of it is still pending for the other consumer.
+
+    A message that is settled there may have gone to another URL, or have been purged. And if it arrived,
+    a later copy of an older write with its key could stay the last.
+    """
+    name, other = surplus.settings.name, kept.settings.name
+    if any(each.backlog for each in ledger.replays_of(name)):
+        return ". First let its replays finish, because that cancels them"
+    if not _would_get_backlog(kept, surplus, ledger):
+        return f". First let it deliver any backlog, and resume it if it is paused: {other} may lack those messages"
+    is_ahead = kept.watermark > surplus.watermark or kept.settled.values_after(surplus.watermark, 1)
+    if is_ahead or not kept.paused:
+        resume = f"resume {name} and let it" if surplus.paused and is_ahead else f"let {name}"
+        return f". If it has a backlog, pause {other}, and {resume} catch up until `crowd status` says that you can drop the rest"
+    is_same = kept.settings.message_filter == surplus.settings.message_filter
+    selected = "those messages" if is_same else "those of them that its filter selects"
+    return f". If it has a backlog, add `--backlog drop`: {other} also gets {selected}. Then resume {other}"
+
+
+def _would_get_backlog(kept: Consumer, surplus: Consumer, ledger: Ledger) -> bool:
+    """Return whether `kept` subscribed to all that `surplus` has yet to deliver, and would send it alike."""
+    since = max(kept.from_position, kept.position_of_last_route_change)
+    is_unedited = all(x.filter_history.at(surplus.watermark + 1) is None for x in (surplus, kept))
+    may_alter = altering_options(surplus.definition, kept.definition)
+    may_lose = kept.settings.when_full == "skip" or {*may_alter} - {"name"}
     has_more = (
-        old.route_mask_with_backlog & ~successor.route_mask
-        or ledger.replays_of(old.settings.name)
-        or ledger.dead_letters.dead_letter_numbers_of(old.id, 0, 1)
-        or ledger.dead_letters.dead_letters_to_redeliver(old.id, 0, 1)
+        surplus.route_mask_with_backlog & ~kept.route_mask
+        or ledger.dead_letters.dead_letter_numbers_of(surplus.id, 0, 1)
+        or ledger.dead_letters.dead_letters_to_redeliver(surplus.id, 0, 1)
     )
-    return old.watermark >= since and is_unedited and not (may_skip or may_alter or has_more)
+    return surplus.watermark >= since and is_unedited and not (may_lose or has_more)
 
 
 def _orphaned_consumer_warning(name: str) -> ConfigWarning:
@@ -194,15 +218,3 @@ def _orphaned_consumer_warning(name: str) -> ConfigWarning:
         f"remove it with `crowd consumer remove {name}`, or keep it with `crowd consumer apply`",
         name,
     )  # fmt: skip
-
-
-def renamed_consumer_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
-    """Name the consumers whose start may be delayed. A record has no destinations."""
-    labels = {consumer_label(each.name) for each in config.consumers}
-    for table in config.consumer_settings if previous.options.keys() - labels else ():
-        if consumer_label(table.name) not in previous.tables:
-            backlog = "" if table.order == "none" else ", or is ordered and has earlier messages"
-            yield (
-                f"if consumer {table.name} replaces one with the same destination, it does not start while that is paused{backlog}; "
-                "to start it at once, remove the old one, or keep both tables in every file"
-            )

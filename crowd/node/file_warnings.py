@@ -37,7 +37,6 @@ from crowd.node.config_record import (
     read_predecessor,
     read_recorded_files,
 )
-from crowd.node.consumer_warnings import renamed_consumer_notes
 from crowd.node.discarding_edits import discarding_edit_notes
 from crowd.node.exposed_routes import exposure_notes
 from crowd.node.guard_notes import guard_notes
@@ -48,6 +47,7 @@ from crowd.node.partial_rollbacks import partial_rollback_notes
 from crowd.node.producer_filters import defined_producers, named_producers
 from crowd.node.record_warnings import lost_header_warnings
 from crowd.node.relaxing_edits import relaxing_edit_notes
+from crowd.node.renamed_consumers import renamed_consumer_notes
 from crowd.node.restricting_edits import earlier_restriction_notes, restricting_edit_warnings
 from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import no_consumer_warning_text

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from crowd.config.credentials import producers_by_credential
 from crowd.config.stored_values import settings_by_value, value_read_by
 from crowd.model.route_pattern import PLACEHOLDER, parse_route_pattern
+from crowd.model.route_regions import may_share_path
 from crowd.node.config_record import MessageShape, RouteShape
 from crowd.node.producer_filters import named_producers, possible_renames, selects_alike
 from crowd.node.route_moves import route_moves
@@ -52,7 +53,8 @@ class Bypass(NamedTuple):
     """The member that still has `old_path`, if the consumer would lose only its messages."""
 
     def __str__(self) -> str:
-        effect, cause = "miss", f"route {self.path} takes them, and is not in its `routes`"
+        relation = "takes them" if may_share_path(self.old_path, self.path) else "may replace it"
+        effect, cause = "miss", f"route {self.path} {relation}, and is not in its `routes`"
         if self.member:
             cause = f"member {self.member} has other routes or producers, and its file has no table for it"
         elif self.filtered_value:

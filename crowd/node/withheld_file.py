@@ -26,6 +26,7 @@ from crowd.node.relaxing_edits import (
     find_relaxing_edits,
     find_widened_consumers,
 )
+from crowd.node.renamed_consumers import RENAME_REMEDY, find_renamed_with_routes
 from crowd.node.renamed_fields import find_misfits
 from crowd.node.renamed_senders import Sender, find_changed_senders
 from crowd.node.restricting_edits import RestrictingEdit, find_restricting_edits
@@ -140,6 +141,12 @@ def find_objections(
             cause,
             f"if this file is outdated, load the current one. Otherwise {remedy}",
             frozenset({path}),
+        )
+    for old, new, path in find_renamed_with_routes(config, ledger):
+        yield Objection(
+            f"the new consumer {new} has the destination of {old}, but not its route {path}, which other members "
+            "still store, so a key's messages could be reordered",
+            RENAME_REMEDY,
         )
     for discard in find_discards(config, ledger, since_logged, now):
         if discard.letter or not is_meant_for_backlog:

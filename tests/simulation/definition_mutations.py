@@ -138,6 +138,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_restored_routes.py::test_no_member_waits_for_a_restored_node_that_lost_its_disk",
     ),
     Mutation(
+        "rename: the route is renamed too", "no rollout splits an ordering key between two consumers",
+        "crowd/node/withheld_file.py", "in find_renamed_with_routes(config, ledger):", "in ():",
+        test="tests/unit/node/test_renamed_consumers.py::test_ordered_consumer_is_not_renamed_together_with_its_route",
+    ),
+    Mutation(
         "restriction: a second start forgets an edit", "a restored backlog goes to no old address",
         SELECTOR, "self._record.restored_hash or ", "",
         test="tests/unit/node/test_restored_routes.py::test_edit_before_the_first_start_outlives_a_restart",

@@ -265,7 +265,7 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
         raise CrowdError(
             f"removing {name} would drop {format_count(backlog, 'pending message')}, so nothing was changed; "
             "wait until its backlog is delivered, or pass --backlog drop. If messages keep arriving after a rename, "
-            "`crowd status` says when dropping is safe. Otherwise first set its `routes` to one that gets none"
+            "`crowd status` says when dropping is safe. Otherwise first set its `routes` to an existing one that gets none"
         )
     replays = [each for each in fetch_consumers(endpoints) if each.get("replay_of") == name]
     body = {"backlog": "drop"} if drop else None

@@ -7,10 +7,12 @@ import pytest
 from crowd.delivery.replaced_consumers import reason_to_delay_start
 from crowd.model.command import MarkMessagesDelivered, PauseOrResumeConsumer
 from crowd.node.config_edits import digest_tables
-from crowd.node.consumer_warnings import ConsumerWarningTracker, renamed_consumer_notes
+from crowd.node.consumer_warnings import ConsumerWarningTracker
+from crowd.node.renamed_consumers import renamed_consumer_notes
 from tests.unit.delivery.test_old_messages import crm
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_discarded_backlogs import deliver, with_backlog
+from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_outdated_tables import each_format
 from tests.unit.node.test_revisions import roll_out, start
 
@@ -64,40 +66,73 @@ def test_check_announces_the_delay():
     assert not notes(OLD + ordered("store"))
 
 
-def advice(cluster, text, directory):
+ON_A, ON_B = ROUTE + ordered("shop", 'routes = ["/a"]'), '[[route]]\npath = "/b"\n'
+BOTH_RENAMED = ON_B + ordered("store", 'routes = ["/b"]')
+
+
+@each_format
+def test_ordered_consumer_is_not_renamed_together_with_its_route(log_format):
+    cluster = start(ON_A, first_format=log_format)
+    assert "store has the destination of shop, but not its route /a" in objection(
+        cluster, BOTH_RENAMED
+    )
+    assert (
+        "refuses" in [*renamed_consumer_notes(digest_tables(parse(ON_A)), parse(BOTH_RENAMED))][1]
+    )
+    assert not objection(cluster.apply(BOTH_RENAMED), BOTH_RENAMED)
+
+
+def test_route_and_consumer_can_be_renamed_in_turn_or_on_a_single_node():
+    assert not objection(roll_out(start(ON_A), BOTH_RENAMED.replace("store", "shop")), BOTH_RENAMED)
+    assert not objection(start(ON_A, size=1), BOTH_RENAMED)
+    assert not objection(start(ON_A), BOTH_RENAMED.replace(ORDERED, ""))
+
+
+def advice(cluster, directory, *files):
     tracker = ConsumerWarningTracker(str(directory), cluster.ledger)
-    return tracker.current_warnings(parse(text))[0].do
+    return [tracker.current_warnings(parse(each)) for each in files][-1][0].do
+
+
+SHOP = ROUTE + crm(name="shop")
 
 
 @pytest.mark.parametrize(
-    ("more", "is_delivered", "is_safe"),
+    ("more", "is_delivered", "expected"),
     [
-        ("", True, True),
-        ("concurrency = 2", True, True),
-        ("", False, False),
-        ('when_full = "skip"', True, False),
-        ('transform = { id = "json:/id" }', True, False),
-        ('forward_headers = ["A"]', True, False),
+        ("", True, "also gets those messages"),
+        ("concurrency = 2", True, "also gets those messages"),
+        (FILTER, True, "also gets those of them that its filter selects"),
+        ("", False, "may lack"),
+        ('when_full = "skip"', True, "may lack"),
+        ('transform = { id = "json:/id" }', True, "may lack"),
+        ('forward_headers = ["A"]', True, "may lack"),
     ],
 )
 def test_status_says_whether_the_old_names_backlog_can_be_dropped(
-    more, is_delivered, is_safe, tmp_path
+    more, is_delivered, expected, tmp_path
 ):
-    cluster = with_backlog(start(ROUTE + crm(name="shop")))
+    cluster = with_backlog(start(SHOP))
     if is_delivered:
         deliver(cluster)
     renamed = ROUTE + crm(more, name="store")
-    text = advice(with_backlog(roll_out(cluster, renamed)), renamed, tmp_path)
-    assert ("--backlog drop" in text, "may lack" in text) == (is_safe, not is_safe)
+    with_backlog(roll_out(cluster, renamed))._command(PauseOrResumeConsumer(2, "pause"))
+    text = advice(cluster, tmp_path, SHOP, renamed)
+    assert expected in text
+    assert ("--backlog drop" in text) == (expected != "may lack")
 
 
-def test_ordered_backlog_is_dropped_only_while_the_new_name_is_paused_behind_it(tmp_path):
-    cluster = with_backlog(with_backlog(roll_out(start(OLD), RENAMED)))
+@pytest.mark.parametrize(("kept", "surplus", "last_name"), [(2, 1, "store"), (1, 2, "shop")])
+def test_backlog_is_dropped_only_while_it_is_pending_for_the_other_name(
+    kept, surplus, last_name, tmp_path
+):
+    last = ROUTE + crm(name=last_name)
+    cluster = roll_out(roll_out(start(SHOP), ROUTE + crm(name="store")), last)
+    with_backlog(with_backlog(cluster))
     for command, is_safe in (
-        (MarkMessagesDelivered(2, ((1, 1),)), False),
-        (PauseOrResumeConsumer(2, "pause"), False),
-        (MarkMessagesDelivered(1, ((1, 1),)), True),
-        (PauseOrResumeConsumer(2, "resume"), False),
+        (MarkMessagesDelivered(kept, ((1, 1),)), False),
+        (PauseOrResumeConsumer(kept, "pause"), False),
+        (MarkMessagesDelivered(surplus, ((1, 1),)), True),
+        (PauseOrResumeConsumer(kept, "resume"), False),
     ):
-        text = advice(cluster._command(command), RENAMED, tmp_path)
-        assert ("--backlog drop" in text, "pause store" in text) == (is_safe, not is_safe)
+        text = advice(cluster._command(command), tmp_path, last)
+        assert ("--backlog drop" in text, f"pause {last_name}" in text) == (is_safe, not is_safe)

@@ -94,6 +94,11 @@ def _require_same_checks(name: str, each: CommandEffects, foreign_to: str) -> No
             "from each other, or from those in this file",
             "Give every member the same routes first",
         )
+    if each.adopted_selectors:
+        raise _refusal(
+            each.adopted_selectors[0],
+            "Adapt the table to those routes, or give the member the routes that it was written for",
+        )
     if each.schema_misfits:
         raise _refusal(
             each.schema_misfits[0],

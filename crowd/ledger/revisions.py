@@ -344,7 +344,10 @@ class RevisionTable:
         return self.version_number(digest_consumer(in_force)) < max([1, *numbers])
 
     def was_in_force(self, table: ConsumerDefinition) -> bool:
-        return digest_consumer(table) in self._versions
+        return self.was_digest_in_force(digest_consumer(table))
+
+    def was_digest_in_force(self, table_digest: bytes) -> bool:
+        return table_digest in self._versions
 
     def _number_version(self, digest: bytes, number: int) -> None:
         self._versions.pop(digest, None)

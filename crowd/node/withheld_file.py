@@ -261,13 +261,11 @@ def _selector_objection(stale: StaleSelector) -> Objection:
 
 
 def _adoption_objection(adopted: AdoptedSelector) -> Objection:
-    name, option, value, paths = adopted
     return Objection(
-        f"the {option} in force for consumer {name} reads {value}, and was written for other producers, claims or `bulk` "
-        f"than this file has on {abbreviate_names(sorted(paths))}, so it could miss or gain messages",
+        adopted.describe("this file"),
         "to keep the definition, also use the routes that it was written for. Otherwise adapt the table to this file's routes, "
         "and run `crowd consumer apply` with it. If the definition fits them as it is, first run `crowd consumer apply --force` with this file",
-        paths,
+        adopted.paths,
     )
 
 

@@ -26,6 +26,7 @@ from crowd.model.units import format_count
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.producer_filters import undefined_replacements
 from crowd.node.redirect_report import describe_redirects
+from crowd.node.unapplied_tables import selectors_adopted_by_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -110,6 +111,7 @@ class ConsumerAdmin:
         return replace(
             ledger.effects_of_command(new),
             undefined_producers=tuple(undefined_replacements(*tables, self.own_shapes().values())),
+            adopted_selectors=tuple(selectors_adopted_by_command(new, ledger)),
             schema_misfits=tuple(map(str, refused)),
             schema_warnings=tuple(map(str, warned)),
         )

@@ -200,6 +200,17 @@ def test_table_alone_cannot_rename_a_producer(option):
         apply("ax")
 
 
+def test_definition_is_not_confirmed_for_a_member_with_other_producers():
+    consumer = '[[consumer]]\nname = "shop"\nurl = "http://shop"\nexclude.producer = '
+    cluster = start(keys(a=1) + consumer + '"a"')
+    replace_disk(cluster, "c", keys(b=1) + consumer + '"b"').run(5)
+    commands = OperatorCommandProposer(cluster.engines["a"], lambda: 0.0, Random(1))
+    table = tomllib.loads(consumer + '"a"')["consumer"][0]
+    effects = ConsumerAdmin(commands, "a", list, list).check_definition(table)
+    with pytest.raises(CrowdError, match="than member c has on /k"):
+        require_no_unintended_drop({"shop": effects}, has_routes=False, routes_digest=None)
+
+
 def test_wider_filter_gets_no_producer_that_its_file_lacks():
     consumer = '[[consumer]]\nname = "shop"\nurl = "http://shop"\n'
     cluster = start(keys(a=1, b=2) + consumer + 'exclude.producer = "b"')

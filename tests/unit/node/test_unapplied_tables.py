@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from crowd.model.command import FORMAT, REVISIONS_SINCE
+from crowd.node.unapplied_tables import selectors_adopted_by_command
+from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_restored_routes import rebuild, serves
 from tests.unit.node.test_revisions import replace_disk, start
@@ -33,6 +35,10 @@ def on_one_new_disk(cluster, text):
     return replace_disk(cluster, "a", text).run(5)
 
 
+def needs_force(cluster, text):
+    return any(selectors_adopted_by_command(parse(text).consumers[0], cluster.ledger))
+
+
 each_way = pytest.mark.parametrize("load", [after_restore, on_new_disks, on_one_new_disk])
 
 
@@ -46,6 +52,8 @@ def test_table_cannot_be_matched_to_a_filter_with_the_old_name(option, log_forma
     assert objection(cluster, keys(b=1) + naming(option, "a"))
     assert objection(cluster, keys(b=1) + table(name="other"))
     assert not objection(cluster, keys(a=1) + naming(option, "a"))
+    assert needs_force(cluster, naming(option, "a")) == (log_format == FORMAT)
+    assert not any(needs_force(cluster, naming(option, *each)) for each in ("b", "ab"))
 
 
 @each_format
@@ -85,6 +93,9 @@ def test_table_cannot_be_matched_to_a_selector_for_other_routes(
     cluster = load(start(old + table(old_table)), new + table(new_table))
     assert not serves(cluster, "a", "/k")
     assert objection(cluster, new + table(old_table))
+    is_logged = cluster.is_applied("a")  # no command releases a file that is withheld
+    assert needs_force(cluster, new + table(old_table)) == is_logged
+    assert not needs_force(cluster, new + table(new_table))
 
 
 @each_way
@@ -94,6 +105,7 @@ def test_table_can_be_matched_if_the_routes_fit(lines, log_format, load):
     cluster = start(keys(a=1) + table(lines), first_format=log_format)
     load(cluster, keys(a=1) + table(lines).replace("http://", "http://new."))
     assert not objection(cluster, keys(a=1) + route("/more") + table(lines))
+    assert not needs_force(cluster, table(lines))
 
 
 def test_command_confirms_the_definition():

@@ -3,7 +3,8 @@
 If the file has the consumer's selection, it says what the consumer gets, so that is only a warning,
 unless its filter would read another value (`crowd.node.stale_filters`).
 If it bypasses any other selection, the file is withheld (`crowd.node.withheld_file`). The exceptions are
-an edit that deletes a consumer's table with its route, and one that replaces the table with another.
+an edit that deletes a consumer's table with its route, and one that replaces the table with another,
+if its filter passes no more than before.
 
 The remedy is to put the table in the files, whose promises then protect the rollout.
 """
@@ -33,9 +34,11 @@ from crowd.node.producer_filters import (
     defined_producers,
     named_producers,
     passes_no_producer,
+    possible_renames,
+    selects_alike,
     unexcluded_second_name,
 )
-from crowd.node.route_edits import Bypass, RouteEdit, route_shapes
+from crowd.node.route_edits import PRODUCER, Bypass, RouteEdit, route_shapes
 from crowd.node.route_moves import route_moves
 from crowd.node.route_warnings import abbreviate_names
 from crowd.node.variable_edits import missing_variable_warnings
@@ -44,6 +47,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from crowd.config.loader import Configuration
+    from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import ConfigRecord
@@ -205,6 +209,8 @@ def _unconfirmed(
     def is_confirmed(bypass: Bypass, current: ConsumerDefinition) -> bool:
         label = consumer_label(current.name)
         if (table := tables.get(current.name)) is None:
+            if bypass.filtered_value and not _only_misses(decode_consumer(current), bypass, edit):
+                return False  # it keeps delivering, even beside a new name
             is_retired = bypass.path in previous.routes and not bypass.filtered_value
             is_renamed = any(bypass.path in (each.routes or [bypass.path]) for each in added)
             return label in previous.tables and (is_retired or is_renamed)
@@ -222,6 +228,21 @@ def _unconfirmed(
         for bypass in edit.bypasses(decode_consumer(each))
         if not is_confirmed(bypass, each)
     ]
+
+
+def _only_misses(consumer: ConsumerSettings, bypass: Bypass, edit: RouteEdit) -> bool:
+    """Return whether an edit only renames producers, and the filter passes no more of them than before."""
+    if bypass.filtered_value != PRODUCER or (message_filter := consumer.message_filter) is None:
+        return False
+    return all(
+        old is not None
+        and old.values == new.values
+        and all(
+            selects_alike(message_filter, renamed, name)
+            for name, renamed in possible_renames(old.producers, new.producers)
+        )
+        for _, old, new in edit.changed_messages(consumer)
+    )
 
 
 def _ended_rollouts(config: Configuration, ledger: Ledger) -> Iterator[Bypass]:

@@ -171,11 +171,11 @@ def _duplicate_consumer_warning(
     elif surplus == newer:
         do += f". To finish a rename instead, replace {older} with {newer} in the files"
     why = f"consumers {older} and {newer} send the same routes to the same destination"
+    title = f"{older} and {newer} deliver every message twice"
     if first.settings.message_filter != second.settings.message_filter:
+        title = f"{older} and {newer} may deliver messages twice"
         why += f", and {surplus} still sends what its own filter selects"
-    return ConfigWarning(
-        WarningKind.DUPLICATE, f"{older} and {newer} deliver every message twice", why, do, surplus
-    )
+    return ConfigWarning(WarningKind.DUPLICATE, title, why, do, surplus)
 
 
 def _backlog_advice(surplus: Consumer, kept: Consumer, ledger: Ledger) -> str:
@@ -192,7 +192,10 @@ def _backlog_advice(surplus: Consumer, kept: Consumer, ledger: Ledger) -> str:
     is_ahead = kept.watermark > surplus.watermark or kept.settled.values_after(surplus.watermark, 1)
     if is_ahead or not kept.paused:
         resume = f"resume {name} and let it" if surplus.paused and is_ahead else f"let {name}"
-        return f". If it has a backlog, pause {other}, and {resume} catch up until `crowd status` says that you can drop the rest"
+        return (
+            f". If it has a backlog, pause {other}, and {resume} catch up until `crowd status` says that you can drop the rest. "
+            f"Meanwhile, {other} builds a backlog, and its waiting clients get crowd's own 200"
+        )
     is_same = kept.settings.message_filter == surplus.settings.message_filter
     selected = "those messages" if is_same else "those of them that its filter selects"
     return f". If it has a backlog, add `--backlog drop`: {other} also gets {selected}. Then resume {other}"

@@ -100,7 +100,7 @@ def find_objections(
             str(bypasses[0]),
             "if this file is outdated, load the current one. Otherwise first give every member its "
             f"previous file with the table from `crowd consumer show {name}`, and then edit that table "
-            f"together with the routes. If the consumer is obsolete, run `crowd consumer remove {name}` instead",
+            f"together with the routes, and rename it only in a later edit. If the consumer is obsolete, run `crowd consumer remove {name}` instead",
             frozenset(each.path for each in bypasses),
         )
     for name, keys in undone_options(config, ledger, since_logged):
@@ -264,7 +264,7 @@ def _adoption_objection(adopted: AdoptedSelector) -> Objection:
     return Objection(
         adopted.describe("this file"),
         "to keep the definition, also use the routes that it was written for. Otherwise adapt the table to this file's routes, "
-        "and run `crowd consumer apply` with it. If the definition fits them as it is, first run `crowd consumer apply --force` with this file",
+        "and run `crowd consumer apply` with it. If the definition fits them as it is, first run `crowd consumer apply --force` with the table from `crowd consumer show`",
         adopted.paths,
     )
 

@@ -143,6 +143,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_renamed_consumers.py::test_ordered_consumer_is_not_renamed_together_with_its_route",
     ),
     Mutation(
+        "rename: the old filter is bypassed", "a replaced consumer passes no more than before",
+        "crowd/node/bypassed_consumers.py", "not _only_misses(decode_consumer(current), bypass, edit)", "False",
+        test="tests/unit/node/test_renamed_consumers.py::test_old_names_filter_is_not_bypassed",
+    ),
+    Mutation(
         "restriction: a second start forgets an edit", "a restored backlog goes to no old address",
         SELECTOR, "self._record.restored_hash or ", "",
         test="tests/unit/node/test_restored_routes.py::test_edit_before_the_first_start_outlives_a_restart",

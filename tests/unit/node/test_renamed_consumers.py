@@ -14,7 +14,9 @@ from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_discarded_backlogs import deliver, with_backlog
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_outdated_tables import each_format
+from tests.unit.node.test_restored_routes import rebuild
 from tests.unit.node.test_revisions import roll_out, start
+from tests.unit.node.test_route_edits import keys, route
 
 ROUTE, ORDERED = '[[route]]\npath = "/a"\n', 'order = "json:/k"'
 OLD, RENAMED = (ROUTE + crm(ORDERED, name=each) for each in ("shop", "store"))
@@ -86,6 +88,25 @@ def test_route_and_consumer_can_be_renamed_in_turn_or_on_a_single_node():
     assert not objection(roll_out(start(ON_A), BOTH_RENAMED.replace("store", "shop")), BOTH_RENAMED)
     assert not objection(start(ON_A, size=1), BOTH_RENAMED)
     assert not objection(start(ON_A), BOTH_RENAMED.replace(ORDERED, ""))
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+@pytest.mark.parametrize(
+    ("old", "new", "old_table", "new_table"),
+    [
+        (keys(a=1), keys(b=1), 'exclude.producer = "a"', 'exclude.producer = ["a", "b"]'),
+        (keys(a=1, b=2), keys(a=2, b=1), 'filter.producer = "a"', 'filter.producer = ["a", "b"]'),
+        (route("/k"), route("/k", 'bulk = "json:/all"'), 'exclude."json:/all/0/a" = 1', 'filter."json:/a" = 2'),
+    ],
+    ids=["renamed producer", "swapped keys", "bulk"],
+)  # fmt: skip
+def test_old_names_filter_is_not_bypassed(old, new, old_table, new_table, is_restored):
+    cluster, renamed = start(old + crm(old_table, name="shop")), new + crm(new_table, name="store")
+    if is_restored:
+        found = str(rebuild(cluster, renamed, has_record=False).proposers["a"].objections())
+    else:
+        found = objection(cluster, renamed)
+    assert "consumer shop may miss or gain" in found
 
 
 def advice(cluster, directory, *files):

@@ -40,8 +40,8 @@ class RevokedStaysRevoked(Check):
             old.journal_id == command.journal_id and old.file_hash != command.file_hash
         )
         if old and old.file_hash != command.file_hash:
-            reopened = self.cluster.files.reopened
-            (reopened.add if is_edit and old.credentials else reopened.discard)(command.node)
+            keyed = old.routes if is_edit and old.credentials else ()
+            self.cluster.files.reopened[command.node] = {each.path for each in keyed}
         paths = {x.path for x in command.routes}
         self._has_seen_keys |= bool(command.credentials)
         self._paths_before_keys |= set() if self._has_seen_keys else paths

@@ -124,6 +124,8 @@ class Accounting(Check):
         tables = self._files.served_tables(position, consumer.name)
         if any(self._files.is_overridden_by(table, x) for table in tables for x in excluding):
             return True  # as it would be while the command's definition is still in force
+        if any(self._files.was_admitted_under(position, each) for each in excluding):
+            return True  # it was in flight when an edit took the route, and the filter there is the same
         return not tables or any(verdict(each, message) == "excluded" for each in tables)
 
     def _definitions_that_may_filter(self, consumer, position):

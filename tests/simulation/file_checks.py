@@ -35,6 +35,8 @@ class FilePromises:
         self._cluster = cluster
         self._first_edition = {}
         """By attempt token: the index of the edition that its process had when it arrived."""
+        self._applied = {}
+        """By attempt token, and then position: the definitions that its process had applied when it arrived."""
         self._editions = {}
         """By position: the editions under which the message may have been accepted."""
         self.recipients = {}
@@ -77,6 +79,8 @@ class FilePromises:
 
     def request_received(self, process, attempt):
         self._first_edition[attempt.token] = len(process.editions) - 1
+        consumers = process.engine.ledger.non_replay_consumers()
+        self._applied[attempt.token] = [each.definition for each in consumers]
         if self._forced:
             name, index, members = self._forced
             if process.name in members and process.engine.ledger.applied_index >= index:
@@ -86,7 +90,7 @@ class FilePromises:
         """A request that overlaps a reload is accepted under any of the editions that store it."""
         attempt = self._cluster.producers.attempts[token.partition("/")[0]]
         editions = attempt.process.editions[self._first_edition[attempt.token] :]
-        self._editions[position] = editions
+        self._editions[position], self._applied[position] = editions, self._applied[attempt.token]
         if attempt.token in self._unchecked and not any(each.hr_name for each in editions):
             self.premature.append(self._unchecked[attempt.token])
         subscribers = [each.subscribers(attempt.post.spec.path) for each in editions]
@@ -126,6 +130,9 @@ class FilePromises:
         editions = self._editions[position] if name in self.recipients[position] else ()
         loaded = (files.configurations[files.editions.index(each)] for each in editions)
         return [table for each in loaded for table in each.consumers if table.name == name]
+
+    def was_admitted_under(self, position, definition):
+        return definition in self._applied[position]
 
     def is_overridden_by(self, table, definition):
         return table in self._overridden and definition in self._commanded

@@ -153,8 +153,8 @@ class Files:
         self.restricting, self.second_steps = {}, {}
         """By the hashes of two files: the consumer whose new URL relies on the second one's keys."""
         self.cut_hashes = set()
-        self.reopened = set()
-        """The members whose last logged file replaced one with keys on the same disk."""
+        self.reopened = {}
+        """By member: the paths that had keys in the file which its last logged one replaced on the same disk."""
         self.loaded = set()
         """Each node's name with the hash of every file that it has run."""
         self._publish(Edition(stored, (), tables))
@@ -604,11 +604,13 @@ class Files:
     def _confirm_open_routes(self):
         """Follow the error of a node that has closed routes: reload a file with keys, and then the last one.
 
-        Each node gets one try, and none if its last edit was already such a confirmation.
+        Each node gets one try, and none if its last edit was already such a confirmation of those routes.
         """
         closed = [x for x in self._cluster.processes() if x.config.revoked_access.closed_paths()]
         for process in closed:
-            if process.name not in self.reopened:
+            if not process.config.revoked_access.closed_paths() <= self.reopened.get(
+                process.name, set()
+            ):
                 self._machine(process.node).edition = self.editions[-2]
                 self._reload(process.node)
                 break

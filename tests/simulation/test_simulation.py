@@ -98,6 +98,14 @@ def test_confirmation_reopens_routes_that_every_member_has_closed():
     assert any(cluster.files.editions[-2] in each.editions for each in cluster.processes())
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "seed", [970_534, 970_548], ids=["keys on other routes", "in flight as a route is taken"]
+)
+def test_rare_orders_of_edits_violate_no_invariant(seed):
+    assert run_plan(make_plan(seed, profile="files"))[0].violation is None
+
+
 def test_plan_is_serializable_and_runs_without_its_faults():
     """A plan survives JSON, and without its faults it runs the same load."""
     plan = make_plan(8, profile="storm", size=3)

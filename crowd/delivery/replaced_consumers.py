@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from crowd.model.url_spelling import normalized_url
+
 if TYPE_CHECKING:
     from collections.abc import Hashable
 
@@ -32,6 +34,15 @@ def destination_identity(settings: ConsumerSettings, selection: object = None) -
     return msgspec.json.encode(identity, order="deterministic")
 
 
+def may_share_destination(old: ConsumerSettings, new: ConsumerSettings) -> bool:
+    """Allow for what an edit changes along with a name: credentials, headers, TLS or the instances."""
+    (old_urls, old_names), (urls, names) = old.delivery_target, new.delivery_target
+    before, after = (
+        {normalized_url(x).partition("://")[2] for x in each} for each in (old_urls, urls)
+    )
+    return names == old_names and bool(before & after)
+
+
 def shares_order(old: ConsumerSettings, new: ConsumerSettings) -> bool:
     return "none" not in {old.order, new.order}
 
@@ -44,7 +55,9 @@ def reason_to_delay_start(new: Consumer, ledger: LedgerQueries) -> str:
         if old.id >= new.id:
             continue
         if (reason := _unfinished(old, new, ledger)) and replaces(new, old, ledger):
-            return f"waiting to replace {old.settings.name}, which has the same destination and {reason}"
+            return (
+                f"waiting to replace {old.settings.name}, which has the same address and {reason}"
+            )
     return ""
 
 
@@ -65,10 +78,13 @@ def _unfinished(old: Consumer, new: Consumer, ledger: LedgerQueries) -> str:
 
 def replaces(new: Consumer, old: Consumer, ledger: LedgerQueries) -> bool:
     """Return whether a member's file has `new` in place of `old`. Without one, only a duplicate counts."""
-    if destination_identity(old.settings) != destination_identity(new.settings):
-        return False
     routes = old.route_mask_with_backlog
     files = [x for x in ledger.promises.files.values() if new.settings.name in x.by_consumer]
+    if destination_identity(old.settings) != destination_identity(new.settings):
+        # No file has dropped a command's consumer, so its other login may well be another tenant's.
+        is_dropped = bool(files) and not ledger.revisions.is_from_command(old.definition)
+        if not (is_dropped and may_share_destination(old.settings, new.settings)):
+            return False
     if not files:
         has_same_filter = old.settings.message_filter == new.settings.message_filter
         return has_same_filter and bool(routes & new.route_mask)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from crowd.delivery.replaced_consumers import destination_identity, shares_order
+from crowd.delivery.replaced_consumers import may_share_destination, shares_order
 from crowd.ledger.revisions import consumer_label
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ def find_renamed_with_routes(config: Configuration, ledger: Ledger) -> Iterator[
         for old in (each for each in dropped if shares_order(each, table)):
             lost = [x for x in gone if x in (old.routes or [x]) and x not in (table.routes or [x])]
             has_new_route = any(x not in (old.routes or ledger.routes) for x in table.routes)
-            if lost and has_new_route and destination_identity(old) == destination_identity(table):
+            if lost and has_new_route and may_share_destination(old, table):
                 yield RenamedWithRoute(old.name, table.name, lost[0])
 
 
@@ -54,7 +54,7 @@ def renamed_consumer_notes(previous: FileDigests, config: Configuration) -> Iter
         if consumer_label(table.name) not in previous.tables:
             backlog = "" if table.order == "none" else ", or is ordered and has earlier messages"
             yield (
-                f"if consumer {table.name} replaces one with the same destination, it does not start while that is paused{backlog}; "
+                f"if consumer {table.name} replaces one with the same address, it does not start while that is paused{backlog}; "
                 "to start it at once, remove the old one, or keep both tables in every file"
             )
             if (

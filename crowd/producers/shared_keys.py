@@ -15,23 +15,19 @@ Invariant: unless the file declares it, no two producers keep their keys at one 
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 from msgspec.structs import replace
 
-from crowd.model.definition import url_origin
 from crowd.model.header_classes import is_idempotency_key
+from crowd.model.url_spelling import normalized_origin, normalized_url
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from crowd.config.loader import Configuration
     from crowd.config.settings import ConsumerSettings
-
-_DEFAULT_PORT: Final = re.compile(r"(?<=^http://)(.*):80$|(?<=^https://)(.*):443$")
-_LOOPBACK: Final = re.compile(r"(?<=://)(?:127\.0\.0\.1|\[::1\])(?=:|$)")
 
 KeptKeys: TypeAlias = dict[str, dict[str, bool]]
 """By route path and producer name: whether the producer's keys reach the API unchanged."""
@@ -40,7 +36,7 @@ KeptKeys: TypeAlias = dict[str, dict[str, bool]]
 def kept_keys(configuration: Configuration) -> KeptKeys:
     """Return the decision for each producer. Users of a JWT are omitted: theirs is always no."""
     producers = {each.path: each.producer_names for each in configuration.policies}
-    apis = _shared_apis(configuration, producers, configuration.consumer_settings, _api_of)
+    apis = _shared_apis(configuration, producers, configuration.consumer_settings, normalized_url)
     shared = {path for paths, _ in apis for path in paths}
     decisions = {}
     for policy in configuration.policies:
@@ -106,7 +102,9 @@ def colliding_producers(
     }
     consumers = configuration.consumer_settings if consumers is None else consumers
     receivers = filter(_may_receive_keys, consumers)
-    return _shared_apis(configuration, keepers, receivers, _host_of if by_host else _api_of)
+    return _shared_apis(
+        configuration, keepers, receivers, normalized_origin if by_host else normalized_url
+    )
 
 
 def open_route_collisions(configuration: Configuration) -> dict[str, set[str]]:
@@ -119,7 +117,9 @@ def open_route_collisions(configuration: Configuration) -> dict[str, set[str]]:
     # A queue or table gets the client's own key, whatever the route declares.
     apis = (x for x in configuration.consumer_settings if x.is_http)
     collisions: defaultdict[str, set[str]] = defaultdict(set)
-    for paths in _routes_of_each_api(configuration, filter(_may_receive_keys, apis), _api_of):
+    for paths in _routes_of_each_api(
+        configuration, filter(_may_receive_keys, apis), normalized_url
+    ):
         if rivals := paths & open_paths:
             for path in paths & keeping:
                 collisions[path] |= rivals
@@ -129,16 +129,6 @@ def open_route_collisions(configuration: Configuration) -> dict[str, set[str]]:
 def _may_receive_keys(consumer: ConsumerSettings) -> bool:
     names = consumer.forward_headers
     return names is None or any(is_idempotency_key(each.encode()) for each in names)
-
-
-def _host_of(url: str) -> str:
-    """Return the origin of `url`, in one spelling."""
-    origin = _DEFAULT_PORT.sub(r"\1\2", url_origin(url).lower())
-    return _LOOPBACK.sub("localhost", origin)
-
-
-def _api_of(url: str) -> str:
-    return _host_of(url) + url.removeprefix(url_origin(url)).rstrip("/")
 
 
 def _routes_of_each_api(

@@ -138,6 +138,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_restored_routes.py::test_no_member_waits_for_a_restored_node_that_lost_its_disk",
     ),
     Mutation(
+        "rename: another spelling is unrelated", "a rename keeps the order if the destination may be the same",
+        "crowd/delivery/replaced_consumers.py", "names == old_names and bool(before & after)", "False",
+        test="tests/unit/node/test_renamed_consumers.py::test_rename_keeps_the_order_if_the_destination_may_be_the_same",
+    ),
+    Mutation(
         "rename: the route is renamed too", "no rollout splits an ordering key between two consumers",
         "crowd/node/withheld_file.py", "in find_renamed_with_routes(config, ledger):", "in ():",
         test="tests/unit/node/test_renamed_consumers.py::test_ordered_consumer_is_not_renamed_together_with_its_route",

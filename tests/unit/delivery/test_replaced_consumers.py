@@ -54,7 +54,7 @@ def test_ordered_consumer_waits_for_the_earlier_messages(more):
     with capturedLogs() as events:
         renamed(node, table("new", ORDERED, more))
     assert (node.bodies("old"), node.bodies("new")) == ([b"1"], [])
-    assert "old, which has the same destination and must first deliver" in held(node)
+    assert "old, which has the same address and must first deliver" in held(node)
     assert sum("waiting to replace old" in formatEvent(each) for each in events) == 1
     node.end()
     node.pass_s(SETTLE_S)  # the old one's copy of 2 is still in flight

@@ -60,6 +60,41 @@ def test_files_show_whether_a_consumer_replaces_another(old, new, waits):
     assert bool(delay(roll_out(with_backlog(start(old)), new))) == waits
 
 
+AT_CRM = 'url = "http://crm"'
+
+
+def at(name, lines):
+    return f'[[consumer]]\nname = "{name}"\n{ORDERED}\n{lines}\n'
+
+
+@pytest.mark.parametrize(
+    ("lines", "may_be_same"),
+    [
+        ('url = "http://CRM:80/"', True),
+        ('url = "https://crm"', True),
+        ('url = ["http://crm", "http://crm-2"]', True),
+        (f'{AT_CRM}\nheaders = {{ X-Version = "2" }}', True),
+        (f'{AT_CRM}\nauth.bearer = "env:CRM_TOKEN"', True),
+        ('url = "http://crm:81"', False),
+        ('url = "http://crm/other"', False),
+        (f'{AT_CRM}\npath = "/other"', False),
+    ],
+)
+def test_rename_keeps_the_order_if_the_destination_may_be_the_same(lines, may_be_same, tmp_path):
+    old, new = at("shop", AT_CRM), at("store", lines)
+    cluster = roll_out(with_backlog(start(ROUTE + old)), ROUTE + new)
+    assert bool(delay(cluster)) == may_be_same
+    assert "--backlog drop" not in advice(cluster, tmp_path, ROUTE + old, ROUTE + new)
+    with_routes = ROUTE + old + 'routes = ["/a"]', ON_B + new + 'routes = ["/b"]'
+    assert bool(objection(start(with_routes[0]), with_routes[1])) == may_be_same
+
+
+def test_another_tenant_does_not_wait_for_the_consumer_of_a_command():
+    first, second = (at(x, f'{AT_CRM}\nheaders = {{ X-Tenant = "{x}" }}') for x in "ab")
+    cluster = start(ROUTE).apply(ROUTE + first)._command(PauseOrResumeConsumer(1, "pause"))
+    assert not delay(roll_out(cluster, ROUTE + second))
+
+
 def test_check_announces_the_delay():
     def notes(text):
         return list(renamed_consumer_notes(digest_tables(parse(OLD)), parse(text)))

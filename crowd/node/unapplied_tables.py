@@ -66,7 +66,7 @@ class AdoptedSelector(NamedTuple):
         )
 
 
-class _Routes(NamedTuple):
+class _StoredRequests(NamedTuple):
     """How a file stores requests. `names` are its producers on the consumer's routes."""
 
     layouts: Mapping[str, Layout]
@@ -91,7 +91,7 @@ def find_adopted_selectors(
         table = tables.get(consumer.settings.name, consumer.definition)
         shapes, before = route_shapes(config), previous.options.get(consumer_label(table.name))
         names = defined_producers(shapes[x] for x in table.routes or shapes if x in shapes)
-        routes = _Routes(dict(layouts_of(config)), credentials_of(config.policies), names)
+        routes = _StoredRequests(dict(layouts_of(config)), credentials_of(config.policies), names)
         edited = (
             _SELECTOR_OPTIONS - _equal_options(before, digest_options(table))
             if before
@@ -119,7 +119,7 @@ def selectors_adopted_by_command(table: ConsumerDefinition, ledger: Ledger) -> I
         ):
             credentials = ledger.producer_names.of_member(member)
             layouts = dict(ledger.route_layouts.of_member(member))
-            routes = _Routes(layouts, credentials, {name for _, name in credentials})
+            routes = _StoredRequests(layouts, credentials, {name for _, name in credentials})
             for each in _adopted(consumer, table, _SELECTOR_OPTIONS, routes, ledger):
                 yield each.describe(f"member {member}")
 
@@ -138,7 +138,7 @@ def _equal_options(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> set[st
 
 
 def _adopted(
-    consumer: Consumer, table: ConsumerDefinition, options: frozenset[str], routes: _Routes, ledger: Ledger
+    consumer: Consumer, table: ConsumerDefinition, options: frozenset[str], routes: _StoredRequests, ledger: Ledger
 ) -> Iterator[AdoptedSelector]:  # fmt: skip
     """Yield at most one reason why those `options` of `table` do not fit `routes`."""
     settings = decode_consumer(table)
@@ -167,7 +167,9 @@ def _layouts_at(index: int, ledger: Ledger) -> dict[str, Layout]:
     return {x.path: x.layout for x in uses if x.since <= max(index, uses[0].since)}
 
 
-def _old_name(consumer: Consumer, table: ConsumerSettings, routes: _Routes, ledger: Ledger) -> str:
+def _old_name(
+    consumer: Consumer, table: ConsumerSettings, routes: _StoredRequests, ledger: Ledger
+) -> str:
     """Return a name in the definition and in `table` whose sender may have another one on `routes`."""
     names = sorted(named_producers(consumer.settings) & named_producers(table))
     if (message_filter := table.message_filter) is None or not routes.names:
@@ -180,7 +182,9 @@ def _old_name(consumer: Consumer, table: ConsumerSettings, routes: _Routes, ledg
     return next((each for each in names if each not in routes.names), "")
 
 
-def _other_names(name: str, consumer: Consumer, routes: _Routes, ledger: Ledger) -> set[str]:
+def _other_names(
+    name: str, consumer: Consumer, routes: _StoredRequests, ledger: Ledger
+) -> set[str]:
     """Return the names that `routes` may give to a sender which the definition calls `name`."""
     producers = ledger.producer_names
     former = producers.former.get(name)

@@ -70,7 +70,7 @@ def find_early_exclusions(
 ) -> Iterator[tuple[str, Bypass]]:
     """Yield a member whose messages would pass the ``exclude`` of a new subscription."""
     hashes, in_force = ledger.config_hash_by_node, consumers_in_force(ledger)
-    others = sorted(hashes.keys() - {config.node.name}) if config.node.name in hashes else []
+    others = _members_with_other_files(config, ledger) if config.node.name in hashes else []
     stored = [each.path for each in config.routes]
     for table, settings in _edited_tables(config, ledger):
         received = in_force[table.name].routes or stored if table.name in in_force else ()
@@ -93,7 +93,7 @@ def find_early_names(
     """Yield the senders that a filter newly selects or excludes, but not under a member's name for them."""
     if not needs_comparison(config, ledger):
         return
-    for member in sorted(ledger.config_hash_by_node.keys() - {config.node.name}):
+    for member in _members_with_other_files(config, ledger):
         if (file := logged_file(member, ledger, recorded)) is None:
             continue
         edit = _edit_to(file, config, ledger)
@@ -102,6 +102,12 @@ def find_early_names(
                 covering = product(_filters_that_cover(member, new, config, ledger), (other, name))
                 if not any(keeps_selection(old, new, each, name) for old, each in covering):
                     yield OtherName(new.name, path, name, member, other)
+
+
+def _members_with_other_files(config: Configuration, ledger: Ledger) -> list[str]:
+    """Omit those that also withhold this file. They no longer serve their logged one, and would wait forever."""
+    stopped = ledger.withheld_files.members_with(config.file_hash)
+    return sorted(ledger.config_hash_by_node.keys() - {config.node.name, *stopped})
 
 
 def _names_that_differ(edit: RouteEdit, table: ConsumerSettings) -> Iterator[tuple[str, str, str]]:

@@ -175,6 +175,15 @@ def test_new_consumer_waits_until_every_member_stores_what_it_excludes(selector,
     assert not objection(cluster, new + audit + added)
 
 
+def test_members_that_all_start_with_a_new_exclusion_do_not_wait_for_each_other():
+    audit, added = table(name="audit"), table('exclude.producer = "b"')
+    cluster = start(keys(a=1, c=2) + audit)
+    for name in "abc":
+        assert [*cluster.in_force()] == ["audit"]
+        cluster.restart(name, keys(b=1, c=2) + audit + added).run(5)
+    assert len(cluster.sync().in_force()) == 2
+
+
 @each_option
 @pytest.mark.parametrize("key", [1, 3], ids=["same key", "new key"])
 def test_filter_keeps_a_name_that_one_route_still_has(option, key):

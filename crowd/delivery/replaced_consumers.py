@@ -64,7 +64,7 @@ def reason_to_delay_start(new: Consumer, ledger: LedgerQueries) -> str:
 def _unfinished(old: Consumer, new: Consumer, ledger: LedgerQueries) -> str:
     name = old.settings.name
     if old.paused:
-        return f"is paused; resume or remove {name}"
+        return f"is paused; resume {name}, or remove the obsolete one"
     if not shares_order(old.settings, new.settings):
         return ""
     if old.watermark < new.from_position:

@@ -191,6 +191,9 @@ def _backlog_advice(surplus: Consumer, kept: Consumer, ledger: Ledger) -> str:
     if not _would_get_backlog(kept, surplus, ledger):
         return f". First let it deliver any backlog, and resume it if it is paused: {other} may lack those messages"
     is_ahead = kept.watermark > surplus.watermark or kept.settled.values_after(surplus.watermark, 1)
+    if (is_ahead or not kept.paused) and surplus.id > kept.id and not surplus.has_started:
+        # It would wait for the other one, so a pause would stop both.
+        return f". {name} has not started; if it has a backlog, first let {other} deliver its own, and resume it if it is paused"
     if is_ahead or not kept.paused:
         resume = f"resume {name} and let it" if surplus.paused and is_ahead else f"let {name}"
         return (

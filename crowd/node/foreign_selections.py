@@ -9,7 +9,8 @@ Invariant: such an edit drops messages only on routes that a file with the edit 
 member responds 503, unless they become dead letters. That includes every route once no member has the
 filter any more. It also refuses a route or producer that the edit removes or splits, if it also
 removes the exclusion, and no former filter keeps that.
-A command that names the consumer decides for all its routes.
+A command that names the consumer decides for all its routes. Removing a renamed consumer's old name
+does not confirm the new one's filter.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from crowd.config.codec import decode_consumer
+from crowd.delivery.replaced_consumers import may_share_destination
 from crowd.ledger.conflicts import drops_promised_messages
 from crowd.ledger.filter_history import FilterText, may_exclude_more, may_rely_on_requirements
 from crowd.ledger.filter_rollouts import may_include
@@ -45,11 +47,34 @@ def routes_with_foreign_selections(
             paths |= _dropping_routes(table, current, config, ledger)
             paths |= _exposing_routes(table, current, config, shapes, ledger)
             paths |= _routes_with_other_requirements(table, current, config, ledger)
+        if table.name not in in_force:
+            paths |= _routes_with_narrower_successor(table, in_force, config, ledger)
         # This also concerns the table in force, while its file is withheld.
         paths |= _routes_with_narrower_former_filter(table, current, config, ledger)
         paths |= _diverted_routes(table, config, ledger)
     paths |= routes_with_misfitting_tables(config, ledger)
     return paths | routes_reopened_by_old_file(config, ledger)
+
+
+def _routes_with_narrower_successor(
+    removed: ConsumerDefinition, in_force: Mapping[str, ConsumerDefinition], config: Configuration, ledger: Ledger
+) -> set[str]:  # fmt: skip
+    """Return the paths on which only consumers with a narrower filter replace a removed one."""
+    files = ledger.promises.files
+    if (own := files.get(config.node.name)) is None or removed.name not in own.by_consumer:
+        return set()
+    names = {
+        x
+        for each in files.values()
+        if removed.name not in each.by_consumer
+        for x in each.by_consumer
+    }
+    narrower, covered, old = set[str](), set[str](), decode_consumer(removed)
+    for name in names & in_force.keys() - own.by_consumer.keys():
+        if may_share_destination(old, decode_consumer(successor := in_force[name])):
+            paths = narrower if drops_promised_messages(removed, successor) else covered
+            paths |= _subscribed(successor, config)
+    return _subscribed(removed, config) & narrower - covered
 
 
 def _diverted_routes(table: ConsumerDefinition, config: Configuration, ledger: Ledger) -> set[str]:

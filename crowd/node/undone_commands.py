@@ -52,20 +52,28 @@ def undone_options(
             previous is None and table.name in unchecked_if_new
         ):
             continue
-        after, in_force = digest_options(table), digest_options(current)
-        before = baseline.options.get(label, after)  # a new table or an older record shows no edit
-        losing = {*unsafe_options(current, table), *unsafe_selections(current, table)}
-        undone = [
-            key
-            for key in sorted(losing | unsafe_selections(table, current))
-            if before.get(key) != in_force.get(key)
-            and (key in losing & _COLLECTIONS or before.get(key) == after.get(key))
-        ]
+        undone = undone_keys(current, table, baseline)
         extends = table.name in adopted and _only_adds_new_routes(current, table, ledger)
         if extends or table.name not in commanded:  # another member's promises keep its routes
             undone = [x for x in undone if x != "routes"]
         if undone:
             yield table.name, undone
+
+
+def undone_keys(
+    current: ConsumerDefinition, table: ConsumerDefinition, baseline: FileDigests
+) -> list[str]:
+    """Return the options that `table` would reset, although its edit of `baseline` never saw their values."""
+    after, in_force = digest_options(table), digest_options(current)
+    # A new table or an older record shows no edit.
+    before = baseline.options.get(consumer_label(table.name), after)
+    losing = {*unsafe_options(current, table), *unsafe_selections(current, table)}
+    return [
+        key
+        for key in sorted(losing | unsafe_selections(table, current))
+        if before.get(key) != in_force.get(key)
+        and (key in losing & _COLLECTIONS or before.get(key) == after.get(key))
+    ]
 
 
 def extended_subscriptions(config: Configuration, ledger: Ledger) -> Iterator[tuple[str, str]]:

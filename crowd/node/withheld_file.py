@@ -26,7 +26,12 @@ from crowd.node.relaxing_edits import (
     find_relaxing_edits,
     find_widened_consumers,
 )
-from crowd.node.renamed_consumers import RENAME_REMEDY, find_renamed_with_routes
+from crowd.node.renamed_consumers import (
+    RENAME_REMEDY,
+    find_outdated_renames,
+    find_renamed_with_routes,
+    has_successor,
+)
 from crowd.node.renamed_fields import find_misfits
 from crowd.node.renamed_senders import Sender, find_changed_senders
 from crowd.node.restricting_edits import RestrictingEdit, find_restricting_edits
@@ -96,11 +101,14 @@ def find_objections(
     for each in unconfirmed_bypasses(config, ledger, record):
         by_consumer.setdefault(each.consumer, []).append(each)
     for name, bypasses in by_consumer.items():
+        removal = f". If the consumer is obsolete, run `crowd consumer remove {name}` instead"
+        if has_successor(name, config, ledger):
+            removal = ""  # the destination would miss what arrives until the new name exists
         yield Objection(
             str(bypasses[0]),
             "if this file is outdated, load the current one. Otherwise first give every member its "
             f"previous file with the table from `crowd consumer show {name}`, and then edit that table "
-            f"together with the routes, and rename it only in a later edit. If the consumer is obsolete, run `crowd consumer remove {name}` instead",
+            f"together with the routes, and rename it only in a later edit{removal}",
             frozenset(each.path for each in bypasses),
         )
     for name, keys in undone_options(config, ledger, since_logged):
@@ -110,6 +118,12 @@ def find_objections(
             f"to keep that change, copy it from `crowd consumer show {name}` into the table, and "
             "reload before you edit that option again. To replace it, first load this file on a member "
             "whose file has the change, or run `crowd consumer apply --force` with the table",
+        )
+    for old, new, keys in find_outdated_renames(config, ledger, since_logged[0]):
+        yield Objection(
+            f"the new consumer {new} replaces {old}, but lacks a change that was made outside this file: {', '.join(keys)}",
+            f"to keep that change, copy it from `crowd consumer show {old}` into the table. "
+            "Otherwise first run `crowd consumer apply` with the new table",
         )
     for name, path in dict(extended_subscriptions(config, ledger)).items():
         yield Objection(

@@ -143,6 +143,16 @@ DEFINITIONS = (
         test="tests/unit/node/test_renamed_consumers.py::test_rename_keeps_the_order_if_the_destination_may_be_the_same",
     ),
     Mutation(
+        "rename: an outdated table applies", "a new name undoes no change that its table missed",
+        "crowd/node/withheld_file.py", "in find_outdated_renames(config, ledger, since_logged[0]):", "in ():",
+        test="tests/unit/node/test_renamed_consumers.py::test_renaming_an_outdated_table_undoes_no_change",
+    ),
+    Mutation(
+        "rename: a removal confirms the filter", "an outdated member gives no 200 for what the new name excludes",
+        FOREIGN, "if table.name not in in_force:", "if False:",
+        test="tests/unit/node/test_renamed_consumers.py::test_outdated_member_refuses_what_the_new_name_excludes",
+    ),
+    Mutation(
         "rename: the route is renamed too", "no rollout splits an ordering key between two consumers",
         "crowd/node/withheld_file.py", "in find_renamed_with_routes(config, ledger):", "in ():",
         test="tests/unit/node/test_renamed_consumers.py::test_ordered_consumer_is_not_renamed_together_with_its_route",

@@ -72,7 +72,7 @@ def test_next_leader_waits_too():
 def test_rename_does_not_end_a_pause(order, remedy):
     node = pause(leading(Cluster(table("old", order)), lambda *_: OK))
     renamed(node, table("new", order))
-    assert (node.attempts, "resume or remove old" in held(node)) == ([], True)
+    assert (node.attempts, "resume old, or remove" in held(node)) == ([], True)
     node.cluster.append(remedy)
     node.pass_s(SETTLE_S)
     assert node.bodies("new") == [b"2"]

@@ -6,6 +6,7 @@ import pytest
 
 from crowd.delivery.replaced_consumers import reason_to_delay_start
 from crowd.model.command import MarkMessagesDelivered, PauseOrResumeConsumer
+from crowd.model.errors import RouteNotReplicatedError
 from crowd.node.config_edits import digest_tables
 from crowd.node.consumer_warnings import ConsumerWarningTracker
 from crowd.node.renamed_consumers import renamed_consumer_notes
@@ -15,7 +16,7 @@ from tests.unit.node.test_discarded_backlogs import deliver, with_backlog
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_outdated_tables import each_format
 from tests.unit.node.test_restored_routes import rebuild
-from tests.unit.node.test_revisions import roll_out, start
+from tests.unit.node.test_revisions import post, roll_out, start
 from tests.unit.node.test_route_edits import keys, route
 
 ROUTE, ORDERED = '[[route]]\npath = "/a"\n', 'order = "json:/k"'
@@ -114,7 +115,7 @@ def test_ordered_consumer_is_not_renamed_together_with_its_route(log_format):
         cluster, BOTH_RENAMED
     )
     assert (
-        "refuses" in [*renamed_consumer_notes(digest_tables(parse(ON_A)), parse(BOTH_RENAMED))][1]
+        "refuses" in [*renamed_consumer_notes(digest_tables(parse(ON_A)), parse(BOTH_RENAMED))][-1]
     )
     assert not objection(cluster.apply(BOTH_RENAMED), BOTH_RENAMED)
 
@@ -142,6 +143,62 @@ def test_old_names_filter_is_not_bypassed(old, new, old_table, new_table, is_res
     else:
         found = objection(cluster, renamed)
     assert "consumer shop may miss or gain" in found
+
+
+MISSED = {
+    "exclude": FILTER,
+    "transform": 'transform = { id = "json:/id" }',
+    "forward_headers": 'forward_headers = ["A"]',
+    "url": None,
+}
+
+
+@each_format
+@pytest.mark.parametrize("is_command", [False, True])
+@pytest.mark.parametrize("option", MISSED)
+def test_renaming_an_outdated_table_undoes_no_change(option, is_command, log_format):
+    old = ROUTE + at("shop", AT_CRM)
+    current = old + MISSED[option] if MISSED[option] else old.replace("//crm", "//crm-2")
+    cluster = start(old, first_format=log_format)
+    cluster = cluster.apply(current) if is_command else roll_out(cluster, current, "ab")
+    renamed = old.replace("shop", "store")
+    found = objection(cluster, renamed, "c")
+    assert "store replaces shop" in found
+    assert f"outside this file: {option}" in found
+    assert not objection(cluster, current.replace("shop", "store"), "c")
+    assert not objection(cluster.apply(renamed), renamed, "c")
+
+
+def test_outdated_node_can_replace_a_consumer_with_an_unrelated_one():
+    old = ROUTE + at("shop", AT_CRM)
+    cluster = roll_out(start(old), old + FILTER, "ab")
+    assert not objection(cluster, ROUTE + at("audit", 'url = "http://audit"'), "c")
+
+
+def test_rename_can_change_an_option_of_a_current_table():
+    assert not objection(start(ROUTE + ordered("shop", FILTER)), RENAMED)
+
+
+@pytest.mark.parametrize(
+    ("lines", "expected"),
+    [
+        (f"{AT_CRM}\n{FILTER}", RouteNotReplicatedError),
+        (AT_CRM, True),
+        (f'url = "http://audit"\n{FILTER}', True),
+    ],
+    ids=["narrower filter", "same filter", "other consumer"],
+)
+def test_outdated_member_refuses_what_the_new_name_excludes(lines, expected):
+    cluster = roll_out(start(ROUTE + at("former", AT_CRM)), ROUTE + at("shop", lines), "ab")
+    assert post(cluster.remove("former"), "c", "/a") is expected
+    assert post(roll_out(cluster, cluster.files["a"], "c"), "c", "/a") is True
+
+
+def test_error_does_not_advise_removing_a_consumer_that_the_file_replaces():
+    cluster = start(keys(a=1) + at("shop", f'{AT_CRM}\nexclude.producer = "a"'))
+    renamed = keys(b=1) + at("store", f'{AT_CRM}\nexclude.producer = "b"')
+    assert "consumer remove" not in objection(cluster, renamed)
+    assert "consumer remove shop" in objection(cluster, renamed.replace("//crm", "//audit"))
 
 
 def advice(cluster, directory, *files):
@@ -191,4 +248,13 @@ def test_backlog_is_dropped_only_while_it_is_pending_for_the_other_name(
         (PauseOrResumeConsumer(kept, "resume"), False),
     ):
         text = advice(cluster._command(command), tmp_path, last)
-        assert ("--backlog drop" in text, f"pause {last_name}" in text) == (is_safe, not is_safe)
+        would_wait = surplus > kept and not cluster.ledger.consumers[surplus].has_started
+        assert ("--backlog drop" in text) == is_safe
+        assert (f"pause {last_name}" in text) == (not is_safe and not would_wait)
+
+
+def test_rollback_does_not_advise_a_pause_for_which_the_new_name_would_wait(tmp_path):
+    cluster = roll_out(with_backlog(roll_out(with_backlog(start(OLD)), RENAMED)), OLD)
+    text = advice(cluster, tmp_path, OLD)
+    assert "pause shop" not in text
+    assert "store has not started" in text

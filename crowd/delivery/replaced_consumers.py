@@ -68,7 +68,7 @@ def _unfinished(old: Consumer, new: Consumer, ledger: LedgerQueries) -> str:
     if not shares_order(old.settings, new.settings):
         return ""
     if old.watermark < new.from_position:
-        return f"must first deliver its earlier messages; see `crowd consumer show {name}`"
+        return f"must first deliver its earlier messages; if those fail, correct the table from `crowd consumer show {name}` with `crowd consumer apply`"
     if old.settings.on_dead_letter == "block" and ledger.dead_letters.dead_letter_numbers_of(
         old.id, 0, 1
     ):
@@ -77,19 +77,23 @@ def _unfinished(old: Consumer, new: Consumer, ledger: LedgerQueries) -> str:
 
 
 def replaces(new: Consumer, old: Consumer, ledger: LedgerQueries) -> bool:
-    """Return whether a member's file has `new` in place of `old`. Without one, only a duplicate counts."""
+    """Return whether a member's file has, or had, `new` in place of `old`. A command's must be a duplicate."""
+    is_identical = destination_identity(old.settings) == destination_identity(new.settings)
+    has_same_filter = old.settings.message_filter == new.settings.message_filter
+    # Another login with another filter, or beside a command's consumer, is probably another tenant's.
+    if not is_identical and not (
+        has_same_filter
+        and may_share_destination(old.settings, new.settings)
+        and not ledger.revisions.is_from_command(old.definition)
+    ):
+        return False
     routes = old.route_mask_with_backlog
-    files = [x for x in ledger.promises.files.values() if new.settings.name in x.by_consumer]
-    if destination_identity(old.settings) != destination_identity(new.settings):
-        # No file has dropped a command's consumer, so its other login may well be another tenant's.
-        is_dropped = bool(files) and not ledger.revisions.is_from_command(old.definition)
-        if not (is_dropped and may_share_destination(old.settings, new.settings)):
-            return False
-    if not files:
-        has_same_filter = old.settings.message_filter == new.settings.message_filter
-        return has_same_filter and bool(routes & new.route_mask)
-    # A route that the file no longer stores may have been renamed in the same edit.
-    return any(
-        old.settings.name not in file.by_consumer and routes & (new.route_mask | ~file.stored)
-        for file in files
-    )
+    if files := [x for x in ledger.promises.files.values() if new.settings.name in x.by_consumer]:
+        # A route that the file no longer stores may have been renamed in the same edit.
+        return any(
+            old.settings.name not in file.by_consumer and routes & (new.route_mask | ~file.stored)
+            for file in files
+        )
+    # A rollback or a second rename took its table from the files, which must not end its wait.
+    was_in_file = not ledger.revisions.is_from_command(new.definition)
+    return bool(routes & new.route_mask) and (was_in_file or (is_identical and has_same_filter))

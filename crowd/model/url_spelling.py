@@ -7,9 +7,10 @@ These decide only to wait or to keep keys apart. A virtual host can tell ``local
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from typing import Final
 
-from crowd.model.definition import url_origin
+from crowd.model.definition import CONSUMERS_MAX, url_origin
 
 _DEFAULT_PORT: Final = re.compile(r"(?<=^http://)(.*):80$|(?<=^https://)(.*):443$")
 _LOOPBACK: Final = re.compile(r"(?<=://)(?:127\.0\.0\.1|\[::1\])(?=:|$)")
@@ -20,5 +21,6 @@ def normalized_origin(url: str) -> str:
     return _LOOPBACK.sub("localhost", origin)
 
 
+@lru_cache(4 * CONSUMERS_MAX)  # consumers are compared in pairs
 def normalized_url(url: str) -> str:
     return normalized_origin(url) + url.removeprefix(url_origin(url)).rstrip("/")

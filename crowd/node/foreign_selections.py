@@ -10,7 +10,7 @@ member responds 503, unless they become dead letters. That includes every route 
 filter any more. It also refuses a route or producer that the edit removes or splits, if it also
 removes the exclusion, and no former filter keeps that.
 A command that names the consumer decides for all its routes. Removing a renamed consumer's old name
-does not confirm the new one's filter.
+does not confirm the new one's routes or filter.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from crowd.config.codec import decode_consumer
 from crowd.delivery.replaced_consumers import may_share_destination
-from crowd.ledger.conflicts import drops_promised_messages
+from crowd.ledger.conflicts import drops_promised_messages, undelivered_paths
 from crowd.ledger.filter_history import FilterText, may_exclude_more, may_rely_on_requirements
 from crowd.ledger.filter_rollouts import may_include
 from crowd.ledger.revisions import route_label
@@ -59,7 +59,7 @@ def routes_with_foreign_selections(
 def _routes_with_narrower_successor(
     removed: ConsumerDefinition, in_force: Mapping[str, ConsumerDefinition], config: Configuration, ledger: Ledger
 ) -> set[str]:  # fmt: skip
-    """Return the paths on which only consumers with a narrower filter replace a removed one."""
+    """Return the paths whose messages no new name of a removed consumer is sure to get."""
     files = ledger.promises.files
     if (own := files.get(config.node.name)) is None or removed.name not in own.by_consumer:
         return set()
@@ -69,12 +69,11 @@ def _routes_with_narrower_successor(
         if removed.name not in each.by_consumer
         for x in each.by_consumer
     }
-    narrower, covered, old = set[str](), set[str](), decode_consumer(removed)
-    for name in names & in_force.keys() - own.by_consumer.keys():
-        if may_share_destination(old, decode_consumer(successor := in_force[name])):
-            paths = narrower if drops_promised_messages(removed, successor) else covered
-            paths |= _subscribed(successor, config)
-    return _subscribed(removed, config) & narrower - covered
+    old = decode_consumer(removed)
+    added = (in_force[each] for each in names & in_force.keys() - own.by_consumer.keys())
+    successors = [each for each in added if may_share_destination(old, decode_consumer(each))]
+    promised = _subscribed(removed, config) if successors else set()
+    return promised.intersection(*(undelivered_paths(removed, x, promised) for x in successors))
 
 
 def _diverted_routes(table: ConsumerDefinition, config: Configuration, ledger: Ledger) -> set[str]:

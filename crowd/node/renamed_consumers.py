@@ -1,24 +1,16 @@
-"""Applies the checks of an edit to a table that gets a new name, and so is a new consumer. No I/O.
+"""Detects an edit that renames an ordered consumer together with one of its routes. No I/O.
 
-`crowd.node.withheld_file` refuses two such edits:
-
-- An ordered consumer is renamed together with one of its routes. During the rollout, the old name gets one
-  route's messages and the new name the other's, and neither can keep a key in order across both.
-- An outdated table is renamed. The new name would apply at once, without the changes that the table missed.
-
-For any other rename, delivery keeps the order (`crowd.delivery.replaced_consumers`).
+During the rollout, the old name gets one route's messages and the new name the other's. Neither can keep
+a key in order across both, so `crowd.node.withheld_file` refuses the file. For any other
+rename, delivery keeps the order (`crowd.delivery.replaced_consumers`).
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from msgspec.structs import replace
-
 from crowd.delivery.replaced_consumers import may_share_destination, shares_order
-from crowd.ledger.revisions import consumer_label, digest_consumer
-from crowd.node.config_edits import digest_options, digest_table
-from crowd.node.undone_commands import undone_keys
+from crowd.ledger.revisions import consumer_label
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -55,37 +47,6 @@ def find_renamed_with_routes(config: Configuration, ledger: Ledger) -> Iterator[
                 yield RenamedWithRoute(old.name, table.name, lost[0])
 
 
-def find_outdated_renames(
-    config: Configuration, ledger: Ledger, baseline: FileDigests
-) -> Iterator[tuple[str, str, list[str]]]:
-    """Yield an old name, its new one, and the options that this would reset. `config` is an edit of `baseline`."""
-    listed, logged = (
-        {x.name for x in config.consumers},
-        ledger.revisions.digests_of(config.node.name),
-    )
-    tables = zip(config.consumers, config.consumer_settings, strict=True)
-    added = [each for each in tables if ledger.consumer_id(each[0].name) is None]
-    for old in ledger.non_replay_consumers() if added else ():
-        name, current = old.settings.name, old.definition
-        if name in listed or (label := consumer_label(name)) not in baseline.tables:
-            continue
-        if baseline.tables[label] == digest_table(current) or logged.get(label) == digest_consumer(
-            current
-        ):
-            continue
-        for table, settings in added:
-            # The change that the table missed may be the address.
-            keeps_url = baseline.options.get(label, {}).get("url") == digest_options(table)["url"]
-            shares_route = old.route_mask & ledger.route_bitmask_for_paths(table.routes)
-            is_successor = shares_route and (
-                keeps_url or may_share_destination(old.settings, settings)
-            )
-            if is_successor and (
-                undone := undone_keys(current, replace(table, name=name), baseline)
-            ):
-                yield name, table.name, undone
-
-
 def has_successor(name: str, config: Configuration, ledger: Ledger) -> bool:
     """Return whether `config` lacks a consumer, and has another table that may be its new name."""
     if (number := ledger.consumer_id(name)) is None or any(
@@ -107,7 +68,7 @@ def renamed_consumer_notes(previous: FileDigests, config: Configuration) -> Iter
                 "to start it at once, remove the old one, or keep both tables in every file"
             )
             yield (
-                f"a node refuses this file if {table.name} renames a table that lacks a command's change, or another member's; "
+                f"a node refuses this file if {table.name} has the destination of a consumer, but lacks a change that a command or another member made to it; "
                 f"copy that change from `crowd consumer show`, or first run `crowd consumer apply` with {table.name}"
             )
             if (

@@ -20,6 +20,7 @@ from crowd.node.missed_routes import (
     find_early_names,
     find_missed_routes,
 )
+from crowd.node.outdated_renames import find_outdated_renames
 from crowd.node.partial_rollbacks import OUTSIDE_TABLE_REMEDY, find_partial_rollbacks
 from crowd.node.relaxing_edits import (
     RELAXATION_REMEDY,
@@ -28,7 +29,6 @@ from crowd.node.relaxing_edits import (
 )
 from crowd.node.renamed_consumers import (
     RENAME_REMEDY,
-    find_outdated_renames,
     find_renamed_with_routes,
     has_successor,
 )
@@ -121,8 +121,8 @@ def find_objections(
         )
     for old, new, keys in find_outdated_renames(config, ledger, since_logged[0]):
         yield Objection(
-            f"the new consumer {new} replaces {old}, but lacks a change that was made outside this file: {', '.join(keys)}",
-            f"to keep that change, copy it from `crowd consumer show {old}` into the table. "
+            f"the new consumer {new} may replace {old}, but lacks a change that was made outside this file: {', '.join(keys)}",
+            f"if it is the same consumer, copy that change from `crowd consumer show {old}` into the table. "
             "Otherwise first run `crowd consumer apply` with the new table",
         )
     for name, path in dict(extended_subscriptions(config, ledger)).items():

@@ -124,7 +124,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "rename: a file's new name is unrelated", "a consumer replaces one that its file lacks",
-        "crowd/delivery/replaced_consumers.py", "    if not files:\n", "    if True:\n",
+        "crowd/delivery/replaced_consumers.py", "    if files := [", "    if files := [] and [",
         test="tests/unit/node/test_renamed_consumers.py::test_files_show_whether_a_consumer_replaces_another",
     ),
     Mutation(

@@ -16,7 +16,7 @@ from tests.unit.node.test_discarded_backlogs import deliver, with_backlog
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_outdated_tables import each_format
 from tests.unit.node.test_restored_routes import rebuild
-from tests.unit.node.test_revisions import post, roll_out, start
+from tests.unit.node.test_revisions import post, replace_disk, roll_out, start
 from tests.unit.node.test_route_edits import keys, route
 
 ROUTE, ORDERED = '[[route]]\npath = "/a"\n', 'order = "json:/k"'
@@ -96,6 +96,23 @@ def test_another_tenant_does_not_wait_for_the_consumer_of_a_command():
     assert not delay(roll_out(cluster, ROUTE + second))
 
 
+def tenant(name, header, key):
+    return at(name, f'{AT_CRM}\nheaders = {{ X-Tenant = "{header}" }}\nfilter."json:/t" = "{key}"')
+
+
+def test_another_tenant_does_not_wait_for_one_that_the_file_has_dropped():
+    cluster = start(ROUTE + tenant("a", "a", "a"))._command(PauseOrResumeConsumer(1, "pause"))
+    assert not delay(roll_out(cluster, ROUTE + tenant("b", "b", "b")))
+
+
+@pytest.mark.parametrize("change", ['auth.bearer = "env:CRM_TOKEN"', FILTER])
+@pytest.mark.parametrize("last_name", ["shop", "third"])
+def test_new_name_keeps_waiting_after_the_files_have_dropped_it(change, last_name):
+    cluster = with_backlog(start(ROUTE + at("shop", AT_CRM)))
+    roll_out(cluster, ROUTE + at("store", f"{AT_CRM}\n{change}"))
+    assert delay(roll_out(cluster, ROUTE + at(last_name, AT_CRM)))
+
+
 def test_check_announces_the_delay():
     def notes(text):
         return list(renamed_consumer_notes(digest_tables(parse(OLD)), parse(text)))
@@ -163,10 +180,57 @@ def test_renaming_an_outdated_table_undoes_no_change(option, is_command, log_for
     cluster = cluster.apply(current) if is_command else roll_out(cluster, current, "ab")
     renamed = old.replace("shop", "store")
     found = objection(cluster, renamed, "c")
-    assert "store replaces shop" in found
+    assert "store may replace shop" in found
     assert f"outside this file: {option}" in found
     assert not objection(cluster, current.replace("shop", "store"), "c")
     assert not objection(cluster.apply(renamed), renamed, "c")
+
+
+UNFILTERED, UNFILTERED_COPY = ROUTE + at("shop", AT_CRM), at("store", AT_CRM)
+
+
+@pytest.mark.parametrize("is_command", [False, True])
+@pytest.mark.parametrize("option", ["exclude", "transform"])
+def test_new_disk_does_not_rename_an_outdated_table(option, is_command):
+    cluster, current = start(UNFILTERED), UNFILTERED + MISSED[option]
+    cluster = cluster.apply(current) if is_command else roll_out(cluster, current, "ab")
+    replace_disk(cluster, "c", ROUTE + UNFILTERED_COPY).run(5)
+    assert f"outside this file: {option}" in str(cluster.proposers["c"].objections())
+    assert [*cluster.in_force()] == ["shop"]
+
+
+@pytest.mark.parametrize(
+    "first",
+    [ROUTE, UNFILTERED],
+    ids=["deleted first", "added first"],
+)
+def test_outdated_table_is_not_renamed_in_two_edits(first):
+    cluster = roll_out(roll_out(start(UNFILTERED), UNFILTERED + FILTER, "ab"), first, "c")
+    assert "outside this file: exclude" in objection(cluster, first + UNFILTERED_COPY, "c")
+
+
+def test_outdated_table_is_not_renamed_after_the_others_have_renamed_it():
+    cluster = roll_out(start(UNFILTERED), ROUTE + at("second", AT_CRM) + FILTER, "ab")
+    assert "may replace second" in objection(cluster.remove("shop"), ROUTE + UNFILTERED_COPY, "c")
+
+
+def test_consumer_that_every_file_has_dropped_can_get_a_wider_successor():
+    cluster = roll_out(start(UNFILTERED + FILTER), ROUTE)
+    assert not objection(cluster, ROUTE + UNFILTERED_COPY)
+
+
+def test_file_can_take_the_messages_that_the_consumer_of_a_command_excludes():
+    cluster = start(ROUTE).apply(UNFILTERED + FILTER)
+    assert not objection(cluster, ROUTE + UNFILTERED_COPY + FILTER.replace("exclude", "filter"))
+
+
+def test_each_renamed_tenant_is_compared_with_its_own_table():
+    cluster = start(ROUTE + tenant("a", "a", "a") + tenant("b", "b", "b"))
+    cluster.apply(ROUTE + tenant("a", "new", "a"))
+    other = ROUTE + tenant("b2", "b", "b")
+    assert not objection(cluster, other + tenant("a2", "new", "a"))
+    found = objection(cluster, other + tenant("a2", "a", "a"))
+    assert ("a2 may replace a," in found, "b2" in found) == (True, False)
 
 
 def test_outdated_node_can_replace_a_consumer_with_an_unrelated_one():
@@ -183,15 +247,18 @@ def test_rename_can_change_an_option_of_a_current_table():
     ("lines", "expected"),
     [
         (f"{AT_CRM}\n{FILTER}", RouteNotReplicatedError),
+        (f'{AT_CRM}\nroutes = ["/b"]', RouteNotReplicatedError),
         (AT_CRM, True),
         (f'url = "http://audit"\n{FILTER}', True),
     ],
-    ids=["narrower filter", "same filter", "other consumer"],
+    ids=["narrower filter", "fewer routes", "same filter", "other consumer"],
 )
 def test_outdated_member_refuses_what_the_new_name_excludes(lines, expected):
-    cluster = roll_out(start(ROUTE + at("former", AT_CRM)), ROUTE + at("shop", lines), "ab")
+    cluster = roll_out(
+        start(TWO_ROUTES + at("former", AT_CRM)), TWO_ROUTES + at("shop", lines), "ab"
+    )
     assert post(cluster.remove("former"), "c", "/a") is expected
-    assert post(roll_out(cluster, cluster.files["a"], "c"), "c", "/a") is True
+    assert post(roll_out(cluster, cluster.files["a"], "c"), "c", "/b") is True
 
 
 def test_error_does_not_advise_removing_a_consumer_that_the_file_replaces():

@@ -4,11 +4,11 @@
     2. An operator renames `crm` to `crm2` in the file of c.
 
 An outdated table does not apply, but a new name applies at once, so `crm2` would get the excluded
-messages of every member. `crowd.node.withheld_file` refuses the file, by one of two rules:
+messages of every member. `crowd.node.withheld_file` refuses the file, by two rules:
 
 - If the edit drops a table, its most similar new one is checked as an edit of it (`undone_keys`).
-- Otherwise, as on a new disk, a new table may not send more to the identical destination than a
-  definition that this node's file did not have.
+- A new table may not send more to the identical destination than any other definition that this node's
+  file did not have. A new disk has only this rule.
 """
 
 from __future__ import annotations
@@ -55,18 +55,17 @@ class _OldName(NamedTuple):
 def find_outdated_renames(
     config: Configuration, ledger: Ledger, baseline: FileDigests
 ) -> Iterator[OutdatedRename]:
-    """Yield at most one for each new table. `config` is an edit of `baseline`."""
+    """Check each new table. `config` is an edit of `baseline`."""
     olds = [*_old_names(config, ledger, baseline)]
     if not any(each.is_missed for each in olds):
         return
-    wanted = [x.consumer for x in olds if x.is_missed and _is_wanted(x.consumer.definition, ledger)]
+    unseen = (each.consumer for each in olds if each.is_missed and not each.dropped)
+    wanted = [each for each in unseen if _is_wanted(each.definition, ledger)]
     for table, settings in zip(config.consumers, config.consumer_settings, strict=True):
         if ledger.consumer_id(table.name) is not None:
             continue
-        mask, url = (
-            ledger.route_bitmask_for_paths(table.routes),
-            ("url", digest_options(table)["url"]),
-        )
+        mask = ledger.route_bitmask_for_paths(table.routes)
+        url = "url", digest_options(table)["url"]
         # The change that the table missed may be the address.
         dropped = [
             x
@@ -77,8 +76,7 @@ def find_outdated_renames(
         ]
         if dropped:
             yield from _edit_of_most_similar(dropped, table, baseline)
-        else:
-            yield from _wider_duplicate((x for x in wanted if x.route_mask & mask), table, settings)
+        yield from _wider_duplicate((x for x in wanted if x.route_mask & mask), table, settings)
 
 
 def _old_names(config: Configuration, ledger: Ledger, baseline: FileDigests) -> Iterator[_OldName]:

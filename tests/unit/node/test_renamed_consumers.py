@@ -211,6 +211,7 @@ def test_outdated_table_is_not_renamed_in_two_edits(first):
 
 def test_outdated_table_is_not_renamed_after_the_others_have_renamed_it():
     cluster = roll_out(start(UNFILTERED), ROUTE + at("second", AT_CRM) + FILTER, "ab")
+    assert "may replace second" in objection(cluster, ROUTE + UNFILTERED_COPY, "c")
     assert "may replace second" in objection(cluster.remove("shop"), ROUTE + UNFILTERED_COPY, "c")
 
 

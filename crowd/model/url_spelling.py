@@ -1,6 +1,6 @@
 """One spelling for the URLs that probably reach the same server. No I/O.
 
-These decide only to wait or to keep keys apart. A virtual host can tell ``localhost`` from
+Use it only to wait, to refuse or to keep keys apart. A virtual host can tell ``localhost`` from
 ``127.0.0.1``, so whatever drops or exposes a message compares URLs as they are written.
 """
 

@@ -152,7 +152,6 @@ def _replaced_pairs(
             if (
                 is_rival
                 and new.settings.message_filter != message_filter
-                and destination_identity(new.settings) == destination_identity(old.settings)
                 and replaces(new, old, ledger)
             ):
                 yield old, new

@@ -13,34 +13,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import msgspec
-
-from crowd.model.url_spelling import normalized_url
+from crowd.ledger.renames import replaces
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable
-
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.queries import LedgerQueries
-
-
-def destination_identity(settings: ConsumerSettings, selection: object = None) -> Hashable:
-    """Return the settings that select a queue, a table or an account, together with `selection`."""
-    address = sorted({each.rstrip("/") for each in settings.urls}), settings.path
-    target = settings.amqp, settings.kafka, settings.postgresql, settings.sqs
-    account = settings.auth, settings.headers, settings.tls.certificate
-    identity = address, target, account, selection
-    return msgspec.json.encode(identity, order="deterministic")
-
-
-def may_share_destination(old: ConsumerSettings, new: ConsumerSettings) -> bool:
-    """Allow for what an edit changes along with a name: credentials, headers, TLS or the instances."""
-    (old_urls, old_names), (urls, names) = old.delivery_target, new.delivery_target
-    before, after = (
-        {normalized_url(x).partition("://")[2] for x in each} for each in (old_urls, urls)
-    )
-    return names == old_names and bool(before & after)
 
 
 def shares_order(old: ConsumerSettings, new: ConsumerSettings) -> bool:
@@ -74,26 +52,3 @@ def _unfinished(old: Consumer, new: Consumer, ledger: LedgerQueries) -> str:
     ):
         return f"dead letters that block a key; replay or purge those of {name}"
     return ""
-
-
-def replaces(new: Consumer, old: Consumer, ledger: LedgerQueries) -> bool:
-    """Return whether a member's file has, or had, `new` in place of `old`. A command's must be a duplicate."""
-    is_identical = destination_identity(old.settings) == destination_identity(new.settings)
-    has_same_filter = old.settings.message_filter == new.settings.message_filter
-    # Another login with another filter, or beside a command's consumer, is probably another tenant's.
-    if not is_identical and not (
-        has_same_filter
-        and may_share_destination(old.settings, new.settings)
-        and not ledger.revisions.is_from_command(old.definition)
-    ):
-        return False
-    routes = old.route_mask_with_backlog
-    if files := [x for x in ledger.promises.files.values() if new.settings.name in x.by_consumer]:
-        # A route that the file no longer stores may have been renamed in the same edit.
-        return any(
-            old.settings.name not in file.by_consumer and routes & (new.route_mask | ~file.stored)
-            for file in files
-        )
-    # A rollback or a second rename took its table from the files, which must not end its wait.
-    was_in_file = not ledger.revisions.is_from_command(new.definition)
-    return bool(routes & new.route_mask) and (was_in_file or (is_identical and has_same_filter))

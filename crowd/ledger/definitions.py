@@ -318,10 +318,11 @@ class RoutesAndConsumers:
         written for the routes of another file.
         """
         own, missed = self.promises.files[node], 0
-        for other, file in self.promises.files.items():
-            if removed in file.by_consumer or self._covers(other, node):
+        for other, names in self.promises.names_in_place_of(removed, node):
+            if self._covers(other, node):
                 continue
-            for name in self.consumer_ids.keys() & file.by_consumer.keys() - own.by_consumer.keys():
+            file = self.promises.files[other]
+            for name in self.consumer_ids.keys() & names:
                 successor = self.consumers[self.consumer_ids[name]]
                 missed |= ~successor.route_mask if file.by_consumer[name] & ~own.stored else 0
                 missed |= successor.route_mask if successor.settings.message_filter else 0

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from crowd.ledger.snapshot_header import SnapshotFields, require_consistent_snapshot
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
 
     from crowd.ledger.snapshot_header import RevisionsSnapshot
 
@@ -37,6 +37,9 @@ class FilePromises(NamedTuple):
 
     stored: int
     by_consumer: Mapping[str, int]
+
+    def has_in_place_of(self, new: str, old: str) -> bool:
+        return new in self.by_consumer and old not in self.by_consumer
 
 
 class PromiseTable:
@@ -104,6 +107,14 @@ class PromiseTable:
 
     def promised(self, consumer: str) -> int:
         return reduce(or_, (each.by_consumer.get(consumer, 0) for each in self.files.values()), 0)
+
+    def names_in_place_of(self, old: str, node: str) -> Iterator[tuple[str, list[str]]]:
+        """Yield each other member with the consumers that it has instead of `old`, and that `node` lacks."""
+        own = self.files[node].by_consumer
+        for other, file in self.files.items():
+            added = (each for each in file.by_consumer if each not in own)
+            if names := [each for each in added if file.has_in_place_of(each, old)]:
+                yield other, names
 
     def snapshot_state(self) -> SnapshotFields:
         files = [

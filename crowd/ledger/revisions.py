@@ -346,6 +346,12 @@ class RevisionTable:
     def was_in_force(self, table: ConsumerDefinition) -> bool:
         return self.was_digest_in_force(digest_consumer(table))
 
+    def names_that_had(self, table: ConsumerDefinition, names: Iterable[str]) -> set[str]:
+        """Return those of `names` under which `table` was in force."""
+        # The name is the first field. Encoding the others once makes a loop over pairs affordable.
+        head, _, rest = pack(definition_as_cbor_values(table)).partition(pack(table.name))
+        return {x for x in names if _digest_bytes(head + pack(x) + rest) in self._versions}
+
     def was_digest_in_force(self, table_digest: bytes) -> bool:
         return table_digest in self._versions
 
@@ -504,4 +510,8 @@ def digest_routes(routes: Iterable[RouteDefinition]) -> dict[str, bytes]:
 
 
 def _digest(value: object) -> bytes:
-    return hashlib.sha256(pack(value)).digest()[:16]
+    return _digest_bytes(pack(value))
+
+
+def _digest_bytes(encoded: bytes) -> bytes:
+    return hashlib.sha256(encoded).digest()[:16]

@@ -17,7 +17,7 @@ import msgspec
 from twisted.logger import Logger
 
 from crowd.config.destinations import VOID, destination_of, sqs_over_http_warning
-from crowd.delivery.replaced_consumers import destination_identity, replaces
+from crowd.ledger.renames import Fingerprint, Resemblance, replaces, resemblance
 from crowd.ledger.table_changes import altering_options
 from crowd.model.command import NO_FILE_HASH
 from crowd.model.warning import ConfigWarning, WarningKind
@@ -127,7 +127,7 @@ def _duplicate_pairs(consumers: list[Consumer]) -> Iterator[tuple[Consumer, Cons
     for consumer in consumers:
         if destination_of(consumer.settings.url) is VOID:
             continue
-        key = destination_identity(consumer.settings, consumer.settings.message_filter)
+        key = Fingerprint.of(consumer.settings).duplicate_key
         if routes.get(key, 0) & consumer.route_mask:
             older = next(each for each in groups[key] if each.route_mask & consumer.route_mask)
             yield older, consumer
@@ -138,22 +138,21 @@ def _duplicate_pairs(consumers: list[Consumer]) -> Iterator[tuple[Consumer, Cons
 def _replaced_pairs(
     consumers: list[Consumer], from_file: Container[int], ledger: Ledger
 ) -> Iterator[tuple[Consumer, Consumer]]:
-    """Yield a consumer that a file has dropped, and one with another filter that takes its place."""
+    """Yield a consumer that a file has dropped, and one that takes its place without being a duplicate."""
     files = ledger.promises.files.values()
-    for old in (each for each in consumers if each.id in from_file):
-        name, message_filter = old.settings.name, old.settings.message_filter
-        if (
-            all(name in each.by_consumer for each in files)
-            or destination_of(old.settings.url) is VOID
-        ):
-            continue
-        for new in consumers:
-            is_rival = new.id > old.id and new.route_mask & old.route_mask
-            if (
-                is_rival
-                and new.settings.message_filter != message_filter
-                and replaces(new, old, ledger)
-            ):
+    dropped = [
+        each
+        for each in consumers
+        if each.id in from_file
+        and not all(each.settings.name in file.by_consumer for file in files)
+        and destination_of(each.settings.url) is not VOID
+    ]
+    fingerprints = {x.id: Fingerprint.of(x.settings) for x in consumers} if dropped else {}
+    for old in dropped:
+        for new in (x for x in consumers if x.id > old.id and x.route_mask & old.route_mask):
+            level = fingerprints[old.id].resemblance(fingerprints[new.id])
+            is_similar = Resemblance.ADDRESS < level < Resemblance.DESTINATION_AND_FILTER
+            if is_similar and replaces(new, old, ledger):
                 yield old, new
 
 
@@ -172,9 +171,14 @@ def _duplicate_consumer_warning(
         do += f". To finish a rename instead, replace {older} with {newer} in the files"
     why = f"consumers {older} and {newer} send the same routes to the same destination"
     title = f"{older} and {newer} deliver every message twice"
-    if first.settings.message_filter != second.settings.message_filter:
+    level = resemblance(first.settings, second.settings)
+    if level < Resemblance.DESTINATION_AND_FILTER:
         title = f"{older} and {newer} may deliver messages twice"
+    if level is Resemblance.DESTINATION:
         why += f", and {surplus} still sends what its own filter selects"
+    elif level < Resemblance.DESTINATION:
+        why = f"consumers {older} and {newer} send the same routes to one address, with other credentials, headers or URLs"
+        do = f"if that is the same destination, {do}"
     return ConfigWarning(WarningKind.DUPLICATE, title, why, do, surplus)
 
 
@@ -206,6 +210,8 @@ def _backlog_advice(surplus: Consumer, kept: Consumer, ledger: Ledger) -> str:
 
 def _would_get_backlog(kept: Consumer, surplus: Consumer, ledger: Ledger) -> bool:
     """Return whether `kept` subscribed to all that `surplus` has yet to deliver, and would send it alike."""
+    if resemblance(surplus.settings, kept.settings) < Resemblance.DESTINATION:
+        return False
     since = max(kept.from_position, kept.position_of_last_route_change)
     is_unedited = all(x.filter_history.at(surplus.watermark + 1) is None for x in (surplus, kept))
     may_alter = altering_options(surplus.definition, kept.definition)

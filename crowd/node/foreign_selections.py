@@ -18,10 +18,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from crowd.config.codec import decode_consumer
-from crowd.delivery.replaced_consumers import may_share_destination
 from crowd.ledger.conflicts import drops_promised_messages, undelivered_paths
 from crowd.ledger.filter_history import FilterText, may_exclude_more, may_rely_on_requirements
 from crowd.ledger.filter_rollouts import may_include
+from crowd.ledger.renames import possible_new_names
 from crowd.ledger.revisions import route_label
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.producer_filters import admits_excluded_producer
@@ -60,18 +60,12 @@ def _routes_with_narrower_successor(
     removed: ConsumerDefinition, in_force: Mapping[str, ConsumerDefinition], config: Configuration, ledger: Ledger
 ) -> set[str]:  # fmt: skip
     """Return the paths whose messages no new name of a removed consumer is sure to get."""
-    files = ledger.promises.files
-    if (own := files.get(config.node.name)) is None or removed.name not in own.by_consumer:
+    node, promises = config.node.name, ledger.promises
+    if node not in promises.files or removed.name not in promises.files[node].by_consumer:
         return set()
-    names = {
-        x
-        for each in files.values()
-        if removed.name not in each.by_consumer
-        for x in each.by_consumer
-    }
-    old = decode_consumer(removed)
-    added = (in_force[each] for each in names & in_force.keys() - own.by_consumer.keys())
-    successors = [each for each in added if may_share_destination(old, decode_consumer(each))]
+    names = {x for _, each in promises.names_in_place_of(removed.name, node) for x in each}
+    added = (decode_consumer(in_force[each]) for each in names & in_force.keys())
+    successors = [in_force[x.name] for x in possible_new_names(decode_consumer(removed), added)]
     promised = _subscribed(removed, config) if successors else set()
     return promised.intersection(*(undelivered_paths(removed, x, promised) for x in successors))
 

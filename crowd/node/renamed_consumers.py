@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from crowd.delivery.replaced_consumers import may_share_destination, shares_order
+from crowd.delivery.replaced_consumers import shares_order
+from crowd.ledger.renames import possible_new_names
 from crowd.ledger.revisions import consumer_label
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ def find_renamed_with_routes(config: Configuration, ledger: Ledger) -> Iterator[
         for old in (each for each in dropped if shares_order(each, table)):
             lost = [x for x in gone if x in (old.routes or [x]) and x not in (table.routes or [x])]
             has_new_route = any(x not in (old.routes or ledger.routes) for x in table.routes)
-            if lost and has_new_route and may_share_destination(old, table):
+            if lost and has_new_route and any(possible_new_names(old, [table])):
                 yield RenamedWithRoute(old.name, table.name, lost[0])
 
 
@@ -54,7 +55,7 @@ def has_successor(name: str, config: Configuration, ledger: Ledger) -> bool:
     ):
         return False
     old = ledger.consumers[number].settings
-    return any(may_share_destination(old, each) for each in config.consumer_settings)
+    return any(possible_new_names(old, config.consumer_settings))
 
 
 def renamed_consumer_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
@@ -68,7 +69,7 @@ def renamed_consumer_notes(previous: FileDigests, config: Configuration) -> Iter
                 "to start it at once, remove the old one, or keep both tables in every file"
             )
             yield (
-                f"a node refuses this file if {table.name} has the destination of a consumer, but lacks a change that a command or another member made to it; "
+                f"a node refuses this file if {table.name} may replace a consumer, but lacks a change that a command or another member made to it; "
                 f"copy that change from `crowd consumer show`, or first run `crowd consumer apply` with {table.name}"
             )
             if (

@@ -124,7 +124,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "rename: a file's new name is unrelated", "a consumer replaces one that its file lacks",
-        "crowd/delivery/replaced_consumers.py", "    if files := [", "    if files := [] and [",
+        "crowd/ledger/renames.py", "    if files := [", "    if files := [] and [",
         test="tests/unit/node/test_renamed_consumers.py::test_files_show_whether_a_consumer_replaces_another",
     ),
     Mutation(
@@ -139,13 +139,23 @@ DEFINITIONS = (
     ),
     Mutation(
         "rename: another spelling is unrelated", "a rename keeps the order if the destination may be the same",
-        "crowd/delivery/replaced_consumers.py", "names == old_names and bool(before & after)", "False",
+        "crowd/ledger/renames.py", "self.instances.isdisjoint(other.instances)", "True",
         test="tests/unit/node/test_renamed_consumers.py::test_rename_keeps_the_order_if_the_destination_may_be_the_same",
     ),
     Mutation(
         "rename: an outdated table applies", "a new name undoes no change that its table missed",
         "crowd/node/withheld_file.py", "in find_outdated_renames(config, ledger, since_logged[0]):", "in ():",
         test="tests/unit/node/test_renamed_consumers.py::test_renaming_an_outdated_table_undoes_no_change",
+    ),
+    Mutation(
+        "rename: another host is unrelated", "a replacement at another address undoes no restriction",
+        "crowd/node/outdated_renames.py", "candidates or _most_similar(new, unmatched)", "candidates",
+        test="tests/unit/node/test_renamed_consumers.py::test_rename_with_another_host_undoes_no_restriction",
+    ),
+    Mutation(
+        "rename: an earlier table is new", "a new disk revives no earlier table under a new name",
+        "crowd/node/outdated_renames.py", "if old.current.name in former_names:", "if False:",
+        test="tests/unit/node/test_renamed_consumers.py::test_new_disk_does_not_revive_an_earlier_table_under_a_new_name",
     ),
     Mutation(
         "rename: a removal confirms the filter", "an outdated member gives no 200 for what the new name excludes",

@@ -234,10 +234,65 @@ def test_each_renamed_tenant_is_compared_with_its_own_table():
     assert ("a2 may replace a," in found, "b2" in found) == (True, False)
 
 
-def test_outdated_node_can_replace_a_consumer_with_an_unrelated_one():
-    old = ROUTE + at("shop", AT_CRM)
-    cluster = roll_out(start(old), old + FILTER, "ab")
-    assert not objection(cluster, ROUTE + at("audit", 'url = "http://audit"'), "c")
+MOVED = at("store", 'url = "http://new-host:81"')
+
+
+@each_format
+@pytest.mark.parametrize("is_command", [False, True])
+@pytest.mark.parametrize("option", ["exclude", "transform", "forward_headers"])
+def test_rename_with_another_host_undoes_no_restriction(option, is_command, log_format):
+    cluster, current = start(UNFILTERED, first_format=log_format), UNFILTERED + MISSED[option]
+    cluster = cluster.apply(current) if is_command else roll_out(cluster, current, "ab")
+    assert f"outside this file: {option};" in objection(cluster, ROUTE + MOVED, "c")
+    assert not objection(cluster, ROUTE + MOVED + MISSED[option], "c")
+    assert not objection(cluster.apply(ROUTE + MOVED), ROUTE + MOVED, "c")
+
+
+@pytest.mark.parametrize(
+    "change", ['auth.bearer = "env:CRM_TOKEN"', 'dead_letter.max_age = "300 d"']
+)
+def test_another_host_need_not_copy_the_other_terms(change):
+    assert not objection(roll_out(start(UNFILTERED), UNFILTERED + change, "ab"), ROUTE + MOVED, "c")
+
+
+def test_rename_can_add_an_unrelated_consumer_too():
+    cluster = roll_out(start(UNFILTERED), UNFILTERED + FILTER, "ab")
+    assert not objection(cluster, ROUTE + MOVED + at("shop-2", AT_CRM) + FILTER, "c")
+
+
+def test_moved_tenant_is_checked_although_another_one_keeps_the_address():
+    cluster = start(ROUTE + tenant("a", "a", "a") + tenant("b", "b", "b"))
+    cluster.apply(ROUTE + tenant("a", "a", "a") + FILTER)
+    moved = tenant("a2", "a", "a").replace("//crm", "//new-host")
+    assert "a2 may replace a," in objection(cluster, ROUTE + moved + tenant("b2", "b", "b"))
+
+
+OTHER_TERMS = {
+    "url": 'url = "http://crm-2"',
+    "routes": f'{AT_CRM}\nroutes = ["/a"]',
+    "headers": f'{AT_CRM}\nheaders = {{ X-Tenant = "new" }}',
+}
+
+
+@pytest.mark.parametrize("is_command", [False, True])
+@pytest.mark.parametrize("option", OTHER_TERMS)
+def test_new_disk_does_not_revive_an_earlier_table_under_a_new_name(option, is_command):
+    cluster, current = (
+        start(TWO_ROUTES + at("shop", AT_CRM)),
+        TWO_ROUTES + at("shop", OTHER_TERMS[option]),
+    )
+    cluster = cluster.apply(current) if is_command else roll_out(cluster, current, "ab")
+    replace_disk(cluster, "c", TWO_ROUTES + UNFILTERED_COPY).run(5)
+    assert f"outside this file: {option}" in str(cluster.proposers["c"].objections())
+    assert [*cluster.in_force()] == ["shop"]
+
+
+def test_earlier_table_can_return_under_a_new_name_beside_the_current_one():
+    current = ROUTE + at("shop", OTHER_TERMS["url"])
+    cluster = roll_out(start(UNFILTERED), current)
+    assert not objection(cluster, current + UNFILTERED_COPY)
+    replace_disk(cluster, "c", current + UNFILTERED_COPY).run(5)
+    assert [*cluster.in_force()] == ["shop", "store"]
 
 
 def test_rename_can_change_an_option_of_a_current_table():
@@ -272,6 +327,20 @@ def test_error_does_not_advise_removing_a_consumer_that_the_file_replaces():
 def advice(cluster, directory, *files):
     tracker = ConsumerWarningTracker(str(directory), cluster.ledger)
     return [tracker.current_warnings(parse(each)) for each in files][-1][0].do
+
+
+@pytest.mark.parametrize(
+    "lines", ['url = "http://CRM:80/"', f'{AT_CRM}\nauth.bearer = "env:CRM_TOKEN"']
+)
+def test_status_warns_of_a_similar_destination_but_advises_no_drop(lines, tmp_path):
+    renamed = ROUTE + at("store", lines)
+    cluster = with_backlog(roll_out(start(UNFILTERED), renamed))
+    cluster._command(PauseOrResumeConsumer(2, "pause"))
+    text = advice(cluster, tmp_path, UNFILTERED, renamed)
+    assert text.startswith(
+        "if that is the same destination, remove one with `crowd consumer remove shop`"
+    )
+    assert "--backlog drop" not in text
 
 
 SHOP = ROUTE + crm(name="shop")

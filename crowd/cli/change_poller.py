@@ -36,10 +36,13 @@ class ClusterChangePoller(msgspec.Struct, frozen=True):
     ) -> None:
         """Poll `is_applied`; on timeout, raise AdminClientError with `hint` as the advice."""
         if not any(is_applied() for _ in self.poll()):
-            raise AdminClientError(
-                f"timed out after {self.timeout_s:g} s: {endpoint.admin} accepted the request "
-                f"but has not applied it yet; check that {hint}"
-            )
+            raise self.timeout_error(endpoint, hint)
+
+    def timeout_error(self, endpoint: AdminEndpoint, hint: str) -> AdminClientError:
+        return AdminClientError(
+            f"timed out after {self.timeout_s:g} s: {endpoint.admin} accepted the request "
+            f"but has not applied it yet; check that {hint}"
+        )
 
     def print_progress(self, text: str) -> None:
         """Print a progress message: to standard output, or with `--json` to standard error."""

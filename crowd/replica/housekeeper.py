@@ -84,6 +84,9 @@ class Housekeeper:
             self.is_due = True
         self._retried[replacement_key] = (is_applied, build_command)
 
+    def is_proposing(self, replacement_key: str) -> bool:
+        return replacement_key in self._retried
+
     def is_only_unapplied_change(self, replacement_key: str) -> bool:
         """Return whether this request, if proposed now, applies to exactly the current ledger."""
         replica = self._replica

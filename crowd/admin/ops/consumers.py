@@ -66,7 +66,10 @@ class ConsumerAdmin:
         ledger = self.commands.ledger
         return [
             describe_consumer(ledger, consumer, delivering.get(consumer.id))
-            | {"definition": definition_to_json(consumer.definition)}
+            | {
+                "definition": definition_to_json(consumer.definition),
+                "removing": self.commands.is_proposing(_removal_of(consumer.settings.name)),
+            }
             for consumer in ledger.consumers.values()
         ]
 
@@ -159,11 +162,15 @@ class ConsumerAdmin:
             require_no_expiring_redelivery(self.commands, consumer)
         # Messages may arrive before this commits, so "refuse" makes the ledger check again.
         command = RemoveConsumer(consumer=consumer.id, backlog="drop" if drop else "refuse")
-        self.commands.propose(f"removal of {name}", command)
+        self.commands.propose(_removal_of(name), command)
 
     def _get_consumer_or_raise(self, name: str) -> Consumer:
         known = self.commands.consumers
         return known[get_consumer_id_or_raise(self.commands.ledger, name)]
+
+
+def _removal_of(name: str) -> str:
+    return f"removal of {name}"
 
 
 def get_consumer_id_or_raise(ledger: Ledger, name: str) -> ConsumerId:

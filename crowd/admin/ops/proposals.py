@@ -66,6 +66,10 @@ class OperatorCommandProposer:
         if reason := self._engine.formats.rejection_reason(request):
             raise ChangeRefusedError(reason)
 
+    def is_proposing(self, proposal_name: str) -> bool:
+        """Return False once that proposal is applied, refused by the ledger or timed out."""
+        return self._engine.housekeeper.is_proposing(proposal_name)
+
     def propose(
         self,
         proposal_name: str,

@@ -23,6 +23,7 @@ from crowd.cli.consumer_queries import (
     fetch_consumers_from_node,
     settings_of,
 )
+from crowd.cli.consumer_removal import IdleRemoval
 from crowd.cli.formatting import last_failure, mask_last_error
 from crowd.cli.freshness import select_newest_current_node
 from crowd.cli.output import fetch_and_print
@@ -35,7 +36,6 @@ from crowd.cli.terminal import (
     print_error,
     require_confirmation,
 )
-from crowd.model.errors import CrowdError
 from crowd.model.units import format_count
 
 if TYPE_CHECKING:
@@ -261,19 +261,14 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
     poller = ClusterChangePoller(options.wait, options.json)
     name, drop = options.name, options.backlog == "drop"
     consumer = fetch_consumer(endpoints, name)
-    if (backlog := consumer["backlog"]) and not drop:
-        raise CrowdError(
-            f"removing {name} would drop {format_count(backlog, 'pending message')}, so nothing was changed; "
-            "wait until its backlog is delivered, or pass --backlog drop. If messages keep arriving after a rename, "
-            "`crowd status` says when dropping is safe. Otherwise first set its `routes` to an existing one that gets none"
-        )
     replays = [each for each in fetch_consumers(endpoints) if each.get("replay_of") == name]
-    body = {"backlog": "drop"} if drop else None
     endpoint = select_newest_current_node(endpoints)
-    if not drop:
+    if drop:
+        _change_consumer_and_wait([endpoint], poller, name, "remove", {"backlog": "drop"})
+    else:
         names = {each["name"] for each in (consumer, *replays)}
         require_protected_redeliveries(endpoint, names, "pass --backlog drop")
-    _change_consumer_and_wait([endpoint], poller, name, "remove", body)
+        IdleRemoval(endpoint, name, poller).run()
     hint = "also delete it from the configuration files, or the next edit of its table recreates it"
     poller.print_result(f"consumer {name} removed; {hint}", "remove", name=name)
     for each in (consumer, *replays):
@@ -327,10 +322,7 @@ def _change_consumer_and_wait(
             return consumer is None or consumer["watermark"] >= response["through"]
         return consumer is None
 
-    hint = "the cluster has a leader"
-    if action == "remove" and body is None:
-        hint += f", and that {name} gets no new messages or replayed dead letters, which cancel its removal"
-    poller.wait_until(endpoint, is_applied, hint)
+    poller.wait_until(endpoint, is_applied)
     return response
 
 

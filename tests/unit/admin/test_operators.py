@@ -97,6 +97,9 @@ class Node:
         self.apply(CreateDeadLetters(ConsumerId(consumer), (letter_payload,)), log_time_us)
         assert max(self.ledger.dead_letters) == number
 
+    def is_proposing(self, name):
+        return name in self.wanted
+
     def propose_until(self, name, done, make):
         self.wanted[name] = (done, make)
 
@@ -327,6 +330,14 @@ def test_removal_without_drop_is_conditional_on_an_empty_backlog(node, consumers
     consumers.remove("first", drop=False)
     ((_, make),) = node.wanted.values()
     assert make().command == RemoveConsumer(ConsumerId(1), "refuse")
+
+
+def test_cancelled_removal_is_no_longer_reported_as_pending(node, consumers):
+    consumers.remove("first", drop=False)
+    assert consumers.describe_consumers()[0]["removing"] is True
+    node.accept(1)
+    node.commit()
+    assert consumers.describe_consumers()[0]["removing"] is False
 
 
 def test_changes_to_an_unknown_consumer_are_rejected(node, consumers):

@@ -1,0 +1,98 @@
+"""Removal of a consumer without dropping a message.
+
+The ledger refuses a removal if the consumer has a backlog when it commits. Under traffic, even a healthy
+consumer has one most of the time, so the command repeats its request whenever the backlog is empty.
+"""
+
+from __future__ import annotations
+
+import time
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final
+from urllib.parse import quote
+
+from crowd.cli.admin_client import AdminResponseError
+from crowd.cli.consumer_queries import fetch_consumers_from_node
+from crowd.model.errors import CrowdError
+from crowd.model.units import format_count
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.cli.admin_client import AdminEndpoint, JsonObject
+    from crowd.cli.change_poller import ClusterChangePoller
+
+BUSY_S: Final = 10.0
+"""How long to look for a moment without a backlog. At a rate that has none by then, there will be none."""
+
+STALLED_S: Final = 2.0
+"""A healthy consumer records progress far more often."""
+
+
+class IdleRemoval:
+    """One run of `crowd consumer remove` without ``--backlog drop``."""
+
+    def __init__(
+        self,
+        endpoint: AdminEndpoint,
+        name: str,
+        poller: ClusterChangePoller,
+        now_s: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._endpoint, self._name, self._poller, self._now_s = endpoint, name, poller, now_s
+        self._started_s = self._progress_s = now_s()
+        self._watermark: int | None = None
+        self._is_requested = False
+
+    def run(self) -> None:
+        """Return once the consumer is removed. Raises CrowdError."""
+        if any(self.step() for _ in self._poller.poll()) or (consumer := self._fetch()) is None:
+            return
+        if consumer["backlog"] and not self._is_pending(consumer):
+            raise self._backlog_error(consumer)
+        hint = f"the cluster has a leader, and that {self._name} gets no new messages or replayed dead letters, which cancel its removal"
+        raise self._poller.timeout_error(self._endpoint, hint)
+
+    def step(self) -> bool:
+        """Return whether the consumer is removed, and otherwise request that if it can succeed."""
+        if (consumer := self._fetch()) is None:
+            return True
+        if self._is_pending(consumer):
+            return False
+        if not consumer["backlog"]:
+            self._request(consumer)
+            return False
+        now_s = self._now_s()
+        if self._watermark != consumer["watermark"]:
+            self._watermark, self._progress_s = consumer["watermark"], now_s
+        is_stalled = consumer["paused"] or now_s - self._progress_s >= STALLED_S
+        if is_stalled or now_s - self._started_s >= BUSY_S:
+            raise self._backlog_error(consumer)
+        return False
+
+    def _is_pending(self, consumer: JsonObject) -> bool:
+        # Up to 0.5.0, a node does not say whether the ledger has decided.
+        return bool(consumer.get("removing", self._is_requested))
+
+    def _request(self, consumer: JsonObject) -> None:
+        path = f"/api/consumers/{quote(self._name, '')}/remove"
+        try:
+            self._endpoint.request("POST", path, None, token=self._endpoint.read_token())
+        except AdminResponseError as error:
+            after = self._fetch() or consumer
+            has_new_message = after["backlog"] or after["watermark"] != consumer["watermark"]
+            if error.status != HTTPStatus.CONFLICT or not has_new_message:
+                raise
+        else:
+            self._is_requested = True
+
+    def _fetch(self) -> JsonObject | None:
+        consumers = fetch_consumers_from_node(self._endpoint)
+        return next((each for each in consumers if each["name"] == self._name), None)
+
+    def _backlog_error(self, consumer: JsonObject) -> CrowdError:
+        return CrowdError(
+            f"removing {self._name} would drop {format_count(consumer['backlog'], 'pending message')}, so nothing was changed; "
+            "wait until its backlog is delivered, or pass --backlog drop. If messages keep arriving after a rename, "
+            "`crowd status` says when dropping is safe. Otherwise first set its `routes` to an existing one that gets none"
+        )

@@ -1,0 +1,91 @@
+"""`crowd consumer remove` under traffic, against a node with scripted states."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from crowd.cli.admin_client import AdminResponseError
+from crowd.cli.change_poller import ClusterChangePoller
+from crowd.cli.consumer_removal import BUSY_S, STALLED_S, IdleRemoval
+from crowd.model.errors import CrowdError
+
+IDLE = {"name": "audit", "backlog": 0, "watermark": 1, "paused": False, "removing": False}
+BUSY, PENDING = IDLE | {"backlog": 1}, IDLE | {"backlog": 1, "removing": True}
+CONFLICT = AdminResponseError("would delete messages", status=409)
+
+
+class ScriptedNode:
+    """Each query gets the next state, and takes a second. None means that the consumer is removed."""
+
+    admin = "http://node"
+
+    def __init__(self, states, errors=()):
+        self._states, self._errors = iter(states), iter(errors)
+        self.now_s = self.removals = 0
+
+    def read_token(self):
+        return "token"
+
+    read_token_if_available = read_token
+
+    def request(self, method, path, body=None, *, token):
+        if method == "GET":
+            self.now_s += 1
+            return {"consumers": [*filter(None, [next(self._states)])]}
+        assert (path, body) == ("/api/consumers/audit/remove", None)
+        self.removals += 1
+        if error := next(self._errors, None):
+            raise error
+        return {}
+
+    def removal(self):
+        return IdleRemoval(self, "audit", ClusterChangePoller(0), lambda: self.now_s)
+
+    def remove(self):
+        removal = self.removal()
+        while not removal.step():
+            pass
+        return self.removals
+
+
+def test_removal_waits_for_a_moment_without_a_backlog():
+    assert ScriptedNode([BUSY, IDLE, None]).remove() == 1
+
+
+def test_removal_that_a_new_message_cancelled_is_repeated():
+    assert ScriptedNode([IDLE, PENDING, BUSY, IDLE, None]).remove() == 2
+
+
+def test_message_that_overtakes_the_request_is_no_error():
+    assert ScriptedNode([IDLE, BUSY, IDLE, None], [CONFLICT]).remove() == 2
+
+
+def test_other_refusal_ends_the_command():
+    with pytest.raises(AdminResponseError, match="would delete"):
+        ScriptedNode([IDLE, IDLE], [CONFLICT]).remove()
+
+
+@pytest.mark.parametrize(
+    ("states", "expected_s"),
+    [
+        (lambda: [BUSY | {"paused": True}], 1),
+        (lambda: itertools.repeat(BUSY), 1 + STALLED_S),
+        (lambda: (BUSY | {"watermark": each} for each in itertools.count()), BUSY_S),
+    ],
+    ids=["paused", "failing", "busy"],
+)
+def test_lasting_backlog_is_refused(states, expected_s):
+    node = ScriptedNode(states())
+    with pytest.raises(CrowdError, match="nothing was changed"):
+        node.remove()
+    assert (node.now_s, node.removals) == (expected_s, 0)
+
+
+@pytest.mark.parametrize(
+    "state", [PENDING, {x: BUSY[x] for x in BUSY.keys() - {"removing"}}], ids=["pending", "0.5.0"]
+)
+def test_undecided_removal_is_not_reported_as_refused(state):
+    with pytest.raises(CrowdError, match="has not applied it yet"):
+        ScriptedNode([IDLE, state]).removal().run()

@@ -145,12 +145,12 @@ DEFINITIONS = (
     Mutation(
         "rename: an outdated table applies", "a new name undoes no change that its table missed",
         "crowd/node/withheld_file.py", "in find_outdated_renames(config, ledger, since_logged[0]):", "in ():",
-        test="tests/unit/node/test_renamed_consumers.py::test_renaming_an_outdated_table_undoes_no_change",
+        profile="file-renames", seeds=20,
     ),
     Mutation(
         "rename: another host is unrelated", "a replacement at another address undoes no restriction",
         "crowd/node/outdated_renames.py", "candidates or _most_similar(new, unmatched)", "candidates",
-        test="tests/unit/node/test_renamed_consumers.py::test_rename_with_another_host_undoes_no_restriction",
+        profile="file-renames", seeds=40,
     ),
     Mutation(
         "rename: an earlier table is new", "a new disk revives no earlier table under a new name",

@@ -154,3 +154,17 @@ class ExclusionsFollowRenames(Check):
             is_protected = position > self._unprotected_through and position not in self._forced
             if is_protected and excludes_sender(request.definition, message):
                 self.fail(f"{request.definition.name} got {position}, whose key it excludes")
+
+
+class RenamesKeepFilters(Check):
+    """A member that missed a consumer's filter does not undo it by giving its table a new name."""
+
+    def command_applied(self, command, ledger):
+        if not (self.cluster.plan.has_files and isinstance(command, ApplyConfig)):
+            return
+        if tables := self.cluster.files.outdated_renames.get((command.node, command.file_hash)):
+            old, new = tables
+            if {old, new} <= {each.definition for each in ledger.non_replay_consumers()}:
+                self.fail(
+                    f"{command.node} replaced {old.name} with {new.name}, which lacks its filter"
+                )

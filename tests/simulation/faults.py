@@ -23,7 +23,7 @@ from crowd.storage.journal import sectors
 from tests.simulation.disk import DIRECTORY, Trap
 from tests.simulation.node import YEAR_US
 from tests.simulation.operators import COMMANDS, Operators
-from tests.simulation.plans import FAULTS_S, FILES
+from tests.simulation.plans import FAULTS_S
 from tests.simulation.world import START_S
 
 SLOW_DISK_S = (0.02, 0.4)
@@ -49,7 +49,7 @@ class Injector:
         node = self._node(fault.node)
         if fault.kind in COMMANDS:
             done = self.operators.run_command(fault.kind, fault, node)
-        elif fault.kind in FILES:
+        elif fault.kind.startswith("file-"):
             done = self._cluster.files.inject(fault, node)
         else:
             done = _ACTIONS[fault.kind](self, fault, node)

@@ -50,6 +50,8 @@ class Table(msgspec.Struct, frozen=True):
     max_age_days: int = 30
     url_path: str = ""
     excludes_hr: bool = False
+    host: str = ""
+    """The first label of its URL, unless that is the consumer's name."""
 
 
 class Edition(msgspec.Struct, frozen=True):
@@ -75,7 +77,7 @@ class Edition(msgspec.Struct, frozen=True):
         for name, table in self.consumers.items():
             lines += [
                 f'[[consumer]]\nname = "{name}"\ntimeout = "300 ms"',
-                f'url = "http://{name}.${{STAGE:-test}}.example/{table.url_path}"',
+                f'url = "http://{table.host or name}.${{STAGE:-test}}.example/{table.url_path}"',
                 f"concurrency = {table.concurrency}",
                 f'dead_letter.max_age = "{table.max_age_days} d"',
                 "on_status.dead_letter = [422]",
@@ -97,6 +99,10 @@ class Edition(msgspec.Struct, frozen=True):
     def with_table(self, name, **changes):
         table = msgspec.structs.replace(self.consumers[name], **changes)
         return msgspec.structs.replace(self, consumers={**self.consumers, name: table})
+
+    def with_new_name(self, old, new, host):
+        tables = {new if name == old else name: each for name, each in self.consumers.items()}
+        return msgspec.structs.replace(self, consumers=tables).with_table(new, host=host)
 
     def without_route(self, path, successor=None):
         """Return the edition in which `path` is no longer stored, or is renamed to `successor`."""
@@ -152,6 +158,8 @@ class Files:
         """By a command's table: the hashes of the open file, and of the one whose keys it relies on."""
         self.restricting, self.second_steps = {}, {}
         """By the hashes of two files: the consumer whose new URL relies on the second one's keys."""
+        self.outdated_renames = {}
+        """By member and file hash: a definition, and that file's new name for it, which lacks its filter."""
         self.cut_hashes = set()
         self.reopened = {}
         """By member: the paths that had keys in the file which its last logged one replaced on the same disk."""
@@ -439,7 +447,7 @@ class Files:
         own = self.editions[-1].with_table(name, routes=(), max_age_days=30 + number)
         first, keyed = (msgspec.structs.replace(own, hr_name=each) for each in ("", "hr"))
         moved = keyed.with_table(name, url_path=f"forced{number}")
-        table = next(each for each in load(moved.text()).consumers if each.name == name)
+        table = _table_of(moved, name)
         self.forced[table] = load(first.text()).file_hash, load(keyed.text()).file_hash
         self._load_on(nodes, first)
         others = [each for each in nodes if each is not node]
@@ -488,6 +496,43 @@ class Files:
         world.after(0.2, self._apply_table, before.with_table(name, routes=(kept, old)), name)
         how = rng.choice(("reload", "restart"))
         world.after(0.4, self._load_on, [node], before.without_route(old, new), how)
+
+    def _rename_outdated_consumer(self, fault, node, rng):
+        """Add a filter on all machines but one, and rename the consumer there. Then correct that file everywhere."""
+        world, nodes = self._cluster.world, self._cluster.present()
+        name = rng.choice(list(self.editions[-1].consumers))
+        first = self.editions[-1].with_table(
+            name, keys=None, routes=(), max_age_days=30 + len(self.editions)
+        )
+        filtered = first.with_table(name, keys=COMMANDED_KEYS)
+        self._load_on(nodes, first)
+        if rng.random() < 0.5:
+            world.after(0.3, self._apply_table, filtered, name)
+        else:
+            world.after(0.3, self._load_on, [x for x in nodes if x is not node], filtered)
+        world.after(0.7, self._rename_on, fault, node, name, (first, filtered), rng)
+
+    def _rename_on(self, fault, node, name, editions, rng):
+        cluster, process, (first, filtered) = self._cluster, node.process, editions
+        current = _table_of(filtered, name)
+        if cluster.world.now >= START_S + FAULTS_S or not self._has_run(node):
+            return
+        in_force = (each.definition for each in process.engine.ledger.non_replay_consumers())
+        if current not in in_force or process.editions[-1] is not first or not _is_logged(process):
+            return  # the node cannot know that its table is outdated
+        new, how = f"renamed-{len(self.editions)}", rng.choice(("reload", "restart", "disk"))
+        # A new disk cannot tell a table with another host from a new consumer.
+        host = new if how != "disk" and rng.random() < 0.5 else first.consumers[name].host or name
+        cluster.make_consumer(new, ())
+        renamed = first.with_new_name(name, new, host)
+        file = load(renamed.text())
+        self.outdated_renames[node.name, file.file_hash] = current, _table_of(renamed, new)
+        self._load_on([node], renamed, how)
+        if how == "disk":
+            self._restart_or_replace(msgspec.structs.replace(fault, power=True), node)
+        self._publish(filtered.with_new_name(name, new, host))
+        for each in cluster.present():
+            cluster.world.after(1.0 + fault.for_s * rng.random(), self._deploy, each, "reload")
 
     def _apply_table(self, edition, name):
         world, leader = self._cluster.world, self._cluster.leader
@@ -570,9 +615,8 @@ class Files:
 
     def publish_last_edition(self):
         """Store every route again, so that all producers finish, and edit every consumer."""
-        tables = {
-            name: Table(concurrency=5, max_age_days=29) for name in self.editions[-1].consumers
-        }
+        names = (name for each in self.editions for name in each.consumers)
+        tables = {name: Table(concurrency=5, max_age_days=29) for name in names}
         self._publish(Edition(self._paths, (), tables, "hr"))  # see `_confirm_open_routes`
         self._publish(Edition(self._paths, (), tables))
 
@@ -617,6 +661,10 @@ class Files:
         return f"{closed[0].name} has closed routes" if closed else ""
 
 
+def _table_of(edition, name):
+    return next(each for each in load(edition.text()).consumers if each.name == name)
+
+
 def _is_logged(process):
     logged = process.engine.ledger.config_hash_by_node.get(process.name)
     return logged == process.config.configuration.file_hash
@@ -629,6 +677,7 @@ FAULTS = {
     "file-outdated-edit": Files._edit_outdated_copy,
     "file-outdated-move": Files._move_on_outdated_node,
     "file-outdated-rollback": Files._roll_back_outdated_copy,
+    "file-consumer-rename": Files._rename_outdated_consumer,
     "file-command": Files._edit_after_command,
     "file-command-route": Files._rename_commanded_route,
     "file-command-filter": Files._edit_after_commanded_filter,

@@ -141,6 +141,7 @@ TARGETED_KINDS = (
     "consumer-filter",
     "consumer-degraded",
     "consumer-rename",
+    "file-consumer-rename",
     *FILES,
 )
 """Drawn only by the targeted profiles in `TARGETED_PROFILES`, since their preconditions are rare."""
@@ -266,6 +267,10 @@ FAMILIES["renames"] = (
     "consumer-rename", "consumer-failing", "consumer-gone", "consumer-poison", "consumer-pause",
     "consumer-remove", "letters-replay", "kill", "cut-off", "restart",
 )  # fmt: skip
+FAMILIES["file-renames"] = (
+    "file-consumer-rename", "file-consumer-rename", "file-consumer-rename", "kill", "restart", "cut-off",
+    "slow-link", "consumer-gone", "consumer-pause",
+)  # fmt: skip
 FAMILIES["ids"] = FAMILIES["keys"]
 FAMILIES["resends"] = (
     "consumer-filter", "consumer-filter", "consumer-poison", "consumer-pause", "consumer-skip",
@@ -295,6 +300,7 @@ TARGETED_PROFILES = (
     "clocks",
     "destinations",
     "files",
+    "file-renames",
     "filters",
     "redirects",
     "responses",
@@ -401,7 +407,7 @@ def make_plan(seed, *, profile=None, size=None):
     )
     if profile == COMBINED:
         return _with_frequent_compaction(plan, rng)
-    if profile == "files":
+    if profile in {"files", "file-renames"}:
         return _with_files(plan, rng)
     if profile == "bulk":
         return _with_large_bulk_requests(plan, rng)

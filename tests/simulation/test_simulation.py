@@ -106,6 +106,13 @@ def test_rare_orders_of_edits_violate_no_invariant(seed):
     assert run_plan(make_plan(seed, profile="files"))[0].violation is None
 
 
+@pytest.mark.long
+def test_consumers_are_renamed_in_outdated_files():
+    cluster = Cluster(make_plan(1, profile="file-renames"))
+    assert cluster.run().violation is None
+    assert cluster.files.outdated_renames
+
+
 def test_plan_is_serializable_and_runs_without_its_faults():
     """A plan survives JSON, and without its faults it runs the same load."""
     plan = make_plan(8, profile="storm", size=3)

@@ -20,12 +20,12 @@ class ClusterChangePoller(msgspec.Struct, frozen=True):
     timeout_s: float
     as_json: bool = False
 
-    def poll(self) -> Iterator[None]:
+    def poll(self, interval_s: float = POLL_INTERVAL_S) -> Iterator[None]:
         """Yield once per polling interval until the timeout, and at least once."""
         deadline_s = time.monotonic() + self.timeout_s
         yield
         while time.monotonic() < deadline_s:
-            time.sleep(POLL_INTERVAL_S)
+            time.sleep(interval_s)
             yield
 
     def wait_until(

@@ -28,6 +28,9 @@ BUSY_S: Final = 10.0
 STALLED_S: Final = 2.0
 """A healthy consumer records progress far more often."""
 
+_POLL_INTERVAL_S: Final = 0.03
+"""A backlog is empty only from a progress entry, one every 0.1 s, until the next message."""
+
 
 class IdleRemoval:
     """One run of `crowd consumer remove` without ``--backlog drop``."""
@@ -46,7 +49,8 @@ class IdleRemoval:
 
     def run(self) -> None:
         """Return once the consumer is removed. Raises CrowdError."""
-        if any(self.step() for _ in self._poller.poll()) or (consumer := self._fetch()) is None:
+        polls = self._poller.poll(_POLL_INTERVAL_S)
+        if any(self.step() for _ in polls) or (consumer := self._fetch()) is None:
             return
         if consumer["backlog"] and not self._is_pending(consumer):
             raise self._backlog_error(consumer)
@@ -93,6 +97,6 @@ class IdleRemoval:
     def _backlog_error(self, consumer: JsonObject) -> CrowdError:
         return CrowdError(
             f"removing {self._name} would drop {format_count(consumer['backlog'], 'pending message')}, so nothing was changed; "
-            "wait until its backlog is delivered, or pass --backlog drop. If messages keep arriving after a rename, "
-            "`crowd status` says when dropping is safe. Otherwise first set its `routes` to an existing one that gets none"
+            "try again once its backlog is delivered, or pass --backlog drop. Under steady traffic, a healthy consumer always "
+            "has a few of the newest messages pending; after a rename, `crowd status` says when dropping those is safe"
         )

@@ -30,7 +30,7 @@ def reason_to_delay_start(new: Consumer, ledger: LedgerQueries) -> str:
     if new.replay_of is not None or new.has_started:
         return ""
     for old in ledger.non_replay_consumers():
-        if old.id >= new.id:
+        if not _may_wait(new, old):
             continue
         if (reason := _unfinished(old, new, ledger)) and replaces(new, old, ledger):
             return (
@@ -39,12 +39,32 @@ def reason_to_delay_start(new: Consumer, ledger: LedgerQueries) -> str:
     return ""
 
 
+def would_deadlock_replay(owner: Consumer, recipient: Consumer, ledger: LedgerQueries) -> bool:
+    """Return whether `recipient` would wait for a dead letter of `owner` that only it can deliver."""
+    return (
+        owner.settings.on_dead_letter == "block"
+        and shares_order(owner.settings, recipient.settings)
+        and _may_wait(recipient, owner)
+        and replaces(recipient, owner, ledger)
+    )
+
+
+def _may_wait(new: Consumer, old: Consumer) -> bool:
+    return (
+        new.replay_of is None and old.replay_of is None and not new.has_started and old.id < new.id
+    )
+
+
 def _unfinished(old: Consumer, new: Consumer, ledger: LedgerQueries) -> str:
     name = old.settings.name
     if old.paused:
         return f"is paused; resume {name}, or remove the obsolete one"
     if not shares_order(old.settings, new.settings):
         return ""
+    # `would_deadlock_replay` prevents this, but an older member does not.
+    queued = (x for x in ledger.dead_letters.oldest_entries(new.id) if x.consumer == old.id)
+    if old.settings.on_dead_letter == "block" and (letter := next(queued, None)):
+        return f"is blocked by a dead letter that was replayed to {new.settings.name}; run `crowd dlq replay {letter.number}` without --to"
     if old.watermark < new.from_position:
         return f"must first deliver its earlier messages; if those fail, correct the table from `crowd consumer show {name}` with `crowd consumer apply`"
     if old.settings.on_dead_letter == "block" and ledger.dead_letters.dead_letter_numbers_of(

@@ -155,6 +155,11 @@ def revealing_options(current: ConsumerDefinition, table: ConsumerDefinition) ->
     return [key for key in old if key not in new or not new[key] <= old[key]]
 
 
+def widening_options(current: ConsumerDefinition, table: ConsumerDefinition) -> set[str]:
+    """Return the options by which `table` may send a message or a part that `current` withholds."""
+    return {*unsafe_selections(table, current), *revealing_options(current, table)}
+
+
 def _limited_parts(consumer: ConsumerSettings) -> dict[str, set[str]]:
     """Return the values that are sent, by each option that withholds all others."""
     parts = {"batch": set[str]()} if consumer.batch else {}

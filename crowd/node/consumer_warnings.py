@@ -22,6 +22,7 @@ from crowd.ledger.table_changes import altering_options
 from crowd.model.command import NO_FILE_HASH
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.previous_file import current_member
+from crowd.node.route_warnings import abbreviate_names
 from crowd.storage.atomic_file import Durability, replace_file
 
 if TYPE_CHECKING:
@@ -161,6 +162,12 @@ def _duplicate_consumer_warning(
 ) -> ConfigWarning:
     older, newer = first.settings.name, second.settings.name
     kept, removed = (first, second) if older in configured_names else (second, first)
+    if (
+        older in configured_names
+        and newer in configured_names
+        and _own_paths(removed, kept, ledger)
+    ):
+        kept, removed = removed, kept
     surplus = removed.settings.name
     do = (
         f"remove one with `crowd consumer remove {surplus}`{_backlog_advice(removed, kept, ledger)}"
@@ -169,7 +176,7 @@ def _duplicate_consumer_warning(
         do = f"give the two consumers different `routes`, or delete one from the configuration files and run `crowd consumer remove {surplus}`"
     elif surplus == newer:
         do += f". To finish a rename instead, replace {older} with {newer} in the files"
-    why = f"consumers {older} and {newer} send the same routes to the same destination"
+    why = f"consumers {older} and {newer} send a route to the same destination"
     title = f"{older} and {newer} deliver every message twice"
     level = resemblance(first.settings, second.settings)
     if level < Resemblance.DESTINATION_AND_FILTER:
@@ -177,9 +184,24 @@ def _duplicate_consumer_warning(
     if level is Resemblance.DESTINATION:
         why += f", and {surplus} still sends what its own filter selects"
     elif level < Resemblance.DESTINATION:
-        why = f"consumers {older} and {newer} send the same routes to one address, with other credentials, headers or URLs"
+        why = f"consumers {older} and {newer} send a route to one address, with other credentials, headers or URLs"
         do = f"if that is the same destination, {do}"
+    own_paths = {
+        x.settings.name: _own_paths(x, y, ledger) for x, y in ((kept, removed), (removed, kept))
+    }
+    for name, paths in own_paths.items():
+        if paths:
+            title = f"{older} and {newer} may deliver messages twice"
+            why += f"; only {name} gets {abbreviate_names(paths)}"
+    if own_paths[surplus]:
+        do = f"if the destination needs those routes, first add them to {kept.settings.name}. Otherwise {do}"
     return ConfigWarning(WarningKind.DUPLICATE, title, why, do, surplus)
+
+
+def _own_paths(consumer: Consumer, other: Consumer, ledger: Ledger) -> list[str]:
+    """Return the routes that only `consumer` receives, and that a member still stores."""
+    mask, retired = consumer.route_mask & ~other.route_mask, ledger.retired_paths()
+    return [x for x, route in ledger.routes.items() if mask >> route.id & 1 and x not in retired]
 
 
 def _backlog_advice(surplus: Consumer, kept: Consumer, ledger: Ledger) -> str:
@@ -196,7 +218,7 @@ def _backlog_advice(surplus: Consumer, kept: Consumer, ledger: Ledger) -> str:
     is_ahead = kept.watermark > surplus.watermark or kept.settled.values_after(surplus.watermark, 1)
     if (is_ahead or not kept.paused) and surplus.id > kept.id and not surplus.has_started:
         # It would wait for the other one, so a pause would stop both.
-        return f". {name} has not started; if it has a backlog, first let {other} deliver its own, and resume it if it is paused"
+        return f". {name} has not started; if it has a backlog, first let {other} deliver its own, and resume both if they are paused"
     if is_ahead or not kept.paused:
         resume = f"resume {name} and let it" if surplus.paused and is_ahead else f"let {name}"
         return (

@@ -1,17 +1,22 @@
-"""Detects an edit that renames an ordered consumer together with one of its routes. No I/O.
+"""Detects the renames of consumers that delivery cannot handle. No I/O.
 
-During the rollout, the old name gets one route's messages and the new name the other's. Neither can keep
-a key in order across both, so `crowd.node.withheld_file` refuses the file. For any other
-rename, delivery keeps the order (`crowd.delivery.replaced_consumers`).
+- An ordered consumer is renamed together with one of its routes. During the rollout, the old name gets one
+  route's messages and the new name the other's, and neither can keep a key in order across both.
+- The old name is reused for another destination, as in a swap. The backlog stays with the name.
+
+`crowd.node.withheld_file` refuses such a file. For any other rename, delivery keeps the order
+(`crowd.delivery.replaced_consumers`).
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from crowd.config.codec import decode_consumer
 from crowd.delivery.replaced_consumers import shares_order
-from crowd.ledger.renames import possible_new_names
+from crowd.ledger.renames import Fingerprint, Resemblance, possible_new_names
 from crowd.ledger.revisions import consumer_label
+from crowd.node.config_edits import consumers_in_force, digest_options, digest_table
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -23,6 +28,11 @@ if TYPE_CHECKING:
 RENAME_REMEDY: Final = (
     "rename the route on every member first, and the consumer in a later edit. If their order does not matter, "
     "first run `crowd consumer apply` with the new table"
+)
+
+REUSED_NAME_REMEDY: Final = (
+    "keep the name for the old destination, and give the other one a new name. If its messages are meant for "
+    "the new destination, first run `crowd consumer apply` with both tables"
 )
 
 
@@ -48,6 +58,35 @@ def find_renamed_with_routes(config: Configuration, ledger: Ledger) -> Iterator[
                 yield RenamedWithRoute(old.name, table.name, lost[0])
 
 
+def find_reused_names(
+    config: Configuration, ledger: Ledger, baseline: FileDigests
+) -> Iterator[tuple[str, str]]:
+    """Yield each consumer that an edit of `baseline` moves, and the table that takes its destination.
+
+    An empty backlog is no exception, because messages can arrive until the edit commits.
+    """
+    in_force = consumers_in_force(ledger)
+    changed = {
+        table.name: (table, Fingerprint.of(decode_consumer(table)))
+        for table in config.consumers
+        if in_force.get(table.name) != table
+    }
+    for name in sorted(changed.keys() & in_force.keys()):
+        current = in_force[name]
+        if baseline.tables.get(consumer_label(name)) != digest_table(current):
+            continue  # the file may be outdated, and then its table does not apply
+        old = Fingerprint.of(decode_consumer(current))
+        if (kept := old.resemblance(changed[name][1])) >= Resemblance.DESTINATION:
+            continue
+        for table, new in changed.values():
+            level = old.resemblance(new)
+            if level > max(kept, Resemblance.ADDRESS):
+                had = in_force.get(table.name)
+                if had is None or old.resemblance(Fingerprint.of(decode_consumer(had))) < level:
+                    yield name, table.name
+                    break
+
+
 def has_successor(name: str, config: Configuration, ledger: Ledger) -> bool:
     """Return whether `config` lacks a consumer, and has another table that may be its new name."""
     if (number := ledger.consumer_id(name)) is None or any(
@@ -59,7 +98,8 @@ def has_successor(name: str, config: Configuration, ledger: Ledger) -> bool:
 
 
 def renamed_consumer_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
-    """Name the consumers whose start may be delayed. A record has no destinations."""
+    """Announce the delays and refusals that an edit may meet. A record has only digests of destinations."""
+    yield from _reused_name_notes(previous, config)
     labels = {consumer_label(each.name) for each in config.consumers}
     for table in config.consumer_settings if previous.options.keys() - labels else ():
         if consumer_label(table.name) not in previous.tables:
@@ -78,3 +118,15 @@ def renamed_consumer_notes(previous: FileDigests, config: Configuration) -> Iter
                 and previous.routes.keys() - {x.path for x in config.routes}
             ):
                 yield f"if {table.name} also replaces that consumer's route, a node refuses this file; {RENAME_REMEDY}"
+
+
+def _reused_name_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
+    had = {
+        x.name: previous.options.get(consumer_label(x.name), {}).get("url")
+        for x in config.consumers
+    }
+    has = {each.name: digest_options(each)["url"] for each in config.consumers}
+    gained_by = {url: name for name, url in has.items() if url != had[name]}
+    for name, url in had.items():
+        if url is not None and url != has[name] and url in gained_by:
+            yield f"a node may refuse this file, because consumer {gained_by[url]} takes the former `url` of {name}; {REUSED_NAME_REMEDY}"

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.config.placeholders import is_placeholder
 from crowd.ledger.revisions import consumer_label, digest_consumer, route_label
-from crowd.ledger.table_changes import unsafe_options, unsafe_selections
+from crowd.ledger.table_changes import unsafe_options, unsafe_selections, widening_options
 from crowd.node.config_edits import consumers_in_force, digest_options, digest_table, edited_tables
 from crowd.node.config_outdated import has_missed_a_file
 from crowd.node.previous_file import edited_consumers
@@ -48,11 +48,13 @@ def undone_options(
         if current == table or label not in edited:
             continue
         previous = baseline.tables.get(label)
-        if previous == digest_table(current) or (
-            previous is None and table.name in unchecked_if_new
-        ):
+        if previous == digest_table(current):
             continue
         undone = undone_keys(current, table, baseline)
+        if previous is None and table.name in unchecked_if_new:
+            # Without revisions, the definition may be from a file. Only an exposure is refused.
+            widening = set[str]() if ledger.revisions.files else widening_options(current, table)
+            undone = [x for x in undone if x in widening]
         extends = table.name in adopted and _only_adds_new_routes(current, table, ledger)
         if extends or table.name not in commanded:  # another member's promises keep its routes
             undone = [x for x in undone if x != "routes"]
@@ -92,11 +94,13 @@ def extended_subscriptions(config: Configuration, ledger: Ledger) -> Iterator[tu
 
 
 def _adopted(config: Configuration, ledger: Ledger) -> dict[str, ConsumerDefinition]:
-    """Return the definitions of commands for which `config` adds a table that no file has had."""
+    """Return the definitions of commands for which `config` adds a table, unless the member only catches up."""
     revisions, in_force = ledger.revisions, consumers_in_force(ledger)
     logged = revisions.digests_of(config.node.name)
     added = (x for x in config.consumers if logged and consumer_label(x.name) not in logged)
-    new = (x for x in added if not (revisions.was_in_force(x) or revisions.files_with(x)))
+    own = revisions.of_member(config.node.name)
+    # An earlier version returns after a deletion or a rename, and applies as a rollback.
+    new = (x for x in added if own and revisions.version_number(digest_consumer(x)) < own.number)
     found = (in_force[each.name] for each in new if each.name in in_force)
     return {x.name: x for x in found if revisions.is_from_command(x) and not is_placeholder(x)}
 

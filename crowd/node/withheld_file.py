@@ -29,7 +29,9 @@ from crowd.node.relaxing_edits import (
 )
 from crowd.node.renamed_consumers import (
     RENAME_REMEDY,
+    REUSED_NAME_REMEDY,
     find_renamed_with_routes,
+    find_reused_names,
     has_successor,
 )
 from crowd.node.renamed_fields import find_misfits
@@ -119,12 +121,7 @@ def find_objections(
             "reload before you edit that option again. To replace it, first load this file on a member "
             "whose file has the change, or run `crowd consumer apply --force` with the table",
         )
-    for old, new, keys in find_outdated_renames(config, ledger, since_logged[0]):
-        yield Objection(
-            f"the new consumer {new} may replace {old}, but lacks a change that was made outside this file: {', '.join(keys)}",
-            f"if it is the same consumer, copy that change from `crowd consumer show {old}` into the table. "
-            "Otherwise first run `crowd consumer apply` with the new table",
-        )
+    yield from _rename_objections(config, ledger, since_logged[0])
     for name, path in dict(extended_subscriptions(config, ledger)).items():
         yield Objection(
             f"consumer {name} would receive the new route {path}, although a command limited its routes",
@@ -156,15 +153,32 @@ def find_objections(
             f"if this file is outdated, load the current one. Otherwise {remedy}",
             frozenset({path}),
         )
+    for discard in find_discards(config, ledger, since_logged, now):
+        if discard.letter or not is_meant_for_backlog:
+            yield _discard_objection(discard)
+
+
+def _rename_objections(
+    config: Configuration, ledger: Ledger, baseline: FileDigests
+) -> Iterator[Objection]:
+    for old, new, keys in find_outdated_renames(config, ledger, baseline):
+        yield Objection(
+            f"consumer {new} may replace {old}, but lacks a change that was made outside this file: {', '.join(keys)}",
+            f"if it is the same consumer, copy that change from `crowd consumer show {old}` into the table. "
+            "Otherwise first run `crowd consumer apply` with the new table",
+        )
+    for old, new in find_reused_names(config, ledger, baseline):
+        yield Objection(
+            f"consumer {new} takes the destination of {old}, while {old} gets another one. Pending messages "
+            f"and dead letters stay with the name, so those of {old} would reach its new destination",
+            REUSED_NAME_REMEDY,
+        )
     for old, new, path in find_renamed_with_routes(config, ledger):
         yield Objection(
             f"the new consumer {new} has the destination of {old}, but not its route {path}, which other members "
             "still store, so a key's messages could be reordered",
             RENAME_REMEDY,
         )
-    for discard in find_discards(config, ledger, since_logged, now):
-        if discard.letter or not is_meant_for_backlog:
-            yield _discard_objection(discard)
 
 
 def filter_objections(

@@ -144,18 +144,38 @@ DEFINITIONS = (
     ),
     Mutation(
         "rename: an outdated table applies", "a new name undoes no change that its table missed",
-        "crowd/node/withheld_file.py", "in find_outdated_renames(config, ledger, since_logged[0]):", "in ():",
+        "crowd/node/withheld_file.py", "in find_outdated_renames(config, ledger, baseline):", "in ():",
         profile="file-renames", seeds=20,
     ),
     Mutation(
         "rename: another host is unrelated", "a replacement at another address undoes no restriction",
-        "crowd/node/outdated_renames.py", "candidates or _most_similar(new, unmatched)", "candidates",
+        "crowd/node/outdated_renames.py", " or most_similar(x, unmatched)", "",
         profile="file-renames", seeds=40,
     ),
     Mutation(
         "rename: an earlier table is new", "a new disk revives no earlier table under a new name",
-        "crowd/node/outdated_renames.py", "if old.current.name in former_names:", "if False:",
+        "crowd/node/outdated_renames.py", "found or _earlier_version(new, missed, baseline, ledger)", "found",
         test="tests/unit/node/test_renamed_consumers.py::test_new_disk_does_not_revive_an_earlier_table_under_a_new_name",
+    ),
+    Mutation(
+        "rename: the route hides it", "a rename together with the route undoes no restriction",
+        "crowd/node/outdated_renames.py", "if not paths <= stored:", "if False:",
+        test="tests/unit/node/test_renamed_consumers.py::test_rename_together_with_the_route_undoes_no_restriction",
+    ),
+    Mutation(
+        "rename: a merge hides it", "a merge of two tables undoes no restriction",
+        "crowd/node/outdated_renames.py", "is_added or (is_edited and in_force[table.name] != table)", "is_added",
+        test="tests/unit/node/test_renamed_consumers.py::test_merging_two_consumers_undoes_no_restriction",
+    ),
+    Mutation(
+        "rename: a table returns unchecked", "a table that returns to a file undoes no command",
+        "crowd/node/undone_commands.py", "< own.number", "< 1",
+        test="tests/unit/node/test_renamed_consumers.py::test_table_that_returns_to_a_file_undoes_no_command",
+    ),
+    Mutation(
+        "rename: the name is reused", "no backlog follows a name to another consumer's destination",
+        "crowd/node/withheld_file.py", "in find_reused_names(config, ledger, baseline):", "in ():",
+        test="tests/unit/node/test_renamed_consumers.py::test_backlog_does_not_follow_a_reused_name",
     ),
     Mutation(
         "rename: a removal confirms the filter", "an outdated member gives no 200 for what the new name excludes",

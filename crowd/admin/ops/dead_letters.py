@@ -16,6 +16,7 @@ from crowd.admin.ops.dead_letter_jobs import DeadLetterJob
 from crowd.admin.ops.proposals import require_cluster_bootstrapped
 from crowd.admin.ops.replay_risks import other_recipient_warnings
 from crowd.admin.ops.search_filter import matches_state_filter
+from crowd.delivery.replaced_consumers import would_deadlock_replay
 from crowd.model.errors import ChangeRefusedError, UnknownDeadLetterError
 from crowd.model.redirect_location import label_in_detail
 from crowd.model.struct import INTEGER_MAX
@@ -226,7 +227,19 @@ class DeadLetterAdmin:
                 raise ChangeRefusedError(
                     f'consumer {letters.consumer} was removed; choose another one with --to ("to" in the API)'
                 )
+        if target is not None:
+            self._require_no_deadlock(self._owners_of(letters), target)
         return self._start_job("replay", letters, rate, target, force=force)
+
+    def _require_no_deadlock(self, owners: set[ConsumerId], target: ConsumerId) -> None:
+        ledger, recipient = self._ledger, self._ledger.consumers[target]
+        for owner in (ledger.consumers[each] for each in owners & ledger.consumers.keys()):
+            if would_deadlock_replay(owner, recipient, ledger):
+                old, new = owner.settings.name, recipient.settings.name
+                raise ChangeRefusedError(
+                    f"{new} replaces {old}, and does not start while its dead letters block a key, so "
+                    f'nothing was changed; replay them without --to ("to" in the API), or first remove {old}'
+                )
 
     def job_warnings(self, letters: DeadLetterSelection, to: str | None) -> list[str]:
         """Warn of a name that several owners share, and of the options of `to` that do not apply."""

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
 from crowd.cli.admin_client import (
+    AdminClientError,
     AdminEndpoint,
     JsonObject,
     endpoints_from_options,
@@ -263,6 +264,7 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
     consumer = fetch_consumer(endpoints, name)
     replays = [each for each in fetch_consumers(endpoints) if each.get("replay_of") == name]
     endpoint = select_newest_current_node(endpoints)
+    earlier_warnings = _configuration_warnings(endpoint)
     if drop:
         _change_consumer_and_wait([endpoint], poller, name, "remove", {"backlog": "drop"})
     else:
@@ -274,7 +276,17 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
     for each in (consumer, *replays):
         for warning in _removal_warnings(each):
             print_error(f"warning: {warning}")
+    if (warnings := _configuration_warnings(endpoint)) not in earlier_warnings:
+        print_error(f"warning: {warnings}")
     return 0
+
+
+def _configuration_warnings(endpoint: AdminEndpoint) -> str:
+    """Return a node's warnings, such as a route without a consumer; "" if it does not respond."""
+    try:
+        return str(endpoint.request("GET", "/api/status").get("unclaimed", ""))
+    except AdminClientError:
+        return ""  # this must not make a finished removal fail
 
 
 def _removal_warnings(removed: JsonObject) -> Iterator[str]:

@@ -235,6 +235,18 @@ def test_removing_a_consumer_with_backlog_requires_backlog_drop(run, port):
     assert "existing consumers: none" in run("consumer", "remove", "audit", status=1)
 
 
+def test_removal_reports_a_route_that_it_leaves_without_a_consumer(run, port):
+    def remove(path):
+        port.consumers.clear()
+        port.status["unclaimed"] = "no consumer subscribes to /leads"
+
+    port.on_change = remove
+    arguments = "consumer", "remove", "audit", "--backlog", "drop"
+    assert "warning: no consumer subscribes to /leads" in run(*arguments)
+    port.consumers.append(consumer())
+    assert "no consumer subscribes" not in run(*arguments)
+
+
 def test_consumers_of_a_file_are_applied(run, port, tmp_path):
     file = tmp_path / "file.toml"
     file.write_text(

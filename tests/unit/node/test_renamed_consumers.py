@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.delivery.replaced_consumers import reason_to_delay_start
+from crowd.delivery.replaced_consumers import reason_to_delay_start, would_deadlock_replay
 from crowd.model.command import MarkMessagesDelivered, PauseOrResumeConsumer
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.node.config_edits import digest_tables
@@ -295,6 +295,126 @@ def test_earlier_table_can_return_under_a_new_name_beside_the_current_one():
     assert [*cluster.in_force()] == ["shop", "store"]
 
 
+ON = {each: f'{AT_CRM}\nroutes = ["/{each}"]\n' for each in "ab"}
+
+
+def missing(old, current, is_command):
+    """Return a cluster in which member c has the file `old`, and `current` is in force."""
+    cluster = start(old)
+    return cluster.apply(current) if is_command else roll_out(cluster, current, "ab")
+
+
+@pytest.mark.parametrize("is_command", [False, True])
+@pytest.mark.parametrize("url", ["//crm", "//new-host"])
+def test_rename_together_with_the_route_undoes_no_restriction(url, is_command):
+    old = (ROUTE + at("shop", ON["a"])).replace(ORDERED, "")
+    renamed = old.replace("shop", "store").replace('"/a"', '"/b"').replace("//crm", url)
+    cluster = missing(old, old + MISSED["transform"], is_command)
+    assert "store may replace shop" in objection(cluster, renamed, "c")
+    assert "may replace" not in objection(cluster, renamed + MISSED["transform"], "c")
+
+
+def test_rename_does_not_undo_a_move_to_another_route():
+    cluster = start(TWO_ROUTES + at("shop", ON["a"])).apply(TWO_ROUTES + at("shop", ON["b"]))
+    roll_out(cluster, TWO_ROUTES + at("shop", ON["a"]) + "\n")
+    assert "outside this file: routes" in objection(cluster, TWO_ROUTES + at("store", ON["a"]))
+
+
+KIND = 'filter."header:Kind" = '
+
+
+@pytest.mark.parametrize("is_command", [False, True])
+@pytest.mark.parametrize("name", ["all", "orders"])
+@pytest.mark.parametrize(
+    ("leads", "orders", "both"),
+    [
+        (ON["a"], ON["b"], AT_CRM),
+        (f'{AT_CRM}\n{KIND}"lead"', f'{AT_CRM}\n{KIND}"order"', f'{AT_CRM}\n{KIND}["lead", "order"]'),
+    ],
+    ids=["routes", "filters"],
+)  # fmt: skip
+def test_merging_two_consumers_undoes_no_restriction(leads, orders, both, name, is_command):
+    old = TWO_ROUTES + at("orders", orders) + at("leads", leads)
+    cluster, merged = missing(old, old + FILTER, is_command), TWO_ROUTES + at(name, both)
+    assert f"{name} may replace leads" in objection(cluster, merged, "c")
+    assert not objection(cluster, merged + FILTER, "c")
+    assert not objection(start(old), merged, "c")
+
+
+def test_other_tenant_of_the_address_can_be_renamed_or_edited():
+    first, second = (at(x, f'{AT_CRM}\nheaders = {{ X-Tenant = "{x}" }}') for x in ("one", "two"))
+    cluster = start(ROUTE + first + second).apply(ROUTE + first + FILTER)
+    assert not objection(cluster, ROUTE + first + second.replace('name = "two"', 'name = "2"'))
+    assert not objection(cluster, ROUTE + first + second + "concurrency = 2")
+
+
+@pytest.mark.parametrize("first", [ROUTE, UNFILTERED], ids=["deleted first", "added first"])
+@pytest.mark.parametrize("lines", ['url = "http://CRM:80"', f'{AT_CRM}\nheaders = {{ X-V = "2" }}'])
+def test_rename_in_two_edits_cannot_hide_behind_a_spelling_or_header(first, lines):
+    cluster = roll_out(roll_out(start(UNFILTERED), UNFILTERED + FILTER, "ab"), first, "c")
+    assert "outside this file: exclude" in objection(cluster, first + at("store", lines), "c")
+
+
+@each_format
+@pytest.mark.parametrize("members", ["c", "abc"])
+@pytest.mark.parametrize("between", ["", UNFILTERED_COPY + FILTER], ids=["deleted", "renamed"])
+def test_table_that_returns_to_a_file_undoes_no_command(between, members, log_format):
+    cluster = start(UNFILTERED, first_format=log_format).apply(UNFILTERED + FILTER)
+    roll_out(cluster, ROUTE + between, members)
+    if not objection(cluster, UNFILTERED, "c"):
+        roll_out(cluster, UNFILTERED, "c")
+    assert cluster.ledger.consumers[1].settings.exclude
+    assert not objection(cluster, UNFILTERED + FILTER, "c")
+
+
+def test_member_can_catch_up_with_a_table_that_a_command_has_overridden():
+    cluster = roll_out(start(ROUTE), UNFILTERED, "ab").apply(UNFILTERED + FILTER)
+    assert roll_out(cluster, UNFILTERED, "c").ledger.consumers[1].settings.exclude
+
+
+AT_VENDOR = 'url = "http://vendor"'
+TENANTS = [f'{AT_CRM}\nheaders = {{ X-Tenant = "{each}" }}' for each in "ab"]
+
+
+@each_format
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (at("shop", AT_CRM), at("shop", AT_VENDOR) + at("other", AT_CRM)),
+        (at("shop", AT_CRM), at("shop", AT_VENDOR) + at("other", AT_CRM) + FILTER),
+        (at("shop", AT_CRM) + at("other", AT_VENDOR), at("shop", AT_VENDOR) + at("other", AT_CRM)),
+        (at("shop", TENANTS[0]) + at("other", TENANTS[1]), at("shop", TENANTS[1]) + at("other", TENANTS[0])),
+    ],
+    ids=["reused", "reused with a filter", "swapped", "swapped tenants"],
+)  # fmt: skip
+def test_backlog_does_not_follow_a_reused_name(old, new, log_format):
+    cluster = start(ROUTE + old, first_format=log_format)
+    assert "other takes the destination of shop" in objection(cluster, ROUTE + new)
+    assert not objection(cluster.apply(ROUTE + new), ROUTE + new)
+    assert not cluster.restart("b").proposers["b"].objections()
+
+
+def test_check_announces_the_refusal_of_a_reused_name():
+    reused = parse(ROUTE + at("shop", AT_VENDOR) + UNFILTERED_COPY)
+    assert "store takes the former `url` of shop" in next(
+        renamed_consumer_notes(digest_tables(parse(UNFILTERED)), reused)
+    )
+
+
+def test_tenants_of_one_address_can_rotate_their_credentials_together():
+    old = ROUTE + at("shop", TENANTS[0]) + at("other", TENANTS[1])
+    assert not objection(start(old), old.replace("X-Tenant", "X-Account"))
+
+
+@pytest.mark.parametrize(("policy", "is_refused"), [("block", True), ("continue", False)])
+def test_new_name_cannot_take_a_dead_letter_that_it_waits_for(policy, is_refused):
+    line = f'on_dead_letter = "{policy}"'
+    cluster = with_backlog(start(ROUTE + ordered("shop", line)))
+    old, new = roll_out(cluster, ROUTE + ordered("store", line)).ledger.consumers.values()
+    assert would_deadlock_replay(old, new, cluster.ledger) == is_refused
+    assert not would_deadlock_replay(new, old, cluster.ledger)
+
+
 def test_rename_can_change_an_option_of_a_current_table():
     assert not objection(start(ROUTE + ordered("shop", FILTER)), RENAMED)
 
@@ -395,3 +515,22 @@ def test_rollback_does_not_advise_a_pause_for_which_the_new_name_would_wait(tmp_
     text = advice(cluster, tmp_path, OLD)
     assert "pause shop" not in text
     assert "store has not started" in text
+
+
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        ((at("shop", ON["a"]) + at("all", AT_CRM),), "run `crowd consumer remove shop`"),
+        ((at("all", AT_CRM) + at("shop", ON["a"]),), "run `crowd consumer remove shop`"),
+        ((at("all", AT_CRM), at("shop", ON["a"])), "; only all gets /b"),
+    ],
+    ids=["wider is newer", "wider is older", "narrowed by a rename"],
+)
+def test_status_does_not_hide_a_route_that_only_one_duplicate_gets(files, expected, tmp_path):
+    cluster = start(TWO_ROUTES + files[0])
+    tracker = ConsumerWarningTracker(str(tmp_path), cluster.ledger)
+    for each in (TWO_ROUTES + x for x in files):
+        roll_out(cluster, each)
+        warnings = tracker.current_warnings(parse(each))
+    assert expected in warnings[0].one_line_text
+    assert "every message" not in warnings[0].title

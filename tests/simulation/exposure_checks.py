@@ -157,14 +157,21 @@ class ExclusionsFollowRenames(Check):
 
 
 class RenamesKeepFilters(Check):
-    """A member that missed a consumer's filter does not undo it by giving its table a new name."""
+    """A member that missed a consumer's filter does not undo it by giving its table a new name.
+
+    A member that had the filter may remove it.
+    """
+
+    def __init__(self, checks):
+        super().__init__(checks)
+        self._in_force = set()
 
     def command_applied(self, command, ledger):
         if not (self.cluster.plan.has_files and isinstance(command, ApplyConfig)):
             return
+        before = self._in_force
+        self._in_force = {each.definition for each in ledger.non_replay_consumers()}
         if tables := self.cluster.files.outdated_renames.get((command.node, command.file_hash)):
             old, new = tables
-            if {old, new} <= {each.definition for each in ledger.non_replay_consumers()}:
-                self.fail(
-                    f"{command.node} replaced {old.name} with {new.name}, which lacks its filter"
-                )
+            if old in before and new in self._in_force and all(x.name != new.name for x in before):
+                self.fail(f"{command.node} replaced {old.name} with {new.name}, without its filter")

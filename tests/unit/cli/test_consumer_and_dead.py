@@ -126,7 +126,7 @@ def run(port, tmp_path, capsys):
     token = tmp_path / "token"
     token.write_text(TOKEN + "\n")
 
-    def run(*arguments, status=0, token=token):
+    def run(*arguments, status=0, token=token, errors=False):
         where = ["--admin", port.admin]
         reads = arguments[0] == "consumer" and arguments[1] in {"list", "show"}
         if token is not None and not reads:
@@ -134,7 +134,7 @@ def run(port, tmp_path, capsys):
         found = main([*arguments, *where])
         out, err = capsys.readouterr()
         assert found == status, (out, err)
-        return out if status == 0 else err
+        return err if status or errors else out
 
     return run
 
@@ -242,9 +242,9 @@ def test_removal_reports_a_route_that_it_leaves_without_a_consumer(run, port):
 
     port.on_change = remove
     arguments = "consumer", "remove", "audit", "--backlog", "drop"
-    assert "warning: no consumer subscribes to /leads" in run(*arguments)
+    assert "warning: no consumer subscribes to /leads" in run(*arguments, errors=True)
     port.consumers.append(consumer())
-    assert "no consumer subscribes" not in run(*arguments)
+    assert "no consumer subscribes" not in run(*arguments, errors=True)
 
 
 def test_consumers_of_a_file_are_applied(run, port, tmp_path):

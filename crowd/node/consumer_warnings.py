@@ -10,6 +10,8 @@ in ``file-consumers.json``. Losing that file only hides orphans that are older t
 
 from __future__ import annotations
 
+from functools import reduce
+from operator import or_
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -200,8 +202,10 @@ def _duplicate_consumer_warning(
 
 def _own_paths(consumer: Consumer, other: Consumer, ledger: Ledger) -> list[str]:
     """Return the routes that only `consumer` receives, and that a member still stores."""
-    mask, retired = consumer.route_mask & ~other.route_mask, ledger.retired_paths()
-    return [x for x, route in ledger.routes.items() if mask >> route.id & 1 and x not in retired]
+    mask, files = consumer.route_mask & ~other.route_mask, ledger.promises.files.values()
+    if files:
+        mask &= reduce(or_, (each.stored for each in files))
+    return [path for path, route in ledger.routes.items() if mask >> route.id & 1]
 
 
 def _backlog_advice(surplus: Consumer, kept: Consumer, ledger: Ledger) -> str:

@@ -127,8 +127,9 @@ def _new_names(
 ) -> Iterator[_NewName]:
     stored = {each.path for each in config.routes}
     for table, settings in zip(config.consumers, config.consumer_settings, strict=True):
-        digest = digest_table(table)
-        is_edited = baseline.tables.get(consumer_label(table.name), digest) != digest
+        label = consumer_label(table.name)
+        # Without a record of its options, as on a new disk, a table edits nothing.
+        is_edited = label in baseline.options and baseline.tables.get(label) != digest_table(table)
         is_added = table.name not in in_force
         if is_added or (is_edited and in_force[table.name] != table):
             paths = {*(table.routes or stored)}

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
+    from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
 
 RENAME_REMEDY: Final = (
@@ -65,7 +66,7 @@ def find_reused_names(
 
     An empty backlog is no exception, because messages can arrive until the edit commits.
     """
-    in_force = consumers_in_force(ledger)
+    in_force, stored = consumers_in_force(ledger), {each.path for each in config.routes}
     changed = {
         table.name: (table, Fingerprint.of(decode_consumer(table)))
         for table in config.consumers
@@ -78,13 +79,19 @@ def find_reused_names(
         old = Fingerprint.of(decode_consumer(current))
         if (kept := old.resemblance(changed[name][1])) >= Resemblance.DESTINATION:
             continue
-        for table, new in changed.values():
-            level = old.resemblance(new)
-            if level > max(kept, Resemblance.ADDRESS):
-                had = in_force.get(table.name)
-                if had is None or old.resemblance(Fingerprint.of(decode_consumer(had))) < level:
-                    yield name, table.name
-                    break
+        for table, new in (x for x in changed.values() if _may_share_route(current, x[0], stored)):
+            level, had = old.resemblance(new), in_force.get(table.name)
+            if level > max(kept, Resemblance.ADDRESS) and (
+                had is None or old.resemblance(Fingerprint.of(decode_consumer(had))) < level
+            ):
+                yield name, table.name
+                break
+
+
+def _may_share_route(old: ConsumerDefinition, new: ConsumerDefinition, stored: set[str]) -> bool:
+    """Assume that a route which is no longer `stored` was renamed."""
+    paths = {*(old.routes or stored)}
+    return not (paths <= stored and paths.isdisjoint(new.routes or stored))
 
 
 def has_successor(name: str, config: Configuration, ledger: Ledger) -> bool:

@@ -401,6 +401,19 @@ def test_check_announces_the_refusal_of_a_reused_name():
     )
 
 
+def test_consumer_of_another_route_can_take_a_former_address():
+    moved = at("shop", ON["a"]).replace("//crm", "//vendor") + at("other", ON["b"])
+    assert not objection(start(TWO_ROUTES + at("shop", ON["a"])), TWO_ROUTES + moved)
+
+
+def test_new_disk_with_the_file_from_before_a_split_merges_nothing():
+    old = TWO_ROUTES + at("orders", AT_CRM)
+    split = TWO_ROUTES + at("orders", ON["b"]) + at("leads", ON["a"]) + FILTER
+    cluster = roll_out(roll_out(start(old), TWO_ROUTES + at("orders", ON["b"])), split)
+    replace_disk(cluster, "c", old).run(5)
+    assert "may replace" not in str(cluster.proposers["c"].objections())
+
+
 def test_tenants_of_one_address_can_rotate_their_credentials_together():
     old = ROUTE + at("shop", TENANTS[0]) + at("other", TENANTS[1])
     assert not objection(start(old), old.replace("X-Tenant", "X-Account"))
@@ -534,3 +547,9 @@ def test_status_does_not_hide_a_route_that_only_one_duplicate_gets(files, expect
         warnings = tracker.current_warnings(parse(each))
     assert expected in warnings[0].one_line_text
     assert "every message" not in warnings[0].title
+
+
+def test_status_does_not_advise_adding_a_route_that_no_member_stores(tmp_path):
+    old, new = TWO_ROUTES + at("shop", AT_CRM), ROUTE + at("store", ON["a"])
+    cluster = roll_out(start(old), old.replace(TWO_ROUTES, ROUTE))
+    assert "add them" not in advice(roll_out(cluster, new), tmp_path, old, new)

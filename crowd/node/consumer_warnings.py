@@ -19,6 +19,7 @@ import msgspec
 from twisted.logger import Logger
 
 from crowd.config.destinations import VOID, destination_of, sqs_over_http_warning
+from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.renames import Fingerprint, Resemblance, replaces, resemblance
 from crowd.ledger.table_changes import altering_options
 from crowd.model.command import NO_FILE_HASH
@@ -195,6 +196,8 @@ def _duplicate_consumer_warning(
         if paths:
             title = f"{older} and {newer} may deliver messages twice"
             why += f"; only {name} gets {abbreviate_names(paths)}"
+    if may_exclude_more(removed.definition, kept.definition):
+        do = f"keep {surplus} if the destination needs messages that the filter of {kept.settings.name} drops. Otherwise {do}"
     if own_paths[surplus]:
         do = f"if the destination needs those routes, first add them to {kept.settings.name}. Otherwise {do}"
     return ConfigWarning(WarningKind.DUPLICATE, title, why, do, surplus)

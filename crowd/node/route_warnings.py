@@ -42,7 +42,9 @@ def route_warnings(
     consumers = [each.definition for each in ledger.non_replay_consumers()]
     kept = {path for paths in kept_subscriptions(ledger).values() for path in paths}
     if paths := [each for each in routes_without_consumer(routes, consumers) if each not in kept]:
-        yield _no_consumer_warning(paths)
+        warning = _no_consumer_warning(paths)
+        repeats = ". That also sends those that a removed consumer has delivered or excluded"
+        yield warning._replace(do=warning.do + repeats) if ledger.removed_consumers else warning
     served = {route.path for route in routes}
     if paths := routes_with_recent_unconsumed_messages(ledger, served):
         yield ConfigWarning(

@@ -164,7 +164,8 @@ def _rename_objections(
     for old, new, keys in find_outdated_renames(config, ledger, baseline):
         yield Objection(
             f"consumer {new} may replace {old}, but lacks a change that was made outside this file: {', '.join(keys)}",
-            f"if it is the same consumer, copy that change from `crowd consumer show {old}` into the table. "
+            f"if it is the same consumer, copy that change from `crowd consumer show {old}` into the table, "
+            "but do not merge tables if that would apply to another one's messages. "
             "Otherwise first run `crowd consumer apply` with the new table",
         )
     for old, new in find_reused_names(config, ledger, baseline):

@@ -238,7 +238,7 @@ class DeadLetterAdmin:
                 old, new = owner.settings.name, recipient.settings.name
                 raise ChangeRefusedError(
                     f"{new} replaces {old}, and does not start while its dead letters block a key, so "
-                    f'nothing was changed; replay them without --to ("to" in the API), or first remove {old}'
+                    f'nothing was changed; replay them without --to ("to" in the API)'
                 )
 
     def job_warnings(self, letters: DeadLetterSelection, to: str | None) -> list[str]:

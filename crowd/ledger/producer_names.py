@@ -30,6 +30,7 @@ from crowd.model.message_filter import conditions_for_producer
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Iterable
+    from collections.abc import Set as AbstractSet
 
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger.consumers import Consumer
@@ -78,6 +79,11 @@ class ProducerNames:
 
     def of_member(self, node: str) -> Credentials:
         return self._by_member.get(node, ())
+
+    @property
+    def defined(self) -> AbstractSet[str]:
+        """The names in the members' logged files."""
+        return self._defined
 
     def successors(self, name: str, position: int, received_us: int) -> set[str]:
         """Return the other names that the sender of a stored message may have had since."""

@@ -12,6 +12,7 @@ from crowd.model.message_filter import conditions_for_producer
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
+    from collections.abc import Set as AbstractSet
 
     from crowd.config.policy import AdmissionPolicy
     from crowd.config.settings import ConsumerSettings
@@ -59,6 +60,23 @@ def undefined_replacements(
     if not (before & defined) - after:
         return []
     return sorted((after - before if after & defined else after) - defined)
+
+
+def unlogged_new_names(
+    old: ConsumerSettings,
+    new: ConsumerSettings,
+    routes: Iterable[RouteShape],
+    logged: AbstractSet[str],
+) -> list[str]:
+    """Return the names that `new` gains from a withheld file which may rename one of the `logged` producers.
+
+    Stored messages have the old name, and nothing links it to the new one until that file is logged.
+    """
+    own, message_filter = defined_producers(routes), new.message_filter
+    if message_filter is None or not (gone := logged - own):
+        return []
+    added = ((named_producers(new) - named_producers(old)) & own) - logged
+    return sorted(x for x in added if not any(selects_alike(message_filter, x, y) for y in gone))
 
 
 def names_successors(old: ConsumerSettings, new: ConsumerSettings, defined: set[str]) -> bool:

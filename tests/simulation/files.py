@@ -538,6 +538,9 @@ class Files:
         world, leader = self._cluster.world, self._cluster.leader
         if leader is not None and world.now < START_S + FAULTS_S:
             tables = tuple(each for each in load(edition.text()).consumers if each.name == name)
+            is_unlogged = edition.hr_name not in {"", *leader.engine.ledger.producer_names.defined}
+            if is_unlogged and edition.consumers[name].excludes_hr:
+                return  # `crowd consumer apply` refuses a name that is only in a withheld file
             command = ApplyConfig(leader.name, NO_FILE_HASH, (), tables)
             world.at(world.now, leader.engine.try_propose, command, owner=leader)
 

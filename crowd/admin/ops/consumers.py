@@ -24,7 +24,7 @@ from crowd.model.errors import BacklogNotEmptyError, ChangeRefusedError, Unknown
 from crowd.model.message import ConsumerId, Position
 from crowd.model.units import format_count
 from crowd.node.config_edits import consumers_in_force
-from crowd.node.producer_filters import undefined_replacements
+from crowd.node.producer_filters import undefined_replacements, unlogged_new_names
 from crowd.node.redirect_report import describe_redirects
 from crowd.node.unapplied_tables import selectors_adopted_by_command
 
@@ -111,9 +111,13 @@ class ConsumerAdmin:
         old = consumers_in_force(ledger).get(new.name, new)
         tables = decode_consumer(old), decode_consumer(new)
         refused, warned = self.find_misfits(*tables)
+        shapes = self.own_shapes().values()
+        undefined = undefined_replacements(*tables, shapes) or unlogged_new_names(
+            *tables, shapes, ledger.producer_names.defined
+        )
         return replace(
             ledger.effects_of_command(new),
-            undefined_producers=tuple(undefined_replacements(*tables, self.own_shapes().values())),
+            undefined_producers=tuple(undefined),
             adopted_selectors=tuple(selectors_adopted_by_command(new, ledger)),
             schema_misfits=tuple(map(str, refused)),
             schema_warnings=tuple(map(str, warned)),

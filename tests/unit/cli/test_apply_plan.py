@@ -196,7 +196,7 @@ def test_table_alone_cannot_rename_a_producer(option):
 
     for names in ("a", "ac", "abx"):
         apply(names)
-    with pytest.raises(CrowdError, match="with x, which no member defines"):
+    with pytest.raises(CrowdError, match="with x, which no member's accepted file defines"):
         apply("ax")
 
 

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import random
+import tomllib
+
 import pytest
 
+from crowd.admin.ops.consumers import ConsumerAdmin
+from crowd.admin.ops.proposals import OperatorCommandProposer
 from crowd.delivery.replaced_consumers import reason_to_delay_start, would_deadlock_replay
 from crowd.model.command import MarkMessagesDelivered, PauseOrResumeConsumer
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.node.config_edits import digest_tables
 from crowd.node.consumer_warnings import ConsumerWarningTracker
 from crowd.node.renamed_consumers import renamed_consumer_notes
+from crowd.node.route_edits import route_shapes
 from tests.unit.delivery.test_old_messages import crm
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_discarded_backlogs import deliver, with_backlog
@@ -553,3 +559,19 @@ def test_status_does_not_advise_adding_a_route_that_no_member_stores(tmp_path):
     old, new = TWO_ROUTES + at("shop", AT_CRM), ROUTE + at("store", ON["a"])
     cluster = roll_out(start(old), old.replace(TWO_ROUTES, ROUTE))
     assert "add them" not in advice(roll_out(cluster, new), tmp_path, old, new)
+
+
+@pytest.mark.parametrize(("old", "new", "warns"), [("", FILTER, True), (FILTER, "", False)])
+def test_status_says_if_the_new_name_drops_more(old, new, warns, tmp_path):
+    files = UNFILTERED + old, ROUTE + UNFILTERED_COPY + new
+    text = advice(roll_out(start(files[0]), files[1]), tmp_path, *files)
+    assert text.startswith("keep shop if the destination needs") == warns
+
+
+@pytest.mark.parametrize(("names", "expected"), [('"b"', ("b",)), ('["a", "b"]', ())])
+def test_command_does_not_exclude_only_the_name_in_a_withheld_file(names, expected):
+    cluster, own = start(keys(a=1) + at("shop", AT_CRM)), parse(keys(b=1))
+    commands = OperatorCommandProposer(cluster.engines["a"], lambda: 0.0, random.Random(1))
+    admin = ConsumerAdmin(commands, "a", list, list, lambda: route_shapes(own))
+    table = tomllib.loads(at("shop", f"{AT_CRM}\nexclude.producer = {names}"))["consumer"][0]
+    assert admin.check_definition(table).undefined_producers == expected

@@ -83,12 +83,14 @@ class IdleRemoval:
         try:
             self._endpoint.request("POST", path, None, token=self._endpoint.read_token())
         except AdminResponseError as error:
-            after = self._fetch() or consumer
-            has_new_message = after["backlog"] or after["watermark"] != consumer["watermark"]
-            if error.status != HTTPStatus.CONFLICT or not has_new_message:
+            if error.status != HTTPStatus.CONFLICT or not self._has_new_message(consumer):
                 raise
         else:
             self._is_requested = True
+
+    def _has_new_message(self, before: JsonObject) -> bool:
+        after = self._fetch() or before
+        return bool(after["backlog"] or after["watermark"] != before["watermark"])
 
     def _fetch(self) -> JsonObject | None:
         consumers = fetch_consumers_from_node(self._endpoint)

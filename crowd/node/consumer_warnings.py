@@ -21,6 +21,7 @@ from twisted.logger import Logger
 from crowd.config.destinations import VOID, destination_of, sqs_over_http_warning
 from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.renames import Fingerprint, Resemblance, replaces, resemblance
+from crowd.ledger.route_coverage import routes_without_consumer
 from crowd.ledger.table_changes import altering_options
 from crowd.model.command import NO_FILE_HASH
 from crowd.model.warning import ConfigWarning, WarningKind
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
     from crowd.model.command import ApplyConfig
+    from crowd.model.definition import ConsumerDefinition
 
 FILE_NAME: Final = "file-consumers.json"
 
@@ -100,10 +102,13 @@ class ConsumerWarningTracker:
         ]
         hashes = ledger.config_hash_by_node
         if all(hashes.get(member) == local_config.file_hash for member in ledger.members):
+            orphans = {x.settings.name for x in consumers if x.id in self._from_file} - named
+            others = (x.definition for x in consumers if x.settings.name not in orphans)
+            unclaimed = routes_without_consumer(local_config.routes, others) if orphans else []
             found += [
-                _orphaned_consumer_warning(each.settings.name)
+                _orphaned_consumer_warning(each.definition, unclaimed)
                 for each in consumers
-                if each.id in self._from_file and each.settings.name not in named
+                if each.settings.name in orphans
             ]
         return found
 
@@ -253,9 +258,13 @@ def _would_get_backlog(kept: Consumer, surplus: Consumer, ledger: Ledger) -> boo
     return surplus.watermark >= since and is_unedited and not (may_lose or has_more)
 
 
-def _orphaned_consumer_warning(name: str) -> ConfigWarning:
-    return ConfigWarning(WarningKind.ORPHANED, f"{name} is no longer in any configuration file",
-        f"consumer {name} is no longer in any node's configuration file, but the cluster still delivers to it",
-        f"remove it with `crowd consumer remove {name}`, or keep it with `crowd consumer apply`",
-        name,
-    )  # fmt: skip
+def _orphaned_consumer_warning(orphan: ConsumerDefinition, unclaimed: list[str]) -> ConfigWarning:
+    """`unclaimed` are the stored routes that would have no consumer without the orphans."""
+    name = orphan.name
+    title = f"{name} is no longer in any configuration file"
+    why = f"consumer {name} is no longer in any node's configuration file, but the cluster still delivers to it"
+    do = f"remove it with `crowd consumer remove {name}`, or keep it with `crowd consumer apply`"
+    if paths := [each for each in unclaimed if not orphan.routes or each in orphan.routes]:
+        why += f", and no consumer in the files gets {abbreviate_names(paths)}"
+        do = f"give those routes another consumer, or delete them; otherwise their requests would get 200 and reach nobody. Then {do}"
+    return ConfigWarning(WarningKind.ORPHANED, title, why, do, name)

@@ -74,6 +74,27 @@ def test_a_consumer_is_no_orphan_while_any_members_file_names_it(node):
     assert node.found == [("orphaned", "audit")]
 
 
+@pytest.mark.parametrize(
+    ("before", "after", "named"),
+    [
+        ([API, AUDIT], [API], ""),
+        ([AUDIT], [table("api", more='routes = ["/a"]')], "/b"),
+        ([API, AUDIT], [table("crm", "http://127.0.0.1:8082", 'routes = ["/b"]')], "/a"),
+        ([table("audit", more='routes = ["/a"]')], [table("api", more='routes = ["/a"]')], ""),
+    ],
+)
+def test_an_orphans_warning_names_the_routes_that_its_removal_would_leave(
+    node, before, after, named
+):
+    node.read(*before)
+    node.read(*after)
+    found = [x for x in node.warnings.current_warnings(node.own) if x.kind == "orphaned"]
+    assert found
+    for each in found:
+        assert [path for path in ("/a", "/b") if path in each.why] == named.split()
+        assert each.do.startswith("remove it") == (not named)
+
+
 def test_a_consumer_added_by_command_is_no_orphan(node):
     node.read(API)
     node.add_by_command(AUDIT)

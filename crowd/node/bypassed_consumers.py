@@ -71,7 +71,8 @@ def bypass_warnings(previous: FileDigests, config: Configuration) -> Iterator[st
             if names := sorted(undefined if is_edited else undefined & had):
                 yield (
                     f"consumer {table.name} has {abbreviate_names(names)} in its `filter` or `exclude`, but this "
-                    "file has no such producer; if that sender now has another name, that must be there too"
+                    "file has no such producer; if that sender now has another name, that must be there too. A node refuses "
+                    "such a name in place of a defined one, unless you first run `crowd consumer apply --force` with the table"
                 )
     yield from _proxied_warnings(previous, config)
     yield from _second_name_warnings(previous, config)

@@ -5,7 +5,7 @@
 
 That consumer would get the excluded messages from a. `crowd.node.withheld_file` refuses the second
 file. A route that shares no request with this file's is ignored, because members may differ.
-The same holds if one edit does both, and excludes only "store".
+The same holds if one edit does both, and excludes only "store", or if it changes the filter but not the key.
 """
 
 from __future__ import annotations
@@ -24,7 +24,13 @@ from crowd.model.route_overlap import OverlapIndex
 from crowd.node.compared_routes import needs_comparison
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.previous_file import current_member, knows_message_shape, logged_file, shapes_of
-from crowd.node.producer_filters import keeps_selection, possible_renames, selects_alike
+from crowd.node.producer_filters import (
+    keeps_selection,
+    named_producers,
+    possible_renames,
+    selects_alike,
+    undefined_replacements,
+)
 from crowd.node.route_edits import UNKNOWN_VALUE, Bypass, RouteEdit, route_shapes
 
 if TYPE_CHECKING:
@@ -102,6 +108,24 @@ def find_early_names(
                 covering = product(_filters_that_cover(member, new, config, ledger), (other, name))
                 if not any(keeps_selection(old, new, each, name) for old, each in covering):
                     yield OtherName(new.name, path, name, member, other)
+
+
+def find_undefined_replacements(
+    config: Configuration, ledger: Ledger
+) -> Iterator[tuple[str, list[str]]]:
+    """Yield a consumer, and the undefined names that its filter has in place of one of the file's producers."""
+    if not needs_comparison(config, ledger):
+        return
+    routes = route_shapes(config).values()
+    for new in (x for _, x in _edited_tables(config, ledger) if named_producers(x)):
+        for old in _filters_that_cover(config.node.name, new, config, ledger):
+            # An old name keeps delivering, so the new one's `filter` drops nothing.
+            before, after = (
+                x if old.name == new.name else replace(x, filter=None) for x in (old, new)
+            )
+            if names := undefined_replacements(before, after, routes):
+                yield new.name, names
+                break
 
 
 def _members_with_other_files(config: Configuration, ledger: Ledger) -> list[str]:

@@ -19,6 +19,7 @@ from crowd.node.missed_routes import (
     find_early_exclusions,
     find_early_names,
     find_missed_routes,
+    find_undefined_replacements,
 )
 from crowd.node.outdated_renames import find_outdated_renames
 from crowd.node.partial_rollbacks import OUTSIDE_TABLE_REMEDY, find_partial_rollbacks
@@ -192,6 +193,13 @@ def filter_objections(
     yield from map(_stale_name_objection, find_stale_names(config, ledger, routes))
     for name, sender in find_changed_senders(config, ledger, routes):
         yield _sender_objection(name, sender)
+    for name, producers in find_undefined_replacements(config, ledger):
+        yield Objection(
+            f"the filter of consumer {name} would replace a producer with {abbreviate_names(producers)}, "
+            "which this file does not define, so that producer's messages could be dropped or exposed",
+            "check the spelling. To rename a producer, list both names until every member has the renamed key. "
+            "If it is another producer, first add its key, or run `crowd consumer apply --force` with the table",
+        )
 
 
 def stale_value_objections(

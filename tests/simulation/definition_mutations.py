@@ -148,6 +148,11 @@ DEFINITIONS = (
         profile="file-renames", seeds=20,
     ),
     Mutation(
+        "rename: a filter precedes its key", "a filter does not replace a producer with an undefined name",
+        "crowd/node/withheld_file.py", "in find_undefined_replacements(config, ledger):", "in ():",
+        test="tests/unit/node/test_missed_routes.py::test_selection_cannot_take_a_producers_new_name_before_its_key",
+    ),
+    Mutation(
         "rename: another host is unrelated", "a replacement at another address undoes no restriction",
         "crowd/node/outdated_renames.py", " or most_similar(x, unmatched)", "",
         profile="file-renames", seeds=40,

@@ -183,8 +183,9 @@ def test_filter_for_other_producers_does_not_end_a_conflict():
 def test_member_refuses_once_its_producers_differ_from_those_of_the_filter(
     first, narrow, name, last
 ):
-    cluster = roll_out(start(KEY_A + first), KEY_A + narrow, "a")
-    assert post(cluster.reload(name, KEY_B + last).run(3), "c", "/k") is RouteNotReplicatedError
+    other = keys(b=8).replace("/k", "/b")  # a filter cannot change to an undefined name
+    cluster = roll_out(start(KEY_A + other + first), KEY_A + other + narrow, "a")
+    assert post(cluster.reload(name, KEY_B + other + last).run(3), "c", "/k") is RouteNotReplicatedError
 
 
 def test_outdated_member_does_not_rename_a_route_that_it_does_not_know_is_subscribed():

@@ -55,6 +55,7 @@ def claim(header):
 
 
 OLD, NEW = producers("shop"), producers("store")
+STORE_KEY = f'[[route]]\npath = "/own"\nkey = [{{ name = "store", sha256 = ["{"b" * 64}"] }}]\n'
 PAID, BATCH = '"json:/type" = "paid"', '"json:/type" = "batch"'
 SPECIFIC = '[[route]]\npath = "/s/<shop>"\n'
 RENAMED = NARROW.replace("/a'", "/v2'").replace('/a"', '/v2"')
@@ -126,7 +127,7 @@ def test_old_filter_applies_to_the_messages_of_a_removed_member():
     ("old", "new"),
     [
         (WIDE, NARROW),
-        (OLD, producers("store", key="shop")),
+        (OLD + STORE_KEY, producers("store", key="shop") + STORE_KEY),
         (WIDE, NARROW + '[[route]]\npath = "/new"\n'),
         (with_route("", BATCH), with_route('rate = "9/s"', PAID)),
         (OLD, producers("store", "shop")),

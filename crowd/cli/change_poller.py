@@ -3,15 +3,37 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.cli.admin_client import POLL_INTERVAL_S, AdminClientError, AdminEndpoint
+from crowd.cli.admin_client import (
+    POLL_INTERVAL_S,
+    AdminClientError,
+    AdminEndpoint,
+    AdminResponseError,
+)
 from crowd.cli.terminal import print_error, print_line
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+
+_UNKNOWN_RESULT: Final = "check whether the change took effect"
+
+
+@contextmanager
+def awaiting_result() -> Iterator[None]:
+    """Say that a requested change may take effect, although a lost connection or Ctrl-C ends the wait."""
+    try:
+        yield
+    except AdminResponseError:
+        raise
+    except AdminClientError as error:
+        raise AdminClientError(f"{error}; {_UNKNOWN_RESULT}") from error
+    except KeyboardInterrupt:
+        print_error(f"interrupted; {_UNKNOWN_RESULT}")
+        raise
 
 
 class ClusterChangePoller(msgspec.Struct, frozen=True):
@@ -35,8 +57,10 @@ class ClusterChangePoller(msgspec.Struct, frozen=True):
         hint: str = "the cluster has a leader",
     ) -> None:
         """Poll `is_applied`; on timeout, raise AdminClientError with `hint` as the advice."""
-        if not any(is_applied() for _ in self.poll()):
-            raise self.timeout_error(endpoint, hint)
+        with awaiting_result():
+            if any(is_applied() for _ in self.poll()):
+                return
+        raise self.timeout_error(endpoint, hint)
 
     def timeout_error(self, endpoint: AdminEndpoint, hint: str) -> AdminClientError:
         return AdminClientError(

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
 from crowd.cli.admin_client import AdminResponseError
+from crowd.cli.change_poller import awaiting_result
 from crowd.cli.consumer_queries import fetch_consumers_from_node
 from crowd.model.errors import CrowdError
 from crowd.model.units import format_count
@@ -50,8 +51,9 @@ class IdleRemoval:
     def run(self) -> None:
         """Return once the consumer is removed. Raises CrowdError."""
         polls = self._poller.poll(_POLL_INTERVAL_S)
-        if any(self.step() for _ in polls) or (consumer := self._fetch()) is None:
-            return
+        with awaiting_result():
+            if any(self.step() for _ in polls) or (consumer := self._fetch()) is None:
+                return
         if consumer["backlog"] and not self._is_pending(consumer):
             raise self._backlog_error(consumer)
         hint = f"the cluster has a leader, and that {self._name} gets no new messages or replayed dead letters, which cancel its removal"

@@ -14,7 +14,7 @@ from crowd.cli.admin_client import (
     endpoints_from_options,
 )
 from crowd.cli.arguments import LIMIT_DEFAULT, CommandParser, normalize_rate_text
-from crowd.cli.change_poller import ClusterChangePoller
+from crowd.cli.change_poller import ClusterChangePoller, awaiting_result
 from crowd.cli.dead_letter_queries import DeadLetterFilters, fetch_dead_letters
 from crowd.cli.formatting import format_message, format_time, without_credentials_of
 from crowd.cli.freshness import (
@@ -315,7 +315,7 @@ def _wait_for_dead_letter_job(
 ) -> JsonObject:
     """Poll a replay or purge job until it ends; return its final state. Raises AdminClientError."""
     done = 0
-    with ProgressLine() as progress:
+    with awaiting_result(), ProgressLine() as progress:
         for _ in poller.poll():
             job = {job["order"]: job for job in _fetch_dead_letter_jobs(endpoint, token)}.get(
                 job_number

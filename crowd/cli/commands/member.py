@@ -17,7 +17,7 @@ from crowd.cli.admin_client import (
     JsonObject,
     endpoints_from_options,
 )
-from crowd.cli.change_poller import ClusterChangePoller
+from crowd.cli.change_poller import ClusterChangePoller, awaiting_result
 from crowd.cli.cluster_status import (
     endpoint_of,
     fetch_cluster_status,
@@ -141,14 +141,15 @@ def change_membership(
         poller.print_progress(f"asked {node['name']} to add {name} at {address}")
         action, result = "add", f"{name} is now a voting member"
     reported = ""
-    for _ in poller.poll():
-        node = fetch_node_status(endpoint.admin, endpoint.cacert)
-        if (state := _describe_pending_member_change(node, change)) is None:
-            poller.print_result(result, action, name=name, address=address)
-            return
-        if state != reported and "learner" in state:
-            reported = state
-            poller.print_progress(state)
+    with awaiting_result():
+        for _ in poller.poll():
+            node = fetch_node_status(endpoint.admin, endpoint.cacert)
+            if (state := _describe_pending_member_change(node, change)) is None:
+                poller.print_result(result, action, name=name, address=address)
+                return
+            if state != reported and "learner" in state:
+                reported = state
+                poller.print_progress(state)
     raise AdminClientError(f"timed out after {poller.timeout_s:g} s: {state}")
 
 

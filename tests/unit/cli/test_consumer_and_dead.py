@@ -227,7 +227,7 @@ def test_removing_a_consumer_with_backlog_requires_backlog_drop(run, port):
     assert output.startswith("removing audit would drop 3 pending messages")
     assert port.requests == []
     output = run("consumer", "remove", "audit", "--backlog", "drop")
-    assert output.startswith("consumer audit removed; also delete it from the configuration files")
+    assert output.startswith("consumer audit removed; if a configuration file still has")
     assert port.requests[-1][1] == {"backlog": "drop"}
     port.consumers.append(consumer(backlog=0))
     run("consumer", "remove", "audit")

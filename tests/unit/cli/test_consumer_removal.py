@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from crowd.cli.admin_client import AdminResponseError
+from crowd.cli.admin_client import AdminClientError, AdminResponseError
 from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.consumer_removal import BUSY_S, STALLED_S, IdleRemoval
 from crowd.model.errors import CrowdError
@@ -40,8 +40,8 @@ class ScriptedNode:
             raise error
         return {}
 
-    def removal(self):
-        return IdleRemoval(self, "audit", ClusterChangePoller(0), lambda: self.now_s)
+    def removal(self, timeout_s=0):
+        return IdleRemoval(self, "audit", ClusterChangePoller(timeout_s), lambda: self.now_s)
 
     def remove(self):
         removal = self.removal()
@@ -89,3 +89,26 @@ def test_lasting_backlog_is_refused(states, expected_s):
 def test_undecided_removal_is_not_reported_as_refused(state):
     with pytest.raises(CrowdError, match="has not applied it yet"):
         ScriptedNode([IDLE, state]).removal().run()
+
+
+def failing_after(states, error):
+    yield from states
+    raise error
+
+
+def test_lost_connection_says_that_the_result_is_unknown():
+    node = ScriptedNode(failing_after([IDLE], AdminClientError("connection reset")))
+    with pytest.raises(AdminClientError, match="connection reset; check whether the change"):
+        node.removal(60).run()
+
+
+def test_interrupt_says_that_the_result_is_unknown(capsys):
+    with pytest.raises(KeyboardInterrupt):
+        ScriptedNode(failing_after([IDLE], KeyboardInterrupt())).removal(60).run()
+    assert "check whether the change" in capsys.readouterr().err
+
+
+def test_other_changes_also_say_that_the_result_is_unknown():
+    polls = failing_after([], AdminClientError("connection reset"))
+    with pytest.raises(AdminClientError, match="check whether the change"):
+        ClusterChangePoller(0).wait_until(ScriptedNode([]), lambda: next(polls))

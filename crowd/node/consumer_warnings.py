@@ -11,6 +11,7 @@ in ``file-consumers.json``. Losing that file only hides orphans that are older t
 from __future__ import annotations
 
 from functools import reduce
+from itertools import chain
 from operator import or_
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -30,7 +31,7 @@ from crowd.node.route_warnings import abbreviate_names
 from crowd.storage.atomic_file import Durability, replace_file
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Hashable, Iterator
+    from collections.abc import Container, Hashable, Iterable, Iterator, Mapping
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
@@ -92,7 +93,9 @@ class ConsumerWarningTracker:
         # During a rename, an outdated file has only the name that is to be removed.
         file = ledger.promises.files.get(current_member(ledger))
         current = file.by_consumer if file else named
-        found = [_duplicate_consumer_warning(*each, current, ledger) for each in pairs]
+        configured = (x for x in consumers if x.settings.name in current)
+        covered = _routes_by_destination(configured) if pairs else {}
+        found = [_duplicate_consumer_warning(*each, current, covered, ledger) for each in pairs]
         found += [
             ConfigWarning(
                 WarningKind.SQS_OVER_HTTP, f"{each.settings.name} needs an sqs:// URL", *warning
@@ -144,6 +147,14 @@ def _duplicate_pairs(consumers: list[Consumer]) -> Iterator[tuple[Consumer, Cons
         routes[key] = routes.get(key, 0) | consumer.route_mask
 
 
+def _routes_by_destination(consumers: Iterable[Consumer]) -> dict[Hashable, int]:
+    routes: dict[Hashable, int] = {}
+    for each in consumers:
+        key = Fingerprint.of(each.settings).duplicate_key
+        routes[key] = routes.get(key, 0) | each.route_mask
+    return routes
+
+
 def _replaced_pairs(
     consumers: list[Consumer], from_file: Container[int], ledger: Ledger
 ) -> Iterator[tuple[Consumer, Consumer]]:
@@ -166,14 +177,19 @@ def _replaced_pairs(
 
 
 def _duplicate_consumer_warning(
-    first: Consumer, second: Consumer, configured_names: Container[str], ledger: Ledger
+    first: Consumer,
+    second: Consumer,
+    configured_names: Container[str],
+    covered: Mapping[Hashable, int],
+    ledger: Ledger,
 ) -> ConfigWarning:
+    """`covered` is the result of `_routes_by_destination` for the configured consumers."""
     older, newer = first.settings.name, second.settings.name
     kept, removed = (first, second) if older in configured_names else (second, first)
     if (
         older in configured_names
         and newer in configured_names
-        and _own_paths(removed, kept, ledger)
+        and _own_paths(removed, kept.route_mask, ledger)
     ):
         kept, removed = removed, kept
     surplus = removed.settings.name
@@ -194,8 +210,12 @@ def _duplicate_consumer_warning(
     elif level < Resemblance.DESTINATION:
         why = f"consumers {older} and {newer} send a route to one address, with other credentials, headers or URLs"
         do = f"if that is the same destination, {do}"
+    remaining = kept.route_mask
+    if surplus not in configured_names:  # it may have been split into several consumers
+        remaining |= covered.get(Fingerprint.of(kept.settings).duplicate_key, 0)
     own_paths = {
-        x.settings.name: _own_paths(x, y, ledger) for x, y in ((kept, removed), (removed, kept))
+        kept.settings.name: _own_paths(kept, removed.route_mask, ledger),
+        surplus: _own_paths(removed, remaining, ledger),
     }
     for name, paths in own_paths.items():
         if paths:
@@ -208,9 +228,9 @@ def _duplicate_consumer_warning(
     return ConfigWarning(WarningKind.DUPLICATE, title, why, do, surplus)
 
 
-def _own_paths(consumer: Consumer, other: Consumer, ledger: Ledger) -> list[str]:
+def _own_paths(consumer: Consumer, shared_mask: int, ledger: Ledger) -> list[str]:
     """Return the routes that only `consumer` receives, and that a member still stores."""
-    mask, files = consumer.route_mask & ~other.route_mask, ledger.promises.files.values()
+    mask, files = consumer.route_mask & ~shared_mask, ledger.promises.files.values()
     if files:
         mask &= reduce(or_, (each.stored for each in files))
     return [path for path, route in ledger.routes.items() if mask >> route.id & 1]
@@ -227,7 +247,7 @@ def _backlog_advice(surplus: Consumer, kept: Consumer, ledger: Ledger) -> str:
         return ". First let its replays finish, because that cancels them"
     if not _would_get_backlog(kept, surplus, ledger):
         return f". First let it deliver any backlog, and resume it if it is paused: {other} may lack those messages"
-    is_ahead = kept.watermark > surplus.watermark or kept.settled.values_after(surplus.watermark, 1)
+    is_ahead = _has_result_after(kept, surplus.watermark, ledger)
     if (is_ahead or not kept.paused) and surplus.id > kept.id and not surplus.has_started:
         # It would wait for the other one, so a pause would stop both.
         return f". {name} has not started; if it has a backlog, first let {other} deliver its own, and resume both if they are paused"
@@ -240,6 +260,16 @@ def _backlog_advice(surplus: Consumer, kept: Consumer, ledger: Ledger) -> str:
     is_same = kept.settings.message_filter == surplus.settings.message_filter
     selected = "those messages" if is_same else "those of them that its filter selects"
     return f". If it has a backlog, add `--backlog drop`: {other} also gets {selected}. Then resume {other}"
+
+
+def _has_result_after(consumer: Consumer, position: int, ledger: Ledger) -> bool:
+    """Return whether a later message is settled, other than by the filter, which also runs during a pause."""
+    count = ledger.position_index.count_messages_and_bytes
+    return any(
+        count(first, last, consumer.route_mask)[0]
+        for start, end in chain([(0, consumer.watermark)], consumer.settled)
+        for first, last in consumer.filtered.gaps(max(start, position + 1), end)
+    )
 
 
 def _would_get_backlog(kept: Consumer, surplus: Consumer, ledger: Ledger) -> bool:

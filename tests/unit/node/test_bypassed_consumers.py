@@ -185,7 +185,10 @@ def test_member_refuses_once_its_producers_differ_from_those_of_the_filter(
 ):
     other = keys(b=8).replace("/k", "/b")  # a filter cannot change to an undefined name
     cluster = roll_out(start(KEY_A + other + first), KEY_A + other + narrow, "a")
-    assert post(cluster.reload(name, KEY_B + other + last).run(3), "c", "/k") is RouteNotReplicatedError
+    assert (
+        post(cluster.reload(name, KEY_B + other + last).run(3), "c", "/k")
+        is RouteNotReplicatedError
+    )
 
 
 def test_outdated_member_does_not_rename_a_route_that_it_does_not_know_is_subscribed():

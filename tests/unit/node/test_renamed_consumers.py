@@ -10,7 +10,11 @@ import pytest
 from crowd.admin.ops.consumers import ConsumerAdmin
 from crowd.admin.ops.proposals import OperatorCommandProposer
 from crowd.delivery.replaced_consumers import reason_to_delay_start, would_deadlock_replay
-from crowd.model.command import MarkMessagesDelivered, PauseOrResumeConsumer
+from crowd.model.command import (
+    MarkMessagesDelivered,
+    MarkMessagesFilteredOut,
+    PauseOrResumeConsumer,
+)
 from crowd.model.errors import RouteNotReplicatedError
 from crowd.node.config_edits import digest_tables
 from crowd.node.consumer_warnings import ConsumerWarningTracker
@@ -529,6 +533,21 @@ def test_backlog_is_dropped_only_while_it_is_pending_for_the_other_name(
         assert (f"pause {last_name}" in text) == (not is_safe and not would_wait)
 
 
+def test_messages_that_a_paused_new_name_filters_out_do_not_prolong_the_wait(tmp_path):
+    renamed = ROUTE + crm(FILTER, name="store")
+    cluster = with_backlog(with_backlog(with_backlog(roll_out(start(SHOP), renamed))))
+    cluster._command(PauseOrResumeConsumer(2, "pause"))
+    for command, is_safe in (
+        (MarkMessagesFilteredOut(2, ((1, 1),)), True),
+        (MarkMessagesFilteredOut(2, ((3, 3),)), True),
+        (MarkMessagesDelivered(2, ((2, 2),)), False),
+        (MarkMessagesDelivered(1, ((1, 1),)), False),
+        (MarkMessagesDelivered(1, ((2, 2),)), True),
+    ):
+        text = advice(cluster._command(command), tmp_path, SHOP, renamed)
+        assert ("--backlog drop" in text) == is_safe
+
+
 def test_rollback_does_not_advise_a_pause_for_which_the_new_name_would_wait(tmp_path):
     cluster = roll_out(with_backlog(roll_out(with_backlog(start(OLD)), RENAMED)), OLD)
     text = advice(cluster, tmp_path, OLD)
@@ -553,6 +572,14 @@ def test_status_does_not_hide_a_route_that_only_one_duplicate_gets(files, expect
         warnings = tracker.current_warnings(parse(each))
     assert expected in warnings[0].one_line_text
     assert "every message" not in warnings[0].title
+
+
+@pytest.mark.parametrize(("second", "is_covered"), [(ON["b"], True), (ON["b"] + FILTER, False)])
+def test_status_does_not_advise_adding_a_route_that_a_split_has_moved(second, is_covered, tmp_path):
+    old, new = (TWO_ROUTES + x for x in (at("all", AT_CRM), at("one", ON["a"]) + at("two", second)))
+    assert (
+        "add them to one" not in advice(roll_out(start(old), new), tmp_path, old, new)
+    ) == is_covered
 
 
 def test_status_does_not_advise_adding_a_route_that_no_member_stores(tmp_path):

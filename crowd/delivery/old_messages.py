@@ -3,7 +3,7 @@
 A message keeps the route and the producer's name of its acceptance, but a consumer's table is written
 for the current ones. So a message becomes a restricted dead letter instead of being sent if:
 
-- ``exclude`` matches a later name of its producer (`crowd.ledger.producer_names`).
+- ``exclude`` matches a later name of its producer, or another member's name for it (`crowd.ledger.producer_names`).
 - its producer was revoked with a change of the destination, or while the filter excluded it. A filter that no longer names that producer
   does not show that the consumer may get its messages.
 - ``exclude`` or ``transform`` reads a value that its route now stores differently (`crowd.delivery.old_layouts`).
@@ -48,6 +48,7 @@ if TYPE_CHECKING:
 _RENAMED: Final = (
     f"{RESTRICTED}: its producer {{}} may have been renamed to one that `exclude` of {{}} matches"
 )
+_ALIASED: Final = f"{RESTRICTED}: another member has its producer {{}} under a name that `exclude` of {{}} matches"
 _REVOKED: Final = f"{RESTRICTED}: its producer {{}} was removed, and the filter of {{}} excluded it, or its destination changed then"
 _MISREAD: Final = (
     f"{RESTRICTED}: `exclude` of {{}} reads {{}}, but the message may have been stored with other `bulk` "
@@ -124,6 +125,8 @@ class OldMessageGuard:
         names = known.successors(name, position, message.received_us)
         if names and self._excludes_any(names, message):
             raise UndeliverableByFilterError(_RENAMED.format(name, owner.settings.name))
+        if (aliases := known.aliases(name)) and self._excludes_any(aliases, message):
+            raise UndeliverableByFilterError(_ALIASED.format(name, owner.settings.name))
         if REVOKED in names and any(known.has_kept_exclusion(owner, x) for x in (name, *names)):
             raise UndeliverableByFilterError(_REVOKED.format(name, owner.settings.name))
 

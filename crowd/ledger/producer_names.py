@@ -85,6 +85,10 @@ class ProducerNames:
         """The names in the members' logged files."""
         return self._defined
 
+    def aliases(self, name: str) -> set[str]:
+        """Return the names that other members' files now have for the credentials of `name`."""
+        return self._aliases.get(name, set())
+
     def successors(self, name: str, position: int, received_us: int) -> set[str]:
         """Return the other names that the sender of a stored message may have had since."""
         found, unvisited = {name}, [name] if name else []

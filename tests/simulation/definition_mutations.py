@@ -273,6 +273,11 @@ DEFINITIONS = (
         profile="files", seeds=300,
     ),
     Mutation(
+        "stored: a new name passes", "an exclusion covers another member's name for the producer",
+        "crowd/delivery/old_messages.py", "known.aliases(name)", "set()",
+        test="tests/unit/delivery/test_old_messages.py::test_exclusion_of_the_name_that_another_member_uses_keeps_a_message",
+    ),
+    Mutation(
         "stored: an old name passes", "an exclusion covers a producer's former names",
         "crowd/delivery/old_messages.py", "if names and self._excludes_any(names, message):", "if False:",
         profile="files", seeds=300,

@@ -100,7 +100,13 @@ def test_confirmation_reopens_routes_that_every_member_has_closed():
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "seed", [970_534, 970_548], ids=["keys on other routes", "in flight as a route is taken"]
+    "seed",
+    [970_534, 970_548, 983_968],
+    ids=[
+        "keys on other routes",
+        "in flight as a route is taken",
+        "outdated member renames a producer",
+    ],
 )
 def test_rare_orders_of_edits_violate_no_invariant(seed):
     assert run_plan(make_plan(seed, profile="files"))[0].violation is None

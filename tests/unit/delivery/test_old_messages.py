@@ -127,6 +127,15 @@ def test_other_edits_of_the_producers_keep_nothing(text, state):
     assert Edited(OLD + crm(), state).load(text).send() == [1, 2]
 
 
+@pytest.mark.parametrize(("other", "expected"), [(RENAMED, [2]), (keys(people=3, shop=2), [1, 2])])
+def test_exclusion_of_the_name_that_another_member_uses_keeps_a_message(other, expected):
+    table = without("hr")
+    stage = Edited(OLD + table, "pending", producers=())
+    stage.cluster.append(AddMember("b", "b:1", after=2))
+    stage.load(OLD + table, member="b").load(other + table, member="b").post("people", "shop")
+    assert stage.send() == expected
+
+
 def test_replay_omits_a_message_whose_exclusion_was_renamed():
     stage = Edited(OLD + without("hr"), "delivered").load(RENAMED + without("people"))
     assert (stage.send(), len(stage.ledger.dead_letters)) == ([2], 0)

@@ -35,7 +35,7 @@ import msgspec
 from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Sequence
 
     from crowd.model.message_view import MessageView
     from crowd.model.work_budget import WorkBudget
@@ -102,6 +102,11 @@ class FilterCondition(msgspec.Struct, frozen=True):
     @property
     def reads_producer(self) -> bool:
         return self.selector.reads_producer
+
+    def patterns_matching_none(self, texts: Collection[str]) -> set[str]:
+        """Return the exact texts and globs that match none of `texts`."""
+        globs = (x for x in self.globs if not any(_matches_glob(text, x) for text in texts))
+        return {*(x for x in self.exact if x not in texts), *map("*".join, globs)}
 
     def matches(self, texts: Sequence[str]) -> bool:
         for text in texts:

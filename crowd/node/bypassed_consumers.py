@@ -37,6 +37,7 @@ from crowd.node.producer_filters import (
     possible_renames,
     selects_alike,
     unexcluded_second_name,
+    unmatched_patterns,
 )
 from crowd.node.route_edits import PRODUCER, Bypass, RouteEdit, route_shapes
 from crowd.node.route_moves import route_moves
@@ -55,8 +56,9 @@ if TYPE_CHECKING:
 
 def bypass_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
     """Warn of the file's own consumers that its edit of the routes leaves behind."""
-    edit = RouteEdit(previous.routes, route_shapes(config))
-    had, has = (defined_producers(x.values()) for x in (previous.routes, route_shapes(config)))
+    shapes = route_shapes(config)
+    edit = RouteEdit(previous.routes, shapes)
+    had, has = (defined_producers(x.values()) for x in (previous.routes, shapes))
     for table, settings in zip(config.consumers, config.consumer_settings, strict=True):
         is_new = consumer_label(table.name) not in previous.tables
         for bypass in () if is_new else edit.bypasses(settings):
@@ -68,10 +70,11 @@ def bypass_warnings(previous: FileDigests, config: Configuration) -> Iterator[st
             # Beside its new name, a producer's old one is for the stored messages.
             undefined = named - has - (had if named & (has - had) else set())
             is_edited = is_new or (previous.options and _edits_filter(previous, table))
-            if names := sorted(undefined if is_edited else undefined & had):
+            unmatched = unmatched_patterns(settings, shapes) - (named - has)
+            if names := sorted(undefined | unmatched if is_edited else undefined & had):
                 yield (
                     f"consumer {table.name} has {abbreviate_names(names)} in its `filter` or `exclude`, but this "
-                    "file has no such producer; if that sender now has another name, that must be there too. A node refuses "
+                    "file has no such producer on its routes; if that sender now has another name, that must be there too. A node refuses "
                     "such a name in place of a defined one, unless you first run `crowd consumer apply --force` with the table"
                 )
     yield from _proxied_warnings(previous, config)

@@ -26,10 +26,10 @@ from crowd.node.config_edits import consumers_in_force
 from crowd.node.previous_file import current_member, knows_message_shape, logged_file, shapes_of
 from crowd.node.producer_filters import (
     keeps_selection,
-    named_producers,
     possible_renames,
     selects_alike,
     undefined_replacements,
+    unmatched_patterns,
 )
 from crowd.node.route_edits import UNKNOWN_VALUE, Bypass, RouteEdit, route_shapes
 
@@ -116,14 +116,10 @@ def find_undefined_replacements(
     """Yield a consumer, and the undefined names that its filter has in place of one of the file's producers."""
     if not needs_comparison(config, ledger):
         return
-    routes = route_shapes(config).values()
-    for new in (x for _, x in _edited_tables(config, ledger) if named_producers(x)):
+    routes = route_shapes(config)
+    for new in (x for _, x in _edited_tables(config, ledger) if unmatched_patterns(x, routes)):
         for old in _filters_that_cover(config.node.name, new, config, ledger):
-            # An old name keeps delivering, so the new one's `filter` drops nothing.
-            before, after = (
-                x if old.name == new.name else replace(x, filter=None) for x in (old, new)
-            )
-            if names := undefined_replacements(before, after, routes):
+            if names := undefined_replacements(old, new, routes):
                 yield new.name, names
                 break
 

@@ -194,9 +194,10 @@ def filter_objections(
     for name, sender in find_changed_senders(config, ledger, routes):
         yield _sender_objection(name, sender)
     for name, producers in find_undefined_replacements(config, ledger):
+        quoted = abbreviate_names([f'"{each}"' for each in producers])
         yield Objection(
-            f"the filter of consumer {name} would replace a producer with {abbreviate_names(producers)}, "
-            "which this file does not define, so that producer's messages could be dropped or exposed",
+            f"consumer {name} would replace a producer in its `filter` or `exclude` with {quoted}, which "
+            "matches no producer on its routes in this file, so messages could be dropped or exposed",
             "check the spelling. To rename a producer, list both names until every member has the renamed key. "
             "If it is another producer, first add its key, or run `crowd consumer apply --force` with the table",
         )

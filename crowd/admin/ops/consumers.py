@@ -111,9 +111,9 @@ class ConsumerAdmin:
         old = consumers_in_force(ledger).get(new.name, new)
         tables = decode_consumer(old), decode_consumer(new)
         refused, warned = self.find_misfits(*tables)
-        shapes = self.own_shapes().values()
+        shapes = self.own_shapes()
         undefined = undefined_replacements(*tables, shapes) or unlogged_new_names(
-            *tables, shapes, ledger.producer_names.defined
+            *tables, shapes.values(), ledger.producer_names.defined
         )
         return replace(
             ledger.effects_of_command(new),

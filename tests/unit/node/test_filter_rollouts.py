@@ -43,8 +43,8 @@ def with_route(option, conditions):
     return f"{text}filter = {{ {conditions} }}\n"
 
 
-def producers(*names, key=None):
-    option = f'key = [{{ name = "{key or names[0]}", sha256 = ["{"a" * 64}"] }}]'
+def producers(*names):
+    option = f'key = [{{ name = "{names[0]}", sha256 = ["{"a" * 64}"] }}]'
     return with_route(option, f"producer = {list(names)}")
 
 
@@ -55,7 +55,12 @@ def claim(header):
 
 
 OLD, NEW = producers("shop"), producers("store")
-STORE_KEY = f'[[route]]\npath = "/own"\nkey = [{{ name = "store", sha256 = ["{"b" * 64}"] }}]\n'
+TWO_KEYS = "key = [{}]".format(
+    ", ".join(
+        f'{{ name = "{x}", sha256 = ["{digit * 64}"] }}'
+        for x, digit in (("shop", "a"), ("store", "b"))
+    )
+)
 PAID, BATCH = '"json:/type" = "paid"', '"json:/type" = "batch"'
 SPECIFIC = '[[route]]\npath = "/s/<shop>"\n'
 RENAMED = NARROW.replace("/a'", "/v2'").replace('/a"', '/v2"')
@@ -127,7 +132,7 @@ def test_old_filter_applies_to_the_messages_of_a_removed_member():
     ("old", "new"),
     [
         (WIDE, NARROW),
-        (OLD + STORE_KEY, producers("store", key="shop") + STORE_KEY),
+        (with_route(TWO_KEYS, 'producer = "shop"'), with_route(TWO_KEYS, 'producer = "store"')),
         (WIDE, NARROW + '[[route]]\npath = "/new"\n'),
         (with_route("", BATCH), with_route('rate = "9/s"', PAID)),
         (OLD, producers("store", "shop")),

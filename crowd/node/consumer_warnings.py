@@ -20,7 +20,7 @@ import msgspec
 from twisted.logger import Logger
 
 from crowd.config.destinations import VOID, destination_of, sqs_over_http_warning
-from crowd.ledger.filter_history import may_exclude_more
+from crowd.ledger.filter_history import NO_FILTER, FilterText, may_exclude_more
 from crowd.ledger.renames import Fingerprint, Resemblance, replaces, resemblance
 from crowd.ledger.route_coverage import routes_without_consumer
 from crowd.ledger.table_changes import altering_options
@@ -31,13 +31,13 @@ from crowd.node.route_warnings import abbreviate_names
 from crowd.storage.atomic_file import Durability, replace_file
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Hashable, Iterable, Iterator, Mapping
+    from collections.abc import Container, Hashable, Iterable, Iterator, Mapping, Sequence
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
     from crowd.model.command import ApplyConfig
-    from crowd.model.definition import ConsumerDefinition
+    from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
 FILE_NAME: Final = "file-consumers.json"
 
@@ -106,13 +106,7 @@ class ConsumerWarningTracker:
         hashes = ledger.config_hash_by_node
         if all(hashes.get(member) == local_config.file_hash for member in ledger.members):
             orphans = {x.settings.name for x in consumers if x.id in self._from_file} - named
-            others = (x.definition for x in consumers if x.settings.name not in orphans)
-            unclaimed = routes_without_consumer(local_config.routes, others) if orphans else []
-            found += [
-                _orphaned_consumer_warning(each.definition, unclaimed)
-                for each in consumers
-                if each.settings.name in orphans
-            ]
+            found += _orphan_warnings(orphans, consumers, local_config.routes) if orphans else ()
         return found
 
     def _save_if_changed(self) -> None:
@@ -222,7 +216,7 @@ def _duplicate_consumer_warning(
             title = f"{older} and {newer} may deliver messages twice"
             why += f"; only {name} gets {abbreviate_names(paths)}"
     if may_exclude_more(removed.definition, kept.definition):
-        do = f"keep {surplus} if the destination needs messages that the filter of {kept.settings.name} drops. Otherwise {do}"
+        do = f"keep {surplus} if the destination needs messages that the filter of {kept.settings.name} drops, and no other consumer sends them. Otherwise {do}"
     if own_paths[surplus]:
         do = f"if the destination needs those routes, first add them to {kept.settings.name}. Otherwise {do}"
     return ConfigWarning(WarningKind.DUPLICATE, title, why, do, surplus)
@@ -253,8 +247,9 @@ def _backlog_advice(surplus: Consumer, kept: Consumer, ledger: Ledger) -> str:
         return f". {name} has not started; if it has a backlog, first let {other} deliver its own, and resume both if they are paused"
     if is_ahead or not kept.paused:
         resume = f"resume {name} and let it" if surplus.paused and is_ahead else f"let {name}"
+        pause = f"keep {other} paused" if kept.paused else f"pause {other}"
         return (
-            f". If it has a backlog, pause {other}, and {resume} catch up until `crowd status` says that you can drop the rest. "
+            f". If it has a backlog, {pause}, and {resume} catch up until `crowd status` says that you can drop the rest. "
             f"Meanwhile, {other} builds a backlog, and its waiting clients get crowd's own 200"
         )
     is_same = kept.settings.message_filter == surplus.settings.message_filter
@@ -272,11 +267,20 @@ def _has_result_after(consumer: Consumer, position: int, ledger: Ledger) -> bool
     )
 
 
+def _end_of_promise(consumer: Consumer, ledger: Ledger) -> int:
+    """Return a position after which no message was accepted under a file with the consumer."""
+    ends = [each.end for each in ledger.retired_files.by_hash.values()]
+    is_listed = any(consumer.settings.name in x.by_consumer for x in ledger.promises.files.values())
+    return max(ends) if ends and not is_listed else ledger.last_position
+
+
 def _would_get_backlog(kept: Consumer, surplus: Consumer, ledger: Ledger) -> bool:
     """Return whether `kept` subscribed to all that `surplus` has yet to deliver, and would send it alike."""
     if resemblance(surplus.settings, kept.settings) < Resemblance.DESTINATION:
         return False
-    since = max(kept.from_position, kept.position_of_last_route_change)
+    since: int = max(kept.from_position, kept.position_of_last_route_change)
+    if may_exclude_more(surplus.definition, kept.definition):
+        since = max(since, _end_of_promise(surplus, ledger))
     is_unedited = all(x.filter_history.at(surplus.watermark + 1) is None for x in (surplus, kept))
     may_alter = altering_options(surplus.definition, kept.definition)
     may_lose = kept.settings.when_full == "skip" or {*may_alter} - {"name"}
@@ -288,13 +292,27 @@ def _would_get_backlog(kept: Consumer, surplus: Consumer, ledger: Ledger) -> boo
     return surplus.watermark >= since and is_unedited and not (may_lose or has_more)
 
 
-def _orphaned_consumer_warning(orphan: ConsumerDefinition, unclaimed: list[str]) -> ConfigWarning:
-    """`unclaimed` are the stored routes that would have no consumer without the orphans."""
-    name = orphan.name
-    title = f"{name} is no longer in any configuration file"
-    why = f"consumer {name} is no longer in any node's configuration file, but the cluster still delivers to it"
-    do = f"remove it with `crowd consumer remove {name}`, or keep it with `crowd consumer apply`"
-    if paths := [each for each in unclaimed if not orphan.routes or each in orphan.routes]:
-        why += f", and no consumer in the files gets {abbreviate_names(paths)}"
-        do = f"give those routes another consumer, or delete them; otherwise their requests would get 200 and reach nobody. Then {do}"
-    return ConfigWarning(WarningKind.ORPHANED, title, why, do, name)
+def _orphan_warnings(
+    names: Container[str], consumers: list[Consumer], routes: Sequence[RouteDefinition]
+) -> Iterator[ConfigWarning]:
+    others = [x.definition for x in consumers if x.settings.name not in names]
+    by_filter: dict[FilterText, list[ConsumerDefinition]] = {}
+    for each in others:
+        by_filter.setdefault(FilterText.of(each), []).append(each)
+    unclaimed = routes_without_consumer(routes, others)
+    for orphan in (x.definition for x in consumers if x.settings.name in names):
+        name, own = orphan.name, [x for x in routes if x.path in (orphan.routes or [x.path])]
+        covering = (x for key in (NO_FILTER, FilterText.of(orphan)) for x in by_filter.get(key, ()))
+        uncovered = routes_without_consumer(own, covering)
+        title = f"{name} is no longer in any configuration file"
+        why = f"consumer {name} is no longer in any node's configuration file, but the cluster still delivers to it"
+        do = (
+            f"remove it with `crowd consumer remove {name}`, or keep it with `crowd consumer apply`"
+        )
+        if paths := [each for each in uncovered if each in unclaimed]:
+            why += f", and no consumer in the files gets {abbreviate_names(paths)}"
+            do = f"give those routes another consumer, or delete them; otherwise their requests would get 200 and reach nobody. Then {do}"
+        elif uncovered:
+            why += f", and the other consumers of {abbreviate_names(uncovered)} have other filters"
+            do = f"check that those filters pass the messages that you still need; any others would get 200 and reach nobody. Then {do}"
+        yield ConfigWarning(WarningKind.ORPHANED, title, why, do, name)

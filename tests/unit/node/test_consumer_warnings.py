@@ -95,6 +95,16 @@ def test_an_orphans_warning_names_the_routes_that_its_removal_would_leave(
         assert each.do.startswith("remove it") == (not named)
 
 
+@pytest.mark.parametrize(("own", "is_covered"), [("", False), ('filter."json:/a" = 1', True)])
+def test_an_orphans_warning_says_if_the_other_consumers_have_other_filters(node, own, is_covered):
+    filtered = API + 'filter."json:/a" = 1\n'
+    node.read(filtered, f"{AUDIT}{own}\n")
+    node.read(filtered)
+    (warning,) = node.warnings.current_warnings(node.own)
+    assert ("other filters" not in warning.why) == is_covered
+    assert warning.do.startswith("remove it") == is_covered
+
+
 def test_a_consumer_added_by_command_is_no_orphan(node):
     node.read(API)
     node.add_by_command(AUDIT)

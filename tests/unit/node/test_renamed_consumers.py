@@ -530,7 +530,9 @@ def test_backlog_is_dropped_only_while_it_is_pending_for_the_other_name(
         text = advice(cluster._command(command), tmp_path, last)
         would_wait = surplus > kept and not cluster.ledger.consumers[surplus].has_started
         assert ("--backlog drop" in text) == is_safe
-        assert (f"pause {last_name}" in text) == (not is_safe and not would_wait)
+        is_paused = cluster.ledger.consumers[kept].paused
+        pause = f"keep {last_name} paused" if is_paused else f"pause {last_name}"
+        assert (pause in text) == (not is_safe and not would_wait)
 
 
 def test_messages_that_a_paused_new_name_filters_out_do_not_prolong_the_wait(tmp_path):
@@ -546,6 +548,15 @@ def test_messages_that_a_paused_new_name_filters_out_do_not_prolong_the_wait(tmp
     ):
         text = advice(cluster._command(command), tmp_path, SHOP, renamed)
         assert ("--backlog drop" in text) == is_safe
+
+
+def test_backlog_from_while_the_files_had_the_wider_consumer_is_not_dropped(tmp_path):
+    narrower = crm(FILTER, name="store")
+    cluster = with_backlog(roll_out(start(SHOP), SHOP + narrower))
+    with_backlog(roll_out(cluster, ROUTE + narrower))._command(PauseOrResumeConsumer(2, "pause"))
+    assert "may lack" in advice(cluster, tmp_path, SHOP, ROUTE + narrower)
+    cluster._command(MarkMessagesDelivered(1, ((1, 1),)))
+    assert "--backlog drop" in advice(cluster, tmp_path, SHOP, ROUTE + narrower)
 
 
 def test_rollback_does_not_advise_a_pause_for_which_the_new_name_would_wait(tmp_path):

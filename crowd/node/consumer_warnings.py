@@ -10,28 +10,23 @@ in ``file-consumers.json``. Losing that file only hides orphans that are older t
 
 from __future__ import annotations
 
-from functools import reduce
-from itertools import chain
-from operator import or_
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 from twisted.logger import Logger
 
-from crowd.config.destinations import VOID, destination_of, sqs_over_http_warning
-from crowd.ledger.filter_history import NO_FILTER, FilterText, may_exclude_more
-from crowd.ledger.renames import Fingerprint, Resemblance, replaces, resemblance
+from crowd.config.destinations import sqs_over_http_warning
+from crowd.ledger.filter_history import NO_FILTER, FilterText
 from crowd.ledger.route_coverage import routes_without_consumer
-from crowd.ledger.table_changes import altering_options
 from crowd.model.command import NO_FILE_HASH
 from crowd.model.warning import ConfigWarning, WarningKind
-from crowd.node.previous_file import current_member
+from crowd.node.duplicate_consumers import duplicate_warnings
 from crowd.node.route_warnings import abbreviate_names
 from crowd.storage.atomic_file import Durability, replace_file
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Hashable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Container, Iterator, Sequence
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
@@ -89,13 +84,7 @@ class ConsumerWarningTracker:
         for gone in self._from_file.keys() & ledger.removed_consumers.keys():
             del self._from_file[gone]
         self._save_if_changed()
-        pairs = *_duplicate_pairs(consumers), *_replaced_pairs(consumers, self._from_file, ledger)
-        # During a rename, an outdated file has only the name that is to be removed.
-        file = ledger.promises.files.get(current_member(ledger))
-        current = file.by_consumer if file else named
-        configured = (x for x in consumers if x.settings.name in current)
-        covered = _routes_by_destination(configured) if pairs else {}
-        found = [_duplicate_consumer_warning(*each, current, covered, ledger) for each in pairs]
+        found = duplicate_warnings(consumers, self._from_file, named, ledger)
         found += [
             ConfigWarning(
                 WarningKind.SQS_OVER_HTTP, f"{each.settings.name} needs an sqs:// URL", *warning
@@ -124,172 +113,6 @@ class ConsumerWarningTracker:
             "cannot {verb} {path}, so an orphaned consumer may go unreported: {error}",
             verb=verb, path=str(self._path), error=str(error),
         )  # fmt: skip
-
-
-def _duplicate_pairs(consumers: list[Consumer]) -> Iterator[tuple[Consumer, Consumer]]:
-    """Yield an older and a newer consumer with one destination and a common route."""
-    groups: dict[Hashable, list[Consumer]] = {}
-    routes: dict[Hashable, int] = {}
-    for consumer in consumers:
-        if destination_of(consumer.settings.url) is VOID:
-            continue
-        key = Fingerprint.of(consumer.settings).duplicate_key
-        if routes.get(key, 0) & consumer.route_mask:
-            older = next(each for each in groups[key] if each.route_mask & consumer.route_mask)
-            yield older, consumer
-        groups.setdefault(key, []).append(consumer)
-        routes[key] = routes.get(key, 0) | consumer.route_mask
-
-
-def _routes_by_destination(consumers: Iterable[Consumer]) -> dict[Hashable, int]:
-    routes: dict[Hashable, int] = {}
-    for each in consumers:
-        key = Fingerprint.of(each.settings).duplicate_key
-        routes[key] = routes.get(key, 0) | each.route_mask
-    return routes
-
-
-def _replaced_pairs(
-    consumers: list[Consumer], from_file: Container[int], ledger: Ledger
-) -> Iterator[tuple[Consumer, Consumer]]:
-    """Yield a consumer that a file has dropped, and one that takes its place without being a duplicate."""
-    files = ledger.promises.files.values()
-    dropped = [
-        each
-        for each in consumers
-        if each.id in from_file
-        and not all(each.settings.name in file.by_consumer for file in files)
-        and destination_of(each.settings.url) is not VOID
-    ]
-    fingerprints = {x.id: Fingerprint.of(x.settings) for x in consumers} if dropped else {}
-    for old in dropped:
-        for new in (x for x in consumers if x.id > old.id and x.route_mask & old.route_mask):
-            level = fingerprints[old.id].resemblance(fingerprints[new.id])
-            is_similar = Resemblance.ADDRESS < level < Resemblance.DESTINATION_AND_FILTER
-            if is_similar and replaces(new, old, ledger):
-                yield old, new
-
-
-def _duplicate_consumer_warning(
-    first: Consumer,
-    second: Consumer,
-    configured_names: Container[str],
-    covered: Mapping[Hashable, int],
-    ledger: Ledger,
-) -> ConfigWarning:
-    """`covered` is the result of `_routes_by_destination` for the configured consumers."""
-    older, newer = first.settings.name, second.settings.name
-    kept, removed = (first, second) if older in configured_names else (second, first)
-    if (
-        older in configured_names
-        and newer in configured_names
-        and _own_paths(removed, kept.route_mask, ledger)
-    ):
-        kept, removed = removed, kept
-    surplus = removed.settings.name
-    do = (
-        f"remove one with `crowd consumer remove {surplus}`{_backlog_advice(removed, kept, ledger)}"
-    )
-    if surplus in configured_names:
-        do = f"give the two consumers different `routes`, or delete one from the configuration files and run `crowd consumer remove {surplus}`"
-    elif surplus == newer:
-        do += f". To finish a rename instead, replace {older} with {newer} in the files"
-    why = f"consumers {older} and {newer} send a route to the same destination"
-    title = f"{older} and {newer} deliver every message twice"
-    level = resemblance(first.settings, second.settings)
-    if level < Resemblance.DESTINATION_AND_FILTER:
-        title = f"{older} and {newer} may deliver messages twice"
-    if level is Resemblance.DESTINATION:
-        why += f", and {surplus} still sends what its own filter selects"
-    elif level < Resemblance.DESTINATION:
-        why = f"consumers {older} and {newer} send a route to one address, with other credentials, headers or URLs"
-        do = f"if that is the same destination, {do}"
-    remaining = kept.route_mask
-    if surplus not in configured_names:  # it may have been split into several consumers
-        remaining |= covered.get(Fingerprint.of(kept.settings).duplicate_key, 0)
-    own_paths = {
-        kept.settings.name: _own_paths(kept, removed.route_mask, ledger),
-        surplus: _own_paths(removed, remaining, ledger),
-    }
-    for name, paths in own_paths.items():
-        if paths:
-            title = f"{older} and {newer} may deliver messages twice"
-            why += f"; only {name} gets {abbreviate_names(paths)}"
-    if may_exclude_more(removed.definition, kept.definition):
-        do = f"keep {surplus} if the destination needs messages that the filter of {kept.settings.name} drops, and no other consumer sends them. Otherwise {do}"
-    if own_paths[surplus]:
-        do = f"if the destination needs those routes, first add them to {kept.settings.name}. Otherwise {do}"
-    return ConfigWarning(WarningKind.DUPLICATE, title, why, do, surplus)
-
-
-def _own_paths(consumer: Consumer, shared_mask: int, ledger: Ledger) -> list[str]:
-    """Return the routes that only `consumer` receives, and that a member still stores."""
-    mask, files = consumer.route_mask & ~shared_mask, ledger.promises.files.values()
-    if files:
-        mask &= reduce(or_, (each.stored for each in files))
-    return [path for path, route in ledger.routes.items() if mask >> route.id & 1]
-
-
-def _backlog_advice(surplus: Consumer, kept: Consumer, ledger: Ledger) -> str:
-    """Advise dropping a backlog only if all of it is still pending for the other consumer.
-
-    A message that is settled there may have gone to another URL, or have been purged. And if it arrived,
-    a later copy of an older write with its key could stay the last.
-    """
-    name, other = surplus.settings.name, kept.settings.name
-    if any(each.backlog for each in ledger.replays_of(name)):
-        return ". First let its replays finish, because that cancels them"
-    if not _would_get_backlog(kept, surplus, ledger):
-        return f". First let it deliver any backlog, and resume it if it is paused: {other} may lack those messages"
-    is_ahead = _has_result_after(kept, surplus.watermark, ledger)
-    if (is_ahead or not kept.paused) and surplus.id > kept.id and not surplus.has_started:
-        # It would wait for the other one, so a pause would stop both.
-        return f". {name} has not started; if it has a backlog, first let {other} deliver its own, and resume both if they are paused"
-    if is_ahead or not kept.paused:
-        resume = f"resume {name} and let it" if surplus.paused and is_ahead else f"let {name}"
-        pause = f"keep {other} paused" if kept.paused else f"pause {other}"
-        return (
-            f". If it has a backlog, {pause}, and {resume} catch up until `crowd status` says that you can drop the rest. "
-            f"Meanwhile, {other} builds a backlog, and its waiting clients get crowd's own 200"
-        )
-    is_same = kept.settings.message_filter == surplus.settings.message_filter
-    selected = "those messages" if is_same else "those of them that its filter selects"
-    return f". If it has a backlog, add `--backlog drop`: {other} also gets {selected}. Then resume {other}"
-
-
-def _has_result_after(consumer: Consumer, position: int, ledger: Ledger) -> bool:
-    """Return whether a later message is settled, other than by the filter, which also runs during a pause."""
-    count = ledger.position_index.count_messages_and_bytes
-    return any(
-        count(first, last, consumer.route_mask)[0]
-        for start, end in chain([(0, consumer.watermark)], consumer.settled)
-        for first, last in consumer.filtered.gaps(max(start, position + 1), end)
-    )
-
-
-def _end_of_promise(consumer: Consumer, ledger: Ledger) -> int:
-    """Return a position after which no message was accepted under a file with the consumer."""
-    ends = [each.end for each in ledger.retired_files.by_hash.values()]
-    is_listed = any(consumer.settings.name in x.by_consumer for x in ledger.promises.files.values())
-    return max(ends) if ends and not is_listed else ledger.last_position
-
-
-def _would_get_backlog(kept: Consumer, surplus: Consumer, ledger: Ledger) -> bool:
-    """Return whether `kept` subscribed to all that `surplus` has yet to deliver, and would send it alike."""
-    if resemblance(surplus.settings, kept.settings) < Resemblance.DESTINATION:
-        return False
-    since: int = max(kept.from_position, kept.position_of_last_route_change)
-    if may_exclude_more(surplus.definition, kept.definition):
-        since = max(since, _end_of_promise(surplus, ledger))
-    is_unedited = all(x.filter_history.at(surplus.watermark + 1) is None for x in (surplus, kept))
-    may_alter = altering_options(surplus.definition, kept.definition)
-    may_lose = kept.settings.when_full == "skip" or {*may_alter} - {"name"}
-    has_more = (
-        surplus.route_mask_with_backlog & ~kept.route_mask
-        or ledger.dead_letters.dead_letter_numbers_of(surplus.id, 0, 1)
-        or ledger.dead_letters.dead_letters_to_redeliver(surplus.id, 0, 1)
-    )
-    return surplus.watermark >= since and is_unedited and not (may_lose or has_more)
 
 
 def _orphan_warnings(

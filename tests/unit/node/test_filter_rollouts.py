@@ -43,8 +43,8 @@ def with_route(option, conditions):
     return f"{text}filter = {{ {conditions} }}\n"
 
 
-def producers(*names):
-    option = f'key = [{{ name = "{names[0]}", sha256 = ["{"a" * 64}"] }}]'
+def producers(*names, key=None):
+    option = f'key = [{{ name = "{key or names[0]}", sha256 = ["{"a" * 64}"] }}]'
     return with_route(option, f"producer = {list(names)}")
 
 

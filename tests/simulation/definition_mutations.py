@@ -676,7 +676,7 @@ DEFINITIONS = (
     Mutation(
         "revision: a broken promise is served", "an outdated file's route responds 503",
         PROMISES, "return promised & ~route_mask & ~self._ended.get(consumer, 0)", "return 0",
-        profile="files", seeds=40,
+        profile="files", seeds=80,
     ),
     Mutation(
         "revision: messages precede their file", "messages wait until the ledger has the node's file",

@@ -42,6 +42,12 @@ def eventually(what, condition, within_s=WITHIN_S):
     raise AssertionError(f"timed out after {within_s:g} s waiting for: {what}")
 
 
+def listens(port):
+    """Return whether a loopback port is open, without waiting for its process to respond."""
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
 @functools.cache
 def reserve_port(port):
     """Hold `port` until this process exits. Raise `OSError` if another process holds it."""
@@ -156,12 +162,7 @@ class Nodes:
         log = self.directory / f"sink{len(self.sinks)}.jsonl"
         self.sinks.append(str(log))
         child = self.spawn("sink", "--port", str(port), "--log", str(log), *arguments)
-
-        def listens():
-            with socket.socket() as probe:
-                return probe.connect_ex(("127.0.0.1", port)) == 0
-
-        eventually("the sink", listens)
+        eventually("the sink", lambda: listens(port))
         return child
 
     def load(self, *arguments, names=None, path="/leads", rate=500, seconds=10):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import threading
 import time
@@ -21,7 +20,7 @@ from pathlib import Path
 import pytest
 
 from crowd.http.server.headers import _PROXY_ONLY_NAMES
-from tests.integration.cluster import eventually, free_ports
+from tests.integration.cluster import eventually, free_ports, listens
 from tests.integration.single_node import Single
 from tests.integration.test_behind_others import caddy, traefik
 
@@ -148,11 +147,6 @@ def balancer(request, node, tmp_path):
 @pytest.fixture
 def port(balancer):
     return balancer[1]
-
-
-def listens(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 @pytest.mark.parametrize("balancer", [*STREAMING[1:], "several-clusters.cfg"], indirect=True)

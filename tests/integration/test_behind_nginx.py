@@ -11,7 +11,7 @@ from flask import Flask, request, url_for
 from werkzeug.middleware.proxy_fix import ProxyFix
 
 from tests.integration.applications import serving
-from tests.integration.cluster import eventually, free_ports
+from tests.integration.cluster import eventually, free_ports, listens
 from tests.integration.single_node import Single
 
 # Matches docs/operate/load-balancers.md.
@@ -62,14 +62,6 @@ def get_links(port):
     found = connection.getresponse().read().decode()
     connection.close()
     return found
-
-
-def listens(port):
-    try:
-        HTTPConnection("127.0.0.1", port, timeout=60).connect()
-    except OSError:
-        return False
-    return True
 
 
 def test_forwarded_headers_are_trusted_only_from_trusted_proxy(tmp_path, application):

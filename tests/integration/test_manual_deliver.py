@@ -20,7 +20,7 @@ from types import SimpleNamespace
 import pytest
 
 from crowd.config.loader import from_text
-from tests.integration.cluster import eventually, free_ports, replace_ports
+from tests.integration.cluster import eventually, free_ports, listens, replace_ports
 from tests.integration.single_node import Single
 
 GUIDES = Path(__file__).parents[2] / "docs/deliver"
@@ -151,16 +151,6 @@ def run(stack, directory, *command):
         )  # fmt: skip
     stack.callback(process.wait, 60)
     stack.callback(process.terminate)
-
-
-def listens(port):
-    connection = HTTPConnection("127.0.0.1", port, timeout=60)
-    try:
-        connection.connect()
-    except OSError:
-        return False
-    connection.close()
-    return True
 
 
 def spam_trap():

@@ -10,7 +10,6 @@ import random
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tomllib
@@ -23,7 +22,7 @@ import httpx
 import pytest
 
 from crowd.cli import main
-from tests.integration.cluster import Nodes, eventually, free_ports
+from tests.integration.cluster import Nodes, eventually, free_ports, listens
 from tests.integration.pass_through_apps import PASSWORD
 from tests.integration.proxies import PLACES
 
@@ -48,11 +47,6 @@ http {{
     }}
 }}
 """
-
-
-def listens(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 class Applications:

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from tests.bench.deployment import call
-from tests.integration.cluster import eventually, free_ports
+from tests.integration.cluster import eventually, free_ports, listens
 
 
 @contextmanager
@@ -58,7 +58,8 @@ def test_reader_that_returns_during_shutdown_gets_the_last_line(tmp_path):
     with stalled_node(tmp_path, port) as node:
         eventually("a ready node", lambda: call(port + 2, "/readyz").status == 200)
         node.terminate()
-        eventually("a closed admin port", lambda: call(port + 2, "/livez").status == 0)
+        # A request could stay unanswered for as long as the node waits for its reader.
+        eventually("a closed admin port", lambda: not listens(port + 2))
         assert node.stdout.read().endswith(b"Server Shut Down.\n")
 
 

@@ -2,8 +2,11 @@
 
 Nothing here comes from crowd's code or state. An acknowledged message is promised to a consumer if:
 
-- the consumer subscribes to its route in the file that the responding node had loaded, and
-- it passes the consumer's filter in the file that the operator had rolled out.
+- the consumer subscribes to its route in the file that the responding node had loaded,
+- it passes the consumer's filter in the file that the operator had rolled out, and
+- one file has both that route and a filter that it passes: the node's, or the last one with the route.
+
+The third condition matters only if an edit took the route. A later filter was not written for it.
 
 While a node loads a file, or a rollout is in progress, two files are candidates. Only what both of
 them promise counts. Accidents are not recorded as files: a node with an emptied file or a lost
@@ -18,6 +21,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from tests.faults.deployments import Deployment, Subscription
 
 UPSTREAM = "upstream"
@@ -50,19 +55,25 @@ class Timeline:
 
 
 class Promises:
-    """`files` holds each node's `Deployment`s, and `filters` each consumer's `Subscription`s."""
+    """`files` holds each node's `Deployment`s, and `filters` each consumer's `Subscription`s.
+
+    `route_filters` holds, by consumer and path, only the subscriptions that have that route.
+    """
 
     def __init__(self) -> None:
         self.files: dict[str, Timeline] = defaultdict(Timeline)
         self.filters: dict[str, Timeline] = defaultdict(Timeline)
+        self.route_filters: dict[tuple[str, str], Timeline] = defaultdict(Timeline)
 
     def begin_rollout(self, file: Deployment, now: float) -> None:
         """A consumer that `file` omits keeps its filter, because only a command removes it."""
         for name, subscription in file.consumers.items():
             self.filters[name].begin_change(subscription, now)
+            for path in filter(subscription.has_route, file.stored):
+                self.route_filters[name, path].begin_change(subscription, now)
 
     def end_rollout(self, now: float) -> None:
-        for timeline in self.filters.values():
+        for timeline in (*self.filters.values(), *self.route_filters.values()):
             timeline.end_change(now)
 
     def recipients(self, response: dict[str, Any]) -> set[str] | None:
@@ -77,8 +88,12 @@ class Promises:
             {name for name, each in file.consumers.items() if each.has_route(path)} for file in files
         ))  # fmt: skip
 
-        def passes_filter(name: str) -> bool:
-            candidates: list[Subscription] = self.filters[name].during(*period)
+        def passes(candidates: Iterable[Subscription]) -> bool:
             return all(each.has_type(response["type"]) for each in candidates)
 
-        return set(filter(passes_filter, subscribers))
+        def is_selected(name: str) -> bool:
+            own = (file.consumers[name] for file in files)
+            last = self.route_filters[name, path].during(*period)
+            return passes(self.filters[name].during(*period)) and (passes(own) or passes(last))
+
+        return set(filter(is_selected, subscribers))

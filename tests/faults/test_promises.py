@@ -65,6 +65,27 @@ def test_the_rolled_out_filter_applies_on_an_outdated_node_too(time, promised):
     assert {t for t in types if promises.recipients(response("b", "/x", time, t))} == promised
 
 
+@pytest.mark.parametrize(
+    ("own", "last", "promised"),
+    [
+        (["paid"], ["paid"], {"paid"}),
+        (["paid"], ["created"], {"paid", "created"}),
+        ([], ["paid"], {"created", "paid", "deleted"}),
+        (["paid"], [], {"created", "paid", "deleted"}),
+    ],
+)
+def test_filter_that_is_widened_after_a_rename_promises_nothing_on_the_old_route(
+    own, last, promised
+):
+    promises = rolled_out_to_a(file("/old", *own), file("/old", *last))
+    promises.begin_rollout(file("/new", *last), 21)
+    promises.end_rollout(22)
+    promises.begin_rollout(file("/new"), 23)
+    promises.end_rollout(24)
+    types = ("created", "paid", "deleted")
+    assert {t for t in types if promises.recipients(response("b", "/old", 30, t))} == promised
+
+
 def test_response_without_an_id_is_a_promise_only_on_a_forwarded_route():
     promises = rolled_out_to_a(file("/x"), file("/y", forwarded={"/x"}))
     assert promises.recipients(response("a", "/x", 30, is_stored=False)) == {UPSTREAM}

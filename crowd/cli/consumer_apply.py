@@ -34,6 +34,7 @@ from crowd.model.errors import ConfigurationError, CrowdError
 from crowd.model.units import format_count
 from crowd.node.discarding_edits import discard_warning
 from crowd.node.route_warnings import missing_route_warning
+from crowd.node.undefined_producers import unmatched_warning
 
 if TYPE_CHECKING:
     import argparse
@@ -99,6 +100,8 @@ def _report_effects(poller: ClusterChangePoller, name: str, effects: CommandEffe
             f"WARNING: the members have different checks or credentials, so {name} may get requests "
             "that some of them reject. Give a member that is down the current file before it starts"
         )
+    if effects.unmatched_producers:
+        print_error(f"WARNING: {unmatched_warning(name, effects.unmatched_producers)}")
     for misfit in effects.schema_warnings:
         print_error(f"WARNING: {misfit}. Unless you are renaming it, correct the table")
     if effects.discarding_options:

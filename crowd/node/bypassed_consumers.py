@@ -37,11 +37,11 @@ from crowd.node.producer_filters import (
     possible_renames,
     selects_alike,
     unexcluded_second_name,
-    unmatched_patterns,
 )
 from crowd.node.route_edits import PRODUCER, Bypass, RouteEdit, route_shapes
 from crowd.node.route_moves import route_moves
 from crowd.node.route_warnings import abbreviate_names
+from crowd.node.undefined_producers import unmatched_patterns, unmatched_warning
 from crowd.node.variable_edits import missing_variable_warnings
 
 if TYPE_CHECKING:
@@ -73,8 +73,7 @@ def bypass_warnings(previous: FileDigests, config: Configuration) -> Iterator[st
             unmatched = unmatched_patterns(settings, shapes) - (named - has)
             if names := sorted(undefined | unmatched if is_edited else undefined & had):
                 yield (
-                    f"consumer {table.name} has {abbreviate_names(names)} in its `filter` or `exclude`, but this "
-                    "file has no such producer on its routes; if that sender now has another name, that must be there too. A node refuses "
+                    f"{unmatched_warning(table.name, names)}. If that sender now has another name, that must be there too. A node refuses "
                     "such a name in place of a defined one, unless you first run `crowd consumer apply --force` with the table"
                 )
     yield from _proxied_warnings(previous, config)

@@ -45,6 +45,7 @@ from crowd.node.route_gate import (
     routes_with_broken_promises,
     routes_with_unlogged_promises,
 )
+from crowd.node.undefined_producers import first_file_warnings
 from crowd.node.value_warnings import changed_value_warnings
 from crowd.node.withheld_file import Objection, find_objections
 
@@ -110,18 +111,20 @@ class ConfigFileProposer:
         self._edits.on_record_loaded()
         if record.files:
             last, own = record.files[-1], self.configuration
-            for warning in (
+            warnings = [
                 *warnings_since(last, own),
                 *exemption_warnings(last, own),
                 *bypass_warnings(last, own),
                 *changed_value_warnings(last, own),
                 *replaced_api_warnings(last.apis, own),
-            ):
-                self._log.warn("configuration warning: {warning}", warning=warning)
+            ]
         else:
+            warnings = [*first_file_warnings(self.configuration)]
             self._may_be_upgrade = engine.journal.last_index > 1
             if not self._may_be_upgrade:
                 record.on_new_disk()
+        for warning in warnings:
+            self._log.warn("configuration warning: {warning}", warning=warning)
         record.on_saved = self._propose_edits
         self._record_file()
         changes = DefinitionChangeLogger(engine.ledger, record, engine.journal.last_index)

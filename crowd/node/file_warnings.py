@@ -56,6 +56,7 @@ from crowd.node.selector_warnings import selector_warnings
 from crowd.node.shadowed_routes import bare_prefix_warnings, shadowed_route_warnings
 from crowd.node.startup_refusals import refusals_from_record
 from crowd.node.truncated_files import require_complete_since_last_load
+from crowd.node.undefined_producers import first_file_warnings
 from crowd.node.value_warnings import changed_value_warnings
 from crowd.producers.idempotency import routes_that_compare_users
 from crowd.storage.journal import DiskFileSystem
@@ -127,6 +128,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     is_restored = read_predecessor(DiskFileSystem(), configuration.node.directory) is not None
     is_first_file = is_restored or (configuration.cluster and not files)
     yield from new_disk_notes(configuration) if is_first_file else ()
+    yield from () if files else first_file_warnings(configuration)
     if files and _edits_a_consumer(files[-1], configuration):
         yield (
             "this file edits a consumer, so reload it on every node; the node refuses it if it undoes "

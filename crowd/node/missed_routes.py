@@ -28,10 +28,9 @@ from crowd.node.producer_filters import (
     keeps_selection,
     possible_renames,
     selects_alike,
-    undefined_replacements,
-    unmatched_patterns,
 )
 from crowd.node.route_edits import UNKNOWN_VALUE, Bypass, RouteEdit, route_shapes
+from crowd.node.undefined_producers import undefined_replacements, unmatched_patterns
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -119,7 +118,7 @@ def find_undefined_replacements(
     routes = route_shapes(config)
     for new in (x for _, x in _edited_tables(config, ledger) if unmatched_patterns(x, routes)):
         for old in _filters_that_cover(config.node.name, new, config, ledger):
-            if names := undefined_replacements(old, new, routes):
+            if names := undefined_replacements(old, new, routes, ledger.producer_names.aliases):
                 yield new.name, names
                 break
 

@@ -52,32 +52,10 @@ def keeps_selection(old: ConsumerSettings, new: ConsumerSettings, name: str, ren
     )
 
 
-def _producers_of(consumer: ConsumerSettings, routes: Mapping[str, RouteShape]) -> set[str]:
-    return defined_producers(routes[x] for x in consumer.routes or routes if x in routes)
-
-
-def unmatched_patterns(consumer: ConsumerSettings, routes: Mapping[str, RouteShape]) -> set[str]:
-    """Return the names and wildcards in the filter that match no producer on the consumer's routes."""
-    conditions = producer_conditions(consumer)
-    names = _producers_of(consumer, routes) if conditions else set()
-    return {pattern for each in conditions for pattern in each.patterns_matching_none(names)}
-
-
-def undefined_replacements(
-    old: ConsumerSettings, new: ConsumerSettings, routes: Mapping[str, RouteShape]
-) -> list[str]:
-    """Return the `unmatched_patterns` that `new` has in place of a producer on its routes."""
-
-    def count_matches(consumer: ConsumerSettings, name: str) -> int:
-        return sum(each.matches([name]) for each in producer_conditions(consumer))
-
-    found = unmatched_patterns(new, routes)
-    # Without routes, every pattern is unmatched. An old one counts only if nothing else matches.
-    if found != unmatched_patterns(new, {}):
-        found -= unmatched_patterns(old, {})
-    names = _producers_of(new, routes) if found else ()
-    has_lost = any(count_matches(new, each) < count_matches(old, each) for each in names)
-    return sorted(found) if has_lost else []
+def senders_of(consumer: ConsumerSettings, routes: Mapping[str, RouteShape]) -> set[str]:
+    """Return the producers on the consumer's routes, and "" if one of them has no authentication."""
+    messages = [routes[each].message for each in consumer.routes or routes if each in routes]
+    return {x for each in messages if each for x in (each.producers or ANONYMOUS).values()}
 
 
 def unlogged_new_names(
@@ -119,8 +97,7 @@ def passes_no_producer(consumer: ConsumerSettings, routes: Mapping[str, RouteSha
     """Return whether the consumer has some of `routes`, but its filter rejects all their producers."""
     if _for_producer(tables := consumer.filter or ((),), ""):
         return False
-    messages = [routes[each].message for each in consumer.routes or routes if each in routes]
-    names = {x for each in messages if each for x in (each.producers or ANONYMOUS).values()}
+    names = senders_of(consumer, routes)
     return bool(names) and not any(_for_producer(tables, each) for each in names)
 
 

@@ -148,6 +148,11 @@ DEFINITIONS = (
         profile="file-renames", seeds=20,
     ),
     Mutation(
+        "rename: a first filter has a typo", "a first selection of producers drops none for an undefined name",
+        "crowd/node/undefined_producers.py", "if found and _limits_to_producers(old, new, names) else", "if False else",
+        test="tests/unit/node/test_undefined_producers.py::test_split_by_producer_cannot_have_an_undefined_name",
+    ),
+    Mutation(
         "rename: a filter precedes its key", "a filter does not replace a producer with an undefined name",
         "crowd/node/withheld_file.py", "in find_undefined_replacements(config, ledger):", "in ():",
         test="tests/unit/node/test_missed_routes.py::test_selection_cannot_take_a_producers_new_name_before_its_key",

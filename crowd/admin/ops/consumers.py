@@ -24,9 +24,14 @@ from crowd.model.errors import BacklogNotEmptyError, ChangeRefusedError, Unknown
 from crowd.model.message import ConsumerId, Position
 from crowd.model.units import format_count
 from crowd.node.config_edits import consumers_in_force
-from crowd.node.producer_filters import undefined_replacements, unlogged_new_names
+from crowd.node.producer_filters import unlogged_new_names
 from crowd.node.redirect_report import describe_redirects
 from crowd.node.unapplied_tables import selectors_adopted_by_command
+from crowd.node.undefined_producers import (
+    undefined_exclusions,
+    undefined_replacements,
+    unmatched_patterns,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -108,15 +113,20 @@ class ConsumerAdmin:
         command = self._defining_command(consumer_config)
         self.commands.require_proposable(command)
         ledger, new = self.commands.ledger, command.consumers[0]
-        old = consumers_in_force(ledger).get(new.name, new)
-        tables = decode_consumer(old), decode_consumer(new)
+        old, settings = consumers_in_force(ledger).get(new.name), decode_consumer(new)
+        tables = decode_consumer(old or new), settings
         refused, warned = self.find_misfits(*tables)
-        shapes = self.own_shapes()
-        undefined = undefined_replacements(*tables, shapes) or unlogged_new_names(
-            *tables, shapes.values(), ledger.producer_names.defined
-        )
+        shapes, names = self.own_shapes(), ledger.producer_names
+        if old is None:
+            others = (each.settings for each in ledger.non_replay_consumers())
+            undefined = undefined_exclusions(settings, others, shapes)
+        else:
+            undefined = undefined_replacements(
+                *tables, shapes, names.aliases
+            ) or unlogged_new_names(*tables, shapes.values(), names.defined)
         return replace(
             ledger.effects_of_command(new),
+            unmatched_producers=tuple(sorted(unmatched_patterns(settings, shapes))),
             undefined_producers=tuple(undefined),
             adopted_selectors=tuple(selectors_adopted_by_command(new, ledger)),
             schema_misfits=tuple(map(str, refused)),

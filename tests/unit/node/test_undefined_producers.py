@@ -1,0 +1,104 @@
+"""A name in a filter that matches no producer is never accepted silently."""
+
+from __future__ import annotations
+
+import random
+import tomllib
+
+import pytest
+
+from crowd.admin.ops.consumers import ConsumerAdmin
+from crowd.admin.ops.proposals import OperatorCommandProposer
+from crowd.node.file_warnings import upgrade_notes
+from crowd.node.route_edits import route_shapes
+from tests.unit.node.configured_cluster import parse
+from tests.unit.node.test_exposed_routes import objection
+from tests.unit.node.test_outdated_tables import each_format
+from tests.unit.node.test_revisions import roll_out, start
+from tests.unit.node.test_route_edits import keys, route, table
+
+KEYS = keys(acme=1, globex=2)
+PAID = '"json:/type" = "paid"'
+
+
+def check(file, applied):
+    """Return the effects of applying a table to a cluster that runs `file`."""
+    commands = OperatorCommandProposer(start(file).engines["a"], lambda: 0.0, random.Random(1))
+    admin = ConsumerAdmin(commands, "a", list, list, lambda: route_shapes(parse(file)))
+    return admin.check_definition(tomllib.loads(applied)["consumer"][0])
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "refused"),
+    [
+        ("", 'filter.producer = "acmee"', "acmee"),
+        ("", 'filter.producer = ["acme", "globx"]', "globx"),
+        ("", 'filter.producer = "acm.*"', "acm.*"),
+        ("", f'filter = [{{producer = "acmee"}}, {{{PAID}}}]', "acmee"),
+        (f"filter = {{{PAID}}}", f'filter = {{{PAID}, producer = "acmee"}}', "acmee"),
+        ("", 'filter.producer = "acme"', ""),
+        ("", 'filter.producer = ["acme", "globex", "future"]', ""),
+        ("", 'exclude.producer = "future"', ""),
+        ("", 'filter.producer = "acme"\nexclude.producer = "future"', ""),
+        ('filter.producer = "acme"', 'filter.producer = ["acme", "future"]', ""),
+        (
+            f"filter = {{{PAID}}}",
+            'filter = [{"json:/type" = ["paid", "due"]}, {producer = "future"}]',
+            "",
+        ),
+    ],
+)
+def test_first_selection_of_producers_cannot_drop_one_for_an_undefined_name(old, new, refused):
+    found = objection(start(KEYS + table(old)), KEYS + table(new))
+    assert f'with "{refused}"' in found if refused else not found
+    assert "".join(check(KEYS + table(old), table(new)).undefined_producers) == refused
+
+
+def test_filter_cannot_begin_to_select_a_producer_on_an_open_route():
+    selective = table('filter.producer = "acme"')
+    cluster = start(route("/k") + table())
+    assert 'with "acme"' in objection(cluster, route("/k") + selective)
+    assert "matches no producer" not in objection(cluster, KEYS + selective)
+
+
+@each_format
+def test_command_confirms_a_first_selection_for_every_member(log_format):
+    new = KEYS + table('filter.producer = "future"')
+    cluster = start(KEYS + table(), first_format=log_format).apply(new)
+    for name in "abc":
+        assert not objection(cluster, new, name)
+        cluster = roll_out(cluster, new, name)
+
+
+def test_first_selection_can_have_both_names_of_a_renamed_producer():
+    renamed = keys(apex=1, globex=2)
+    cluster = roll_out(start(KEYS + table()), renamed + table(), "a")
+    assert not objection(cluster, renamed + table('filter.producer = ["acme", "apex"]'))
+    assert objection(cluster, renamed + table('filter.producer = ["acme", "globex"]'))
+
+
+def test_split_by_producer_cannot_have_an_undefined_name():
+    def split(second):
+        parts = (table(f'filter.producer = "{each}"', each) for each in ("acme", second))
+        return objection(start(KEYS + table()), KEYS + "".join(parts))
+
+    assert 'with "globx"' in split("globx")
+    assert not split("globex")
+
+
+@pytest.mark.parametrize(
+    ("option", "host", "refused"),
+    [("exclude", "shop", ("acmee",)), ("exclude", "other", ()), ("filter", "shop", ())],
+)
+def test_command_compares_a_new_name_with_the_consumers_of_its_address(option, host, refused):
+    new = table(f'{option}.producer = "acmee"', "store").replace("//store", f"//{host}")
+    effects = check(KEYS + table(f'{option}.producer = "acme"'), new)
+    assert effects.undefined_producers == refused
+    assert effects.unmatched_producers == ("acmee",)
+
+
+@pytest.mark.parametrize("option", ["filter", "exclude"])
+@pytest.mark.parametrize(("name", "count"), [("acme", 0), ("ac*", 0), ("acmee", 1), ("Ac*", 1)])
+def test_check_names_it_without_a_nodes_data_directory(option, name, count):
+    notes = upgrade_notes(parse(KEYS + table(f'{option}.producer = "{name}"')))
+    assert sum(f'consumer shop has "{name}"' in each for each in notes) == count

@@ -23,16 +23,16 @@ _UNKNOWN_RESULT: Final = "check whether the change took effect"
 
 
 @contextmanager
-def awaiting_result() -> Iterator[None]:
+def awaiting_result(advice: str = _UNKNOWN_RESULT) -> Iterator[None]:
     """Say that a requested change may take effect, although a lost connection or Ctrl-C ends the wait."""
     try:
         yield
     except AdminResponseError:
         raise
     except AdminClientError as error:
-        raise AdminClientError(f"{error}; {_UNKNOWN_RESULT}") from error
+        raise AdminClientError(f"{error}; {advice}") from error
     except KeyboardInterrupt:
-        print_error(f"interrupted; {_UNKNOWN_RESULT}")
+        print_error(f"interrupted; {advice}")
         raise
 
 

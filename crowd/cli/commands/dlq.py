@@ -315,7 +315,11 @@ def _wait_for_dead_letter_job(
 ) -> JsonObject:
     """Poll a replay or purge job until it ends; return its final state. Raises AdminClientError."""
     done = 0
-    with awaiting_result(), ProgressLine() as progress:
+    advice = (
+        f"job {job_number} continues unless its node stops. Follow it with `crowd dlq jobs`, "
+        "and repeat the command if it is not listed"
+    )
+    with awaiting_result(advice), ProgressLine() as progress:
         for _ in poller.poll():
             job = {job["order"]: job for job in _fetch_dead_letter_jobs(endpoint, token)}.get(
                 job_number

@@ -457,7 +457,9 @@ def test_dead_letter_replay_waits_for_the_job_to_end(run, port):
     port.jobs[0] |= {"ended": True, "problem": "stopped"}
     assert run("dead", "replay", "7", status=1) == "job 1 stopped after 1 dead letter: stopped\n"
     port.jobs.clear()
-    assert "job 1 no longer exists" in run("dead", "replay", "7", status=1)
+    lost = run("dead", "replay", "7", status=1)
+    assert "job 1 no longer exists" in lost
+    assert "repeat the command" in lost
 
 
 @pytest.mark.parametrize("name", ["Authorization", "COOKIE", "proxy-authorization"])

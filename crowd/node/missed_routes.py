@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from crowd.config.codec import decode_consumer
 from crowd.config.selector_uses import consumer_selectors
 from crowd.config.stored_values import layout_value
 from crowd.ledger.filter_history import changes_filter
@@ -30,10 +29,10 @@ from crowd.node.producer_filters import (
     selects_alike,
 )
 from crowd.node.route_edits import UNKNOWN_VALUE, Bypass, RouteEdit, route_shapes
-from crowd.node.undefined_producers import undefined_replacements, unmatched_patterns
+from crowd.node.undefined_producers import undefined_replacements
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from crowd.config.loader import Configuration
     from crowd.config.settings import ConsumerSettings
@@ -101,10 +100,10 @@ def find_early_names(
     for member in _members_with_other_files(config, ledger):
         if (file := logged_file(member, ledger, recorded)) is None:
             continue
-        edit = _edit_to(file, config, ledger)
+        edit, dropped = _edit_to(file, config, ledger), _dropped_tables(member, config, ledger)
         for _, new in _edited_tables(config, ledger):
             for path, name, other in _names_that_differ(edit, new):
-                covering = product(_filters_that_cover(member, new, config, ledger), (other, name))
+                covering = product(_filters_that_cover(member, new, dropped, ledger), (other, name))
                 if not any(keeps_selection(old, new, each, name) for old, each in covering):
                     yield OtherName(new.name, path, name, member, other)
 
@@ -115,12 +114,12 @@ def find_undefined_replacements(
     """Yield a consumer, and the undefined names that its filter has in place of one of the file's producers."""
     if not needs_comparison(config, ledger):
         return
-    routes = route_shapes(config)
-    for new in (x for _, x in _edited_tables(config, ledger) if unmatched_patterns(x, routes)):
-        for old in _filters_that_cover(config.node.name, new, config, ledger):
-            if names := undefined_replacements(old, new, routes, ledger.producer_names.aliases):
-                yield new.name, names
-                break
+    node, routes = config.node.name, route_shapes(config)
+    dropped = _dropped_tables(node, config, ledger)
+    for _, new in _edited_tables(config, ledger):
+        olds = _filters_that_cover(node, new, dropped, ledger)
+        if names := undefined_replacements(olds, new, routes, ledger.producer_names.aliases):
+            yield new.name, names
 
 
 def _members_with_other_files(config: Configuration, ledger: Ledger) -> list[str]:
@@ -139,17 +138,20 @@ def _names_that_differ(edit: RouteEdit, table: ConsumerSettings) -> Iterator[tup
                 yield path, *names
 
 
+def _dropped_tables(member: str, config: Configuration, ledger: Ledger) -> list[ConsumerSettings]:
+    """Return the consumers that are in that member's logged file, and not in `config`."""
+    own, logged = {each.name for each in config.consumers}, ledger.revisions.digests_of(member)
+    consumers = (each.settings for each in ledger.non_replay_consumers())
+    return [x for x in consumers if x.name not in own and consumer_label(x.name) in logged]
+
+
 def _filters_that_cover(
-    member: str, table: ConsumerSettings, config: Configuration, ledger: Ledger
+    member: str, table: ConsumerSettings, dropped: Iterable[ConsumerSettings], ledger: Ledger
 ) -> Iterator[ConsumerSettings]:
     """Yield the selections that keep applying to that member's messages while it lacks `table`."""
-    in_force, revisions = consumers_in_force(ledger), ledger.revisions
-    if table.name in in_force:
-        yield decode_consumer(in_force[table.name])
-    else:  # it may be the new name of a consumer in the member's file
-        for name in in_force.keys() - {each.name for each in config.consumers}:
-            if consumer_label(name) in revisions.digests_of(member):
-                yield decode_consumer(in_force[name])
+    revisions, known = ledger.revisions, ledger.consumer_id(table.name)
+    # An unknown name may be the new one of a consumer in the member's file.
+    yield from dropped if known is None else [ledger.consumers[known].settings]
     if revisions.rollouts.awaits(table.name, member):
         for old in (each.parse() for each in revisions.rollouts.open_filters(table.name)):
             yield replace(table, filter=old.only, exclude=old.unless)

@@ -50,44 +50,45 @@ def first_file_warnings(config: Configuration) -> Iterator[str]:
 
 
 def undefined_replacements(
-    old: ConsumerSettings,
+    olds: Iterable[ConsumerSettings],
     new: ConsumerSettings,
     routes: Mapping[str, RouteShape],
     aliases: Callable[[str], Iterable[str]] = lambda _: (),
 ) -> list[str]:
-    """Return the `unmatched_patterns` that `new` has in place of a producer on its routes.
+    """Return the `unmatched_patterns` that `new` has in place of a producer of one of `olds`.
 
     `aliases` returns other members' names for a producer. During a rename, a first selection needs those too.
     """
-
-    def count_matches(consumer: ConsumerSettings, name: str) -> int:
-        return sum(each.matches([name]) for each in producer_conditions(consumer))
-
-    found = unmatched_patterns(new, routes)
-    if found != _patterns(new):  # an old one counts only if nothing else matches
-        found -= _patterns(old)
-    if not found:
+    if not (unmatched := unmatched_patterns(new, routes)):
         return []
-    names = senders_of(new, routes)
-    if any(count_matches(new, each) < count_matches(old, each) for each in names if each):
-        return sorted(found)
+    names, has_match = senders_of(new, routes), unmatched != _patterns(new)
+    matches = {each: _count_matches(new, each) for each in names if each}
     selected = (each for each in names if conditions_for_producer(new.filter or (), each))
-    found &= _patterns(replace(new, exclude=None)).difference(*map(aliases, selected))
-    return sorted(found) if found and _limits_to_producers(old, new, names) else []
+    in_filter = _patterns(replace(new, exclude=None)).difference(*map(aliases, selected))
+    for old in olds:
+        # An old pattern counts only if nothing else matches.
+        if not (found := unmatched - _patterns(old) if has_match else unmatched):
+            continue
+        if any(count < _count_matches(old, name) for name, count in matches.items()):
+            return sorted(found)
+        if found & in_filter and _limits_to_producers(old, new, names):
+            return sorted(found & in_filter)
+    return []
 
 
 def undefined_exclusions(
-    new: ConsumerSettings, others: Iterable[ConsumerSettings], routes: Mapping[str, RouteShape]
+    others: Iterable[ConsumerSettings], new: ConsumerSettings, routes: Mapping[str, RouteShape]
 ) -> list[str]:
     """Check a command's new consumer against each that it may rename.
 
     The old name keeps delivering, so only ``exclude`` matters. Another `filter` may be another tenant's.
     """
-    exclusion = replace(new, filter=None)
-    for old in possible_new_names(new, others) if unmatched_patterns(exclusion, routes) else ():
-        if found := undefined_replacements(replace(old, filter=None), exclusion, routes):
-            return found
-    return []
+    olds = (replace(each, filter=None) for each in possible_new_names(new, others))
+    return undefined_replacements(olds, replace(new, filter=None), routes)
+
+
+def _count_matches(consumer: ConsumerSettings, name: str) -> int:
+    return sum(each.matches([name]) for each in producer_conditions(consumer))
 
 
 def _limits_to_producers(

@@ -119,10 +119,10 @@ class ConsumerAdmin:
         shapes, names = self.own_shapes(), ledger.producer_names
         if old is None:
             others = (each.settings for each in ledger.non_replay_consumers())
-            undefined = undefined_exclusions(settings, others, shapes)
+            undefined = undefined_exclusions(others, settings, shapes)
         else:
             undefined = undefined_replacements(
-                *tables, shapes, names.aliases
+                tables[:1], settings, shapes, names.aliases
             ) or unlogged_new_names(*tables, shapes.values(), names.defined)
         return replace(
             ledger.effects_of_command(new),

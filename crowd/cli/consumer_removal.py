@@ -102,5 +102,5 @@ class IdleRemoval:
         return CrowdError(
             f"removing {self._name} would drop {format_count(consumer['backlog'], 'pending message')}, so nothing was changed; "
             "try again once its backlog is delivered, or pass --backlog drop. Under steady traffic, a healthy consumer always "
-            "has a few of the newest messages pending; after a rename, `crowd status` says when dropping those is safe"
+            "has a few of the newest messages pending; once no file has its table, `crowd status` says when dropping those is safe"
         )

@@ -21,12 +21,12 @@ from crowd.ledger.filter_history import NO_FILTER, FilterText
 from crowd.ledger.route_coverage import routes_without_consumer
 from crowd.model.command import NO_FILE_HASH
 from crowd.model.warning import ConfigWarning, WarningKind
-from crowd.node.duplicate_consumers import duplicate_warnings
+from crowd.node.duplicate_consumers import duplicate_warnings, orphan_backlog_advice
 from crowd.node.route_warnings import abbreviate_names
 from crowd.storage.atomic_file import Durability, replace_file
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
@@ -85,6 +85,7 @@ class ConsumerWarningTracker:
             del self._from_file[gone]
         self._save_if_changed()
         found = duplicate_warnings(consumers, self._from_file, named, ledger)
+        duplicates = {each.consumer for each in found}
         found += [
             ConfigWarning(
                 WarningKind.SQS_OVER_HTTP, f"{each.settings.name} needs an sqs:// URL", *warning
@@ -95,7 +96,13 @@ class ConsumerWarningTracker:
         hashes = ledger.config_hash_by_node
         if all(hashes.get(member) == local_config.file_hash for member in ledger.members):
             orphans = {x.settings.name for x in consumers if x.id in self._from_file} - named
-            found += _orphan_warnings(orphans, consumers, local_config.routes) if orphans else ()
+            # A duplicate's warning has stricter advice, which also keeps the order at its destination.
+            advice = {
+                name: "" if name in duplicates else orphan_backlog_advice(each, ledger)
+                for each in consumers
+                if (name := each.settings.name) in orphans
+            }
+            found += _orphan_warnings(advice, consumers, local_config.routes) if orphans else ()
         return found
 
     def _save_if_changed(self) -> None:
@@ -116,14 +123,15 @@ class ConsumerWarningTracker:
 
 
 def _orphan_warnings(
-    names: Container[str], consumers: list[Consumer], routes: Sequence[RouteDefinition]
+    advice: Mapping[str, str], consumers: list[Consumer], routes: Sequence[RouteDefinition]
 ) -> Iterator[ConfigWarning]:
-    others = [x.definition for x in consumers if x.settings.name not in names]
+    """`advice` has, by orphan, what to do with its backlog once its routes have other consumers."""
+    others = [x.definition for x in consumers if x.settings.name not in advice]
     by_filter: dict[FilterText, list[ConsumerDefinition]] = {}
     for each in others:
         by_filter.setdefault(FilterText.of(each), []).append(each)
     unclaimed = routes_without_consumer(routes, others)
-    for orphan in (x.definition for x in consumers if x.settings.name in names):
+    for orphan in (x.definition for x in consumers if x.settings.name in advice):
         name, own = orphan.name, [x for x in routes if x.path in (orphan.routes or [x.path])]
         covering = (x for key in (NO_FILTER, FilterText.of(orphan)) for x in by_filter.get(key, ()))
         uncovered = routes_without_consumer(own, covering)
@@ -138,4 +146,5 @@ def _orphan_warnings(
         elif uncovered:
             why += f", and the other consumers of {abbreviate_names(uncovered)} have other filters"
             do = f"check that those filters pass the messages that you still need; any others would get 200 and reach nobody. Then {do}"
+        do += "" if paths else advice[name]
         yield ConfigWarning(WarningKind.ORPHANED, title, why, do, name)

@@ -1,7 +1,7 @@
 """Warns of two consumers that deliver to one destination, and advises how to remove one. No I/O.
 
 Invariant: it advises ``--backlog drop`` only if the other consumer still has to deliver every message
-of that backlog which a file has promised to the destination.
+of that backlog which a file has promised to the destination. An orphan may have no such message left.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import reduce
 from itertools import chain
 from operator import or_
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from crowd.config.destinations import VOID, destination_of
 from crowd.ledger.filter_history import may_exclude_more
@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
+
+_FINISH_REPLAYS: Final = ". First let its replays finish, because that cancels them"
 
 
 def duplicate_warnings(
@@ -151,7 +153,7 @@ def _backlog_advice(surplus: Consumer, kept: Consumer, ledger: Ledger) -> str:
     """
     name, other = surplus.settings.name, kept.settings.name
     if any(each.backlog for each in ledger.replays_of(name)):
-        return ". First let its replays finish, because that cancels them"
+        return _FINISH_REPLAYS
     if not _would_get_backlog(kept, surplus, ledger):
         return f". First let it deliver any backlog, and resume it if it is paused: {other} may lack those messages"
     is_ahead = _has_result_after(kept, surplus.watermark, ledger)
@@ -168,6 +170,17 @@ def _backlog_advice(surplus: Consumer, kept: Consumer, ledger: Ledger) -> str:
     is_same = kept.settings.message_filter == surplus.settings.message_filter
     selected = "those messages" if is_same else "those of them that its filter selects"
     return f". If it has a backlog, add `--backlog drop`: {other} also gets {selected}. Then resume {other}"
+
+
+def orphan_backlog_advice(orphan: Consumer, ledger: Ledger) -> str:
+    """Say when a consumer without a duplicate can go. If it is slower than the traffic, its backlog never ends."""
+    if any(each.backlog for each in ledger.replays_of(orphan.settings.name)):
+        return _FINISH_REPLAYS
+    if not ledger.retired_files.by_hash or _has_dead_letters(orphan, ledger):
+        return ""
+    if end := orphan.end_of_backlog_on(-1, through=_end_of_promise(orphan, ledger)):
+        return f". First let it deliver its backlog through position {end}; `crowd status` then says how to drop the rest"
+    return ". To remove it with a backlog, add `--backlog drop`: those messages arrived after the last file lost its table"
 
 
 def _has_result_after(consumer: Consumer, position: int, ledger: Ledger) -> bool:
@@ -187,6 +200,14 @@ def _end_of_promise(consumer: Consumer, ledger: Ledger) -> int:
     return max(ends) if ends and not is_listed else ledger.last_position
 
 
+def _has_dead_letters(consumer: Consumer, ledger: Ledger) -> bool:
+    letters = ledger.dead_letters
+    return bool(
+        letters.dead_letter_numbers_of(consumer.id, 0, 1)
+        or letters.dead_letters_to_redeliver(consumer.id, 0, 1)
+    )
+
+
 def _would_get_backlog(kept: Consumer, surplus: Consumer, ledger: Ledger) -> bool:
     """Return whether `kept` subscribed to all that `surplus` has yet to deliver, and would send it alike."""
     if resemblance(surplus.settings, kept.settings) < Resemblance.DESTINATION:
@@ -198,8 +219,8 @@ def _would_get_backlog(kept: Consumer, surplus: Consumer, ledger: Ledger) -> boo
     may_alter = altering_options(surplus.definition, kept.definition)
     may_lose = kept.settings.when_full == "skip" or {*may_alter} - {"name"}
     has_more = (
-        surplus.route_mask_with_backlog & ~kept.route_mask
-        or ledger.dead_letters.dead_letter_numbers_of(surplus.id, 0, 1)
-        or ledger.dead_letters.dead_letters_to_redeliver(surplus.id, 0, 1)
+        _own_paths(surplus, kept.route_mask, ledger)
+        or surplus.end_of_backlog_on(~kept.route_mask)
+        or _has_dead_letters(surplus, ledger)
     )
     return surplus.watermark >= since and is_unedited and not (may_lose or has_more)

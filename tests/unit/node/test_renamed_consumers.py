@@ -559,6 +559,32 @@ def test_backlog_from_while_the_files_had_the_wider_consumer_is_not_dropped(tmp_
     assert "--backlog drop" in advice(cluster, tmp_path, SHOP, ROUTE + narrower)
 
 
+@pytest.mark.parametrize(("routes", "is_safe"), [('["/a", "/b"]', True), ('["/a"]', False)])
+def test_new_name_that_lists_every_route_has_the_backlog(routes, is_safe, tmp_path):
+    old = TWO_ROUTES + crm(name="shop")
+    new = TWO_ROUTES + crm(f"routes = {routes}", name="store")
+    cluster = with_backlog(roll_out(start(old), new))._command(PauseOrResumeConsumer(2, "pause"))
+    assert ("--backlog drop" in advice(cluster, tmp_path, old, new)) == is_safe
+
+
+def test_orphan_drops_only_what_arrived_after_the_last_file_lost_its_table(tmp_path):
+    old, moved = ROUTE + at("shop", AT_CRM), ROUTE + at("store", 'url = "http://new"')
+    cluster = with_backlog(roll_out(start(old), moved, "ac"))
+    with_backlog(roll_out(cluster, moved, "b"))
+    text = advice(cluster, tmp_path, old, moved)
+    assert "through position 1" in text
+    assert "--backlog drop" not in text
+    cluster._command(MarkMessagesDelivered(1, ((1, 1),)))
+    assert "--backlog drop" in advice(cluster, tmp_path, moved)
+
+
+def test_last_consumer_of_a_route_is_not_advised_to_drop(tmp_path):
+    kept = TWO_ROUTES + at("other", 'url = "http://new"\nroutes = ["/b"]')
+    old = kept + at("shop", ON["a"])
+    cluster = with_backlog(roll_out(start(old), kept))
+    assert "--backlog drop" not in advice(cluster, tmp_path, old, kept)
+
+
 def test_rollback_does_not_advise_a_pause_for_which_the_new_name_would_wait(tmp_path):
     cluster = roll_out(with_backlog(roll_out(with_backlog(start(OLD)), RENAMED)), OLD)
     text = advice(cluster, tmp_path, OLD)

@@ -63,7 +63,7 @@ def require_no_unintended_drop(
             raise _refusal(
                 f"the filter of consumer {name} would replace a producer with "
                 f"{', '.join(each.undefined_producers)}, which no member's accepted file defines on its routes",
-                _FINISH_ROLLOUT,
+                f"Check the spelling. {_FINISH_ROLLOUT}",
             )
         if each.alters_lost_routes:
             raise _refusal(

@@ -41,7 +41,11 @@ from crowd.node.producer_filters import (
 from crowd.node.route_edits import PRODUCER, Bypass, RouteEdit, route_shapes
 from crowd.node.route_moves import route_moves
 from crowd.node.route_warnings import abbreviate_names
-from crowd.node.undefined_producers import unmatched_patterns, unmatched_warning
+from crowd.node.undefined_producers import (
+    similar_key_warnings,
+    unmatched_patterns,
+    unmatched_warning,
+)
 from crowd.node.variable_edits import missing_variable_warnings
 
 if TYPE_CHECKING:
@@ -74,8 +78,9 @@ def bypass_warnings(previous: FileDigests, config: Configuration) -> Iterator[st
             if names := sorted(undefined | unmatched if is_edited else undefined & had):
                 yield (
                     f"{unmatched_warning(table.name, names)}. If that sender now has another name, that must be there too. A node refuses "
-                    "such a name in place of a defined one, unless you first run `crowd consumer apply --force` with the table"
+                    "such a name if it replaces or resembles a defined one, unless you first run `crowd consumer apply --force` with the table"
                 )
+    yield from similar_key_warnings(config, has - had)
     yield from _proxied_warnings(previous, config)
     yield from _second_name_warnings(previous, config)
     yield from missing_variable_warnings(previous, config)

@@ -1,28 +1,46 @@
 """Finds the names in ``filter`` and ``exclude`` that match no producer. No I/O.
 
 Such a name may be a typo, or precede its key on purpose, so it causes a warning. An edit is refused
-only if the name takes the place of a defined producer, whose messages it would drop or expose.
+only if the name takes the place of a defined producer, or resembles one, whose messages it would drop
+or expose. Refusing every such name would forbid the safe order of adding a tenant: its filter first.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from itertools import product
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.producer_names import producer_conditions
 from crowd.ledger.renames import possible_new_names
 from crowd.model.message_filter import conditions_for_producer, conditions_imply
-from crowd.node.producer_filters import senders_of
+from crowd.model.similar_names import resembles
+from crowd.node.config_edits import consumers_in_force
+from crowd.node.producer_filters import (
+    defined_producers,
+    named_producers,
+    selects_alike,
+    senders_of,
+)
 from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import abbreviate_names
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+    from collections.abc import Set as AbstractSet
 
     from crowd.config.loader import Configuration
     from crowd.config.settings import ConsumerSettings
+    from crowd.ledger import Ledger
+    from crowd.node.compared_routes import ComparedRoutes
     from crowd.node.config_record import RouteShape
+
+SIMILAR_KEY_REMEDY: Final = (
+    "check both spellings. If it is another producer, a node needs an edit of that option as "
+    "confirmation, such as an added, unused name"
+)
 
 
 def unmatched_patterns(consumer: ConsumerSettings, routes: Mapping[str, RouteShape]) -> set[str]:
@@ -55,7 +73,7 @@ def undefined_replacements(
     routes: Mapping[str, RouteShape],
     aliases: Callable[[str], Iterable[str]] = lambda _: (),
 ) -> list[str]:
-    """Return the `unmatched_patterns` that `new` has in place of a producer of one of `olds`.
+    """Return the `unmatched_patterns` that `new` has in place of a producer of one of `olds`, or misspells.
 
     `aliases` returns other members' names for a producer. During a rename, a first selection needs those too.
     """
@@ -65,26 +83,84 @@ def undefined_replacements(
     matches = {each: _count_matches(new, each) for each in names if each}
     selected = (each for each in names if conditions_for_producer(new.filter or (), each))
     in_filter = _patterns(replace(new, exclude=None)).difference(*map(aliases, selected))
+    added = set(unmatched)
     for old in olds:
+        added -= (had := _patterns(old))
         # An old pattern counts only if nothing else matches.
-        if not (found := unmatched - _patterns(old) if has_match else unmatched):
+        if not (found := unmatched - had if has_match else unmatched):
             continue
         if any(count < _count_matches(old, name) for name, count in matches.items()):
             return sorted(found)
         if found & in_filter and _limits_to_producers(old, new, names):
             return sorted(found & in_filter)
-    return []
+    return sorted({pattern for pattern, _ in _confusable(new, added, names)})
 
 
-def undefined_exclusions(
+class SimilarKey(NamedTuple):
+    """A new producer, and the name in a consumer's filter that it resembles."""
+
+    consumer: str
+    pattern: str
+    producer: str
+
+    def __str__(self) -> str:
+        return (
+            f'the new producer "{self.producer}" resembles "{self.pattern}" in the `filter` or `exclude` of '
+            f"consumer {self.consumer}, but does not match it, so messages could be dropped or exposed"
+        )
+
+
+def find_misspelled_keys(
+    config: Configuration, ledger: Ledger, routes: ComparedRoutes
+) -> Iterator[SimilarKey]:
+    """Yield the similar keys that no edit of the consumer's filter confirms."""
+    known = defined_producers(routes.old.values()) | ledger.producer_names.defined
+    added = defined_producers(routes.new.values()) - known if routes.knows_messages else set()
+    tables, in_force = {x.name: x for x in config.consumers}, consumers_in_force(ledger)
+    for each in _similar_keys(config, added):
+        current = in_force.get(each.consumer)
+        if current and not changes_filter(current, tables[each.consumer]):
+            yield each
+
+
+def similar_key_warnings(config: Configuration, added: AbstractSet[str]) -> Iterator[str]:
+    return (f"{each}; {SIMILAR_KEY_REMEDY}" for each in _similar_keys(config, added))
+
+
+def _similar_keys(config: Configuration, added: AbstractSet[str]) -> Iterator[SimilarKey]:
+    """Yield at most one for each consumer. Two names are both meant if each has a key and a filter."""
+    if not added:
+        return
+    routes = route_shapes(config)
+    defined = defined_producers(routes.values())
+    named = {name for each in config.consumer_settings for name in named_producers(each)}
+    for each in filter(producer_conditions, config.consumer_settings):
+        for pattern, name in _confusable(each, _patterns(each), added & senders_of(each, routes)):
+            if pattern not in defined or name not in named:
+                yield SimilarKey(each.name, pattern, name)
+                break
+
+
+def _confusable(
+    consumer: ConsumerSettings, patterns: Iterable[str], producers: Iterable[str]
+) -> Iterator[tuple[str, str]]:
+    """Yield each pattern with a similar producer that the filter treats differently."""
+    if message_filter := consumer.message_filter:
+        for pair in product(sorted(patterns), sorted(producers)):
+            if resembles(*pair) and not selects_alike(message_filter, *pair):
+                yield pair
+
+
+def undefined_in_new_consumer(
     others: Iterable[ConsumerSettings], new: ConsumerSettings, routes: Mapping[str, RouteShape]
 ) -> list[str]:
-    """Check a command's new consumer against each that it may rename.
+    """Return the `undefined_replacements` of a command's new consumer, which may rename one of `others`.
 
-    The old name keeps delivering, so only ``exclude`` matters. Another `filter` may be another tenant's.
+    An old name keeps delivering, so only its ``exclude`` matters. Another `filter` may be another tenant's.
     """
     olds = (replace(each, filter=None) for each in possible_new_names(new, others))
-    return undefined_replacements(olds, replace(new, filter=None), routes)
+    found = undefined_replacements(olds, replace(new, filter=None), routes)
+    return found or undefined_replacements((), new, routes)
 
 
 def _count_matches(consumer: ConsumerSettings, name: str) -> int:

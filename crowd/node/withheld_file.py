@@ -45,6 +45,7 @@ from crowd.node.stale_filters import StaleName, find_stale_filters, find_stale_n
 from crowd.node.stale_selectors import StaleSelector, find_stale_selectors
 from crowd.node.stale_transforms import find_stale_transforms
 from crowd.node.unapplied_tables import AdoptedSelector, find_adopted_selectors
+from crowd.node.undefined_producers import SIMILAR_KEY_REMEDY, find_misspelled_keys
 from crowd.node.undone_commands import extended_subscriptions, undone_options
 from crowd.node.variable_edits import MisreadRoute, find_misread_routes
 
@@ -201,6 +202,8 @@ def filter_objections(
             "check the spelling. To rename a producer, list both names until every member has the renamed key. "
             "If it is another producer, first add its key, or run `crowd consumer apply --force` with the table",
         )
+    for each in find_misspelled_keys(config, ledger, routes):
+        yield Objection(str(each), SIMILAR_KEY_REMEDY)
 
 
 def stale_value_objections(
@@ -311,7 +314,8 @@ def _other_name_objection(sender: OtherName) -> Objection:
     return Objection(
         f"member {sender.member} may store producer {sender.name} as {sender.other} on {sender.path}, "
         f"and the filter of consumer {sender.consumer} has only one of these names",
-        "if they are the same sender, list both; or else give every member these producers first",
+        "if they are the same sender, list both, or wait until every member has the rename. If not, "
+        f"keep the key of {sender.other}, add {sender.name} together with the filter, and remove {sender.other} in a later edit",
     )
 
 

@@ -153,6 +153,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_undefined_producers.py::test_split_by_producer_cannot_have_an_undefined_name",
     ),
     Mutation(
+        "rename: a key has a typo", "a new producer does not misspell a name in a filter",
+        "crowd/node/withheld_file.py", "in find_misspelled_keys(config, ledger, routes):", "in ():",
+        test="tests/unit/node/test_undefined_producers.py::test_key_cannot_follow_its_misspelled_selection",
+    ),
+    Mutation(
         "rename: a filter precedes its key", "a filter does not replace a producer with an undefined name",
         "crowd/node/withheld_file.py", "in find_undefined_replacements(config, ledger):", "in ():",
         test="tests/unit/node/test_missed_routes.py::test_selection_cannot_take_a_producers_new_name_before_its_key",

@@ -28,7 +28,7 @@ from crowd.node.producer_filters import unlogged_new_names
 from crowd.node.redirect_report import describe_redirects
 from crowd.node.unapplied_tables import selectors_adopted_by_command
 from crowd.node.undefined_producers import (
-    undefined_exclusions,
+    undefined_in_new_consumer,
     undefined_replacements,
     unmatched_patterns,
 )
@@ -119,7 +119,7 @@ class ConsumerAdmin:
         shapes, names = self.own_shapes(), ledger.producer_names
         if old is None:
             others = (each.settings for each in ledger.non_replay_consumers())
-            undefined = undefined_exclusions(others, settings, shapes)
+            undefined = undefined_in_new_consumer(others, settings, shapes)
         else:
             undefined = undefined_replacements(
                 tables[:1], settings, shapes, names.aliases

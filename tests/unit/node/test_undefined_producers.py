@@ -9,6 +9,9 @@ import pytest
 
 from crowd.admin.ops.consumers import ConsumerAdmin
 from crowd.admin.ops.proposals import OperatorCommandProposer
+from crowd.model.similar_names import resembles
+from crowd.node.bypassed_consumers import bypass_warnings
+from crowd.node.config_edits import digest_tables
 from crowd.node.file_warnings import upgrade_notes
 from crowd.node.route_edits import route_shapes
 from tests.unit.node.configured_cluster import parse
@@ -88,13 +91,13 @@ def test_split_by_producer_cannot_have_an_undefined_name():
 
 @pytest.mark.parametrize(
     ("option", "host", "refused"),
-    [("exclude", "shop", ("acmee",)), ("exclude", "other", ()), ("filter", "shop", ())],
+    [("exclude", "shop", ("apex",)), ("exclude", "other", ()), ("filter", "shop", ())],
 )
 def test_command_compares_a_new_name_with_the_consumers_of_its_address(option, host, refused):
-    new = table(f'{option}.producer = "acmee"', "store").replace("//store", f"//{host}")
+    new = table(f'{option}.producer = "apex"', "store").replace("//store", f"//{host}")
     effects = check(KEYS + table(f'{option}.producer = "acme"'), new)
     assert effects.undefined_producers == refused
-    assert effects.unmatched_producers == ("acmee",)
+    assert effects.unmatched_producers == ("apex",)
 
 
 @pytest.mark.parametrize("option", ["filter", "exclude"])
@@ -102,3 +105,109 @@ def test_command_compares_a_new_name_with_the_consumers_of_its_address(option, h
 def test_check_names_it_without_a_nodes_data_directory(option, name, count):
     notes = upgrade_notes(parse(KEYS + table(f'{option}.producer = "{name}"')))
     assert sum(f'consumer shop has "{name}"' in each for each in notes) == count
+
+
+@pytest.mark.parametrize(
+    ("name", "producer", "expected"),
+    [
+        *((each, "acme", True) for each in ("acmee", "acm", "amce", "acne", "Acme", "acme ")),
+        ("shop_eu", "shop-eu", True),
+        ("tenat-12", "tenant-12", True),
+        ("acme-*", "acme", True),
+        ("acme", "apex", False),
+        ("hr", "pr", False),
+        ("tenant1", "tenant2", False),
+        ("tenant-1", "tenant-12", False),
+        ("acme2", "acme", False),
+        ("shop-uk", "shop-us", False),
+        ("clientA", "clientB", False),
+        ("3f9a-77c1", "3f9b-77c1", False),
+    ],
+)
+def test_typo_differs_from_the_next_name_of_a_series(name, producer, expected):
+    assert resembles(name, producer) == resembles(producer, name) == expected
+
+
+@pytest.mark.parametrize("option", ["filter", "exclude"])
+@pytest.mark.parametrize(
+    ("old", "new", "refused"),
+    [
+        (None, '{producer = "acmee"}', "acmee"),
+        ("", '{producer = "acmee"}', "acmee"),
+        ('{producer = "acme"}', '{producer = ["acme", "globx"]}', "globx"),
+        (
+            '{producer = "acme"}',
+            f'[{{producer = "acme", {PAID}}}, {{producer = "acmee"}}]',
+            "acmee",
+        ),
+        (None, '{producer = "future"}', ""),
+        ('{producer = "acme"}', '{producer = ["acme", "acmes"]}', ""),
+        ('{producer = ["acme", "globx"]}', '{producer = ["acme", "globx", "future"]}', ""),
+    ],
+)
+def test_added_name_cannot_be_a_misspelled_producer(option, old, new, refused):
+    before = (
+        KEYS + table(name="other") + ("" if old is None else table(old and f"{option} = {old}"))
+    )
+    added = table(f"{option} = {new}")
+    after = KEYS + table(name="other") + added
+    found = objection(start(before), after)
+    assert f'with "{refused}"' in found if refused else not found
+    assert "".join(check(before, added).undefined_producers) == refused
+    assert not objection(start(before).apply(added), after)
+
+
+def test_new_key_and_its_exclusion_must_be_spelled_alike():
+    cluster = start(keys(acme=1) + table('exclude.producer = "acme"'))
+    assert objection(cluster, KEYS + table('exclude.producer = ["acme", "globx"]'))
+    assert not objection(cluster, KEYS + table('exclude.producer = ["acme", "globex"]'))
+
+
+def refunds(**digits):
+    return keys(**digits).replace("/k", "/refunds")
+
+
+@pytest.mark.parametrize("option", ["filter", "exclude"])
+@pytest.mark.parametrize("digit", [1, 3], ids=["same key", "own key"])
+def test_key_of_a_new_route_cannot_misspell_a_selected_producer(option, digit):
+    selective = table(f'{option}.producer = "acme"')
+    cluster, typo = start(KEYS + selective), KEYS + refunds(acmee=digit)
+    assert 'producer "acmee" resembles "acme"' in objection(cluster, typo + selective)
+    notes = bypass_warnings(digest_tables(parse(KEYS + selective)), parse(typo + selective))
+    assert 'producer "acmee" resembles "acme"' in "".join(notes)
+    assert not objection(cluster, KEYS + refunds(acme=digit) + selective)
+    assert not objection(cluster, KEYS + refunds(hooli=3) + selective)
+
+
+@pytest.mark.parametrize("option", ["filter", "exclude"])
+def test_key_cannot_follow_its_misspelled_selection(option):
+    selective = table(f'{option}.producer = ["acme", "globx"]')
+    correct = table('filter.producer = "globex"', "other")
+    found = objection(start(keys(acme=1) + selective), KEYS + selective + correct)
+    assert 'producer "globex" resembles "globx"' in found
+
+
+@each_format
+@pytest.mark.parametrize(
+    "tables",
+    [
+        table('exclude.producer = ["acme", "unused"]'),
+        table('exclude.producer = "acme"') + table('filter.producer = "acne"', "other"),
+    ],
+    ids=["edited option", "named by a consumer"],
+)
+def test_similar_producer_can_be_confirmed_for_every_member(tables, log_format):
+    cluster = start(KEYS + table('exclude.producer = "acme"'), first_format=log_format)
+    new = keys(acme=1, globex=2, acne=3) + tables
+    for name in "abc":
+        assert not objection(cluster, new, name)
+        cluster = roll_out(cluster, new, name)
+
+
+def test_advice_for_a_replaced_tenant_never_admits_it_before_its_exclusion():
+    both = table('exclude.producer = ["acme", "hooli"]')
+    cluster = start(KEYS + table('exclude.producer = "acme"'))
+    assert "add hooli together with the filter" in objection(cluster, keys(acme=1, hooli=3) + both)
+    for step in (keys(acme=1, globex=2, hooli=3), keys(acme=1, hooli=3)):
+        assert not objection(cluster, step + both)
+        cluster = roll_out(cluster, step + both)

@@ -1,0 +1,37 @@
+"""Tells a likely typo of a name from the next name of a series."""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+from itertools import zip_longest
+from typing import Final
+
+_WORD: Final = re.compile(r"\d+|[A-Z]+(?![a-z])|[A-Z]?[a-z]+|[^\W\dA-Za-z_]+")
+_LABEL_LENGTH_MAX: Final = 2
+"""Such a word, like a number, distinguishes the names of a series: shop-uk, shop-us."""
+
+
+def resembles(first: str, second: str) -> bool:
+    """Return whether two names differ only in case, punctuation, and one letter or swap within a word."""
+    (text, stem, labels), (other_text, other_stem, other_labels) = map(_parts, (first, second))
+    if text == other_text:
+        return bool(text)
+    return labels == other_labels and _differ_by_one_edit(stem, other_stem)
+
+
+@lru_cache(maxsize=1 << 15)  # each name of a filter is compared with every producer
+def _parts(name: str) -> tuple[str, str, tuple[str, ...]]:
+    """Return the letters and digits of a name, those of its long words, and its other words."""
+    words = [each.casefold() for each in _WORD.findall(name)]
+    labels = tuple(x for x in words if x.isdigit() or len(x) <= _LABEL_LENGTH_MAX)
+    return "".join(words), "".join(x for x in words if x not in labels), labels
+
+
+def _differ_by_one_edit(first: str, second: str) -> bool:
+    if abs(len(first) - len(second)) > 1:
+        return False
+    start = next((i for i, (x, y) in enumerate(zip_longest(first, second)) if x != y), 0)
+    x, y = first[start:], second[start:]
+    is_swap = x[:2] == y[1::-1] and x[2:] == y[2:]
+    return x[1:] in {y, y[1:]} or x == y[1:] or is_swap

@@ -1,0 +1,34 @@
+"""A real node and the commands report a name in a filter that matches no producer."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+from crowd.cli import main
+from tests.integration.single_node import Single
+from tests.unit.node.test_route_edits import keys
+
+
+def excluding(consumer, producer):
+    url = f"http://127.0.0.1:9/{consumer}"
+    return f'[[consumer]]\nname = "{consumer}"\nurl = "{url}"\nexclude.producer = "{producer}"\n'
+
+
+def test_first_start_and_apply_name_an_undefined_producer(tmp_path, capsys):
+    def apply(producer, *flags):
+        file = tmp_path / "tables" / "partner.toml"
+        file.parent.mkdir(exist_ok=True)
+        file.write_text(excluding("partner", producer))
+        status = main(["consumer", "apply", str(file), "--directory", str(tmp_path), *flags])
+        return status, capsys.readouterr().err
+
+    tables = keys(acme=1) + excluding("audit", "acmee")
+    with closing(Single(tmp_path, 'listen = "127.0.0.1:PORT"', tables)) as node:
+        assert 'consumer audit has "acmee"' in node.log()
+        status, errors = apply("amce")
+        assert (status, "amce" in errors) == (1, True)
+        assert "partner" not in node.page("/api/consumers")[1]
+        for producer, flags in (("future", ()), ("amce", ("--force",))):
+            status, errors = apply(producer, *flags)
+            assert status == 0
+            assert f'WARNING: consumer partner has "{producer}"' in errors

@@ -7,6 +7,7 @@ or expose. Refusing every such name would forbid the safe order of adding a tena
 
 from __future__ import annotations
 
+from functools import cache, partial
 from itertools import product
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -80,19 +81,20 @@ def undefined_replacements(
     if not (unmatched := unmatched_patterns(new, routes)):
         return []
     names, has_match = senders_of(new, routes), unmatched != _patterns(new)
-    matches = {each: _count_matches(new, each) for each in names if each}
-    selected = (each for each in names if conditions_for_producer(new.filter or (), each))
-    in_filter = _patterns(replace(new, exclude=None)).difference(*map(aliases, selected))
-    added = set(unmatched)
+    matches, added = cache(partial(_count_matches, new)), set(unmatched)
     for old in olds:
         added -= (had := _patterns(old))
         # An old pattern counts only if nothing else matches.
         if not (found := unmatched - had if has_match else unmatched):
             continue
-        if any(count < _count_matches(old, name) for name, count in matches.items()):
+        counts = ((x, _count_matches(old, x)) for x in names if x and had)
+        if any(count and matches(name) < count for name, count in counts):
             return sorted(found)
-        if found & in_filter and _limits_to_producers(old, new, names):
-            return sorted(found & in_filter)
+        if _limits_to_producers(old, new, names):
+            selected = (x for x in names if conditions_for_producer(new.filter or (), x))
+            found = found & _patterns(replace(new, exclude=None))
+            if found := found.difference(*map(aliases, selected)):
+                return sorted(found)
     return sorted({pattern for pattern, _ in _confusable(new, added, names)})
 
 

@@ -149,7 +149,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "rename: a first filter has a typo", "a first selection of producers drops none for an undefined name",
-        "crowd/node/undefined_producers.py", "and _limits_to_producers(old, new, names):", "and False:",
+        "crowd/node/undefined_producers.py", "if _limits_to_producers(old, new, names):", "if False:",
         test="tests/unit/node/test_undefined_producers.py::test_split_by_producer_cannot_have_an_undefined_name",
     ),
     Mutation(

@@ -10,6 +10,7 @@ import msgspec
 from crowd.cli.admin_client import (
     AdminClientError,
     AdminEndpoint,
+    AdminResponseError,
     JsonObject,
     endpoints_from_options,
 )
@@ -253,12 +254,30 @@ def format_dead_letter(response: JsonObject, *, reveal: bool = False) -> list[st
 
 
 def fetch_jobs_from_all_nodes(endpoints: Sequence[AdminEndpoint]) -> list[JsonObject]:
-    """Fetch every node's replay and purge jobs, each with the node's ``admin`` URL."""
-    return [
-        {"admin": endpoint.admin, **job}
-        for endpoint in endpoints
-        for job in _fetch_dead_letter_jobs(endpoint, endpoint.read_token())
-    ]
+    """Fetch every node's replay and purge jobs, each with the node's ``admin`` URL.
+
+    If a node is unreachable, the AdminClientError names the jobs that run on the others.
+    """
+    jobs: list[JsonObject] = []
+    errors = []
+    for endpoint in endpoints:
+        token = endpoint.read_token()
+        try:
+            jobs += (
+                {"admin": endpoint.admin, **x} for x in _fetch_dead_letter_jobs(endpoint, token)
+            )
+        except AdminResponseError:
+            raise
+        except AdminClientError as error:
+            errors.append(str(error))
+    if not errors:
+        return jobs
+    if len(errors) < len(endpoints):
+        running = ", ".join(f"job {x['order']} on {x['admin']}" for x in jobs if not x["ended"])
+        errors.append(
+            f"a node's jobs end when it stops. Running on the others: {running or 'none'}"
+        )
+    raise AdminClientError("; ".join(errors))
 
 
 def format_job_table(items: Sequence[JsonObject]) -> list[str]:

@@ -10,10 +10,13 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 from crowd.cli import build_parser, main
+from crowd.cli.admin_client import AdminClientError, AdminEndpoint
 from crowd.cli.commands.consumer import describe_state, format_consumer_table
+from crowd.cli.commands.dlq import fetch_jobs_from_all_nodes
 from crowd.cli.terminal import format_table
 from crowd.config.definition_json import definition_to_json
 from crowd.config.loader import read_consumer
+from tests.integration.cluster import free_ports
 from tests.unit.cli import fake_admin
 
 TOKEN = "5e" * 32
@@ -421,6 +424,16 @@ def test_dead_letter_list_continues_after_a_message_id(run):
 def test_jobs_are_listed_with_their_state(run, port):
     port.jobs[0] |= {"kind": "purge", "ended": False}
     assert run("dead", "orders").split()[5:] == [port.admin, "1", "purge", "2", "running"]
+
+
+def test_running_jobs_are_named_although_a_node_is_down(port, tmp_path):
+    port.jobs[0] |= {"kind": "purge", "ended": False}
+    down, token = f"http://127.0.0.1:{free_ports(1)}", tmp_path / "token"
+    token.write_text(TOKEN)
+    with pytest.raises(AdminClientError) as raised:
+        fetch_jobs_from_all_nodes([AdminEndpoint(each, token) for each in (down, port.admin)])
+    assert down in str(raised.value)
+    assert f"job 1 on {port.admin}" in str(raised.value)
 
 
 def test_terminal_control_characters_in_a_dead_letter_are_escaped(run, port):

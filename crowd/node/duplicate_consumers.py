@@ -176,7 +176,9 @@ def orphan_backlog_advice(orphan: Consumer, ledger: Ledger) -> str:
     """Say when a consumer without a duplicate can go. If it is slower than the traffic, its backlog never ends."""
     if any(each.backlog for each in ledger.replays_of(orphan.settings.name)):
         return _FINISH_REPLAYS
-    if not ledger.retired_files.by_hash or _has_dead_letters(orphan, ledger):
+    if ledger.dead_letters.dead_letters_to_redeliver(orphan.id, 0, 1):
+        return ". First let it deliver the dead letters in `crowd dlq list --state pending`"
+    if not ledger.retired_files.by_hash:
         return ""
     if end := orphan.end_of_backlog_on(-1, through=_end_of_promise(orphan, ledger)):
         return f". First let it deliver its backlog through position {end}; `crowd status` then says how to drop the rest"
@@ -200,14 +202,6 @@ def _end_of_promise(consumer: Consumer, ledger: Ledger) -> int:
     return max(ends) if ends and not is_listed else ledger.last_position
 
 
-def _has_dead_letters(consumer: Consumer, ledger: Ledger) -> bool:
-    letters = ledger.dead_letters
-    return bool(
-        letters.dead_letter_numbers_of(consumer.id, 0, 1)
-        or letters.dead_letters_to_redeliver(consumer.id, 0, 1)
-    )
-
-
 def _would_get_backlog(kept: Consumer, surplus: Consumer, ledger: Ledger) -> bool:
     """Return whether `kept` subscribed to all that `surplus` has yet to deliver, and would send it alike."""
     if resemblance(surplus.settings, kept.settings) < Resemblance.DESTINATION:
@@ -221,6 +215,7 @@ def _would_get_backlog(kept: Consumer, surplus: Consumer, ledger: Ledger) -> boo
     has_more = (
         _own_paths(surplus, kept.route_mask, ledger)
         or surplus.end_of_backlog_on(~kept.route_mask)
-        or _has_dead_letters(surplus, ledger)
+        or ledger.dead_letters.dead_letter_numbers_of(surplus.id, 0, 1)
+        or ledger.dead_letters.dead_letters_to_redeliver(surplus.id, 0, 1)
     )
     return surplus.watermark >= since and is_unedited and not (may_lose or has_more)

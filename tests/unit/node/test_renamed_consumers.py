@@ -11,6 +11,7 @@ from crowd.admin.ops.consumers import ConsumerAdmin
 from crowd.admin.ops.proposals import OperatorCommandProposer
 from crowd.delivery.replaced_consumers import reason_to_delay_start, would_deadlock_replay
 from crowd.model.command import (
+    CreateDeadLetters,
     MarkMessagesDelivered,
     MarkMessagesFilteredOut,
     PauseOrResumeConsumer,
@@ -21,6 +22,7 @@ from crowd.node.consumer_warnings import ConsumerWarningTracker
 from crowd.node.renamed_consumers import renamed_consumer_notes
 from crowd.node.route_edits import route_shapes
 from tests.unit.delivery.test_old_messages import crm
+from tests.unit.ledger.history import dead_letter_payload
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_discarded_backlogs import deliver, with_backlog
 from tests.unit.node.test_exposed_routes import objection
@@ -576,6 +578,18 @@ def test_orphan_drops_only_what_arrived_after_the_last_file_lost_its_table(tmp_p
     assert "--backlog drop" not in text
     cluster._command(MarkMessagesDelivered(1, ((1, 1),)))
     assert "--backlog drop" in advice(cluster, tmp_path, moved)
+
+
+@pytest.mark.parametrize("state", ["dead", "parked"])
+def test_orphan_first_delivers_its_pending_dead_letters(state, tmp_path):
+    old, moved = ROUTE + at("shop", AT_CRM), ROUTE + at("store", 'url = "http://new"')
+    cluster = with_backlog(start(old))
+    cluster._command(CreateDeadLetters(1, (dead_letter_payload(1, state),)))
+    text = advice(with_backlog(roll_out(cluster, moved)), tmp_path, old, moved)
+    assert ("--backlog drop" in text, "--state pending" in text) == (
+        state == "dead",
+        state != "dead",
+    )
 
 
 def test_last_consumer_of_a_route_is_not_advised_to_drop(tmp_path):

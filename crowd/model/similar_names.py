@@ -17,7 +17,21 @@ def resembles(first: str, second: str) -> bool:
     (text, stem, labels), (other_text, other_stem, other_labels) = map(_parts, (first, second))
     if text == other_text:
         return bool(text)
-    return labels == other_labels and _differ_by_one_edit(stem, other_stem)
+    if labels != other_labels or (stem[:1] != other_stem[:1] and stem[1:] == other_stem[1:]):
+        return False  # another first letter makes another word: test, west
+    return _differ_by_one_edit(stem, other_stem)
+
+
+def nearly_matches(pattern: str, name: str) -> bool:
+    """Like `resembles`. One ``*`` stands for any words; a pattern with several resembles nothing."""
+    head, star, tail = pattern.partition("*")
+    if not star:
+        return resembles(pattern, name)
+    words, first, last = _WORD.findall(name), len(_WORD.findall(head)), len(_WORD.findall(tail))
+    if "*" in tail or not 0 < first + last <= len(words):
+        return False
+    ends = (head, words[:first]), (tail, words[len(words) - last :])
+    return all(resembles(text, "-".join(own)) for text, own in ends if own)
 
 
 @lru_cache(maxsize=1 << 15)  # each name of a filter is compared with every producer

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from crowd.config.codec import decode_consumer
 from crowd.ledger.conflicts import undelivered_paths
 from crowd.ledger.filter_history import changes_filter
+from crowd.ledger.producer_names import names_producer
 from crowd.ledger.revisions import consumer_label
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.compared_routes import with_stored_values
@@ -36,12 +37,14 @@ from crowd.node.producer_filters import (
     passes_no_producer,
     possible_renames,
     selects_alike,
+    senders_of,
     unexcluded_second_name,
 )
 from crowd.node.route_edits import PRODUCER, Bypass, RouteEdit, route_shapes
 from crowd.node.route_moves import route_moves
 from crowd.node.route_warnings import abbreviate_names
 from crowd.node.undefined_producers import (
+    misspellings,
     similar_key_warnings,
     unmatched_patterns,
     unmatched_warning,
@@ -75,6 +78,9 @@ def bypass_warnings(previous: FileDigests, config: Configuration) -> Iterator[st
             undefined = named - has - (had if named & (has - had) else set())
             is_edited = is_new or (previous.options and _edits_filter(previous, table))
             unmatched = unmatched_patterns(settings, shapes) - (named - has)
+            # The key for which an undefined name was waiting may have come under another name.
+            new_keys = (has - had) & senders_of(settings, shapes) if undefined | unmatched else ()
+            is_edited = is_edited or not all(names_producer(settings, x) for x in new_keys)
             if names := sorted(undefined | unmatched if is_edited else undefined & had):
                 yield (
                     f"{unmatched_warning(table.name, names)}. If that sender now has another name, that must be there too. A node refuses "
@@ -306,7 +312,14 @@ def undefined_producer_warnings(
     ledger: Ledger, routes: Mapping[str, RouteShape]
 ) -> Iterator[ConfigWarning]:
     """Warn of a filter whose producer is gone. No edit is refused for that: it may revoke a key."""
-    consumers = (each.settings for each in ledger.non_replay_consumers())
+    consumers = [each.settings for each in ledger.non_replay_consumers()]
+    if typo := next(misspellings(consumers, routes, ledger.producer_names.defined), None):
+        yield ConfigWarning(
+            WarningKind.UNDEFINED_PRODUCER,
+            "A filter may misspell a producer",
+            typo,
+            "correct the name, remove it, or add its key. `crowd replay NAME --filtered` delivers what a filter has dropped",
+        )
     if names := [each.name for each in consumers if passes_no_producer(each, routes)]:
         yield ConfigWarning(
             WarningKind.UNDEFINED_PRODUCER,

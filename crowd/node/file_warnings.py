@@ -56,7 +56,7 @@ from crowd.node.selector_warnings import selector_warnings
 from crowd.node.shadowed_routes import bare_prefix_warnings, shadowed_route_warnings
 from crowd.node.startup_refusals import refusals_from_record
 from crowd.node.truncated_files import require_complete_since_last_load
-from crowd.node.undefined_producers import first_file_warnings
+from crowd.node.undefined_producers import first_file_warnings, misspelling_warnings
 from crowd.node.value_warnings import changed_value_warnings
 from crowd.producers.idempotency import routes_that_compare_users
 from crowd.storage.journal import DiskFileSystem
@@ -79,6 +79,7 @@ def startup_warnings(checked: CheckedConfiguration) -> Iterator[str]:
     yield from checked.warnings
     configuration = checked.configuration
     yield from selector_warnings(configuration)
+    yield from misspelling_warnings(configuration)
     yield from lost_header_warnings(configuration)
     yield from shared_credential_warnings(configuration)
     yield from shared_key_warnings(configuration)

@@ -1,8 +1,9 @@
-"""Finds the names in ``filter`` and ``exclude`` that match no producer. No I/O.
+"""Finds the names in ``filter`` and ``exclude`` that fail to match the producer that is meant. No I/O.
 
-Such a name may be a typo, or precede its key on purpose, so it causes a warning. An edit is refused
+An undefined name may be a typo, or precede its key on purpose, so it causes a warning. An edit is refused
 only if the name takes the place of a defined producer, or resembles one, whose messages it would drop
 or expose. Refusing every such name would forbid the safe order of adding a tenant: its filter first.
+The typo may also be in the name of a new key (`SimilarKey`).
 """
 
 from __future__ import annotations
@@ -13,12 +14,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.producer_names import producer_conditions
 from crowd.ledger.renames import possible_new_names
 from crowd.model.message_filter import conditions_for_producer, conditions_imply
-from crowd.model.similar_names import resembles
-from crowd.node.config_edits import consumers_in_force
+from crowd.model.similar_names import nearly_matches
 from crowd.node.producer_filters import (
     defined_producers,
     named_producers,
@@ -39,8 +38,8 @@ if TYPE_CHECKING:
     from crowd.node.config_record import RouteShape
 
 SIMILAR_KEY_REMEDY: Final = (
-    "check both spellings. If it is another producer, a node needs an edit of that option as "
-    "confirmation, such as an added, unused name"
+    "check both spellings. If it is another producer, confirm that by adding an unused name to that "
+    "option in the same edit"
 )
 
 
@@ -66,6 +65,29 @@ def first_file_warnings(config: Configuration) -> Iterator[str]:
     for each in selective:
         if patterns := unmatched_patterns(each, routes):
             yield unmatched_warning(each.name, patterns)
+
+
+def misspellings(
+    consumers: Iterable[ConsumerSettings],
+    routes: Mapping[str, RouteShape],
+    elsewhere: AbstractSet[str] = frozenset(),
+) -> Iterator[str]:
+    """Describe each undefined name that resembles a producer. `elsewhere` are other members' producers.
+
+    A wildcard is omitted: it may match nobody for good, and this warning needs a way to end.
+    """
+    for each in consumers:
+        undefined = (named_producers(each) & unmatched_patterns(each, routes)) - elsewhere
+        for name, producer in _confusable(
+            each, undefined, senders_of(each, routes) if undefined else ()
+        ):
+            yield f'consumer {each.name} has the undefined producer "{name}" in its `filter` or `exclude`, which resembles "{producer}"'
+
+
+def misspelling_warnings(config: Configuration) -> Iterator[str]:
+    if selective := [each for each in config.consumer_settings if producer_conditions(each)]:
+        for each in misspellings(selective, route_shapes(config)):
+            yield f"{each}, so messages could be dropped or exposed; correct the name, remove it, or add its key"
 
 
 def undefined_replacements(
@@ -115,13 +137,17 @@ class SimilarKey(NamedTuple):
 def find_misspelled_keys(
     config: Configuration, ledger: Ledger, routes: ComparedRoutes
 ) -> Iterator[SimilarKey]:
-    """Yield the similar keys that no edit of the consumer's filter confirms."""
+    """Yield the similar keys that the consumer's filter confirms neither by their name nor by an unused one."""
     known = defined_producers(routes.old.values()) | ledger.producer_names.defined
     added = defined_producers(routes.new.values()) - known if routes.knows_messages else set()
-    tables, in_force = {x.name: x for x in config.consumers}, consumers_in_force(ledger)
+    tables = {x.name: x for x in config.consumer_settings}
+    in_force = {x.settings.name: x.settings for x in ledger.non_replay_consumers()}
     for each in _similar_keys(config, added):
-        current = in_force.get(each.consumer)
-        if current and not changes_filter(current, tables[each.consumer]):
+        if (old := in_force.get(each.consumer)) is None:
+            continue
+        new = tables[each.consumer]
+        unused = unmatched_patterns(new, routes.new) - _patterns(old)
+        if not unused and each.producer not in named_producers(new):
             yield each
 
 
@@ -130,17 +156,15 @@ def similar_key_warnings(config: Configuration, added: AbstractSet[str]) -> Iter
 
 
 def _similar_keys(config: Configuration, added: AbstractSet[str]) -> Iterator[SimilarKey]:
-    """Yield at most one for each consumer. Two names are both meant if each has a key and a filter."""
+    """Two names are both meant if each has a key and a filter."""
     if not added:
         return
     routes = route_shapes(config)
-    defined = defined_producers(routes.values())
     named = {name for each in config.consumer_settings for name in named_producers(each)}
     for each in filter(producer_conditions, config.consumer_settings):
         for pattern, name in _confusable(each, _patterns(each), added & senders_of(each, routes)):
-            if pattern not in defined or name not in named:
+            if name not in named or pattern in unmatched_patterns(each, routes):
                 yield SimilarKey(each.name, pattern, name)
-                break
 
 
 def _confusable(
@@ -149,7 +173,7 @@ def _confusable(
     """Yield each pattern with a similar producer that the filter treats differently."""
     if message_filter := consumer.message_filter:
         for pair in product(sorted(patterns), sorted(producers)):
-            if resembles(*pair) and not selects_alike(message_filter, *pair):
+            if nearly_matches(*pair) and not selects_alike(message_filter, *pair):
                 yield pair
 
 

@@ -9,11 +9,12 @@ import pytest
 
 from crowd.admin.ops.consumers import ConsumerAdmin
 from crowd.admin.ops.proposals import OperatorCommandProposer
-from crowd.model.similar_names import resembles
-from crowd.node.bypassed_consumers import bypass_warnings
+from crowd.model.similar_names import nearly_matches, resembles
+from crowd.node.bypassed_consumers import bypass_warnings, undefined_producer_warnings
 from crowd.node.config_edits import digest_tables
 from crowd.node.file_warnings import upgrade_notes
 from crowd.node.route_edits import route_shapes
+from crowd.node.undefined_producers import misspelling_warnings
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_outdated_tables import each_format
@@ -113,7 +114,7 @@ def test_check_names_it_without_a_nodes_data_directory(option, name, count):
         *((each, "acme", True) for each in ("acmee", "acm", "amce", "acne", "Acme", "acme ")),
         ("shop_eu", "shop-eu", True),
         ("tenat-12", "tenant-12", True),
-        ("acme-*", "acme", True),
+        ("test", "west", False),
         ("acme", "apex", False),
         ("hr", "pr", False),
         ("tenant1", "tenant2", False),
@@ -211,3 +212,57 @@ def test_advice_for_a_replaced_tenant_never_admits_it_before_its_exclusion():
     for step in (keys(acme=1, globex=2, hooli=3), keys(acme=1, hooli=3)):
         assert not objection(cluster, step + both)
         cluster = roll_out(cluster, step + both)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "name", "expected"),
+    [
+        ("medico-*", "medcio-uk", True),
+        ("helois-*", "helios-eu", True),
+        ("medico-*", "Medico_uk", True),
+        ("acme-*", "acme", True),
+        ("*-staging", "shop-stagign", True),
+        ("acme-*-test", "amce-eu-test", True),
+        ("acme-*-test", "acme-eu-prod", False),
+        ("medico-*", "sanitas-uk", False),
+        ("test-*", "west-eu", False),
+        ("*-eu", "shop-us", False),
+        ("*-*", "shop", False),
+        ("-*", "shop", False),
+    ],
+)
+def test_wildcard_is_compared_with_the_words_around_it(pattern, name, expected):
+    assert nearly_matches(pattern, name) == expected
+
+
+@pytest.mark.parametrize("option", ["filter", "exclude"])
+def test_new_key_cannot_nearly_match_a_wildcard(option):
+    selective = table(f'{option}.producer = "medico-*"')
+    cluster = start(keys(**{"medico-eu": 1}) + selective)
+    for name, is_refused in (("medcio-uk", True), ("medico-uk", False), ("sanitas-uk", False)):
+        assert bool(objection(cluster, keys(**{"medico-eu": 1, name: 2}) + selective)) == is_refused
+
+
+def test_excluding_another_new_tenant_confirms_no_similar_key():
+    cluster = start(KEYS + table('exclude.producer = "acme"'))
+    new = keys(acme=1, globex=2, amce=3, hooli=4) + table('exclude.producer = ["acme", "hooli"]')
+    assert 'producer "amce" resembles "acme"' in objection(cluster, new)
+
+
+@pytest.mark.parametrize(("name", "count"), [("clinic-1024", 1), ("clinic-1042", 0)])
+def test_reload_warns_if_a_new_key_leaves_an_earlier_name_unmatched(name, count):
+    selective = table('exclude.producer = "clinic-1042"')
+    old, new = KEYS + selective, keys(acme=1, globex=2, **{name: 3}) + selective
+    warnings = bypass_warnings(digest_tables(parse(old)), parse(new))
+    assert sum('has "clinic-1042"' in each for each in warnings) == count
+
+
+@pytest.mark.parametrize("option", ["filter", "exclude"])
+@pytest.mark.parametrize(
+    ("names", "count"), [(["acme", "glboex"], 1), (["acme", "future"], 0), (["acme", "acmee"], 0)]
+)
+def test_check_and_status_warn_of_a_typo_in_a_first_file(option, names, count):
+    text = KEYS + table(f"{option}.producer = {names}")
+    config = parse(text)
+    assert len([*misspelling_warnings(config)]) == count
+    assert len([*undefined_producer_warnings(start(text).ledger, route_shapes(config))]) == count

@@ -35,11 +35,11 @@ def check(file, applied):
 @pytest.mark.parametrize(
     ("old", "new", "refused"),
     [
-        ("", 'filter.producer = "acmee"', "acmee"),
-        ("", 'filter.producer = ["acme", "globx"]', "globx"),
+        ("", 'filter.producer = "apex"', "apex"),
+        ("", 'filter.producer = ["acme", "initech"]', "initech"),
         ("", 'filter.producer = "acm.*"', "acm.*"),
-        ("", f'filter = [{{producer = "acmee"}}, {{{PAID}}}]', "acmee"),
-        (f"filter = {{{PAID}}}", f'filter = {{{PAID}, producer = "acmee"}}', "acmee"),
+        ("", f'filter = [{{producer = "apex"}}, {{{PAID}}}]', "apex"),
+        (f"filter = {{{PAID}}}", f'filter = {{{PAID}, producer = "apex"}}', "apex"),
         ("", 'filter.producer = "acme"', ""),
         ("", 'filter.producer = ["acme", "globex", "future"]', ""),
         ("", 'exclude.producer = "future"', ""),
@@ -86,7 +86,7 @@ def test_split_by_producer_cannot_have_an_undefined_name():
         parts = (table(f'filter.producer = "{each}"', each) for each in ("acme", second))
         return objection(start(KEYS + table()), KEYS + "".join(parts))
 
-    assert 'with "globx"' in split("globx")
+    assert 'with "initech"' in split("initech")
     assert not split("globex")
 
 

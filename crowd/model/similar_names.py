@@ -1,4 +1,7 @@
-"""Tells a likely typo of a name from the next name of a series."""
+"""Tells a likely typo of a name from the next name of a series.
+
+A ratio from `difflib` cannot: it rates tenant1 and tenant2 as closer than acme and amce.
+"""
 
 from __future__ import annotations
 
@@ -8,16 +11,20 @@ from itertools import zip_longest
 from typing import Final
 
 _WORD: Final = re.compile(r"\d+|[A-Z]+(?![a-z])|[A-Z]?[a-z]+|[^\W\dA-Za-z_]+")
-_LABEL_LENGTH_MAX: Final = 2
+_SHORT_WORD_LENGTH_MAX: Final = 2
 """Such a word, like a number, distinguishes the names of a series: shop-uk, shop-us."""
 
 
 def resembles(first: str, second: str) -> bool:
     """Return whether two names differ only in case, punctuation, and one letter or swap within a word."""
-    (text, stem, labels), (other_text, other_stem, other_labels) = map(_parts, (first, second))
+    (text, stem, short_words), (other_text, other_stem, other_short_words) = map(
+        _parts, (first, second)
+    )
     if text == other_text:
         return bool(text)
-    if labels != other_labels or (stem[:1] != other_stem[:1] and stem[1:] == other_stem[1:]):
+    if short_words != other_short_words or (
+        stem[:1] != other_stem[:1] and stem[1:] == other_stem[1:]
+    ):
         return False  # another first letter makes another word: test, west
     return _differ_by_one_edit(stem, other_stem)
 
@@ -36,10 +43,10 @@ def nearly_matches(pattern: str, name: str) -> bool:
 
 @lru_cache(maxsize=1 << 15)  # each name of a filter is compared with every producer
 def _parts(name: str) -> tuple[str, str, tuple[str, ...]]:
-    """Return the letters and digits of a name, those of its long words, and its other words."""
+    """Return the letters and digits of a name, those of its long words, and its short words and numbers."""
     words = [each.casefold() for each in _WORD.findall(name)]
-    labels = tuple(x for x in words if x.isdigit() or len(x) <= _LABEL_LENGTH_MAX)
-    return "".join(words), "".join(x for x in words if x not in labels), labels
+    short_words = tuple(x for x in words if x.isdigit() or len(x) <= _SHORT_WORD_LENGTH_MAX)
+    return "".join(words), "".join(x for x in words if x not in short_words), short_words
 
 
 def _differ_by_one_edit(first: str, second: str) -> bool:

@@ -311,7 +311,7 @@ def _bypasses_on_members(
 def undefined_producer_warnings(
     ledger: Ledger, routes: Mapping[str, RouteShape]
 ) -> Iterator[ConfigWarning]:
-    """Warn of a filter whose producer is gone. No edit is refused for that: it may revoke a key."""
+    """Warn of a filter whose producer is misspelled or gone. An edit may remove one, to revoke its key."""
     consumers = [each.settings for each in ledger.non_replay_consumers()]
     if typo := next(misspellings(consumers, routes, ledger.producer_names.defined), None):
         yield ConfigWarning(

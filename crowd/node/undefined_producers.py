@@ -74,7 +74,7 @@ def misspellings(
 ) -> Iterator[str]:
     """Describe each undefined name that resembles a producer. `elsewhere` are other members' producers.
 
-    A wildcard is omitted: it may match nobody for good, and this warning needs a way to end.
+    A wildcard is omitted: it may be meant to match no producer, and its warning would then never end.
     """
     for each in consumers:
         undefined = (named_producers(each) & unmatched_patterns(each, routes)) - elsewhere

@@ -38,7 +38,17 @@ def duplicate_warnings(
     current = file.by_consumer if file else named
     configured = (x for x in consumers if x.settings.name in current)
     covered = _routes_by_destination(configured) if pairs else {}
-    return [_duplicate_consumer_warning(*each, current, covered, ledger) for each in pairs]
+    roles = [_kept_and_surplus(*each, current, ledger) for each in pairs]
+    obstacles = [_obstacle_to_drop(surplus, kept, ledger) for kept, surplus in roles]
+    # A consumer that was split has a warning for each part, and any part can rule out the drop.
+    by_surplus = {x.id: text for (_, x), text in zip(roles, obstacles, strict=True) if text}
+    warnings = []
+    for (kept, surplus), own in zip(roles, obstacles, strict=True):
+        advice = own or by_surplus.get(surplus.id) or _drop_advice(surplus, kept)
+        warnings.append(
+            _duplicate_consumer_warning(kept, surplus, advice, current, covered, ledger)
+        )
+    return warnings
 
 
 def _duplicate_pairs(consumers: list[Consumer]) -> Iterator[tuple[Consumer, Consumer]]:
@@ -85,26 +95,27 @@ def _replaced_pairs(
                 yield old, new
 
 
+def _kept_and_surplus(
+    older: Consumer, newer: Consumer, configured_names: Container[str], ledger: Ledger
+) -> tuple[Consumer, Consumer]:
+    keeps_older = older.settings.name in configured_names and not (
+        newer.settings.name in configured_names and _own_paths(newer, older.route_mask, ledger)
+    )
+    return (older, newer) if keeps_older else (newer, older)
+
+
 def _duplicate_consumer_warning(
-    first: Consumer,
-    second: Consumer,
+    kept: Consumer,
+    removed: Consumer,
+    backlog_advice: str,
     configured_names: Container[str],
     covered: Mapping[Hashable, int],
     ledger: Ledger,
 ) -> ConfigWarning:
     """`covered` is the result of `_routes_by_destination` for the configured consumers."""
-    older, newer = first.settings.name, second.settings.name
-    kept, removed = (first, second) if older in configured_names else (second, first)
-    if (
-        older in configured_names
-        and newer in configured_names
-        and _own_paths(removed, kept.route_mask, ledger)
-    ):
-        kept, removed = removed, kept
-    surplus = removed.settings.name
-    do = (
-        f"remove one with `crowd consumer remove {surplus}`{_backlog_advice(removed, kept, ledger)}"
-    )
+    first, second = sorted((kept, removed), key=lambda each: each.id)
+    older, newer, surplus = first.settings.name, second.settings.name, removed.settings.name
+    do = f"remove one with `crowd consumer remove {surplus}`{backlog_advice}"
     if surplus in configured_names:
         do = f"give the two consumers different `routes`, or delete one from the configuration files and run `crowd consumer remove {surplus}`"
     elif surplus == newer:
@@ -145,8 +156,8 @@ def _own_paths(consumer: Consumer, shared_mask: int, ledger: Ledger) -> list[str
     return [path for path, route in ledger.routes.items() if mask >> route.id & 1]
 
 
-def _backlog_advice(surplus: Consumer, kept: Consumer, ledger: Ledger) -> str:
-    """Advise dropping a backlog only if all of it is still pending for the other consumer.
+def _obstacle_to_drop(surplus: Consumer, kept: Consumer, ledger: Ledger) -> str:
+    """Say what to do first; "" if all of the backlog is still pending for the other consumer.
 
     A message that is settled there may have gone to another URL, or have been purged. And if it arrived,
     a later copy of an older write with its key could stay the last.
@@ -167,6 +178,11 @@ def _backlog_advice(surplus: Consumer, kept: Consumer, ledger: Ledger) -> str:
             f". If it has a backlog, {pause}, and {resume} catch up until `crowd status` says that you can drop the rest. "
             f"Meanwhile, {other} builds a backlog, and its waiting clients get crowd's own 200"
         )
+    return ""
+
+
+def _drop_advice(surplus: Consumer, kept: Consumer) -> str:
+    other = kept.settings.name
     is_same = kept.settings.message_filter == surplus.settings.message_filter
     selected = "those messages" if is_same else "those of them that its filter selects"
     return f". If it has a backlog, add `--backlog drop`: {other} also gets {selected}. Then resume {other}"

@@ -653,3 +653,15 @@ def test_command_does_not_exclude_only_the_name_in_a_withheld_file(names, expect
     admin = ConsumerAdmin(commands, "a", list, list, lambda: route_shapes(own))
     table = tomllib.loads(at("shop", f"{AT_CRM}\nexclude.producer = {names}"))["consumer"][0]
     assert admin.check_definition(table).undefined_producers == expected
+
+
+def test_warnings_about_a_split_consumer_agree_on_dropping_its_backlog(tmp_path):
+    parts = (crm(f'filter."header:X" = "{x}"', name=x) for x in ("east", "west"))
+    split = ROUTE + "".join(parts)
+    cluster = with_backlog(roll_out(start(SHOP), split))
+    tracker = ConsumerWarningTracker(str(tmp_path), cluster.ledger)
+    tracker.current_warnings(parse(SHOP))
+    for paused, expected in ((2, "pause west"), (3, "--backlog drop")):
+        cluster._command(PauseOrResumeConsumer(paused, "pause"))
+        found = tracker.current_warnings(parse(split))
+        assert [expected in each.do for each in found if "twice" in each.title] == [True, True]

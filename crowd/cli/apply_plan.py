@@ -61,7 +61,7 @@ def require_no_unintended_drop(
             )
         if each.undefined_producers and not each.do_routes_differ:
             raise _refusal(
-                f"the filter of consumer {name} would replace a producer with "
+                f"the filter of consumer {name} would misspell or replace a producer with "
                 f"{', '.join(each.undefined_producers)}, which no member's accepted file defines on its routes",
                 f"Check the spelling. {_FINISH_ROLLOUT}",
             )

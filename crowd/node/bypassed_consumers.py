@@ -20,7 +20,6 @@ from crowd.ledger.conflicts import undelivered_paths
 from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.producer_names import names_producer
 from crowd.ledger.revisions import consumer_label
-from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.compared_routes import with_stored_values
 from crowd.node.config_edits import consumers_in_force, digest_options
 from crowd.node.config_record import FileDigests, RouteShape
@@ -42,9 +41,7 @@ from crowd.node.producer_filters import (
 )
 from crowd.node.route_edits import PRODUCER, Bypass, RouteEdit, route_shapes
 from crowd.node.route_moves import route_moves
-from crowd.node.route_warnings import abbreviate_names
 from crowd.node.undefined_producers import (
-    misspellings,
     similar_key_warnings,
     unmatched_patterns,
     unmatched_warning,
@@ -306,28 +303,6 @@ def _bypasses_on_members(
             for each in edit.bypasses(decode_consumer(table)):
                 if undelivered_paths(in_force[table.name], table, {each.path}):
                     yield Bypass(table.name, each.path, each.old_path, member=member)
-
-
-def undefined_producer_warnings(
-    ledger: Ledger, routes: Mapping[str, RouteShape]
-) -> Iterator[ConfigWarning]:
-    """Warn of a filter whose producer is misspelled or gone. An edit may remove one, to revoke its key."""
-    consumers = [each.settings for each in ledger.non_replay_consumers()]
-    if typo := next(misspellings(consumers, routes, ledger.producer_names.defined), None):
-        yield ConfigWarning(
-            WarningKind.UNDEFINED_PRODUCER,
-            "A filter may misspell a producer",
-            typo,
-            "correct the name, remove it, or add its key. `crowd replay NAME --filtered` delivers what a filter has dropped",
-        )
-    if names := [each.name for each in consumers if passes_no_producer(each, routes)]:
-        yield ConfigWarning(
-            WarningKind.UNDEFINED_PRODUCER,
-            "A filter selects only undefined producers",
-            f"the filter of {abbreviate_names(names)} matches no producer that this node's file has on its routes",
-            "if the file is outdated, load the current one; otherwise correct the filter, and run "
-            f"`crowd replay {names[0]} --filtered`",
-        )
 
 
 def _edits_filter(previous: FileDigests, table: ConsumerDefinition) -> bool:

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 from crowd.config.options import CONSUMER, IDEMPOTENCY_LIMITS
 from crowd.model.warning import ConfigWarning, WarningKind
-from crowd.node.bypassed_consumers import undefined_producer_warnings
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.consumer_warnings import ConsumerWarningTracker
 from crowd.node.definition_diff import changed_options
 from crowd.node.key_warnings import cluster_key_warnings
+from crowd.node.producer_warnings import ProducerWarnings
 from crowd.node.restored_node import awaited_node_warning
 from crowd.node.route_gate import is_file_applied
 from crowd.node.route_warnings import (
@@ -41,6 +41,7 @@ class ConfigMonitor:
     def __init__(self, engine: RaftEngine, file: ConfigFileProposer) -> None:
         self._engine = engine
         self._file = file
+        self._producers = ProducerWarnings()
 
     def start(self) -> None:
         """Start tracking which consumers a configuration file has defined.
@@ -62,7 +63,7 @@ class ConfigMonitor:
         about_consumers = self._consumers.current_warnings(own)
         overridden = overridden_table_warnings(own, ledger, self._file.lost_variables)
         about_routes = list(route_warnings(ledger, own.routes))
-        about_routes += undefined_producer_warnings(ledger, self._file.route_shapes)
+        about_routes += self._producers.current(ledger, self._file.route_shapes)
         keys = cluster_key_warnings(own, (x.settings for x in ledger.non_replay_consumers()))
         return [*refusals, *kept, *about_routes, *keys, *about_consumers, *overridden]
 

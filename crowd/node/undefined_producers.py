@@ -59,11 +59,15 @@ def unmatched_warning(consumer: str, patterns: Iterable[str]) -> str:
 
 
 def first_file_warnings(config: Configuration) -> Iterator[str]:
-    """Warn of each consumer, for want of a previous file that shows which are edited."""
+    """Warn of each consumer, for want of a previous file that shows which are edited.
+
+    Omit the names that `misspelling_warnings` reports.
+    """
     selective = [each for each in config.consumer_settings if producer_conditions(each)]
     routes = route_shapes(config) if selective else {}
     for each in selective:
-        if patterns := unmatched_patterns(each, routes):
+        misspelled = {name for name, _ in _misspelled(each, routes)}
+        if patterns := unmatched_patterns(each, routes) - misspelled:
             yield unmatched_warning(each.name, patterns)
 
 
@@ -72,16 +76,19 @@ def misspellings(
     routes: Mapping[str, RouteShape],
     elsewhere: AbstractSet[str] = frozenset(),
 ) -> Iterator[str]:
-    """Describe each undefined name that resembles a producer. `elsewhere` are other members' producers.
-
-    A wildcard is omitted: it may be meant to match no producer, and its warning would then never end.
-    """
+    """Describe each undefined name that resembles a producer. `elsewhere` are other members' producers."""
     for each in consumers:
-        undefined = (named_producers(each) & unmatched_patterns(each, routes)) - elsewhere
-        for name, producer in _confusable(
-            each, undefined, senders_of(each, routes) if undefined else ()
-        ):
-            yield f'consumer {each.name} has the undefined producer "{name}" in its `filter` or `exclude`, which resembles "{producer}"'
+        for name, producer in _misspelled(each, routes):
+            if name not in elsewhere:
+                yield f'consumer {each.name} has the undefined producer "{name}" in its `filter` or `exclude`, which resembles "{producer}"'
+
+
+def _misspelled(
+    consumer: ConsumerSettings, routes: Mapping[str, RouteShape]
+) -> Iterator[tuple[str, str]]:
+    """Omit a wildcard: it may be meant to match no producer, and its warning would then never end."""
+    if undefined := named_producers(consumer) & unmatched_patterns(consumer, routes):
+        yield from _confusable(consumer, undefined, senders_of(consumer, routes))
 
 
 def misspelling_warnings(config: Configuration) -> Iterator[str]:

@@ -197,7 +197,7 @@ def filter_objections(
     for name, producers in find_undefined_replacements(config, ledger):
         quoted = abbreviate_names([f'"{each}"' for each in producers])
         yield Objection(
-            f"consumer {name} would replace a producer in its `filter` or `exclude` with {quoted}, which "
+            f"consumer {name} would misspell or replace a producer in its `filter` or `exclude` with {quoted}, which "
             "matches no producer on its routes in this file, so messages could be dropped or exposed",
             "check the spelling. To rename a producer, list both names until every member has the renamed key. "
             "If it is another producer, first add its key, or run `crowd consumer apply --force` with the table",

@@ -9,10 +9,10 @@ from crowd.model.errors import ConfigurationError, RouteNotReplicatedError
 from crowd.node.bypassed_consumers import (
     bypass_warnings,
     unconfirmed_bypasses,
-    undefined_producer_warnings,
 )
 from crowd.node.config_edits import digest_tables
 from crowd.node.config_record import FILES_MAX
+from crowd.node.producer_warnings import ProducerWarnings
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_revisions import RELOAD, RESTART, post, replace_disk, roll_out, start
 from tests.unit.node.test_route_edits import HOOKS, ONE, keys, route, table
@@ -149,7 +149,8 @@ def test_file_from_before_the_table_cannot_undo_a_rename(old, before, new, path)
 def test_revoking_the_only_selected_producer_applies_with_a_lasting_warning():
     cluster = roll_out(commanded(BASE + keys(a=1, b=2), FROM_A), BASE + keys(b=2), "a")
     shapes = (cluster.proposers[name].route_shapes for name in "ab")
-    assert [len([*undefined_producer_warnings(cluster.ledger, each)]) for each in shapes] == [1, 0]
+    warnings = ProducerWarnings()
+    assert [len(warnings.current(cluster.ledger, each)) for each in shapes] == [1, 0]
 
 
 @pytest.mark.parametrize(

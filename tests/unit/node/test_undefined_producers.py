@@ -10,9 +10,10 @@ import pytest
 from crowd.admin.ops.consumers import ConsumerAdmin
 from crowd.admin.ops.proposals import OperatorCommandProposer
 from crowd.model.similar_names import nearly_matches, resembles
-from crowd.node.bypassed_consumers import bypass_warnings, undefined_producer_warnings
+from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import digest_tables
 from crowd.node.file_warnings import upgrade_notes
+from crowd.node.producer_warnings import ProducerWarnings
 from crowd.node.route_edits import route_shapes
 from crowd.node.undefined_producers import misspelling_warnings
 from tests.unit.node.configured_cluster import parse
@@ -104,8 +105,9 @@ def test_command_compares_a_new_name_with_the_consumers_of_its_address(option, h
 @pytest.mark.parametrize("option", ["filter", "exclude"])
 @pytest.mark.parametrize(("name", "count"), [("acme", 0), ("ac*", 0), ("acmee", 1), ("Ac*", 1)])
 def test_check_names_it_without_a_nodes_data_directory(option, name, count):
-    notes = upgrade_notes(parse(KEYS + table(f'{option}.producer = "{name}"')))
-    assert sum(f'consumer shop has "{name}"' in each for each in notes) == count
+    config = parse(KEYS + table(f'{option}.producer = "{name}"'))
+    lines = [*misspelling_warnings(config), *upgrade_notes(config)]
+    assert sum(f'"{name}" in its' in each for each in lines) == count
 
 
 @pytest.mark.parametrize(
@@ -265,4 +267,23 @@ def test_check_and_status_warn_of_a_typo_in_a_first_file(option, names, count):
     text = KEYS + table(f"{option}.producer = {names}")
     config = parse(text)
     assert len([*misspelling_warnings(config)]) == count
-    assert len([*undefined_producer_warnings(start(text).ledger, route_shapes(config))]) == count
+    assert len(ProducerWarnings().current(start(text).ledger, route_shapes(config))) == count
+
+
+def test_status_names_several_typos_until_each_is_corrected():
+    def file(*names):
+        return KEYS + "".join(
+            table(f'exclude.producer = "{x}"', f"to-{i}") for i, x in enumerate(names)
+        )
+
+    cluster, warnings = start(file("amce", "glboex")), ProducerWarnings()
+
+    def current():
+        return warnings.current(cluster.ledger, cluster.proposers["a"].route_shapes)
+
+    assert all(x in current()[0].why for x in ("amce", "glboex"))
+    assert current() is current(), "every health check would compare each filter with each producer"
+    cluster.apply(file("acme"))
+    assert [x in current()[0].why for x in ("amce", "glboex")] == [False, True]
+    cluster.apply(file("acme", "globex"))
+    assert not current()

@@ -1,0 +1,56 @@
+"""Warns of a filter in force whose producer is misspelled or gone. An edit may remove one, to revoke its key."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from crowd.model.warning import ConfigWarning, WarningKind
+from crowd.node.producer_filters import passes_no_producer
+from crowd.node.route_warnings import NAMES_SHOWN_MAX, abbreviate_names
+from crowd.node.undefined_producers import misspellings
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Set as AbstractSet
+
+    from crowd.config.settings import ConsumerSettings
+    from crowd.ledger import Ledger
+    from crowd.node.config_record import RouteShape
+
+
+class ProducerWarnings:
+    """Caches the warnings: every ``/readyz`` needs them, and they compare each filter with each producer."""
+
+    def __init__(self) -> None:
+        self._inputs: object = None
+        self._warnings: tuple[ConfigWarning, ...] = ()
+
+    def current(self, ledger: Ledger, routes: Mapping[str, RouteShape]) -> Sequence[ConfigWarning]:
+        consumers = [each.settings for each in ledger.non_replay_consumers()]
+        # These values are replaced, never modified, so the comparison mostly ends at their identity.
+        if (inputs := (consumers, routes, ledger.producer_names.defined)) != self._inputs:
+            self._inputs, self._warnings = inputs, tuple(_find_warnings(*inputs))
+        return self._warnings
+
+
+def _find_warnings(
+    consumers: Sequence[ConsumerSettings],
+    routes: Mapping[str, RouteShape],
+    defined: AbstractSet[str],
+) -> Iterator[ConfigWarning]:
+    if typos := list(misspellings(consumers, routes, defined)):
+        more = len(typos) - NAMES_SHOWN_MAX
+        yield ConfigWarning(
+            WarningKind.UNDEFINED_PRODUCER,
+            "A filter may misspell a producer",
+            "; ".join(typos[:NAMES_SHOWN_MAX]) + (f"; and {more} more" if more > 0 else ""),
+            "correct the name, remove it, or add its key. `crowd replay NAME --filtered` delivers what a filter has dropped",
+        )
+    if names := [each.name for each in consumers if passes_no_producer(each, routes)]:
+        yield ConfigWarning(
+            WarningKind.UNDEFINED_PRODUCER,
+            "A filter selects only undefined producers",
+            f"the filter of {abbreviate_names(names)} matches no producer that this node's file has on its routes",
+            "if the file is outdated, load the current one; otherwise correct the filter, and run "
+            f"`crowd replay {names[0]} --filtered`",
+        )

@@ -199,8 +199,14 @@ def _pending_in_replays(consumers: Sequence[JsonObject], name: str) -> Iterator[
 def _run_pause_or_resume(options: argparse.Namespace) -> ExitStatus:
     name, action = options.name, options.action
     poller = ClusterChangePoller(options.wait, options.json)
-    _change_consumer_and_wait(endpoints_from_options(options), poller, name, action)
+    endpoints = endpoints_from_options(options)
+    before = fetch_consumers(endpoints) if action == "resume" else []
+    _change_consumer_and_wait(endpoints, poller, name, action)
     poller.print_result(f"consumer {name} {action}d", action, name=name)
+    for replay in (x["name"] for x in before if x.get("replay_of") == name and x["paused"]):
+        print_error(
+            f"warning: this also resumed the replay {replay}; to keep it paused, run `crowd replay pause {replay}`"
+        )
     return 0
 
 

@@ -196,6 +196,11 @@ def test_suspended_delivery_is_not_listed_as_an_open_breaker():
     assert (line.split()[1], below) == ("waiting", "audit: earlier attempts are finishing")
 
 
+def test_resume_names_the_paused_replay_that_it_also_resumes(run, port):
+    port.consumers.append(consumer(name="audit-replay", replay_of="audit", paused=True))
+    assert "crowd replay pause audit-replay" in run("consumer", "resume", "audit", errors=True)
+
+
 def test_pause_and_resume_wait_until_applied(run, port):
     port.on_change = lambda path: port.consumers[0].update(paused=path.endswith("pause"))
     assert run("consumer", "pause", "audit") == "consumer audit paused\n"
@@ -307,7 +312,7 @@ def test_drop_needs_force_only_if_the_file_has_routes(run, port, tmp_path, route
     [
         (3, {}, 'filter = {"json:/t" = "typo"}', True),
         (3, {}, 'filter = {"json:/t" = "order"}\nexclude = {"json:/u" = "x"}', True),
-        (3, {"name": "audit.replay-1", "replay_of": "audit"}, 'filter = {"json:/t" = "x"}', True),
+        (3, {"name": "audit-replay-1", "replay_of": "audit"}, 'filter = {"json:/t" = "x"}', True),
         (3, {"backlog": 0}, 'filter = {"json:/t" = "typo"}', False),
         (3, {}, 'filter = {"json:/t" = "order"}\nconcurrency = 2', False),
         (3, {}, "", False),

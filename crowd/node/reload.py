@@ -53,6 +53,7 @@ from crowd.node.reload_result import (
     STILL_REFUSED,
     STILL_WITHHELD,
     USING_SHORT_SECRET,
+    WITH_DETAILS,
     WITH_REASONS,
     WITHOUT_CONSUMER,
     send_reload_result,
@@ -144,7 +145,7 @@ class ConfigReloader:
     record_keys: Callable[[WrittenKeys], None] = lambda _: None
     """Keeps the keys of an accepted file for the next start."""
     record_problems: Callable[[Sequence[str]], None] = lambda _: None
-    """Keeps the reasons for a rejection, which `crowd reload` prints."""
+    """Keeps the reasons for a rejection, or else the warnings, which `crowd reload` prints."""
     is_record_saved: Callable[[], bool] = lambda: True
     rebuild_routes: Callable[[Configuration], Awaitable[None]] = lambda _: succeed(None)
     """Makes the routes of the configuration in use reread their secrets, as `apply` also does."""
@@ -159,6 +160,8 @@ class ConfigReloader:
         self._file = self.loaded.configuration
         """The file as last accepted, including the sections that apply only after a restart."""
         self._pending_key_changes: list[str] = []
+        self._details: list[str] = []
+        """The warnings that the current reload has logged about the edit."""
 
     def file_warnings(self, members: Collection[str]) -> list[str]:
         """Describe what the file would change at the next start. `members` are the cluster's."""
@@ -227,8 +230,7 @@ class ConfigReloader:
                 await self.apply(effective)
         except ConfigurationError as error:
             return await self._reject(error)
-        self.record_problems(())
-        self._file = read
+        self._file, self._details = read, []
         self.record_keys(checked.outline.keys)
         self.loaded, self.failure = checked._replace(configuration=effective), None
         for warning in startup_warnings(checked):
@@ -245,7 +247,7 @@ class ConfigReloader:
             *found.credentials,
             *found.short_secrets,
         ):
-            self._log.warn("configuration reloaded: {warning}", warning=warning)
+            self._warn(warning)
         self._log_changes(old, read)
         result += RAISING_FORMAT if raises_format else b""
         if self._warn_of_key_changes(old, effective):
@@ -262,7 +264,14 @@ class ConfigReloader:
         }
         result += b"".join(part for part, warnings in warned.items() if warnings)
         result += await self._report_effect_on_cluster()
-        return result + REMOVING_AUTH if lost_auth else result
+        result += REMOVING_AUTH if lost_auth else b""
+        self.record_problems(self._details)
+        has_details = self._details and await self._wait_until(self.is_record_saved)
+        return result + WITH_DETAILS if has_details else result
+
+    def _warn(self, warning: str) -> None:
+        self._log.warn("configuration reloaded: {warning}", warning=warning)
+        self._details.append(warning)
 
     async def _reject(self, error: ConfigurationError) -> bytes:
         self.failure = type(error)
@@ -290,13 +299,13 @@ class ConfigReloader:
             if withheld := [
                 x for x in self.cluster_warnings() if x.kind == WarningKind.FILE_WITHHELD
             ]:
-                self._log.warn("configuration reloaded: {words}", words=withheld[0].one_line_text)
+                self._warn(withheld[0].one_line_text)
                 return STILL_REFUSED if self.is_refused() else STILL_WITHHELD
             self._log.warn("configuration reloaded, but the cluster has not committed it yet")
             return NOT_COMMITTED
         warnings = [each for each in self.cluster_warnings() if each.kind in _RESULT_BY_KIND]
         for each in warnings:
-            self._log.warn("configuration reloaded: {words}", words=each.one_line_text)
+            self._warn(each.one_line_text)
         return b"".join(sorted({_RESULT_BY_KIND[each.kind] for each in warnings}))
 
     def _load_and_compare(self, path: Path) -> tuple[CheckedConfiguration, _SlowWarnings]:
@@ -322,16 +331,13 @@ class ConfigReloader:
         rescoped = scope_change_warnings(key_scopes(old), effective, "from now on")
         warnings = [*applied, *rescoped, *self._pending_key_changes]
         for warning in warnings:
-            self._log.warn("configuration reloaded: {warning}", warning=warning)
+            self._warn(warning)
         return bool(warnings)
 
     def _log_changes(self, old: Configuration, read: Configuration) -> None:
         needs_restart = list(changed_keys_needing_restart(old, read))
         for key in needs_restart:
-            self._log.warn(
-                "configuration reloaded: {key} changed, but takes effect only after a restart",
-                key=key,
-            )
+            self._warn(f"{key} changed, but takes effect only after a restart")
         nothing = "nothing else changed" if needs_restart else "no change"
         self._log.info(
             "configuration reloaded: {words}",

@@ -39,6 +39,8 @@ DIVERTING_ROUTE: Final = b", diverting a route"
 REMOVING_AUTH: Final = b", removing authentication"
 """Warnings, which may follow `RELOADED`."""
 
+WITH_DETAILS: Final = b", with the details in the record"
+
 
 def result_address(pid: int) -> str:
     return f"\0crowd-reload-{pid}"

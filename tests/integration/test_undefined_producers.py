@@ -22,9 +22,11 @@ def test_first_start_and_apply_name_an_undefined_producer(tmp_path, capsys):
         status = main(["consumer", "apply", str(file), "--directory", str(tmp_path), *flags])
         return status, capsys.readouterr().err
 
-    tables = keys(acme=1) + excluding("audit", "acmee")
+    tables = keys(acme=1) + excluding("audit", "acmee") + excluding("crm", "apex")
     with closing(Single(tmp_path, 'listen = "127.0.0.1:PORT"', tables)) as node:
-        assert 'consumer audit has "acmee"' in node.log()
+        assert 'consumer crm has "apex"' in node.log()
+        logged = [x for x in node.log().splitlines() if "configuration warning" in x]
+        assert sum('"acmee"' in each for each in logged) == 1
         status, errors = apply("amce")
         assert (status, "amce" in errors) == (1, True)
         assert "partner" not in node.page("/api/consumers")[1]
@@ -32,3 +34,13 @@ def test_first_start_and_apply_name_an_undefined_producer(tmp_path, capsys):
             status, errors = apply(producer, *flags)
             assert status == 0
             assert f'WARNING: consumer partner has "{producer}"' in errors
+
+
+def test_reload_prints_the_name_that_the_node_logs(tmp_path, capsys):
+    with closing(Single(tmp_path, 'listen = "127.0.0.1:PORT"', keys(acme=1))) as node:
+        (file,) = tmp_path.glob("*.toml")
+        file.write_text(file.read_text() + excluding("partner", "future"))
+        for is_edited in (True, False):
+            assert main(["reload", "--directory", str(tmp_path)]) == 0
+            assert ('consumer partner has "future"' in capsys.readouterr().err) == is_edited
+        assert 'consumer partner has "future"' in node.log()

@@ -37,6 +37,7 @@ from crowd.node.reload_result import (
     STILL_REFUSED,
     STILL_WITHHELD,
     USING_SHORT_SECRET,
+    WITH_DETAILS,
     WITH_REASONS,
     WITHOUT_CONSUMER,
     result_address,
@@ -246,6 +247,8 @@ def _reload(pid: int, label: str) -> bytes:
     for part, text in _WARNINGS.items():
         if part in result:
             print_error(f"WARNING: {text}{label}")
+    for each in _problems_of(pid) if WITH_DETAILS in result else ():
+        print_error(f"from the node's log: {each}{label}")
     return result
 
 

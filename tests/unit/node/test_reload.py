@@ -113,7 +113,7 @@ def test_tables_that_are_not_in_force_are_logged_after_the_commit(node, file, te
     with capturedLogs() as events:
         done = node.reload.reload()
         clock.pump([0.05] * 21)
-    assert (done.called, events[-1]["words"]) == (True, warning.one_line_text)
+    assert (done.called, events[-1]["warning"]) == (True, warning.one_line_text)
 
 
 def test_new_route_is_logged_once(node, file):

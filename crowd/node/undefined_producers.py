@@ -149,11 +149,11 @@ def find_misspelled_keys(
     added = defined_producers(routes.new.values()) - known if routes.knows_messages else set()
     tables = {x.name: x for x in config.consumer_settings}
     in_force = {x.settings.name: x.settings for x in ledger.non_replay_consumers()}
-    for each in _similar_keys(config, added):
-        if (old := in_force.get(each.consumer)) is None:
-            continue
-        new = tables[each.consumer]
-        unused = unmatched_patterns(new, routes.new) - _patterns(old)
+    # Confirming a key in the table of a removed consumer would recreate that consumer.
+    removed = {x.name for x in ledger.removed_consumers.values()} - in_force.keys()
+    for each in (x for x in _similar_keys(config, added) if x.consumer not in removed):
+        old, new = in_force.get(each.consumer), tables[each.consumer]
+        unused = unmatched_patterns(new, routes.new) - (_patterns(old) if old else set())
         if not unused and each.producer not in named_producers(new):
             yield each
 

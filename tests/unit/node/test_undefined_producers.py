@@ -245,6 +245,27 @@ def test_new_key_cannot_nearly_match_a_wildcard(option):
         assert bool(objection(cluster, keys(**{"medico-eu": 1, name: 2}) + selective)) == is_refused
 
 
+@pytest.mark.parametrize("option", ["filter", "exclude"])
+@pytest.mark.parametrize(
+    ("names", "is_refused"), [(["medico-*"], True), (["medico-*", "x"], False)]
+)
+def test_new_key_cannot_nearly_match_the_name_in_a_new_consumer(option, names, is_refused):
+    old = table(name="other")
+    new = (
+        keys(acme=1, **{"medico-eu": 2, "medcio-uk": 3})
+        + old
+        + table(f"{option}.producer = {names}")
+    )
+    found = objection(start(keys(acme=1) + old), new)
+    assert '"medcio-uk" resembles "medico-*"' in found if is_refused else not found
+
+
+def test_table_of_a_removed_consumer_refuses_no_similar_key():
+    selective = table('exclude.producer = "acme"')
+    cluster = start(KEYS + selective).remove("shop")
+    assert not objection(cluster, keys(acme=1, globex=2, amce=3) + selective)
+
+
 def test_excluding_another_new_tenant_confirms_no_similar_key():
     cluster = start(KEYS + table('exclude.producer = "acme"'))
     new = keys(acme=1, globex=2, amce=3, hooli=4) + table('exclude.producer = ["acme", "hooli"]')

@@ -132,3 +132,21 @@ def test_text_filter_replays_only_matching_messages(nodes, capsys):
     assert replayed.keys() == set(matching_ids)
     assert min(replayed.values()) >= 2
     nodes.same_ledgers()
+
+
+def test_resume_warns_if_it_overrides_the_pause_of_the_replay_or_its_consumer(nodes, capsys):
+    def errors_of(*arguments):
+        assert main([*arguments, "--directory", str(nodes.directory / "nodes")]) == 0
+        return capsys.readouterr().err
+
+    body = nodes.directory / "lead.json"
+    body.write_text("{}")
+    nodes.fill(body, COUNT, connections=8)
+    wait_until_settled(nodes)
+    _, output = replay(nodes, capsys, "crm", "--yes", "--detach", "--rate", "1/s")
+    (name,) = (line.split()[0] for line in output.splitlines() if line.endswith("started"))
+    errors_of("consumer", "pause", "crm")
+    assert "consumer crm is paused" in errors_of("replay", "resume", name)
+    errors_of("replay", "pause", name)
+    assert f"also resumed the replay {name}" in errors_of("consumer", "resume", "crm")
+    assert "is paused" not in errors_of("replay", "resume", name)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import shlex
 import sys
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
@@ -22,6 +23,7 @@ from crowd.cli.admin_client import (
 from crowd.cli.arguments import CommandParser, normalize_rate_text
 from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import select_leader_or_freshest_node
+from crowd.cli.consumer_queries import fetch_consumers_from_node
 from crowd.cli.formatting import format_log_start_time, format_time
 from crowd.cli.freshness import (
     check_if_node_is_stale,
@@ -39,6 +41,7 @@ from crowd.cli.terminal import (
     print_line,
     require_confirmation,
 )
+from crowd.config.replays import original_name
 from crowd.model.errors import CrowdError, UsageError
 from crowd.model.units import format_count, format_duration
 
@@ -339,12 +342,23 @@ def pause_resume_or_cancel_replay(
         _report_cancellation(name, response)
     else:
         print_line(f"{name} {'paused' if action == 'pause' else 'resumed'}")
+    if action == "resume":
+        _warn_if_consumer_is_paused(endpoint, name)
     return 0
+
+
+def _warn_if_consumer_is_paused(endpoint: AdminEndpoint, replay: str) -> None:
+    name = original_name(replay)
+    with suppress(AdminClientError):  # this must not make a finished change fail
+        if any(x["name"] == name and x["paused"] for x in fetch_consumers_from_node(endpoint)):
+            print_error(f"warning: consumer {name} is paused, but its replay now delivers to it")
 
 
 def _report_cancellation(name: str, response: JsonObject) -> None:
     result = f"{name} cancelled with {format_count(response['left'], 'message')} pending"
     if response["left"]:
+        if response["again"].get("text"):
+            result += ", of which some may lack the text"
         print_line(f"{result}. To continue the replay, run:")
         print_line(f"  crowd replay {format_args_to_continue_replay(response['again'])}")
     else:

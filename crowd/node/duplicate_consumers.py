@@ -17,6 +17,7 @@ from crowd.ledger.renames import Fingerprint, Resemblance, replaces, resemblance
 from crowd.ledger.table_changes import altering_options
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.previous_file import current_member
+from crowd.node.producer_filters import select_different_producers
 from crowd.node.route_warnings import abbreviate_names
 
 if TYPE_CHECKING:
@@ -91,7 +92,8 @@ def _replaced_pairs(
         for new in (x for x in consumers if x.id > old.id and x.route_mask & old.route_mask):
             level = fingerprints[old.id].resemblance(fingerprints[new.id])
             is_similar = Resemblance.ADDRESS < level < Resemblance.DESTINATION_AND_FILTER
-            if is_similar and replaces(new, old, ledger):
+            is_replaced = is_similar and replaces(new, old, ledger)
+            if is_replaced and not select_different_producers(old.settings, new.settings):
                 yield old, new
 
 

@@ -101,6 +101,23 @@ def passes_no_producer(consumer: ConsumerSettings, routes: Mapping[str, RouteSha
     return bool(names) and not any(_for_producer(tables, each) for each in names)
 
 
+def select_different_producers(first: ConsumerSettings, second: ConsumerSettings) -> bool:
+    """Return True if no producer's messages can pass both; False if unsure."""
+
+    def may_pass(consumer: ConsumerSettings, name: str) -> bool:
+        is_excluded = () in _for_producer(consumer.exclude or (), name)
+        return not is_excluded and bool(_for_producer(consumer.filter or ((),), name))
+
+    def lists_producers(consumer: ConsumerSettings) -> bool:
+        tables = consumer.filter or ((),)
+        return all(any(x.reads_producer and not x.globs for x in each) for each in tables)
+
+    listing = next(filter(lists_producers, (first, second)), None)
+    return listing is not None and not any(
+        may_pass(first, name) and may_pass(second, name) for name in named_producers(listing)
+    )
+
+
 def admits_excluded_producer(
     old: ConsumerSettings, new: ConsumerSettings, route: RouteShape
 ) -> bool:

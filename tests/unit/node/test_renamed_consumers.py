@@ -665,3 +665,25 @@ def test_warnings_about_a_split_consumer_agree_on_dropping_its_backlog(tmp_path)
         cluster._command(PauseOrResumeConsumer(paused, "pause"))
         found = tracker.current_warnings(parse(split))
         assert [expected in each.do for each in found if "twice" in each.title] == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("old", "other", "is_reported"),
+    [
+        ('exclude.producer = "a"', 'filter.producer = "a"', False),
+        ('filter.producer = "b"', 'filter.producer = "a"', False),
+        ('filter.producer = "a"', 'exclude.producer = ["a", "b"]', False),
+        ('exclude = {producer = "a", "json:/x" = 1}', 'filter.producer = "a"', True),
+        ('exclude.producer = "a"', 'filter.producer = ["a", "b"]', True),
+        ('exclude.producer = "a"', 'filter.producer = ["a", "b*"]', True),
+        ('exclude.producer = "a"', 'filter = [{producer = "a"}, {"json:/x" = 1}]', True),
+    ],
+)
+def test_consumers_of_different_producers_are_no_duplicates(old, other, is_reported, tmp_path):
+    routes = keys(a=1, b=2)
+    before = routes + crm(old, name="shop") + crm(other, name="tenant")
+    after = routes + crm(other, name="tenant")
+    cluster = roll_out(start(before), after)
+    tracker = ConsumerWarningTracker(str(tmp_path), cluster.ledger)
+    tracker.current_warnings(parse(before))
+    assert any("twice" in x.title for x in tracker.current_warnings(parse(after))) == is_reported

@@ -1,11 +1,14 @@
 """Closes the routes on which this node's file admits what the cluster has revoked (`crowd.node.revocations`).
 
 A node that was already serving at the revocation only warns. It is usually the next one in a rolling
-reload, and its 503s would reach every client of the route.
+reload, and its 503s would reach every client of the route. That ends if a consumer which its file has
+on that route is then removed: the revoked client's messages could get 200 and reach nobody.
 """
 
 from __future__ import annotations
 
+from functools import reduce
+from operator import or_
 from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
@@ -14,6 +17,7 @@ from crowd.config.access_rules import access_of
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.access_verdict import AccessVerdict, RevokedGrant, dropped_checks, judge_file
 from crowd.node.grants import PAIRS_MAX
+from crowd.node.removed_tables import removed_consumers_of
 from crowd.node.revocation_notices import RevocationNotices
 from crowd.node.route_warnings import abbreviate_names
 
@@ -61,6 +65,8 @@ class RevokedAccess:
         self._verdict = AccessVerdict(set(), set())
         self._tolerated: set[RevokedGrant] = set()
         self._closed: frozenset[str] = frozenset()
+        self._subscriptions: object = None
+        self._removed: dict[str, int] = {}
 
     def replace_file(self, access: FileAccess) -> None:
         self._access = access
@@ -77,7 +83,19 @@ class RevokedAccess:
     def closed_paths(self) -> frozenset[str]:
         if self._compared is not self._history_token():
             self._compare(was_serving=self._has_caught_up)
+        if self._subscriptions is not self._engine.ledger.subscriptions_token:
+            self._close_routes_of_removed_consumers()
         return self._closed
+
+    def _close_routes_of_removed_consumers(self) -> None:
+        ledger, earlier = self._engine.ledger, self._removed
+        self._subscriptions = ledger.subscriptions_token
+        self._removed = removed_consumers_of(self._node, ledger)
+        if mask := reduce(or_, (self._removed[x] for x in self._removed.keys() - earlier), 0):
+            self._tolerated = {
+                x for x in self._tolerated if not mask & ledger.route_bitmask_for_paths([x.path])
+            }
+            self._closed = _paths_of(self._verdict.denied - self._tolerated)
 
     def is_outdated(self) -> bool:
         self.closed_paths()

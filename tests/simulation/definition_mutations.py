@@ -750,6 +750,11 @@ DEFINITIONS = (
         "crowd/node/revoked_access.py", "        if was_serving:", "        if True:", profile="files", seeds=150,
     ),
     Mutation(
+        "revision: a revoked client outlasts its consumer", "a running member closes a revoked route once its consumer is removed",
+        "crowd/node/revoked_access.py", "            self._close_routes_of_removed_consumers()", "            pass",
+        test="tests/unit/node/test_revoked_access.py::test_running_member_closes_a_revoked_route_once_its_consumer_is_removed",
+    ),
+    Mutation(
         "revision: a revocation waits for the log", "a member that is behind applies its peers' revocations",
         "crowd/node/revocation_notices.py", "if notice.index > self._index:", "if False:",
         profile="files", seeds=150,

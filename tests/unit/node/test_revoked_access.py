@@ -356,3 +356,26 @@ def test_route_that_stops_storing_stays_revoked_unless_a_majority_opens_it(proxi
     replace_machine(cluster, "c", OPEN + OTHER)
     assert closed(roll_out(cluster, proxied + PROXIED + OTHER, "a")) == {"/k"}
     assert closed(roll_out(cluster, proxied + PROXIED + OTHER, "b")) == paths
+
+
+HR = table('filter.producer = "hr"', "hr")
+SHARED = table('exclude.producer = "hr"')
+
+
+def test_running_member_closes_a_revoked_route_once_its_consumer_is_removed():
+    cluster = roll_out(start(TWO + SHARED + HR), ONE + SHARED, "ab")
+    assert (closed(cluster), is_ready(cluster, "c")) == (set(), True)
+    cluster.remove("hr")
+    assert (closed(cluster), is_ready(cluster, "c")) == ({"/k"}, False)
+    assert post(cluster, "c", "/k") is RouteNotReplicatedError
+    assert not closed(roll_out(cluster, ONE + SHARED, "c"))
+
+
+def test_earlier_removal_of_a_consumer_does_not_stop_a_rolling_reload():
+    cluster = start(TWO + SHARED + HR).remove("hr")
+    assert not closed(roll_out(cluster, ONE + SHARED, "ab"))
+
+
+def test_removal_of_another_routes_consumer_closes_nothing():
+    other = OTHER + table('routes = ["/other"]', "audit")
+    assert not closed(roll_out(start(TWO + other), ONE + other, "ab").remove("audit"))

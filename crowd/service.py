@@ -537,7 +537,7 @@ class Node(Service):
             load=lambda file: load_with_defaults_and_warnings(file, self._selection, secret_warning),
             recorded_files=lambda: self._record.files, record_keys=self._record.set_written_keys,
             record_problems=self._record.set_reload_problems, is_record_saved=lambda: not self._record.is_saving,
-            rebuild_routes=self._rebuild_routes,
+            rebuild_routes=self._rebuild_routes, member_refusals=self._config_monitor.refusals_of_members_with,
         )  # fmt: skip
 
     def _peer_transport_factory(

@@ -7,14 +7,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from crowd.config.options import CONSUMER, IDEMPOTENCY_LIMITS
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.consumer_warnings import ConsumerWarningTracker
 from crowd.node.definition_diff import changed_options
+from crowd.node.foreign_selections import routes_with_foreign_selections
 from crowd.node.key_warnings import cluster_key_warnings
 from crowd.node.producer_warnings import ProducerWarnings
+from crowd.node.removed_tables import removed_table_warnings
 from crowd.node.restored_node import awaited_node_warning
+from crowd.node.route_edits import route_shapes
 from crowd.node.route_gate import is_file_applied
 from crowd.node.route_warnings import (
     abbreviate_names,
@@ -63,9 +68,22 @@ class ConfigMonitor:
         about_consumers = self._consumers.current_warnings(own)
         overridden = overridden_table_warnings(own, ledger, self._file.lost_variables)
         about_routes = list(route_warnings(ledger, own.routes))
-        about_routes += self._producers.current(ledger, self._file.route_shapes)
+        unlisted = self._consumers.missing_from(own)
+        about_routes += self._producers.current(ledger, self._file.route_shapes, unlisted)
         keys = cluster_key_warnings(own, (x.settings for x in ledger.non_replay_consumers()))
         return [*refusals, *kept, *about_routes, *keys, *about_consumers, *overridden]
+
+    def refusals_of_members_with(self, previous: Configuration) -> Iterator[ConfigWarning]:
+        """Predict the 503s of the members that still have the file which this node has replaced."""
+        ledger, own = self._engine.ledger, self._file.configuration
+        files = ledger.revisions.files.items() if previous.file_hash != own.file_hash else ()
+        for node in sorted(x for x, file in files if file.file_hash == previous.file_hash):
+            theirs = replace(previous, node=replace(previous.node, name=node))
+            refused = routes_with_foreign_selections(theirs, route_shapes(theirs), ledger)
+            served = {*(ledger.served_routes(node) or ())} - {*map(ledger.route_id, refused)}
+            for each in refusal_warnings(ledger, node, theirs.routes, served):
+                do = "reload it with this file"
+                yield each._replace(kind=WarningKind.ROUTE_REFUSED_ELSEWHERE, do=do)
 
     def refusals(self) -> list[ConfigWarning]:
         """Warn of what this node refuses to accept or deliver. Other members cannot find it all in the ledger."""
@@ -214,13 +232,7 @@ def overridden_table_warnings(
         names = [f"{first.name} ({', '.join(each.name for each in changes)})"]
         names += [each.name for each in differing[1:]]
         yield _overridden_warning(names, first.name, local_config.node.name)
-    if removed := [each.name for each in local_config.consumers if each.name not in in_force]:
-        yield ConfigWarning(
-            WarningKind.CONSUMER_REMOVED,
-            "A removed consumer is still in the configuration file",
-            f"{file} still defines {abbreviate_names(removed)}, which an operator removed",
-            "delete the table, or recreate the consumer with `crowd consumer apply`",
-        )
+    yield from removed_table_warnings(local_config, ledger)
     limits = ledger.idempotency.limits
     if changes := changed_options(IDEMPOTENCY_LIMITS, local_config.idempotency, limits):
         values = " and ".join(f"limits.{each.name} = {each.new}" for each in changes)

@@ -95,7 +95,7 @@ class ConsumerWarningTracker:
         ]
         hashes = ledger.config_hash_by_node
         if all(hashes.get(member) == local_config.file_hash for member in ledger.members):
-            orphans = {x.settings.name for x in consumers if x.id in self._from_file} - named
+            orphans = self.missing_from(local_config)
             # A duplicate's warning has stricter advice, which also keeps the order at its destination.
             advice = {
                 name: "" if name in duplicates else orphan_backlog_advice(each, ledger)
@@ -104,6 +104,11 @@ class ConsumerWarningTracker:
             }
             found += _orphan_warnings(advice, consumers, local_config.routes) if orphans else ()
         return found
+
+    def missing_from(self, config: Configuration) -> set[str]:
+        """Return the consumers that came from a file, and for which `config` has no table."""
+        consumers = (x for x in self._ledger.non_replay_consumers() if x.id in self._from_file)
+        return {x.settings.name for x in consumers} - {x.name for x in config.consumers}
 
     def _save_if_changed(self) -> None:
         """Save which consumers came from a file. No fsync: losing it would only suppress a warning."""

@@ -226,7 +226,7 @@ def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
             "is not in the file; to allow that, first add the consumer's table to every member's file. "
             "It also refuses to change a value that a filter reads, such as a producer or path variable, unless you edit that filter too. "
             "What only a replaced or removed `exclude` matches becomes a dead letter during the rollout; to deliver it, edit that separately. "
-            "Reload every member before you remove a consumer, or an outdated one may respond 503"
+            "Reload every member before you remove a consumer, or an outdated one may respond 503, or accept messages that reach nobody"
         )
 
 

@@ -10,7 +10,7 @@ from crowd.node.route_warnings import NAMES_SHOWN_MAX, abbreviate_names
 from crowd.node.undefined_producers import misspellings
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Container, Iterator, Mapping, Sequence
     from collections.abc import Set as AbstractSet
 
     from crowd.config.settings import ConsumerSettings
@@ -25,8 +25,12 @@ class ProducerWarnings:
         self._inputs: object = None
         self._warnings: tuple[ConfigWarning, ...] = ()
 
-    def current(self, ledger: Ledger, routes: Mapping[str, RouteShape]) -> Sequence[ConfigWarning]:
-        consumers = [each.settings for each in ledger.non_replay_consumers()]
+    def current(
+        self, ledger: Ledger, routes: Mapping[str, RouteShape], unlisted: Container[str] = ()
+    ) -> Sequence[ConfigWarning]:
+        """Omit the `unlisted` consumers, for which this node's file has no table to correct."""
+        in_force = (each.settings for each in ledger.non_replay_consumers())
+        consumers = [each for each in in_force if each.name not in unlisted]
         # These values are replaced, never modified, so the comparison mostly ends at their identity.
         if (inputs := (consumers, routes, ledger.producer_names.defined)) != self._inputs:
             self._inputs, self._warnings = inputs, tuple(_find_warnings(*inputs))

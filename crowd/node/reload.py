@@ -44,6 +44,7 @@ from crowd.node.reload_result import (
     NEEDS_EVERY_MEMBER,
     NOT_COMMITTED,
     NOT_IN_FORCE,
+    OTHERS_REFUSING,
     RAISING_FORMAT,
     REFUSING_MESSAGES,
     REJECTED,
@@ -81,6 +82,7 @@ _COMMIT_POLLS_MAX: Final = 60
 _RESULT_BY_KIND: Final = {
     WarningKind.ROUTE_WITHOUT_CONSUMER: WITHOUT_CONSUMER,
     WarningKind.ROUTE_REFUSED: NOT_IN_FORCE + REFUSING_MESSAGES,
+    WarningKind.ROUTE_REFUSED_ELSEWHERE: OTHERS_REFUSING,
     WarningKind.ACCESS_CLOSED: REFUSING_MESSAGES,
     WarningKind.ACCESS_OUTDATED: KEEPING_REVOKED_ACCESS,
     WarningKind.UNDEFINED_PRODUCER: BYPASSING_CONSUMER,
@@ -149,6 +151,8 @@ class ConfigReloader:
     is_record_saved: Callable[[], bool] = lambda: True
     rebuild_routes: Callable[[Configuration], Awaitable[None]] = lambda _: succeed(None)
     """Makes the routes of the configuration in use reread their secrets, as `apply` also does."""
+    member_refusals: Callable[[Configuration], Iterable[ConfigWarning]] = lambda _: ()
+    """Warns of the 503s that the committed file causes on the members which have the given one."""
 
     def __post_init__(self) -> None:
         self._reload_lock = DeferredLock()
@@ -263,7 +267,7 @@ class ConfigReloader:
             USING_SHORT_SECRET: found.short_secrets,
         }
         result += b"".join(part for part, warnings in warned.items() if warnings)
-        result += await self._report_effect_on_cluster()
+        result += await self._report_effect_on_cluster(old)
         result += REMOVING_AUTH if lost_auth else b""
         self.record_problems(self._details)
         has_details = self._details and await self._wait_until(self.is_record_saved)
@@ -293,7 +297,7 @@ class ConfigReloader:
             await deferLater(self.reactor, _COMMIT_POLL_S)
         return False
 
-    async def _report_effect_on_cluster(self) -> bytes:
+    async def _report_effect_on_cluster(self, old: Configuration) -> bytes:
         """Log where the cluster falls short of the file, and return those warnings of the result."""
         if not await self._wait_until(self.is_committed):
             if withheld := [
@@ -304,6 +308,7 @@ class ConfigReloader:
             self._log.warn("configuration reloaded, but the cluster has not committed it yet")
             return NOT_COMMITTED
         warnings = [each for each in self.cluster_warnings() if each.kind in _RESULT_BY_KIND]
+        warnings += self.member_refusals(old)
         for each in warnings:
             self._warn(each.one_line_text)
         return b"".join(sorted({_RESULT_BY_KIND[each.kind] for each in warnings}))

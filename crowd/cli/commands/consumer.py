@@ -277,7 +277,7 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
         names = {each["name"] for each in (consumer, *replays)}
         require_protected_redeliveries(endpoint, names, "pass --backlog drop")
         IdleRemoval(endpoint, name, poller).run()
-    hint = "if a configuration file still has its table, delete that, or its next edit recreates the consumer"
+    hint = "if a configuration file still has its table, delete that and reload, or its next edit recreates the consumer"
     poller.print_result(f"consumer {name} removed; {hint}", "remove", name=name)
     for each in (consumer, *replays):
         for warning in _removal_warnings(each):

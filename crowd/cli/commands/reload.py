@@ -29,6 +29,7 @@ from crowd.node.reload_result import (
     NEEDS_EVERY_MEMBER,
     NOT_COMMITTED,
     NOT_IN_FORCE,
+    OTHERS_REFUSING,
     RAISING_FORMAT,
     REFUSING_MESSAGES,
     RELOADED,
@@ -62,6 +63,7 @@ _WARNINGS: Final = {
     "the node's log names it",
     USING_SHORT_SECRET: "a signature secret is so short that it may be cut off; the node's log names it",
     REFUSING_MESSAGES: "the node now responds 503 on some routes; `crowd status` names them",
+    OTHERS_REFUSING: "other members respond 503 on some routes; if this file is the current one, reload them with it now",
     STILL_WITHHELD: "the node still withholds this file, and is not ready; `crowd status` has the reason and the steps",
     NOT_IN_FORCE: (
         "the cluster keeps definitions that differ from the file; the node's log "

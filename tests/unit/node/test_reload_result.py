@@ -9,9 +9,13 @@ import pytest
 from twisted.internet.task import Clock
 
 from crowd.cli import main
-from crowd.model.errors import ConfigurationError, UpgradeRequiredError
+from crowd.model.errors import ConfigurationError, RouteNotReplicatedError, UpgradeRequiredError
 from crowd.model.warning import ConfigWarning, WarningKind
+from crowd.node.config_warnings import ConfigMonitor
+from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_reload import FILE, MORE, Node
+from tests.unit.node.test_revisions import post, roll_out, start
+from tests.unit.node.test_route_edits import keys, table
 
 
 @pytest.fixture
@@ -29,6 +33,7 @@ def node(tmp_path):
         (WarningKind.CONSUMER_OVERRIDDEN, "crowd consumer apply"),
         (WarningKind.ROUTE_REFUSED, "responds 503"),
         (WarningKind.ROUTE_REFUSED, "crowd consumer apply"),
+        (WarningKind.CONSUMER_REMOVED_ELSEWHERE, ""),  # a normal step of a rollout
         (WarningKind.ROUTE_WITHOUT_CONSUMER, "no consumer"),
         (WarningKind.DUPLICATE, "one destination"),
         (WarningKind.ROUTE_DIVERTED, "dead letters"),
@@ -40,6 +45,35 @@ def test_file_that_the_cluster_falls_short_of_is_reported(node, capsys, kind, ex
     assert main(["reload", str(os.getpid())]) == 0
     printed = capsys.readouterr().err
     assert (expected in printed, bool(printed)) == (True, bool(expected))
+
+
+def test_503_of_another_member_is_reported(node, capsys):
+    warning = ConfigWarning(WarningKind.ROUTE_REFUSED_ELSEWHERE, "", "", "")
+    node.reload.member_refusals = lambda _: [warning]
+    assert main(["reload", str(os.getpid())]) == 0
+    assert "other members respond 503" in capsys.readouterr().err
+
+
+SHARED = table('exclude.producer = "hr"')
+
+
+@pytest.mark.parametrize("others", ["", "b", "bc"])
+@pytest.mark.parametrize(
+    ("new", "is_refused"),
+    [
+        (keys(shop=1) + table(), True),
+        (keys(shop=1) + SHARED, False),
+        (keys(shop=1, hr=2) + table(), False),
+    ],
+    ids=["key and exclusion", "key", "exclusion"],
+)
+def test_predicted_503s_are_those_of_the_members_without_the_edit(new, is_refused, others):
+    old = keys(shop=1, hr=2) + SHARED
+    cluster = roll_out(start(old), new, f"{others}a")
+    monitor = ConfigMonitor(cluster.engines["a"], cluster.proposers["a"])
+    predicted = [each.why.split()[1] for each in monitor.refusals_of_members_with(parse(old))]
+    actual = [x for x in "bc" if post(cluster, x, "/k") is RouteNotReplicatedError]
+    assert predicted == actual == [x for x in "bc" if is_refused and x not in others]
 
 
 def test_reload_without_a_quorum_ends_with_a_warning(node, capsys):

@@ -32,7 +32,7 @@ from crowd.model.idempotency import (
 from crowd.model.message import Position
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Sequence
+    from collections.abc import Callable, Container, Sequence
 
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.position_index import PositionIndex
@@ -152,12 +152,23 @@ class ErasureTracker:
             self._tasks.append(ErasureTask(log_index, log_index, frozenset(), {log_index: offsets}))
 
     def erase_dead_letters_of_erased_messages(
-        self, log_index: Index, payloads: Sequence[DeadLetterPayload]
+        self,
+        log_index: Index,
+        payloads: Sequence[DeadLetterPayload],
+        may_be_erased: Callable[[Position], bool],
     ) -> None:
-        """If the entry at `log_index` dead-letters erased messages, queue their overwriting there."""
-        erased = frozenset(each.position for each in payloads if each.position in self.positions)
-        if erased:
-            self._tasks.append(ErasureTask(log_index, log_index, erased, {}))
+        """If the entry at `log_index` dead-letters erased messages, queue their overwriting there.
+
+        `may_be_erased` decides for those whose erasure would not be recorded. The task has offsets,
+        because positions would also select that message's earlier entries, which a follower may need.
+        """
+        offsets = {
+            offset
+            for offset, each in enumerate(payloads)
+            if each.position in self.positions or may_be_erased(each.position)
+        }
+        if offsets:
+            self._tasks.append(ErasureTask(log_index, log_index, frozenset(), {log_index: offsets}))
 
     def note_search_text_for_erasure(
         self, log_index: Index, command: Command, consumer_names: Container[str]

@@ -488,7 +488,18 @@ class Ledger(LedgerQueries):
 
     def _create_dead_letters(self, command: CreateDeadLetters, consumer: Consumer | None) -> None:
         self.dead_letters.add_dead_letters(command, consumer, self.log_time_us)
-        self.erasures.erase_dead_letters_of_erased_messages(self.applied_index, command.letters)
+        self.erasures.erase_dead_letters_of_erased_messages(
+            self.applied_index, command.letters, self._may_be_erased_without_record
+        )
+
+    def _may_be_erased_without_record(self, position: Position) -> bool:
+        """Cover a dead letter, which outlives its entry: a redelivery can fail just after its erasure."""
+        return (
+            self.format >= ERASE_SINCE
+            and position <= self.compactable_position
+            and not self.dead_letters.has_message_of_any_consumer(position)
+            and all(each.is_settled(position) for each in self.consumers.values())
+        )
 
     def _erase_messages(self, positions: Sequence[Position]) -> None:
         """Queue the erasure of these messages, purge their dead letters and stop their delivery."""

@@ -13,8 +13,9 @@ the search text of every finished replay whose definition it reads.
 If the position index has forgotten a message's entry, the pass blanks all accepted messages that
 the index has forgotten. Those are compactable, so no consumer reads them there.
 
-Invariant: a dead letter's payload is blanked only if its message is erased. A dead letter outlives
-the compaction of its entry, and a node that applies the entry takes the payload from it.
+Invariant: a dead letter's payload is blanked only if its message is erased, or the ledger has ignored
+it. A dead letter outlives the compaction of its entry, and a node that applies the entry takes the
+payload from it.
 """
 
 from __future__ import annotations
@@ -136,7 +137,13 @@ class _LogErasurePass:
             erased = {at for at, each in enumerate(value.positions) if each in self._positions}
             value = erase_messages(value, erased | self._offsets_by_index.get(index, set()))
         elif isinstance(value, CreateDeadLetters):
-            value = erase_payloads_in_command(value, self._positions)
+            late = self._offsets_by_index.get(index, ())
+            erased = {
+                each.position
+                for at, each in enumerate(value.letters)
+                if each.position in self._positions or at in late
+            }
+            value = erase_payloads_in_command(value, erased)
         elif isinstance(value, IdempotentOperatorCommand) and isinstance(
             value.command, ApplyConfig
         ):

@@ -65,6 +65,14 @@ class ErasedIsGone(Check):
         self._places = {}
         """By (session, batch number, offset): the position of the message or of its original."""
         self._copies = set()
+        self._ignored_letters = set()
+        """The log indexes and positions of the payloads for released messages that no consumer needs."""
+
+    def command_applied(self, command, ledger):
+        for letter in command.letters if isinstance(command, CreateDeadLetters) else ():
+            is_kept = any(x.position == letter.position for x in ledger.dead_letters.values())
+            if letter.position <= ledger.compactable_position and not is_kept:
+                self._ignored_letters.add((ledger.applied_index, letter.position))
 
     def batch(self, batch):
         erased, beginning = self.truth.model.erased, batch.ledger.compactable_position
@@ -114,7 +122,10 @@ class ErasedIsGone(Check):
                 self.fail(f"{process.name} has wrongly erased or kept the headers in entry {index}")
         if isinstance(value, CreateDeadLetters):
             for letter in value.letters:
-                if (letter.position in model.erased) != is_tombstone(letter.message):
+                is_blank = is_tombstone(letter.message)
+                if is_blank and (index, letter.position) in self._ignored_letters:
+                    continue
+                if (letter.position in model.erased) != is_blank:
                     self.fail(
                         f"{process.name} has a wrongly erased or kept letter of {letter.position} in entry {index}"
                     )

@@ -50,6 +50,17 @@ ERASED = (
         profile="erased", seeds=200,
     ),
     Mutation(
+        "a late dead letter survives an erasure", "a redelivery that fails after an erasure leaves no copy",
+        "crowd/ledger/erasures.py", " or may_be_erased(each.position)", "",
+        test="tests/unit/replica/test_blank_dead_letters.py"
+        "::test_replay_that_fails_after_the_erasure_of_its_dead_letter_leaves_no_copy",
+    ),
+    Mutation(
+        "a failed redelivery is blanked", "only a payload that the ledger ignores is blanked without an erasure",
+        "crowd/ledger/ledger.py", "            and not self.dead_letters.has_message_of_any_consumer(position)\n", "",
+        profile="letters", seeds=200,
+    ),
+    Mutation(
         "a new consumer gets erased messages", "erased messages are settled for new consumers",
         "crowd/ledger/ledger.py",
         "            consumer.skip_ranges(self.erasures.positions)\n", "            pass\n",
@@ -75,9 +86,9 @@ ERASED = (
         "blank and replicate other dead letters",
         "an erasure spares other dead letters, and released entries are not replicated",
         "crowd/storage/erasure.py",
-        "            value = erase_payloads_in_command(value, self._positions)\n",
+        "            value = erase_payloads_in_command(value, erased)\n",
         "            value = erase_payloads_in_command(\n"
-        "                value, range(1 << 62) if index < self._erase_all_below_index else self._positions\n"
+        "                value, range(1 << 62) if index < self._erase_all_below_index else erased\n"
         "            )\n",
         profile="combined", seeds=20,
         also=((

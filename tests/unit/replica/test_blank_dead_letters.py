@@ -200,3 +200,38 @@ def test_corrupt_entry_is_repaired_only_from_a_copy_that_is_not_blank():
     engine.repairs.on_fetch_response(EntryFetched(*blank))  # as an older peer responds
     cluster.run_until(lambda: engine.repairs.repaired_entries).run(0.5)
     assert command_at(engine, index).letters[0].message == ORDER
+
+
+def fail_replay_late(cluster, *positions):
+    """Log the failure of redeliveries that were in flight, and wait for any rewriting."""
+    letters = tuple(
+        DeadLetterPayload(each, "dead", "answer", 400, "no", 1, 0, 0, ORDER) for each in positions
+    )
+    assert cluster.engines[cluster.leader].try_propose(CreateDeadLetters(1, letters))
+    cluster.run(1).run_until(lambda: settled(cluster))
+
+
+def test_replay_that_fails_after_the_erasure_of_its_dead_letter_leaves_no_copy():
+    cluster = with_released_dead_letter()
+    leader = cluster.engines[cluster.leader]
+    assert leader.ledger.compactable_position > leader.ledger.dead_letters[1].position == 2
+    for command in (ReplayDeadLetters(1, (1,)), EraseMessages((2,))):
+        assert leader.try_propose(command)
+    cluster.run(1).run_until(lambda: settled(cluster))
+    assert files_containing(cluster, ORDER) == []
+    fail_replay_late(cluster, 2)
+    assert files_containing(cluster, ORDER) == []
+    cluster.converge()
+
+
+def test_failed_replay_of_a_released_dead_letter_keeps_its_payload():
+    cluster = with_released_dead_letter()
+    assert cluster.engines[cluster.leader].try_propose(ReplayDeadLetters(1, (1,)))
+    fail_replay_late(cluster, 1, 2)
+    for name, engine in cluster.engines.items():
+        indexes = range(2, engine.journal.last_index + 1)
+        *_, last = (x for i in indexes if type(x := command_at(engine, i)) is CreateDeadLetters)
+        assert [each.message for each in last.letters] == [bytes(len(ORDER)), ORDER]
+        assert cluster.read(name, 2) == ORDER
+    cluster.converge()
+    assert alerts(cluster) == []

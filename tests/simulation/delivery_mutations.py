@@ -695,6 +695,11 @@ DELIVERY = (
         profile="poison",
     ),
     Mutation(
+        "a compacted message stops its consumer", "a wait or an attempt may outlast its message's entry",
+        "crowd/delivery/message_reader.py", "            if position > self._ledger.compactable_position:\n                raise\n", "            raise\n",
+        test="tests/unit/waiting/test_compacted_messages.py::test_attempt_fails_after_the_compaction",
+    ),
+    Mutation(
         "never skip when full", "with when_full = skip, a full backlog skips new messages",
         "crowd/ledger/consumers.py",
         'self._skips_when_full = settings.when_full == "skip"', "self._skips_when_full = False",

@@ -574,6 +574,11 @@ class BacklogsAreBounded(Check):
         super().__init__(checks)
         self._full_since_s = {}
         self._took_s = {}
+        self._started_s = 0.0
+
+    def opened(self, process, journal):
+        """Note a start: a node queues requests before it has the log that shows a full backlog."""
+        self._started_s = self.world.now
 
     def backlog_grew(self, consumer, before_bytes, now_s, is_skipped):
         definition = consumer.definition
@@ -597,7 +602,7 @@ class BacklogsAreBounded(Check):
         stopped_s = max(
             (process.stopped_until_s for process in self.cluster.processes()), default=0.0
         )
-        if now_s - max(since_s, stopped_s) > late_s:
+        if now_s - max(since_s, stopped_s, self._started_s) > late_s:
             self.fail(
                 f"{consumer.name} has had {before_bytes} bytes for {now_s - since_s:.1f} s, but its "
                 "messages are still accepted"

@@ -49,8 +49,9 @@ def require_no_unintended_drop(
             raise _refusal(f"{drop}: {cause}", _FINISH_ROLLOUT)
         if each.in_rollout and each.narrows_filter:
             raise _refusal(f"{drop}: its last edit has not reached every member", _FINISH_ROLLOUT)
-        if has_routes and each.is_outvoted and (messages or keys):
-            effect = drop if messages else f"consumer {name} would change {keys}"
+        if has_routes and each.is_outvoted and (messages or keys or each.widens_filter):
+            other = f"change {keys}" if keys else "get messages that it now excludes"
+            effect = drop if messages else f"consumer {name} would {other}"
             raise _refusal(
                 f"{effect}: most members have another table, so this file may be outdated, or not rolled out yet",
                 "Give its node the current file, or reload the other nodes with this one",

@@ -31,6 +31,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     - ``lost_routes``: the routes that the consumer would no longer receive.
     - ``diverted_routes``: those whose pending messages would become dead letters.
     - ``narrows_filter``: it may drop a message that it would now receive or keep as a dead letter.
+    - ``widens_filter``: it may pass a message that the definition in force excludes.
     - ``unsafe_options``: the other changed options, except for those that only set the pace.
     - ``alters_lost_routes``: such an option can alter or discard the last messages of a route that the table gives up.
     - ``sends_more``: it gains a stored route, a destination, fields or headers, or loses a condition.
@@ -55,6 +56,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     lost_routes: tuple[str, ...] = ()
     diverted_routes: tuple[str, ...] = ()
     narrows_filter: bool = False
+    widens_filter: bool = False
     unsafe_options: tuple[str, ...] = ()
     alters_lost_routes: bool = False
     sends_more: bool = False
@@ -108,6 +110,7 @@ def effects_of_command(
         lost_routes=_paths(state, lost),
         diverted_routes=_paths(state, diverted),
         narrows_filter=narrows or not all(map(FilterText.of(new).passes_all_of, earlier)),
+        widens_filter=may_exclude_more(new, old) and not begins_rollout,
         unsafe_options=tuple(unsafe_options(old, new)),
         alters_lost_routes=_alters_routes(
             state, consumer, new, lost | (before & ~defined), diverted

@@ -150,6 +150,8 @@ def test_table_during_a_rollout_must_pass_both_filters():
     [
         (UNSUBSCRIBED, BOTH),
         (NARROW, WIDE),
+        (WIDE, NARROW),
+        (BOTH, BOTH + 'exclude."header:X" = "1"'),
         (BOTH + 'dead_letter.max_age = "1 h"', BOTH),
         (BOTH + 'when_full = "skip"', BOTH),
     ],

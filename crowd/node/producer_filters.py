@@ -101,12 +101,14 @@ def passes_no_producer(consumer: ConsumerSettings, routes: Mapping[str, RouteSha
     return bool(names) and not any(_for_producer(tables, each) for each in names)
 
 
+def may_pass(consumer: ConsumerSettings, name: str) -> bool:
+    """Return whether any message of the producer can pass `filter` and `exclude`."""
+    is_excluded = () in _for_producer(consumer.exclude or (), name)
+    return not is_excluded and bool(_for_producer(consumer.filter or ((),), name))
+
+
 def select_different_producers(first: ConsumerSettings, second: ConsumerSettings) -> bool:
     """Return True if no producer's messages can pass both; False if unsure."""
-
-    def may_pass(consumer: ConsumerSettings, name: str) -> bool:
-        is_excluded = () in _for_producer(consumer.exclude or (), name)
-        return not is_excluded and bool(_for_producer(consumer.filter or ((),), name))
 
     def lists_producers(consumer: ConsumerSettings) -> bool:
         tables = consumer.filter or ((),)

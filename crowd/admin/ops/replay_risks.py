@@ -6,11 +6,14 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from crowd.ledger.producer_names import REVOKED
 from crowd.model.units import format_count
+from crowd.node.producer_filters import may_pass
 from crowd.node.route_warnings import abbreviate_names
 
 if TYPE_CHECKING:
     from crowd.config.settings import ConsumerSettings
+    from crowd.ledger import Ledger
 
 _OLD_NAMES = "Stored messages keep a renamed producer's old name, their claim headers, and a body that `bulk` did not split, so check that `filter` and `exclude` cover those. Those that `exclude` cannot judge may become dead letters."
 
@@ -35,6 +38,12 @@ def other_recipient_warnings(recipient: ConsumerSettings) -> list[str]:
             f"These messages did not block the ordering keys of {name}, so they can arrive after newer ones."
         )
     return found
+
+
+def removed_producers_passing(consumer: ConsumerSettings, ledger: Ledger) -> tuple[str, ...]:
+    """Return the names whose sender has lost access, most recent first. Another sender may have one now."""
+    former = reversed(ledger.producer_names.former.items())
+    return tuple(x for x, each in former if REVOKED in each.successors and may_pass(consumer, x))
 
 
 class ReplaySideEffects(msgspec.Struct, frozen=True):
@@ -70,6 +79,8 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
     """With `only_filtered`: messages left out because the provider's resend replaced them."""
     unchecked: int = 0
     """With `only_filtered`: replayed messages for which it is unknown if a resend replaced them."""
+    removed_producers: tuple[str, ...] = ()
+    """The result of `removed_producers_passing`."""
 
     def format_warnings(self, consumer_name: str) -> list[str]:
         found = []
@@ -95,13 +106,18 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
         found += self._selection_warnings(consumer_name)
         if self.new:
             found.append(
-                f"{consumer_name} will receive {'up to ' if self.is_estimate else ''}{format_count(self.new, 'message')} "
+                f"{consumer_name} will receive {'up to ' if self.is_estimate or self.has_filter else ''}{format_count(self.new, 'message')} "
                 "for the first time: they predate the consumer, or are on a route that it does not subscribe to."
             )
         if self.maybe_new:
             found.append(
                 f"{consumer_name} may receive up to {format_count(self.maybe_new, 'more message' if self.new else 'message')} "
                 "for the first time: its routes changed after they were accepted."
+            )
+        if self.removed_producers and (self.new or self.maybe_new):
+            found.append(
+                f"These may include messages of removed producers: {abbreviate_names(self.removed_producers)}. A new or recreated "
+                f"consumer does not inherit exclusions, so first exclude any producer that {consumer_name} may not receive."
             )
         if self.later or self.is_estimate:
             left_out = (

@@ -14,7 +14,11 @@ import msgspec
 from twisted.internet.defer import Deferred, succeed
 
 from crowd.admin.ops.consumers import get_consumer_id_or_raise, require_no_expiring_redelivery
-from crowd.admin.ops.replay_risks import ReplaySideEffects, former_routes_warning
+from crowd.admin.ops.replay_risks import (
+    ReplaySideEffects,
+    former_routes_warning,
+    removed_producers_passing,
+)
 from crowd.admin.ops.search_filter import SearchCriteria
 from crowd.admin.ops.search_records import SearchProgress, SearchRecord
 from crowd.config import options
@@ -359,6 +363,7 @@ class ReplayAdmin:
             forgotten=forgotten,
             resent=resent,
             unchecked=unchecked,
+            removed_producers=removed_producers_passing(consumer.settings, ledger),
         )
         warnings = (
             risks.format_warnings(request.consumer) if replayed or forgotten or resent else []

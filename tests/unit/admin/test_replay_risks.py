@@ -1,0 +1,41 @@
+"""A replay names the removed producers whose messages a consumer would get for the first time."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.admin.ops.replay_risks import ReplaySideEffects, removed_producers_passing
+from tests.unit.node.configured_cluster import parse
+from tests.unit.node.test_revisions import roll_out, start
+from tests.unit.node.test_route_edits import keys, table
+
+
+@pytest.mark.parametrize("later", [keys(shop=1), keys(shop=1, hr=3)], ids=["gone", "reused"])
+@pytest.mark.parametrize(
+    ("selection", "expected"),
+    [
+        ("", ("hr",)),
+        ('filter.producer = "hr"', ("hr",)),
+        ('exclude.producer = "hr"', ()),
+        ('filter.producer = "shop"', ()),
+    ],
+)
+def test_removed_producer_is_named_unless_the_filter_stops_it(later, selection, expected):
+    cluster = roll_out(
+        roll_out(start(keys(shop=1, hr=2) + table()), keys(shop=1) + table()), later + table()
+    )
+    (consumer,) = parse(later + table(selection)).consumer_settings
+    names = removed_producers_passing(consumer, cluster.ledger)
+    assert names == expected
+    for new in (0, 1):
+        effects = ReplaySideEffects(
+            new,
+            0,
+            0,
+            is_estimate=False,
+            is_ordered=True,
+            is_truncated=False,
+            removed_producers=names,
+        )
+        is_named = "removed producers: hr" in "".join(effects.format_warnings("shop"))
+        assert is_named == bool(new and expected)

@@ -6,6 +6,7 @@ of that backlog which a file has promised to the destination. An orphan may have
 
 from __future__ import annotations
 
+from collections import defaultdict
 from functools import reduce
 from itertools import chain
 from operator import or_
@@ -40,8 +41,11 @@ def duplicate_warnings(
     configured = (x for x in consumers if x.settings.name in current)
     covered = _routes_by_destination(configured) if pairs else {}
     roles = [_kept_and_surplus(*each, current, ledger) for each in pairs]
-    obstacles = [_obstacle_to_drop(surplus, kept, ledger) for kept, surplus in roles]
-    # A consumer that was split has a warning for each part, and any part can rule out the drop.
+    # A split consumer has a warning for each part. They share its routes, and any can rule out the drop.
+    routes = defaultdict[int, int](int)
+    for kept, surplus in roles:
+        routes[surplus.id] |= kept.route_mask
+    obstacles = [_obstacle_to_drop(x, kept, routes[x.id], ledger) for kept, x in roles]
     by_surplus = {x.id: text for (_, x), text in zip(roles, obstacles, strict=True) if text}
     warnings = []
     for (kept, surplus), own in zip(roles, obstacles, strict=True):
@@ -120,7 +124,7 @@ def _duplicate_consumer_warning(
     do = f"remove one with `crowd consumer remove {surplus}`{backlog_advice}"
     if surplus in configured_names:
         do = f"give the two consumers different `routes`, or delete one from the configuration files and run `crowd consumer remove {surplus}`"
-    elif surplus == newer:
+    elif surplus == newer and not _own_paths(kept, removed.route_mask, ledger):
         do += f". To finish a rename instead, replace {older} with {newer} in the files"
     why = f"consumers {older} and {newer} send a route to the same destination"
     title = f"{older} and {newer} deliver every message twice"
@@ -158,7 +162,7 @@ def _own_paths(consumer: Consumer, shared_mask: int, ledger: Ledger) -> list[str
     return [path for path, route in ledger.routes.items() if mask >> route.id & 1]
 
 
-def _obstacle_to_drop(surplus: Consumer, kept: Consumer, ledger: Ledger) -> str:
+def _obstacle_to_drop(surplus: Consumer, kept: Consumer, routes: int, ledger: Ledger) -> str:
     """Say what to do first; "" if all of the backlog is still pending for the other consumer.
 
     A message that is settled there may have gone to another URL, or have been purged. And if it arrived,
@@ -167,7 +171,7 @@ def _obstacle_to_drop(surplus: Consumer, kept: Consumer, ledger: Ledger) -> str:
     name, other = surplus.settings.name, kept.settings.name
     if any(each.backlog for each in ledger.replays_of(name)):
         return _FINISH_REPLAYS
-    if not _would_get_backlog(kept, surplus, ledger):
+    if not _would_get_backlog(kept, surplus, routes, ledger):
         return f". First let it deliver any backlog, and resume it if it is paused: {other} may lack those messages"
     is_ahead = _has_result_after(kept, surplus.watermark, ledger)
     if (is_ahead or not kept.paused) and surplus.id > kept.id and not surplus.has_started:
@@ -187,6 +191,7 @@ def _drop_advice(surplus: Consumer, kept: Consumer) -> str:
     other = kept.settings.name
     is_same = kept.settings.message_filter == surplus.settings.message_filter
     selected = "those messages" if is_same else "those of them that its filter selects"
+    selected += " on its routes" if surplus.route_mask & ~kept.route_mask else ""
     return f". If it has a backlog, add `--backlog drop`: {other} also gets {selected}. Then resume {other}"
 
 
@@ -220,8 +225,11 @@ def _end_of_promise(consumer: Consumer, ledger: Ledger) -> int:
     return max(ends) if ends and not is_listed else ledger.last_position
 
 
-def _would_get_backlog(kept: Consumer, surplus: Consumer, ledger: Ledger) -> bool:
-    """Return whether `kept` subscribed to all that `surplus` has yet to deliver, and would send it alike."""
+def _would_get_backlog(kept: Consumer, surplus: Consumer, routes: int, ledger: Ledger) -> bool:
+    """Return whether `kept` subscribed to its part of what `surplus` has yet to deliver, and would send it alike.
+
+    `routes` is the mask of all the consumers that take the place of `surplus`.
+    """
     if resemblance(surplus.settings, kept.settings) < Resemblance.DESTINATION:
         return False
     since: int = max(kept.from_position, kept.position_of_last_route_change)
@@ -231,8 +239,8 @@ def _would_get_backlog(kept: Consumer, surplus: Consumer, ledger: Ledger) -> boo
     may_alter = altering_options(surplus.definition, kept.definition)
     may_lose = kept.settings.when_full == "skip" or {*may_alter} - {"name"}
     has_more = (
-        _own_paths(surplus, kept.route_mask, ledger)
-        or surplus.end_of_backlog_on(~kept.route_mask)
+        _own_paths(surplus, routes, ledger)
+        or surplus.end_of_backlog_on(~routes)
         or ledger.dead_letters.dead_letter_numbers_of(surplus.id, 0, 1)
         or ledger.dead_letters.dead_letters_to_redeliver(surplus.id, 0, 1)
     )

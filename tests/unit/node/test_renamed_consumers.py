@@ -687,3 +687,19 @@ def test_consumers_of_different_producers_are_no_duplicates(old, other, is_repor
     tracker = ConsumerWarningTracker(str(tmp_path), cluster.ledger)
     tracker.current_warnings(parse(before))
     assert any("twice" in x.title for x in tracker.current_warnings(parse(after))) == is_reported
+
+
+def test_backlog_of_a_consumer_that_was_split_by_route_can_be_dropped(tmp_path):
+    old = TWO_ROUTES + crm(name="shop")
+    split = TWO_ROUTES + "".join(crm(f'routes = ["/{x}"]', name=x) for x in "ab")
+    cluster = with_backlog(roll_out(with_backlog(start(old)), split))
+    tracker = ConsumerWarningTracker(str(tmp_path), cluster.ledger)
+    tracker.current_warnings(parse(old))
+    for command, expected in (
+        (PauseOrResumeConsumer(2, "pause"), "may lack"),
+        (MarkMessagesDelivered(1, ((1, 1),)), "pause b"),
+        (PauseOrResumeConsumer(3, "pause"), "--backlog drop"),
+    ):
+        cluster._command(command)
+        found = tracker.current_warnings(parse(split))
+        assert [expected in each.do for each in found if "twice" in each.title] == [True, True]

@@ -55,6 +55,6 @@ def _find_warnings(
             WarningKind.UNDEFINED_PRODUCER,
             "A filter selects only undefined producers",
             f"the filter of {abbreviate_names(names)} matches no producer that this node's file has on its routes",
-            "if the file is outdated, load the current one; otherwise correct the filter, and run "
+            "if the file is outdated, load the current one. If the producer has left, remove the consumer. Otherwise correct the filter, and run "
             f"`crowd replay {names[0]} --filtered`",
         )

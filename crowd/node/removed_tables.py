@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from crowd.model.units import format_utc_time
+from crowd.model.units import format_count, format_utc_time
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.route_warnings import abbreviate_names
 
@@ -49,15 +49,17 @@ def removed_table_warnings(config: Configuration, ledger: Ledger) -> Iterator[Co
 def _warning(
     kind: WarningKind, names: Sequence[str], nodes: Sequence[str], ledger: Ledger
 ) -> ConfigWarning:
-    do = "delete the table and reload. To keep the consumer instead, recreate it with `crowd consumer apply`"
-    removals = (x.log_time_us for x in ledger.removed_consumers.values() if x.name == names[0])
-    if removed_us := max(removals, default=0):
-        since = format_utc_time(removed_us // 1_000_000 * 1_000_000)
-        do += f", and deliver what it missed with `crowd replay {names[0]} --since {since}`"
+    do = "delete the table and reload. To keep the consumer instead, run `crowd consumer apply` with only its table"
+    removals = [x for x in ledger.removed_consumers.values() if x.name == names[0]]
+    if last := max(removals, key=lambda each: each.index, default=None):
+        since = format_utc_time(last.log_time_us // 1_000_000 * 1_000_000)
+        do += f", and deliver the messages since its removal with `crowd replay {last.name} --since {since}`"
+        if last.dropped:
+            do += f". The removal also dropped {format_count(last.dropped, 'pending message')}; to include that backlog, give an earlier time"
     return ConfigWarning(
         kind,
         "A removed consumer is still in the configuration file",
         f"the loaded file of {'nodes' if nodes[1:] else 'node'} {', '.join(nodes)} still defines {abbreviate_names(names)}, "
-        "which an operator removed, so messages for it can get 200 and reach nobody",
+        "which an operator removed, so it gets none of the messages that the file promises it",
         do,
     )

@@ -279,6 +279,9 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
         IdleRemoval(endpoint, name, poller).run()
     hint = "if a configuration file still has its table, delete that and reload, or its next edit recreates the consumer"
     poller.print_result(f"consumer {name} removed; {hint}", "remove", name=name)
+    if drop and consumer["backlog"]:
+        count = format_count(consumer["backlog"], "pending message")
+        print_error(f"warning: this dropped about {count} after position {consumer['watermark']}")
     for each in (consumer, *replays):
         for warning in _removal_warnings(each):
             print_error(f"warning: {warning}")

@@ -6,8 +6,8 @@ from crowd.model.units import format_utc_time
 from crowd.model.warning import WarningKind
 from crowd.node.config_warnings import ConfigMonitor
 from crowd.node.removed_tables import removed_table_warnings
-from tests.unit.node.test_revisions import roll_out, start
-from tests.unit.node.test_route_edits import keys, table
+from tests.unit.node.test_revisions import post, roll_out, start
+from tests.unit.node.test_route_edits import keys, route, table
 
 SHARED = table('exclude.producer = "hr"')
 WITH_HR = keys(shop=1, hr=2) + SHARED + table('filter.producer = "hr"', "hr")
@@ -23,8 +23,15 @@ def test_warning_names_every_member_and_the_start_of_the_gap():
     assert warning.kind is WarningKind.CONSUMER_REMOVED
     assert "nodes a, b, c" in warning.why
     assert "reload" in warning.do
+    assert "dropped" not in warning.do
     since = format_utc_time(tombstone.log_time_us // 1_000_000 * 1_000_000)
     assert f"crowd replay hr --since {since}" in warning.do
+
+
+def test_warning_says_that_its_replay_omits_a_dropped_backlog():
+    cluster = start(route("/a") + table())
+    post(cluster, "a", "/a")
+    assert "also dropped 1 pending message" in removed(cluster.remove("shop"), "a")[0].do
 
 
 def test_corrected_member_reports_the_others_until_they_reload():

@@ -281,7 +281,7 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
     poller.print_result(f"consumer {name} removed; {hint}", "remove", name=name)
     if drop and consumer["backlog"]:
         count = format_count(consumer["backlog"], "pending message")
-        print_error(f"warning: this dropped about {count} after position {consumer['watermark']}")
+        print_error(f"warning: this dropped its backlog, which had {count} when the command began")
     for each in (consumer, *replays):
         for warning in _removal_warnings(each):
             print_error(f"warning: {warning}")

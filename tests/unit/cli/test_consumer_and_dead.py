@@ -237,6 +237,9 @@ def test_removing_a_consumer_with_backlog_requires_backlog_drop(run, port):
     output = run("consumer", "remove", "audit", "--backlog", "drop")
     assert output.startswith("consumer audit removed; if a configuration file still has")
     assert port.requests[-1][1] == {"backlog": "drop"}
+    port.consumers.append(consumer())
+    errors = run("consumer", "remove", "audit", "--backlog", "drop", errors=True)
+    assert "dropped its backlog, which had 3 pending messages" in errors
     port.consumers.append(consumer(backlog=0))
     run("consumer", "remove", "audit")
     assert port.requests[-1][1] is None

@@ -197,6 +197,7 @@ class RaftEngine(Service):
             interval=limits.checkpoints, retention_us=limits.retention_us,
             retention_bytes=limits.retention_bytes,
             are_side_effects_durable=lambda index: storage.dead_letters.is_durable_through(index) and self.eraser.are_erasures_done_up_to_index(index),
+            is_awaiting_erasure=lambda index: self.eraser.has_messages_to_erase_in(index),  # noqa: PLW0108  it is created below
         )  # fmt: skip
         self.letter_store = storage.dead_letters
         self.letters = DeadLetterPayloadManager(

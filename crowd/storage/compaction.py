@@ -75,6 +75,7 @@ class LogCompactor:
     retention_us: int
     retention_bytes: int = 0
     are_side_effects_durable: Callable[[int], bool] = lambda _: True
+    is_awaiting_erasure: Callable[[int], bool] = lambda _: False
 
     _log = Logger()
 
@@ -161,6 +162,8 @@ class LogCompactor:
     def _take_checkpoint(self) -> None:
         ledger, journal = self._ledger, self._journal
         index = ledger.applied_index
+        if self.is_awaiting_erasure(index):
+            return  # the checkpoint would keep a copy of the entry, and pass it on as a snapshot
         try:
             entry = journal.entry(index)
         except CorruptEntryError:

@@ -100,10 +100,10 @@ class _LogErasurePass:
 
     def __init__(self, erasures: Sequence[ErasureTask], first_index: int) -> None:
         self._positions = frozenset().union(*(each.positions for each in erasures))
-        self._offsets_by_index: dict[int, set[int]] = {}
+        self.offsets_by_index: dict[int, set[int]] = {}
         for erasure in erasures:
             for index, offsets in erasure.offsets.items():
-                self._offsets_by_index.setdefault(index, set()).update(offsets)
+                self.offsets_by_index.setdefault(index, set()).update(offsets)
         self.only_search_texts = all(each.only_search_texts for each in erasures)
         self._tags = (
             _OPERATOR_REQUEST_TAG,
@@ -135,9 +135,9 @@ class _LogErasurePass:
             value = _erase_unused_shared_fields(value)
         elif isinstance(value, RelocateMessages):
             erased = {at for at, each in enumerate(value.positions) if each in self._positions}
-            value = erase_messages(value, erased | self._offsets_by_index.get(index, set()))
+            value = erase_messages(value, erased | self.offsets_by_index.get(index, set()))
         elif isinstance(value, CreateDeadLetters):
-            late = self._offsets_by_index.get(index, ())
+            late = self.offsets_by_index.get(index, ())
             erased = {
                 each.position
                 for at, each in enumerate(value.letters)
@@ -163,7 +163,7 @@ class _LogErasurePass:
     ) -> set[int]:
         if log_index < self._erase_all_below_index:
             return set(range(len(batch.messages)))
-        own = self._offsets_by_index.get(log_index, set())
+        own = self.offsets_by_index.get(log_index, set())
         here, offsets, positions = (
             Index(log_index),
             range(len(batch.messages)),
@@ -228,6 +228,11 @@ class LogEraser:
         log_pass = self._pass
         is_done = log_pass is None or log_pass.first_request_index > index
         return is_done and all(each.last_index > index for each in self._queue)
+
+    def has_messages_to_erase_in(self, index: int) -> bool:
+        """Return whether an unfinished erasure names a message of this entry, such as a late copy."""
+        is_in_pass = self._pass is not None and index in self._pass.offsets_by_index
+        return is_in_pass or any(index in each.offsets for each in self._queue)
 
     def enqueue(self, erasures: Sequence[ErasureTask]) -> None:
         if erasures:

@@ -56,6 +56,11 @@ ERASED = (
         "::test_replay_that_fails_after_the_erasure_of_its_dead_letter_leaves_no_copy",
     ),
     Mutation(
+        "a checkpoint copies an erased duplicate", "no checkpoint ends at an entry that awaits erasure",
+        "crowd/storage/compaction.py", "if self.is_awaiting_erasure(index):", "if False:",
+        test="tests/unit/replica/test_erasure.py::test_checkpoint_does_not_copy_a_late_duplicate_of_an_erased_message",
+    ),
+    Mutation(
         "a failed redelivery is blanked", "only a payload that the ledger ignores is blanked without an erasure",
         "crowd/ledger/ledger.py", "            and not self.dead_letters.has_message_of_any_consumer(position)\n", "",
         profile="letters", seeds=200,

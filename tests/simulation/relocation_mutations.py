@@ -47,8 +47,8 @@ RELOCATIONS = (
     ),
     Mutation(
         "a copy survives its erasure", "erasure covers relocated copies", "crowd/storage/erasure.py",
-        "erase_messages(value, erased | self._offsets_by_index.get(index, set()))",
-        "erase_messages(value, self._offsets_by_index.get(index, set()))",
+        "erase_messages(value, erased | self.offsets_by_index.get(index, set()))",
+        "erase_messages(value, self.offsets_by_index.get(index, set()))",
         test=ENGINE_TESTS + "test_erasure_removes_the_copies",
     ),
     Mutation(

@@ -23,6 +23,7 @@ from crowd.model.errors import CorruptEntryError
 from crowd.model.tombstone import is_tombstone
 from crowd.peers.wire import EntryFetched
 from crowd.raft.interfaces import REGULAR
+from crowd.storage.compaction import LogGrowthPerCheckpoint
 from crowd.storage.erasure import REPAIR_TIMEOUT_S, _LogErasurePass
 from tests.unit.ledger.test_model import STEP, play
 from tests.unit.replica.cluster import FREQUENT_CHECKPOINTS, Cluster
@@ -370,3 +371,19 @@ def test_i5_replaying_erased_log_yields_same_ledger(steps, data):
             split_timestamp_and_command(disk.entries[place.index][0], 1)[1]
         ).messages[place.offset : place.offset + 1]
         assert is_tombstone(message) == (position in gone)
+
+
+def test_checkpoint_does_not_copy_a_late_duplicate_of_an_erased_message():
+    """A member that installs the checkpoint gets its last entry, and never applies that entry."""
+    cluster = begin("a", size=1)
+    cluster.fill(1, SECRET)
+    engine = cluster.engines["a"]
+    batch = command_at(engine, engine.ledger.locate_message(1).index)
+    erase(cluster, 1).run_until(lambda: settled(cluster))
+    cluster.run(1)
+    engine.compaction.interval = LogGrowthPerCheckpoint(1, 1)
+    engine.compaction.on_ledger_restored()
+    assert engine.try_propose(batch)
+    cluster.run(2)
+    assert engine.store.newest is not None
+    assert files_containing(cluster) == []

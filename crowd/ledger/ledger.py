@@ -493,7 +493,7 @@ class Ledger(LedgerQueries):
         )
 
     def _may_be_erased_without_record(self, position: Position) -> bool:
-        """Cover a dead letter, which outlives its entry: a redelivery can fail just after its erasure."""
+        """Return whether a compactable message is no longer needed. Its erasure would leave no record."""
         return (
             self.format >= ERASE_SINCE
             and position <= self.compactable_position

@@ -77,9 +77,11 @@ class ConfigMonitor:
         """Predict the 503s of the members that still have the file which this node has replaced."""
         ledger, own = self._engine.ledger, self._file.configuration
         files = ledger.revisions.files.items() if previous.file_hash != own.file_hash else ()
-        for node in sorted(x for x, file in files if file.file_hash == previous.file_hash):
+        nodes = sorted(x for x, file in files if file.file_hash == previous.file_hash)
+        shapes = route_shapes(previous) if nodes else {}
+        for node in nodes:
             theirs = replace(previous, node=replace(previous.node, name=node))
-            refused = routes_with_foreign_selections(theirs, route_shapes(theirs), ledger)
+            refused = routes_with_foreign_selections(theirs, shapes, ledger)
             served = {*(ledger.served_routes(node) or ())} - {*map(ledger.route_id, refused)}
             for each in refusal_warnings(ledger, node, theirs.routes, served):
                 do = "reload it with this file"

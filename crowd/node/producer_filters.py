@@ -101,7 +101,7 @@ def passes_no_producer(consumer: ConsumerSettings, routes: Mapping[str, RouteSha
     return bool(names) and not any(_for_producer(tables, each) for each in names)
 
 
-def may_pass(consumer: ConsumerSettings, name: str) -> bool:
+def may_receive_from(consumer: ConsumerSettings, name: str) -> bool:
     """Return whether any message of the producer can pass `filter` and `exclude`."""
     is_excluded = () in _for_producer(consumer.exclude or (), name)
     return not is_excluded and bool(_for_producer(consumer.filter or ((),), name))
@@ -116,7 +116,8 @@ def select_different_producers(first: ConsumerSettings, second: ConsumerSettings
 
     listing = next(filter(lists_producers, (first, second)), None)
     return listing is not None and not any(
-        may_pass(first, name) and may_pass(second, name) for name in named_producers(listing)
+        may_receive_from(first, name) and may_receive_from(second, name)
+        for name in named_producers(listing)
     )
 
 

@@ -8,7 +8,7 @@ import msgspec
 
 from crowd.ledger.producer_names import REVOKED
 from crowd.model.units import format_count
-from crowd.node.producer_filters import may_pass
+from crowd.node.producer_filters import may_receive_from
 from crowd.node.route_warnings import abbreviate_names
 
 if TYPE_CHECKING:
@@ -43,7 +43,9 @@ def other_recipient_warnings(recipient: ConsumerSettings) -> list[str]:
 def removed_producers_passing(consumer: ConsumerSettings, ledger: Ledger) -> tuple[str, ...]:
     """Return the names whose sender has lost access, most recent first. Another sender may have one now."""
     former = reversed(ledger.producer_names.former.items())
-    return tuple(x for x, each in former if REVOKED in each.successors and may_pass(consumer, x))
+    return tuple(
+        x for x, each in former if REVOKED in each.successors and may_receive_from(consumer, x)
+    )
 
 
 class ReplaySideEffects(msgspec.Struct, frozen=True):

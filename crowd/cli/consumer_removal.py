@@ -14,6 +14,7 @@ from urllib.parse import quote
 from crowd.cli.admin_client import AdminResponseError
 from crowd.cli.change_poller import awaiting_result
 from crowd.cli.consumer_queries import fetch_consumers_from_node
+from crowd.cli.terminal import print_line, require_confirmation
 from crowd.model.errors import CrowdError
 from crowd.model.units import format_count
 
@@ -31,6 +32,18 @@ STALLED_S: Final = 2.0
 
 _POLL_INTERVAL_S: Final = 0.03
 """A backlog is empty only from a progress entry, one every 0.1 s, until the next message."""
+
+
+def confirm_removal_from_files(consumer: JsonObject) -> None:
+    """Prompt if a member would keep accepting the consumer's messages. Raises CrowdError unless confirmed."""
+    if not (nodes := consumer.get("in_files")):  # up to 0.5.0, a node does not report that
+        return
+    print_line(
+        f"the loaded file of {'nodes' if nodes[1:] else 'node'} {', '.join(nodes)} still defines {consumer['name']}, "
+        "so producers can get 200 for messages that it will never receive. First delete its table, and any route "
+        "or key that only it serves, and reload every node"
+    )
+    require_confirmation("Remove it now anyway? Type yes: ")
 
 
 class IdleRemoval:

@@ -51,6 +51,11 @@ def print_error(line: str) -> None:
     print(escape_for_terminal(line), file=sys.stderr)
 
 
+def is_interactive() -> bool:
+    """Return whether a user can both see a prompt and respond to it."""
+    return all(each and each.isatty() for each in (sys.stdin, sys.stdout))
+
+
 def prompt_confirmation(question: str) -> bool:
     """Prompt for "yes". Without a terminal, print a hint about `--yes` and return False."""
     if not sys.stdin.isatty():

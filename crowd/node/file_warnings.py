@@ -130,19 +130,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     is_first_file = is_restored or (configuration.cluster and not files)
     yield from new_disk_notes(configuration) if is_first_file else ()
     yield from () if files else first_file_warnings(configuration)
-    if files and _edits_a_consumer(files[-1], configuration):
-        yield (
-            "this file edits a consumer, so reload it on every node; the node refuses it if it undoes "
-            "a command or an edit that it missed, or exposes or misreads a route that the consumer still gets, and may respond 503 if it missed an edit. `crowd consumer apply --force` applies it, but can "
-            "drop messages that a reload would keep. A route that the edit takes from the consumer keeps its "
-            "old filter; `crowd replay --filtered --route` delivers what only the new one passes. Dead letters of a "
-            "taken route need `crowd dlq replay --force` once the destination or the forwarded values change, and so do those that an `exclude` or a removed condition excludes during the rollout. "
-            "Rename a producer in another edit than one that selects it differently"
-        )
-    if files and any(
-        consumer_label(x.name) not in files[-1].tables for x in configuration.consumers
-    ):
-        yield "this file adds a consumer; if a command defined it, copy its table from `crowd consumer show`, and change that in a later edit. If members have different routes or producers, reload the one with the revision in force first; if it has an `exclude` or selects a renamed producer, give every member its routes in an earlier edit. Until then, `crowd consumer apply` may need --force"
+    yield from _consumer_edit_notes(files[-1], configuration) if files else ()
     if (
         files
         and files[-1].file_hash != configuration.file_hash
@@ -210,6 +198,25 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         )
 
 
+def _consumer_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
+    if _edits_a_consumer(old, new):
+        yield (
+            "this file edits a consumer, so reload it on every node; the node refuses it if it undoes "
+            "a command or an edit that it missed, or exposes or misreads a route that the consumer still gets, and may respond 503 if it missed an edit. `crowd consumer apply --force` applies it, but can "
+            "drop messages that a reload would keep. A route that the edit takes from the consumer keeps its "
+            "old filter; `crowd replay --filtered --route` delivers what only the new one passes. Dead letters of a "
+            "taken route need `crowd dlq replay --force` once the destination or the forwarded values change, and so do those that an `exclude` or a removed condition excludes during the rollout. "
+            "Rename a producer in another edit than one that selects it differently"
+        )
+    if any(consumer_label(x.name) not in old.tables for x in new.consumers):
+        yield "this file adds a consumer; if a command defined it, copy its table from `crowd consumer show`, and change that in a later edit. If members have different routes or producers, reload the one with the revision in force first; if it has an `exclude` or selects a renamed producer, give every member its routes in an earlier edit. Until then, `crowd consumer apply` may need --force"
+    if _deletes_a_consumer(old, new):
+        yield (
+            "this file deletes a consumer; reload every node before `crowd consumer remove`, which otherwise "
+            "asks for a confirmation on a terminal; --yes skips that"
+        )
+
+
 def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
     yield from bypass_warnings(old, new)
     yield from changed_value_warnings(old, new)
@@ -256,6 +263,11 @@ def _compares_event_senders(old: FileDigests, new: Configuration, *, is_upgrade:
 def _edits_a_consumer(old: FileDigests, new: Configuration) -> bool:
     edited = edited_tables([old, digest_tables(new)]) & old.tables.keys()
     return any(consumer_label(each.name) in edited for each in new.consumers)
+
+
+def _deletes_a_consumer(old: FileDigests, new: Configuration) -> bool:
+    deleted = old.tables.keys() - digest_tables(new).tables.keys()
+    return any(each.startswith(consumer_label("")) for each in deleted)
 
 
 def warnings_since(last: FileDigests, configuration: Configuration) -> Iterator[str]:

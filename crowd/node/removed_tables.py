@@ -1,4 +1,4 @@
-"""Warns of the members whose loaded file still has a consumer that a command has removed. No I/O.
+"""Finds the members whose loaded file has a consumer that a command removes. No I/O.
 
 Such a member normally keeps accepting messages that the consumer would have received. Its operator may
 have edited the file without reloading it, so the warning is about the loaded file.
@@ -7,17 +7,24 @@ have edited the file without reloading it, so the warning is about the loaded fi
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from crowd.model.units import format_count, format_utc_time
 from crowd.model.warning import ConfigWarning, WarningKind
-from crowd.node.route_warnings import abbreviate_names
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
 
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
+
+WARNINGS_MAX: Final = 5
+"""`/readyz` prints all warnings on one line."""
+
+
+def members_with_table(name: str, ledger: Ledger) -> list[str]:
+    """Return the members whose logged file has a consumer. Below log format 5, no file is logged."""
+    return sorted(x for x, file in ledger.promises.files.items() if name in file.by_consumer)
 
 
 def removed_consumers_of(node: str, ledger: Ledger) -> dict[str, int]:
@@ -28,7 +35,7 @@ def removed_consumers_of(node: str, ledger: Ledger) -> dict[str, int]:
 
 
 def removed_table_warnings(config: Configuration, ledger: Ledger) -> Iterator[ConfigWarning]:
-    """Yield a warning for this node's applied file, and one for what only other members' files have."""
+    """Yield a warning for each removed consumer, first for those in this node's applied file."""
     own, holders = config.node.name, defaultdict[str, set[str]](set)
     for node in ledger.promises.files.keys() - {own}:
         for name in removed_consumers_of(node, ledger):
@@ -36,30 +43,32 @@ def removed_table_warnings(config: Configuration, ledger: Ledger) -> Iterator[Co
     for table in config.consumers:  # below log format 5, the ledger has no member's tables
         if ledger.consumer_id(table.name) is None:
             holders[table.name].add(own)
-    here = {name for name, nodes in holders.items() if own in nodes}
-    for kind, names in (
-        (WarningKind.CONSUMER_REMOVED, here),
-        (WarningKind.CONSUMER_REMOVED_ELSEWHERE, holders.keys() - here),
-    ):
-        if names:
-            nodes = set[str]().union(*(holders[each] for each in names))
-            yield _warning(kind, sorted(names), sorted(nodes), ledger)
+    names = sorted(holders, key=lambda name: (own not in holders[name], name))
+    shown = names[:WARNINGS_MAX]
+    for name in shown:
+        nodes = sorted(holders[name])
+        why = (
+            f"the loaded file of {'nodes' if nodes[1:] else 'node'} {', '.join(nodes)} still defines {name}, "
+            "which an operator removed, so it gets none of the messages that the file promises it"
+        )
+        if name == shown[-1] and (omitted := len(names) - len(shown)):
+            why += f". That also applies to {format_count(omitted, 'more consumer')}"
+        yield ConfigWarning(
+            WarningKind.CONSUMER_REMOVED
+            if own in nodes
+            else WarningKind.CONSUMER_REMOVED_ELSEWHERE,
+            f"The removed consumer {name} is still in the configuration file",
+            why,
+            _remedy(name, ledger),
+        )
 
 
-def _warning(
-    kind: WarningKind, names: Sequence[str], nodes: Sequence[str], ledger: Ledger
-) -> ConfigWarning:
+def _remedy(name: str, ledger: Ledger) -> str:
     do = "delete the table and reload. To keep the consumer instead, run `crowd consumer apply` with only its table"
-    removals = [x for x in ledger.removed_consumers.values() if x.name == names[0]]
+    removals = [x for x in ledger.removed_consumers.values() if x.name == name]
     if last := max(removals, key=lambda each: each.index, default=None):
         since = format_utc_time(last.log_time_us // 1_000_000 * 1_000_000)
         do += f", and deliver the messages since its removal with `crowd replay {last.name} --since {since}`"
         if last.dropped:
             do += f". The removal also dropped {format_count(last.dropped, 'pending message')}; to include that backlog, give an earlier time"
-    return ConfigWarning(
-        kind,
-        "A removed consumer is still in the configuration file",
-        f"the loaded file of {'nodes' if nodes[1:] else 'node'} {', '.join(nodes)} still defines {abbreviate_names(names)}, "
-        "which an operator removed, so it gets none of the messages that the file promises it",
-        do,
-    )
+    return do

@@ -87,3 +87,22 @@ def test_find_shows_progress_and_operator_commands_are_logged(node):
     pausing = TerminalCommand(node, "consumer", "pause", "upstream")
     assert pausing.end() == 0
     assert "requested POST /api/consumers/upstream/pause: 202, asked pause" in node.log("a")
+
+
+def test_removal_of_a_consumer_in_a_loaded_file_needs_a_confirmation(node):
+    def remove(answer):
+        removing = TerminalCommand(node, "consumer", "remove", "upstream")
+        eventually("the prompt", lambda: "Type yes" in removing.read())
+        assert "node a still" in removing.output
+        removing.type(answer)
+        return removing.end()
+
+    assert remove(b"\n") == 1
+    assert TerminalCommand(node, "consumer", "show", "upstream").end() == 0
+    assert remove(b"yes\n") == 0
+    assert TerminalCommand(node, "consumer", "show", "upstream").end() == 1
+
+
+@pytest.mark.parametrize("flag", ["--yes", "--json"])
+def test_script_on_a_terminal_removes_a_consumer_without_a_prompt(node, flag):
+    assert TerminalCommand(node, "consumer", "remove", "upstream", flag).end() == 0

@@ -26,6 +26,7 @@ from crowd.model.units import format_count
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.producer_filters import unlogged_new_names
 from crowd.node.redirect_report import describe_redirects
+from crowd.node.removed_tables import members_with_table
 from crowd.node.unapplied_tables import selectors_adopted_by_command
 from crowd.node.undefined_producers import (
     undefined_in_new_consumer,
@@ -73,6 +74,7 @@ class ConsumerAdmin:
             describe_consumer(ledger, consumer, delivering.get(consumer.id))
             | {
                 "definition": definition_to_json(consumer.definition),
+                "in_files": members_with_table(consumer.settings.name, ledger),
                 "removing": self.commands.is_proposing(_removal_of(consumer.settings.name)),
             }
             for consumer in ledger.consumers.values()

@@ -24,7 +24,7 @@ from crowd.cli.consumer_queries import (
     fetch_consumers_from_node,
     settings_of,
 )
-from crowd.cli.consumer_removal import IdleRemoval
+from crowd.cli.consumer_removal import IdleRemoval, confirm_removal_from_files
 from crowd.cli.formatting import last_failure, mask_last_error
 from crowd.cli.freshness import select_newest_current_node
 from crowd.cli.output import fetch_and_print
@@ -34,6 +34,7 @@ from crowd.cli.terminal import (
     SeverityColor,
     colorize,
     format_table,
+    is_interactive,
     print_error,
     require_confirmation,
 )
@@ -101,6 +102,7 @@ def add_arguments(command: CommandParser) -> None:
         choices=["drop"],
         help="drop the consumer's pending messages; required if there are any",
     )
+    remove.add_yes_option()
     apply = add(
         "apply", "create or update consumers from a file", _run_apply_consumer_file, "audit.toml"
     )
@@ -267,7 +269,9 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
     poller = ClusterChangePoller(options.wait, options.json)
     name, drop = options.name, options.backlog == "drop"
-    consumer = fetch_consumer(endpoints, name)
+    if not (options.yes or options.json) and is_interactive():
+        confirm_removal_from_files(fetch_consumer(endpoints, name))
+    consumer = fetch_consumer(endpoints, name)  # its backlog can grow during the prompt
     replays = [each for each in fetch_consumers(endpoints) if each.get("replay_of") == name]
     endpoint = select_newest_current_node(endpoints)
     earlier_warnings = _configuration_warnings(endpoint)

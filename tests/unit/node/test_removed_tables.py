@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
+from crowd.config.loader import load_file
 from crowd.model.units import format_utc_time
 from crowd.model.warning import WarningKind
 from crowd.node.config_warnings import ConfigMonitor
-from crowd.node.removed_tables import removed_table_warnings
+from crowd.node.file_warnings import upgrade_notes
+from crowd.node.removed_tables import WARNINGS_MAX, members_with_table, removed_table_warnings
+from tests.unit.node.test_kept_keys import check
 from tests.unit.node.test_revisions import post, roll_out, start
 from tests.unit.node.test_route_edits import keys, route, table
 
@@ -56,3 +61,33 @@ def test_deleted_table_gets_no_advice_to_correct_its_filter(tmp_path, monkeypatc
     assert WarningKind.UNDEFINED_PRODUCER not in {each.kind for each in node.warnings()}
     roll_out(cluster, keys(shop=1) + SHARED, "bc")
     assert [each.kind for each in node.warnings()] == [WarningKind.ORPHANED]
+
+
+def test_each_removed_consumer_has_its_own_members_and_replay():
+    with_audit = route("/a") + table(name="audit")
+    cluster = start(with_audit + table()).remove("shop").remove("audit")
+    audit, shop = removed(roll_out(cluster, with_audit, "c"), "a")
+    assert ("nodes a, b, c " in audit.why, "crowd replay audit " in audit.do) == (True, True)
+    assert ("nodes a, b " in shop.why, "crowd replay shop " in shop.do) == (True, True)
+
+
+def test_many_removed_consumers_have_a_bounded_number_of_warnings():
+    names = [f"c{number}" for number in range(WARNINGS_MAX + 2)]
+    cluster = start(route("/a") + "".join(table(name=each) for each in names))
+    for name in names:
+        cluster.remove(name)
+    warnings = removed(cluster, "a")
+    assert len(warnings) == WARNINGS_MAX
+    assert "2 more" in warnings[-1].why
+
+
+def test_members_keep_a_table_until_they_reload():
+    cluster = roll_out(start(WITH_HR), keys(shop=1, hr=2) + SHARED, "b")
+    assert members_with_table("hr", cluster.ledger) == ["a", "c"]
+
+
+@pytest.mark.parametrize(("new", "notes"), [(keys(shop=1, hr=2) + SHARED, 1), (WITH_HR, 0)])
+def test_check_announces_the_prompt_for_a_deleted_table(tmp_path, new, notes):
+    check(tmp_path, new, last=WITH_HR)
+    found = upgrade_notes(load_file(str(tmp_path / "node.toml")))
+    assert sum("--yes" in each for each in found) == notes

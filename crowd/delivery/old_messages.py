@@ -5,7 +5,7 @@ for the current ones. So a message becomes a restricted dead letter instead of b
 
 - ``exclude`` matches a later name of its producer, or another member's name for it (`crowd.ledger.producer_names`).
 - its producer was revoked with a change of the destination, or while the filter excluded it. A filter that no longer names that producer
-  does not show that the consumer may get its messages.
+  does not show that the consumer may get its messages. Nor does the table of a consumer that is added later.
 - ``exclude`` or ``transform`` reads a value that its route now stores differently (`crowd.delivery.old_layouts`).
 - it is a dead letter from before a change of its route's checks, on which a later table may rely.
 - a more specific route, which the consumer lacks, had such requests when the consumer got its current
@@ -49,7 +49,7 @@ _RENAMED: Final = (
     f"{RESTRICTED}: its producer {{}} may have been renamed to one that `exclude` of {{}} matches"
 )
 _ALIASED: Final = f"{RESTRICTED}: another member has its producer {{}} under a name that `exclude` of {{}} matches"
-_REVOKED: Final = f"{RESTRICTED}: its producer {{}} was removed, and the filter of {{}} excluded it, or its destination changed then"
+_REVOKED: Final = f"{RESTRICTED}: its producer {{}} was removed, and {{}} or an earlier consumer excluded it, or changed its destination then. To allow it, name the producer in `filter`"
 _MISREAD: Final = (
     f"{RESTRICTED}: `exclude` of {{}} reads {{}}, but the message may have been stored with other `bulk` "
     "or authentication settings. To select among such messages, first add a condition for their old form"

@@ -251,6 +251,9 @@ class Ledger(LedgerQueries):
         gone = checks.producers_removed_by(RouteChecks.of_member(config.node, self))
         for each in self.non_replay_consumers():
             self._protect_old_messages(each, before.get(each.id, [None])[0], merged, gone)
+        added = [each for each in self.non_replay_consumers() if each.id > last_consumer]
+        if added and self.producer_names.former:
+            self.producer_names.inherit_exclusions(added, self.consumers)
         self.missed.on_config_applied(self, before)
         if merged.keys:
             self.idempotency.set_limits(merged.keys, self.log_time_us)
@@ -558,6 +561,8 @@ class Ledger(LedgerQueries):
             self.dead_letters.drop_consumer_counters(oldest)
             self.dropped.forget_consumer(oldest)
         self._record_dropped_backlog(consumer, self.last_position)
+        if consumer.replay_of is None:
+            self.producer_names.record_exclusions(consumer, self.consumers)
         self._definitions.remove_consumer(
             consumer, self.applied_index, self.log_time_us, self.format
         )

@@ -8,6 +8,9 @@ From log format 6 on, the ledger records such renames, so that no lost disk hide
 the message in step 3 (`crowd.delivery.old_messages`). A new name with a new credential counts as a rename
 only if the same edit removes the old name.
 
+If hr is removed instead, its exclusion is soon deleted from the files. The ledger keeps it for `partner`,
+and for every consumer that is added later.
+
 These rules are part of the log format.
 """
 
@@ -29,13 +32,14 @@ from crowd.model.command import CREDENTIALS_MAX, PRODUCER_NAMES_SINCE
 from crowd.model.message_filter import conditions_for_producer
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Container, Iterable
+    from collections.abc import Collection, Container, Iterable, Mapping
     from collections.abc import Set as AbstractSet
 
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.snapshot_header import RevisionsSnapshot
     from crowd.model.command import Credentials
+    from crowd.model.message import ConsumerId
     from crowd.model.message_filter import FilterCondition
 
 REVOKED: Final = " revoked"
@@ -136,6 +140,26 @@ class ProducerNames:
         lifted = [x for x in names if _may_exclude(old, x) and _may_pass(consumer.settings, x)]
         self.exclude_revoked(lifted, consumer, existing)
 
+    def record_exclusions(self, consumer: Consumer, existing: Container[int]) -> None:
+        """Keep the revoked producers that a consumer's ``exclude`` matches, for later consumers to inherit."""
+        if tables := _producer_exclusions(consumer.settings):
+            unknown = (x for x, former in self.former.items() if not former.excluded_by)
+            names = [x for x in unknown if conditions_for_producer(tables, x)]
+            self.exclude_revoked(names, consumer, existing)
+
+    def inherit_exclusions(
+        self, added: Iterable[Consumer], consumers: Mapping[ConsumerId, Consumer]
+    ) -> None:
+        """Give new consumers every kept exclusion, because any of them may be another's new name."""
+        for each in consumers.values():
+            if each.replay_of is None:
+                self.record_exclusions(each, consumers)
+        excluded = [x for x, former in self.former.items() if former.excluded_by]
+        for each in added:
+            self.exclude_revoked(
+                (x for x in excluded if _may_pass(each.settings, x)), each, consumers
+            )
+
     def exclude_revoked(
         self, names: Iterable[str], consumer: Consumer, existing: Container[int]
     ) -> None:
@@ -146,7 +170,7 @@ class ProducerNames:
                 self.former[name] = replace(former, excluded_by=tuple(sorted(ids)))
 
     def has_kept_exclusion(self, consumer: Consumer, name: str) -> bool:
-        """Return whether it stopped excluding a revoked producer, and its filter does not match the name."""
+        """Return whether it excluded a revoked producer or inherited that, and its filter does not match the name."""
         is_kept = name in self.former and consumer.id in self.former[name].excluded_by
         return is_kept and not names_producer(consumer.settings, name)
 
@@ -272,5 +296,8 @@ def _may_exclude(consumer: ConsumerSettings, name: str) -> bool:
     only = consumer.filter or ()
     own = conditions_for_producer(only, name)
     is_limited = () not in own and {*own} != {*conditions_for_producer(only, None)}
-    named = tuple(x for x in consumer.exclude or () if any(each.reads_producer for each in x))
-    return is_limited or bool(conditions_for_producer(named, name))
+    return is_limited or bool(conditions_for_producer(_producer_exclusions(consumer), name))
+
+
+def _producer_exclusions(consumer: ConsumerSettings) -> tuple[tuple[FilterCondition, ...], ...]:
+    return tuple(x for x in consumer.exclude or () if any(each.reads_producer for each in x))

@@ -345,7 +345,7 @@ class FormerName(CborStruct, frozen=True):
     - ``successors``: the names that may have replaced it.
     - ``end``: if it is in use again, the position and log time up to which this record applies.
     - ``fingerprints``: those of its lost credentials, which may return under another name.
-    - ``excluded_by``: the consumers that stopped excluding it once it was revoked.
+    - ``excluded_by``: the consumers that excluded it once it was revoked, or inherited that; some may be removed.
     """
 
     successors: Annotated[tuple[Name, ...], Meta(max_length=SUCCESSORS_MAX)] = ()

@@ -238,6 +238,16 @@ DEFINITIONS = (
         test="tests/unit/delivery/test_old_messages.py::test_member_without_the_specific_route_does_not_feed_a_new_consumer",
     ),
     Mutation(
+        "stored: a new name inherits nothing", "a later consumer gets no excluded, removed producer",
+        "crowd/ledger/ledger.py", "self.producer_names.inherit_exclusions(added, self.consumers)", "pass",
+        profile="file-tenants", seeds=40,
+    ),
+    Mutation(
+        "stored: a removal ends an exclusion", "a recreated consumer gets no excluded, removed producer",
+        "crowd/ledger/ledger.py", "self.producer_names.record_exclusions(consumer, self.consumers)", "pass",
+        test="tests/unit/delivery/test_old_messages.py::test_new_consumer_inherits_the_exclusion_of_a_removed_producer",
+    ),
+    Mutation(
         "stored: an old file ends a rename", "a name keeps its successor while a member uses that",
         "crowd/ledger/producer_names.py", "return self._aliases.get(name, set()).intersection(former.successors)", "return set()",
         test="tests/unit/ledger/test_producer_names.py::test_member_that_loads_the_old_name_does_not_end_a_rename",

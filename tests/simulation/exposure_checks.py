@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
+from crowd.config.replays import original_name
 from crowd.ledger.revisions import route_label
 from crowd.model.command import (
     DIVERTED_ROUTES_SINCE,
@@ -13,9 +14,9 @@ from crowd.model.command import (
     IdempotentOperatorCommand,
     ReplayDeadLetters,
 )
-from crowd.model.message import decode_message
+from crowd.model.message import decode_message, producer_name
 from tests.simulation.check import Check
-from tests.simulation.filters import excludes_sender, verdict
+from tests.simulation.filters import TENANT, excludes_sender, verdict
 
 
 class SelectedByOneTable(Check):
@@ -140,13 +141,7 @@ class ExclusionsFollowRenames(Check):
     def command_applied(self, command, ledger):
         if ledger.format < PRODUCER_NAMES_SINCE:
             self._unprotected_through = ledger.last_position
-        if isinstance(command, IdempotentOperatorCommand | ReplayDeadLetters):
-            letters = (ledger.dead_letters[each] for each in ledger.dead_letters)
-            self._forced |= {
-                x.position
-                for x in letters
-                if x.state == "replay" and "replay this only" in x.detail
-            }
+        self._forced |= _forced_positions(command, ledger)
 
     def attempted(self, request):
         for message, metadata in request.items:
@@ -154,6 +149,44 @@ class ExclusionsFollowRenames(Check):
             is_protected = position > self._unprotected_through and position not in self._forced
             if is_protected and excludes_sender(request.definition, message):
                 self.fail(f"{request.definition.name} got {position}, whose key it excludes")
+
+
+class ExclusionsAreInherited(Check):
+    """If a tenant was excluded until its removal, only a forced replay sends its messages to a later consumer."""
+
+    def __init__(self, checks):
+        super().__init__(checks)
+        self._excluded, self._removed, self._forced = set(), set(), set()
+        self._inherited = {}
+        """By consumer name: the tenants that were removed when it was added."""
+
+    def command_applied(self, command, ledger):
+        if self.cluster.plan.profile != "file-tenants" or ledger.format < PRODUCER_NAMES_SINCE:
+            return
+        consumers = [each.definition for each in ledger.non_replay_consumers()]
+        files = (ledger.producer_names.of_member(each) for each in ledger.members)
+        defined = [{name for _, name in file} for file in files if file]
+        self._removed |= {x for x in self._excluded if any(x not in each for each in defined)}
+        exclusions = "".join(dict(each.options).get("unless", "") for each in consumers)
+        everywhere = set.intersection(*defined) if defined else set()
+        self._excluded = {x for x in everywhere if x.startswith(TENANT) and x in exclusions}
+        for each in consumers:
+            self._inherited.setdefault(each.name, {*self._removed})
+        self._forced |= _forced_positions(command, ledger)
+
+    def attempted(self, request):
+        name = original_name(request.definition.name)
+        for message, metadata in request.items:
+            is_excluded = producer_name(message) in self._inherited.get(name, ())
+            if is_excluded and metadata.position not in self._forced:
+                self.fail(f"{name} got {metadata.position} of a removed, excluded tenant")
+
+
+def _forced_positions(command, ledger):
+    if not isinstance(command, IdempotentOperatorCommand | ReplayDeadLetters):
+        return set()
+    letters = (ledger.dead_letters[each] for each in ledger.dead_letters)
+    return {x.position for x in letters if x.state == "replay" and "replay this only" in x.detail}
 
 
 class RenamesKeepFilters(Check):

@@ -24,6 +24,7 @@ from crowd.node.config_record import ConfigRecord
 from crowd.node.config_sync import ConfigFileProposer
 from crowd.node.startup_refusals import require_safe_start
 from tests.simulation.disk import DIRECTORY
+from tests.simulation.filters import TENANT
 from tests.simulation.plans import FAULTS_S
 from tests.simulation.world import START_S
 
@@ -50,6 +51,7 @@ class Table(msgspec.Struct, frozen=True):
     max_age_days: int = 30
     url_path: str = ""
     excludes_hr: bool = False
+    excluded_tenant: str = ""
     host: str = ""
     """The first label of its URL, unless that is the consumer's name."""
 
@@ -62,12 +64,15 @@ class Edition(msgspec.Struct, frozen=True):
     consumers: dict[str, Table]
     hr_name: str = ""
     """The name of the producer with the key "hr"; empty if no route needs a key."""
+    tenant: str = ""
+    """The name and key of a further producer, which a later edition removes."""
 
     def text(self):
+        producers = (b"hr", self.hr_name), (b"shop", "shop"), (self.tenant.encode(), self.tenant)
         keys = "".join(
             f'\n[[route.key]]\nname = "{name}"\nsha256 = "{hashlib.sha256(key).hexdigest()}"'
-            for key, name in ((b"hr", self.hr_name), (b"shop", "shop"))
-            if self.hr_name
+            for key, name in producers
+            if self.hr_name and name
         )
         lines = [f'[[route]]\npath = "{path}"{keys}' for path in self.stored]
         lines += [
@@ -87,6 +92,8 @@ class Edition(msgspec.Struct, frozen=True):
             lines += [f'filter = {{ "header:X-Key" = {table.keys} }}'] if table.keys else []
             if table.excludes_hr and self.hr_name:
                 lines.append(f'exclude.producer = "{self.hr_name}"')
+            elif table.excluded_tenant:
+                lines.append(f'exclude.producer = "{table.excluded_tenant}"')
         return "\n".join(lines)
 
     def subscribers(self, path):
@@ -419,6 +426,27 @@ class Files:
         cluster.world.after(0.9, cluster.injector.operators.replay_slowly, name)
         return None
 
+    def _remove_excluded_tenant(self, fault, node, rng):
+        """Add an excluded tenant, and remove its key and exclusion. Then replay to the consumer's new name."""
+        cluster, last, nodes = self._cluster, self.editions[-1], self._cluster.present()
+        if cluster.plan.keys or cluster.plan.relays or last.hr_name:
+            return False  # once in a run, and only without other credentials
+        name, tenant = rng.choice(list(last.consumers)), f"{TENANT}{len(self.editions)}"
+        keyed = msgspec.structs.replace(last, hr_name="hr")
+        excluding = keyed.with_table(name, excluded_tenant=tenant)
+        new, host = f"renamed-{len(self.editions)}", keyed.consumers[name].host or name
+        cluster.make_consumer(new, ())
+        self._load_on(nodes, keyed)
+        steps = (
+            (0.3, msgspec.structs.replace(excluding, tenant=tenant)),
+            (1.2, rng.choice((excluding, keyed))),
+            (1.4, keyed.with_new_name(name, new, host)),
+        )
+        for delay_s, edition in steps:
+            cluster.world.after(delay_s, self._load_on, nodes, edition)
+        cluster.world.after(1.6, cluster.injector.operators.replay_slowly, new)
+        return None
+
     def _require_keys_and_move(self, fault, node, rng):
         """Open the routes. Then require keys and change a URL in one edit or two, by restarting each node."""
         cluster, nodes = self._cluster, self._cluster.present()
@@ -691,6 +719,7 @@ FAULTS = {
     "file-replay": Files._move_during_replay,
     "file-old-letters": Files._move_with_dead_letters,
     "file-producer": Files._exclude_renamed_producer,
+    "file-tenant": Files._remove_excluded_tenant,
     "file-restriction": Files._require_keys_and_move,
     "file-forced-url": Files._force_url_without_member,
     "file-revocation": Files._miss_a_revocation,

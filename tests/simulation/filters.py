@@ -18,6 +18,9 @@ TABLES = (
     {"header:X-Key": "*", "json:/key": [2, 3, 5]},
 )
 
+TENANT = "tenant"
+"""The prefix of the producers that the profile ``file-tenants`` removes."""
+
 CHARSETS = (None, "cp1252", "cp1251")
 
 WORK_MAX = 1_500
@@ -77,7 +80,8 @@ def _options_except(definition, *names):
 def excludes_sender(definition, message):
     """Return whether a table of the profile ``files`` excludes the message's key, under any name."""
     is_from_hr = dict(message.headers).get(b"Crowd-Producer", b"").startswith((b"hr", b"people"))
-    return is_from_hr and "producer" in dict(definition.options).get("unless", "")
+    exclusion = dict(definition.options).get("unless", "")
+    return is_from_hr and "producer" in exclusion and TENANT not in exclusion
 
 
 def may_exclude_sender(definition, message, logged_names):

@@ -142,6 +142,7 @@ TARGETED_KINDS = (
     "consumer-degraded",
     "consumer-rename",
     "file-consumer-rename",
+    "file-tenant",
     *FILES,
 )
 """Drawn only by the targeted profiles in `TARGETED_PROFILES`, since their preconditions are rare."""
@@ -267,6 +268,7 @@ FAMILIES["renames"] = (
     "consumer-rename", "consumer-failing", "consumer-gone", "consumer-poison", "consumer-pause",
     "consumer-remove", "letters-replay", "kill", "cut-off", "restart",
 )  # fmt: skip
+FAMILIES["file-tenants"] = ("file-tenant", "file-tenant", "kill", "restart", "cut-off", "slow-link")
 FAMILIES["file-renames"] = (
     "file-consumer-rename", "file-consumer-rename", "file-consumer-rename", "kill", "restart", "cut-off",
     "slow-link", "consumer-gone", "consumer-pause",
@@ -301,6 +303,7 @@ TARGETED_PROFILES = (
     "destinations",
     "files",
     "file-renames",
+    "file-tenants",
     "filters",
     "redirects",
     "responses",
@@ -407,7 +410,7 @@ def make_plan(seed, *, profile=None, size=None):
     )
     if profile == COMBINED:
         return _with_frequent_compaction(plan, rng)
-    if profile in {"files", "file-renames"}:
+    if profile in {"files", "file-renames", "file-tenants"}:
         return _with_files(plan, rng)
     if profile == "bulk":
         return _with_large_bulk_requests(plan, rng)

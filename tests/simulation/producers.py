@@ -295,7 +295,8 @@ class Producers:
         else:
             uri = f"{spec.path}?{attempt.token}".encode()
         if process.needs_key:
-            headers.append((b"Authorization", b"Bearer hr" if post.number % 2 else b"Bearer shop"))
+            key = (process.tenant or "hr") if post.number % 2 else "shop"
+            headers.append((b"Authorization", f"Bearer {key}".encode()))
         classified = classify_headers(headers)
         process.router.handle(
             Request(attempt, b"POST", uri, headers, classified, spec.body, 0, True)

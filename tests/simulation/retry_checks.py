@@ -20,6 +20,7 @@ from tests.simulation.check import Check
 from tests.simulation.consumer_settings import counts_every_response
 from tests.simulation.destinations import LOGIN_FAILURES, status_of
 from tests.simulation.filters import (
+    TENANT,
     exceeds_work_limit_for_key,
     may_exclude_sender,
     verdict,
@@ -167,6 +168,11 @@ class RetriesBounded(Check):
                 f"{state.total if state else 0} counted attempts"
             )
 
+    def _is_removed_tenant(self, producer):
+        files = {file.node: file for _, file, _ in self._files}.values()
+        is_removed = any(producer not in dict(each.credentials).values() for each in files)
+        return producer.startswith(TENANT) and is_removed
+
     def _is_blocked(self, consumer, letter, older):
         """Return whether a filter could not read the message, or excluded what it had to keep.
 
@@ -184,6 +190,8 @@ class RetriesBounded(Check):
             self.truth.model.names.get(consumer.replay_of), consumer
         )
         tables = (each for _, each in (*owner.defined, *owner.replaced))
+        if self._is_removed_tenant(producer_name(message)):
+            return True
         logged = {name for _, file, _ in self._files for _, name in file.credentials}
         if any(may_exclude_sender(each, message, logged) for each in tables):
             return True

@@ -118,8 +118,8 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
             )
         if self.removed_producers and (self.new or self.maybe_new):
             found.append(
-                f"These may include messages of removed producers: {abbreviate_names(self.removed_producers)}. A new or recreated "
-                f"consumer does not inherit exclusions, so first exclude any producer that {consumer_name} may not receive."
+                f"These may include messages of removed producers: {abbreviate_names(self.removed_producers)}. If a consumer still excluded one "
+                f"at its removal, they become restricted dead letters. First exclude any other producer that {consumer_name} may not receive."
             )
         if self.later or self.is_estimate:
             left_out = (

@@ -17,6 +17,7 @@ from crowd.model.command import (
     EraseMessages,
     PauseOrResumeConsumer,
     ProposeDetailedRevision,
+    RemoveConsumer,
     UpgradeLogFormat,
 )
 from crowd.model.message import PRODUCER_HEADER
@@ -366,3 +367,52 @@ def test_consumer_that_gains_the_wide_route_gets_no_specific_request(unstored):
     new = SPLIT + unstored + own + crm('routes = ["/own", "/<path:rest>"]')
     stage.load(old, member="b").load(new).post("hr", "shop")
     stage.assert_hr_needs_force()
+
+
+SHOP_ONLY, BACKFILL = keys(shop=2), 'from = "earliest"\n'
+REMOVE_CRM = RemoveConsumer(1, "drop")
+
+
+def _backfill(first, steps, options=""):
+    """Return the positions that a new consumer gets, and the number of dead letters."""
+    stage = Edited(OLD + first, "delivered")
+    for step in steps:
+        stage.load(step) if isinstance(step, str) else stage.cluster.append(step)
+    stage.load(SHOP_ONLY + crm(BACKFILL + options, name="new")).node.pass_s(5)
+    assert restored(stage.ledger).producer_names.former == stage.ledger.producer_names.former
+    return stage.positions("new"), len(stage.ledger.dead_letters)
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [],
+        [SHOP_ONLY + without("hr")],
+        [SHOP_ONLY + crm()],
+        [SHOP_ONLY + crm(), REMOVE_CRM],
+        [SHOP_ONLY + without("hr"), REMOVE_CRM],
+    ],
+    ids=["one edit", "renamed", "lifted, renamed", "lifted, recreated", "recreated"],
+)
+def test_new_consumer_inherits_the_exclusion_of_a_removed_producer(steps):
+    assert _backfill(without("hr"), steps) == ([2], 1)
+
+
+def test_new_consumer_gets_a_removed_producer_that_its_filter_names():
+    both = 'filter.producer = ["hr", "shop"]'
+    assert _backfill(without("hr"), [SHOP_ONLY + crm()], both) == ([1, 2], 0)
+
+
+@pytest.mark.parametrize("first", [crm(), without("shop"), crm('filter.producer = "shop"')])
+@pytest.mark.parametrize("steps", [[], [REMOVE_CRM]], ids=["kept", "removed"])
+def test_new_consumer_gets_a_removed_producer_that_no_table_excluded(first, steps):
+    assert _backfill(first, [SHOP_ONLY + first, *steps]) == ([1, 2], 0)
+
+
+def test_existing_consumer_inherits_no_exclusion():
+    audit = crm(name="audit", host="audit")
+    stage = Edited(OLD + audit + without("hr"), "pending")
+    stage.load(SHOP_ONLY + audit + crm() + crm(name="new"))
+    stage.cluster.append(PauseOrResumeConsumer(1, "resume"))
+    stage.node.pass_s(5)
+    assert stage.positions("audit") == [1, 2]

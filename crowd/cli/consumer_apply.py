@@ -28,6 +28,7 @@ from crowd.config.loader import read_consumer, read_consumer_tables, read_defini
 from crowd.config.stored_values import digest_layouts, layouts_of
 from crowd.ledger.command_effects import CommandEffects
 from crowd.ledger.filter_rollouts import StoredRoutes
+from crowd.ledger.removal_gaps import RemovalGap
 from crowd.ledger.revisions import digest_routes
 from crowd.model.command import FILTER_HISTORY_SINCE
 from crowd.model.errors import ConfigurationError, CrowdError
@@ -78,7 +79,13 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
             is_selective = settings.routes or settings.message_filter
             _report(poller, file, settings, starts.get(name), response)
             if messages := describe_drop(effects[name]):
-                print_error(f"WARNING: consumer {name} now drops {messages}")
+                # For a recreated consumer, the cluster knows only that a member's table differs.
+                verb = (
+                    "now drops"
+                    if name in starts
+                    else "differs from its table in a member's file, and may drop"
+                )
+                print_error(f"WARNING: consumer {name} {verb} {messages}")
             elif effects[name].do_routes_differ and is_selective and name not in starts:
                 print_error(
                     f"WARNING: the members have different routes or producers, so {name} may miss "
@@ -135,16 +142,35 @@ def _report(
     if unserved:
         warning = missing_route_warning([name], unserved)
         poller.print_progress(f"WARNING: {warning.one_line_text}")
-    if missed:
-        poller.print_progress(
-            f"{format_count(missed, 'message')} arrived before {name} was created, and crowd has no record that a consumer received "
-            f'them. To deliver them, run `crowd consumer remove {name}` and apply {file} with from = "earliest". '
-            "Do this soon: log compaction may delete them"
-        )
+    if advice := catch_up_advice(name, file, response):
+        poller.print_progress(advice)
     if settings.from_ not in {"latest", start or settings.from_}:
         poller.print_progress(
             f"`from` applies only to a new consumer; use `crowd replay {name}` to deliver earlier messages"
         )
+
+
+def catch_up_advice(name: str, file: Path, response: JsonObject) -> str:
+    """Say how to deliver the messages that precede a new consumer; "" if there is nothing to do."""
+    gap = msgspec.convert(response.get("removal"), RemovalGap | None)
+    missed = response.get("left_behind", 0)
+    arrived = f"{format_count(missed, 'message')} arrived before {name} was created"
+    if gap and gap.consumer == name:
+        advice = f"{name} was removed earlier, and gets only new messages. If it needs the others, {gap.replay_advice(name)}"
+    elif gap:
+        advice = (
+            f"{arrived}, and no current consumer gets them, but a removed one may have received or excluded them; "
+            f"the last to be removed was {gap.consumer}. If {name} may receive them, {gap.replay_advice(name)}, "
+            "or give an earlier time"
+        )
+    elif missed:
+        advice = (
+            f"{arrived}, and crowd has no record that a consumer received them. To deliver them, "
+            f'run `crowd consumer remove {name}` and apply {file} with from = "earliest"'
+        )
+    else:
+        return ""
+    return f"{advice}. Do this soon: log compaction may delete them"
 
 
 def routes_digest_of(content: JsonObject, file: Path) -> str | None:

@@ -52,8 +52,13 @@ def print_error(line: str) -> None:
 
 
 def is_interactive() -> bool:
-    """Return whether a user can both see a prompt and respond to it."""
-    return all(each and each.isatty() for each in (sys.stdin, sys.stdout))
+    """Return whether a user can both see a prompt and respond to it. A background job would stop."""
+    if not all(each and each.isatty() for each in (sys.stdin, sys.stdout, sys.stderr)):
+        return False
+    try:
+        return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+    except OSError:  # not the controlling terminal
+        return False
 
 
 def prompt_confirmation(question: str) -> bool:

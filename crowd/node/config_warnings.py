@@ -84,7 +84,12 @@ class ConfigMonitor:
             refused = routes_with_foreign_selections(theirs, shapes, ledger)
             served = {*(ledger.served_routes(node) or ())} - {*map(ledger.route_id, refused)}
             for each in refusal_warnings(ledger, node, theirs.routes, served):
-                do = "reload it with this file"
+                is_up = self._engine.membership.is_connected(node)
+                do = (
+                    "reload it with this file"
+                    if is_up
+                    else "it is unreachable now, so give it this file before it returns"
+                )
                 yield each._replace(kind=WarningKind.ROUTE_REFUSED_ELSEWHERE, do=do)
 
     def refusals(self) -> list[ConfigWarning]:

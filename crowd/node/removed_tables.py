@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
-from crowd.model.units import format_count, format_utc_time
+from crowd.ledger.removal_gaps import gap_of
+from crowd.model.units import format_count
 from crowd.model.warning import ConfigWarning, WarningKind
 
 if TYPE_CHECKING:
@@ -65,10 +66,5 @@ def removed_table_warnings(config: Configuration, ledger: Ledger) -> Iterator[Co
 
 def _remedy(name: str, ledger: Ledger) -> str:
     do = "delete the table and reload. To keep the consumer instead, run `crowd consumer apply` with only its table"
-    removals = [x for x in ledger.removed_consumers.values() if x.name == name]
-    if last := max(removals, key=lambda each: each.index, default=None):
-        since = format_utc_time(last.log_time_us // 1_000_000 * 1_000_000)
-        do += f", and deliver the messages since its removal with `crowd replay {last.name} --since {since}`"
-        if last.dropped:
-            do += f". The removal also dropped {format_count(last.dropped, 'pending message')}; to include that backlog, give an earlier time"
-    return do
+    gap = gap_of(name, ledger)
+    return f"{do}, and {gap.replay_advice(name)}" if gap else do

@@ -22,9 +22,9 @@ def node(tmp_path):
 class TerminalCommand:
     """A command running on its own pseudo-terminal."""
 
-    def __init__(self, node, *arguments):
+    def __init__(self, node, *arguments, shell=()):
         where = ["--directory", str(node.directory / "nodes")]
-        command = [sys.executable, "-m", "crowd.cli", *arguments, *where]
+        command = [*shell, sys.executable, "-m", "crowd.cli", *arguments, *where]
         self._pid, self._terminal = pty.fork()
         if self._pid == 0:
             os.environ["TERM"] = "xterm"
@@ -106,3 +106,10 @@ def test_removal_of_a_consumer_in_a_loaded_file_needs_a_confirmation(node):
 @pytest.mark.parametrize("flag", ["--yes", "--json"])
 def test_script_on_a_terminal_removes_a_consumer_without_a_prompt(node, flag):
     assert TerminalCommand(node, "consumer", "remove", "upstream", flag).end() == 0
+
+
+@pytest.mark.parametrize("script", ['"$@" 2>/dev/null', 'set -m; "$@" & wait $!'])
+def test_removal_shows_no_prompt_that_a_user_cannot_answer(node, script):
+    shell = ["/bin/bash", "-c", script, "bash"]
+    assert TerminalCommand(node, "consumer", "remove", "upstream", shell=shell).end() == 0
+    assert TerminalCommand(node, "consumer", "show", "upstream").end() == 1

@@ -12,6 +12,7 @@ from crowd.admin.ops.proposals import require_cluster_bootstrapped
 from crowd.config.codec import decode_consumer
 from crowd.config.definition_json import definition_to_json
 from crowd.config.loader import read_consumer
+from crowd.ledger.removal_gaps import gap_of, last_gap_in_log
 from crowd.ledger.route_coverage import count_messages_no_consumer_will_get
 from crowd.model.command import (
     NO_FILE_HASH,
@@ -87,7 +88,8 @@ class ConsumerAdmin:
         """Propose adding or changing a consumer, given as a ``[[consumer]]`` table.
 
         Returns its ``name``. For a new consumer, ``left_behind`` counts the earlier messages that
-        no other consumer has received. ``unserved`` lists its routes that are missing from this
+        no current consumer receives, and ``removal`` is a `RemovalGap`: its predecessor's, or else the
+        last one that may explain them. ``unserved`` lists its routes that are missing from this
         node's configuration file. Raises ConfigurationError with every problem in the table.
         """
         return self.propose_definitions([consumer_config])[0]
@@ -101,6 +103,9 @@ class ConsumerAdmin:
             change: dict[str, Any] = {"name": settings.name}
             if ledger.consumer_id(settings.name) is None:
                 change["left_behind"] = count_messages_no_consumer_will_get(ledger, definition)
+                own = gap_of(settings.name, ledger) if settings.from_ == "latest" else None
+                if gap := own or (change["left_behind"] and last_gap_in_log(ledger)):
+                    change["removal"] = gap
             if unserved := sorted({*settings.routes}.difference(self.own_routes())):
                 change["unserved"] = unserved
             changes.append(change)

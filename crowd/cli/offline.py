@@ -196,6 +196,9 @@ def print_startup_instructions(
         "Positions will be reused. If a consumer detects duplicates by storing the highest Crowd-Position it has seen, reset the stored position."
     )
     print_text(
+        "Later erasures are undone. If an erased message was pending, keep its consumer unreachable until you have repeated `crowd erase`."
+    )
+    print_text(
         f"Start {name}: once its file is accepted, it delivers the pending messages. New message IDs begin with {cluster_id}."
     )
     if others := sorted(members.keys() - {name}):

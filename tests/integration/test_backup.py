@@ -73,6 +73,11 @@ def test_restore_recovers_messages_after_losing_all_nodes(tmp_path, capsys):
         assert not set(after) & {*before, *since, *lost}, "no id is used twice"
         nodes.same_ledgers()
         assert main(["why", before[0], *where]) == 0
+        capsys.readouterr()
+        assert main(["erase", "--yes", lost[0], since[-1], after[0], *where]) == 1
+        out, err = capsys.readouterr()
+        assert f"left out 1 ID, such as {lost[0]}" in err
+        assert (since[-1] in out, after[0] in out, out.count(": erased")) == (True, True, 3)
     finally:
         nodes.close()
 

@@ -13,6 +13,7 @@ from msgspec import Meta
 
 from crowd.admin.api.routing import AdminRequestError, json_response, route
 from crowd.http.server.problems import BAD_CHANGE, NOT_FOUND
+from crowd.ledger.erasures import ERASED_RANGES_MAX
 from crowd.model.command import ERASE_BATCH_MAX, EraseMessages
 from crowd.model.errors import ChangeRefusedError
 
@@ -57,7 +58,8 @@ class EraseApi:
         ledger = self.engine.ledger
         if not ledger.erasures.can_record_more_erasures:
             raise ChangeRefusedError(
-                "the log holds too many erased messages; retry after it has been compacted"
+                f"the log holds {ERASED_RANGES_MAX:,} ranges of erased messages, which is the limit; "
+                "retry once later traffic has let it be compacted"
             )
         messages = [
             {

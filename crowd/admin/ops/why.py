@@ -123,8 +123,8 @@ class MessageDeliveryExplainer:
             detail = f"this message does not exist: the newest message on {engine.member.node} is at position {ledger.last_position}"
             return _not_found_explanation("unknown", detail, _ID_HINT)
         if ledger.erasures.is_erased(position):
-            detail = "an operator erased this message from all nodes"
-            do = "To see who erased the message, search the nodes' logs for `POST /api/erase`"
+            detail = "an operator erased this message"
+            do = "To confirm that every node has finished, run `crowd erase` with its ID. To see who erased it, search the nodes' logs for `POST /api/erase`"
             return _not_found_explanation("gone", detail, do)
         try:
             route = ledger.route_path(ledger.locate_message(position).route)

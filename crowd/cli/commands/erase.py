@@ -34,6 +34,7 @@ from crowd.cli.output import text_printer
 from crowd.cli.terminal import ExitStatus, print_error, print_line, require_confirmation
 from crowd.model.command import ERASE_BATCH_MAX
 from crowd.model.errors import CrowdError, UsageError
+from crowd.model.message import Position, parse_message_id
 from crowd.model.units import format_count
 
 if TYPE_CHECKING:
@@ -135,27 +136,59 @@ def erase_messages(
     endpoint = select_newest_current_node(endpoints)
     token, request_id = endpoint.read_token(), ""
     require_node_up_to_date(endpoint)
+    ids, absent = _split_by_restore(ids, endpoint.request("GET", "/api/status"))
+    if absent:
+        print_error(
+            f"left out {format_count(len(absent), 'ID')}, such as {absent[0]}, that the cluster lost when it was restored "
+            "or recovered. Such a message has a new ID if it was resent or recovered, so run `crowd find` again"
+        )
+    if not ids:
+        return 1
     for start in range(0, len(ids), ERASE_BATCH_MAX):
         batch = ids[start : start + ERASE_BATCH_MAX]
         try:
             request_id = _commit_erase_batch(endpoint, token, batch, report)
         except CrowdError:
             if start:
-                print_error(f"only the first {start:,} of {len(ids):,} messages are being erased")
+                print_error(
+                    f"only the first {start:,} of {len(ids):,} messages are certain to be erased; "
+                    f"repeat the command from {batch[0]}"
+                )
             raise
-    problems = _wait_until_all_members_erased(endpoints, endpoint, request_id, report)
-    for problem in problems:
-        print_error(problem)
+    # A search no longer finds these messages, but erasing any one waits for all.
+    confirm = (
+        f"the erasure is committed; to confirm it on every member later, run `crowd erase {ids[0]}`"
+    )
+    try:
+        problems = _wait_until_all_members_erased(endpoints, endpoint, request_id, report)
+    except CrowdError:
+        print_error(confirm)
+        raise
+    for line in (*problems, confirm) if problems else ():
+        print_error(line)
     _warn_about_unerased_copies(endpoint)
-    return 1 if problems else 0
+    return 1 if problems or absent else 0
+
+
+def _split_by_restore(ids: Sequence[str], status: JsonObject) -> tuple[list[str], list[str]]:
+    """Return the IDs to submit, and those that an earlier cluster assigned after its data was copied."""
+    last_by_tag = status.get("predecessors", {})  # up to 0.5.0, a node does not report them
+    present, absent = list[str](), list[str]()
+    for each in ids:
+        try:
+            tag, position = parse_message_id(each)
+        except ValueError:
+            tag, position = "", Position(0)  # the node rejects it
+        (absent if position > last_by_tag.get(tag, position) else present).append(each)
+    return present, absent
 
 
 def _warn_about_unerased_copies(endpoint: AdminEndpoint) -> None:
     """Warn if checkpoints or a replay's search text may still contain the erased data."""
     if endpoint.request("GET", "/api/status").get("checkpoints"):
         print_error(
-            "note: existing checkpoints are not rewritten, and can hold a message or an error response "
-            "until the log is compacted past them"
+            "note: existing checkpoints are not rewritten, so they and new backups can hold a message or an error "
+            "response until later traffic lets the log be compacted past them"
         )
     for replay in endpoint.request("GET", "/api/replays")["replays"]:
         if replay.get("text") is not None:
@@ -185,7 +218,11 @@ def _commit_erase_batch(
         )
     for message in response["messages"]:
         pending = ", ".join(message["waits_for"])
-        outcome = f"delivery to {pending} cancelled" if pending else "no deliveries were pending"
+        outcome = (
+            f"delivery to {pending} cancelled, but an earlier attempt may have arrived"
+            if pending
+            else "no deliveries were pending"
+        )
         report(f"{message['id']}: {outcome}", message)
     return request_id
 

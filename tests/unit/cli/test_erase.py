@@ -83,6 +83,7 @@ def test_a_member_that_may_still_hold_the_data_is_named(erase, node, clock, repo
     assert problem in err
     assert "b: erased" in out
     assert "c: erased" not in out
+    assert f"`crowd erase {ID}`" in err
 
 
 def test_nothing_is_submitted_to_a_node_without_a_leader(erase, node):
@@ -127,3 +128,19 @@ def test_existing_checkpoints_are_pointed_out(erase, node):
 def test_a_running_replay_with_a_search_text_is_pointed_out(erase, node):
     node.routes["/api/replays"] = {"replays": [{"name": "crm.replay-1", "text": "…"}]}
     assert "`crowd replay cancel crm.replay-1` erases it" in erase()[2]
+
+
+@pytest.mark.parametrize(("last", "code"), [(7, 0), (6, 1)])
+def test_id_after_the_restored_data_is_left_out(erase, node, last, code):
+    node.routes["/api/status"] = status(members="abc", predecessors={"0123abcd": last})
+    assert (erase()[0], node.posted) == (code, [] if code else [{"messages": [ID]}])
+
+
+def test_node_that_is_lost_after_the_commit_does_not_hide_it(erase, node):
+    def lose_node():
+        del node.routes["/api/status"]
+        return DONE
+
+    node.routes["/api/erase/0a"] = lose_node
+    code, _, err = erase()
+    assert (code, f"`crowd erase {ID}`" in err) == (1, True)

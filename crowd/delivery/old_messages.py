@@ -49,7 +49,7 @@ _RENAMED: Final = (
     f"{RESTRICTED}: its producer {{}} may have been renamed to one that `exclude` of {{}} matches"
 )
 _ALIASED: Final = f"{RESTRICTED}: another member has its producer {{}} under a name that `exclude` of {{}} matches"
-_REVOKED: Final = f"{RESTRICTED}: its producer {{}} was removed, and {{}} or an earlier consumer excluded it, or changed its destination then. To allow it, name the producer in `filter`"
+_REVOKED: Final = f"{RESTRICTED}: its producer {{}} was removed, and {{}} or an earlier consumer excluded it, or changed its destination then"
 _MISREAD: Final = (
     f"{RESTRICTED}: `exclude` of {{}} reads {{}}, but the message may have been stored with other `bulk` "
     "or authentication settings. To select among such messages, first add a condition for their old form"

@@ -137,7 +137,9 @@ class ProducerNames:
     ) -> None:
         """Keep the exclusions of revoked producers that a consumer's new filter lacks."""
         names = self.former if producer_conditions(old) else ()
-        lifted = [x for x in names if _may_exclude(old, x) and _may_pass(consumer.settings, x)]
+        new = consumer.settings
+        changed = (x for x in names if _selection_of(old, x) != _selection_of(new, x))
+        lifted = [x for x in changed if _may_exclude(old, x) and _may_pass(new, x)]
         self.exclude_revoked(lifted, consumer, existing)
 
     def record_exclusions(self, consumer: Consumer, existing: Container[int]) -> None:
@@ -156,9 +158,8 @@ class ProducerNames:
                 self.record_exclusions(each, consumers)
         excluded = [x for x, former in self.former.items() if former.excluded_by]
         for each in added:
-            self.exclude_revoked(
-                (x for x in excluded if _may_pass(each.settings, x)), each, consumers
-            )
+            for name in (x for x in excluded if _may_pass(each.settings, x)):
+                self._keep_exclusion(name, each, consumers)  # even if the name is in use again
 
     def exclude_revoked(
         self, names: Iterable[str], consumer: Consumer, existing: Container[int]
@@ -166,13 +167,17 @@ class ProducerNames:
         for name in names:
             former = self.former.get(name)
             if former and former.end is None and REVOKED in former.successors:
-                ids = {consumer.id, *(x for x in former.excluded_by if x in existing)}
-                self.former[name] = replace(former, excluded_by=tuple(sorted(ids)))
+                self._keep_exclusion(name, consumer, existing)
+
+    def _keep_exclusion(self, name: str, consumer: Consumer, existing: Container[int]) -> None:
+        former = self.former[name]
+        ids = {consumer.id, *(x for x in former.excluded_by if x in existing)}
+        self.former[name] = replace(former, excluded_by=tuple(sorted(ids)))
 
     def has_kept_exclusion(self, consumer: Consumer, name: str) -> bool:
-        """Return whether it excluded a revoked producer or inherited that, and its filter does not match the name."""
+        """Return whether it excluded a revoked producer or inherited that, and its table does not decide for that name."""
         is_kept = name in self.former and consumer.id in self.former[name].excluded_by
-        return is_kept and not names_producer(consumer.settings, name)
+        return is_kept and not _decides_for(consumer.settings, name)
 
     def _take_credentials(self, node: str, position: int) -> Credentials:
         if node in self.unrecorded_members:
@@ -285,6 +290,18 @@ def producer_conditions(consumer: ConsumerSettings) -> list[FilterCondition]:
 
 def names_producer(consumer: ConsumerSettings, name: str) -> bool:
     return any(each.matches([name]) for each in producer_conditions(consumer))
+
+
+def _decides_for(consumer: ConsumerSettings, name: str) -> bool:
+    """Return whether ``exclude`` matches the name, or ``filter`` has it. A wildcard there shows no intent."""
+    is_listed = any(name in each.exact for each in producer_conditions(consumer))
+    return is_listed or bool(conditions_for_producer(_producer_exclusions(consumer), name))
+
+
+def _selection_of(consumer: ConsumerSettings, name: str) -> object:
+    """Return a value that differs between two tables if they may select a producer's messages differently."""
+    tables = consumer.filter or ((),), _producer_exclusions(consumer)
+    return [conditions_for_producer(each, name) for each in tables]
 
 
 def _may_pass(consumer: ConsumerSettings, name: str) -> bool:

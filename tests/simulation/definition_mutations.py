@@ -248,6 +248,11 @@ DEFINITIONS = (
         test="tests/unit/delivery/test_old_messages.py::test_new_consumer_inherits_the_exclusion_of_a_removed_producer",
     ),
     Mutation(
+        "stored: a wildcard ends an exclusion", "only its exact name selects an excluded, removed producer",
+        "crowd/ledger/producer_names.py", "any(name in each.exact for each in", "any(each.matches([name]) for each in",
+        test="tests/unit/delivery/test_old_messages.py::test_wildcard_does_not_end_a_kept_exclusion",
+    ),
+    Mutation(
         "stored: an old file ends a rename", "a name keeps its successor while a member uses that",
         "crowd/ledger/producer_names.py", "return self._aliases.get(name, set()).intersection(former.successors)", "return set()",
         test="tests/unit/ledger/test_producer_names.py::test_member_that_loads_the_old_name_does_not_end_a_rename",

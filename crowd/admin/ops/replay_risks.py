@@ -13,7 +13,7 @@ from crowd.node.route_warnings import abbreviate_names
 
 if TYPE_CHECKING:
     from crowd.config.settings import ConsumerSettings
-    from crowd.ledger import Ledger
+    from crowd.ledger import Consumer, Ledger
 
 _OLD_NAMES = "Stored messages keep a renamed producer's old name, their claim headers, and a body that `bulk` did not split, so check that `filter` and `exclude` cover those. Those that `exclude` cannot judge may become dead letters."
 
@@ -40,12 +40,15 @@ def other_recipient_warnings(recipient: ConsumerSettings) -> list[str]:
     return found
 
 
-def removed_producers_passing(consumer: ConsumerSettings, ledger: Ledger) -> tuple[str, ...]:
-    """Return the names whose sender has lost access, most recent first. Another sender may have one now."""
-    former = reversed(ledger.producer_names.former.items())
-    return tuple(
-        x for x, each in former if REVOKED in each.successors and may_receive_from(consumer, x)
-    )
+def removed_producers_passing(consumer: Consumer, ledger: Ledger) -> tuple[str, ...]:
+    """Return the names whose sender has lost access, most recent first. Another sender may have one now.
+
+    That omits the kept exclusions, whose messages become restricted dead letters.
+    """
+    known = ledger.producer_names
+    revoked = (x for x, each in reversed(known.former.items()) if REVOKED in each.successors)
+    passing = (x for x in revoked if may_receive_from(consumer.settings, x))
+    return tuple(x for x in passing if not known.has_kept_exclusion(consumer, x))
 
 
 class ReplaySideEffects(msgspec.Struct, frozen=True):
@@ -118,8 +121,8 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
             )
         if self.removed_producers and (self.new or self.maybe_new):
             found.append(
-                f"These may include messages of removed producers: {abbreviate_names(self.removed_producers)}. If a consumer still excluded one "
-                f"at its removal, they become restricted dead letters. First exclude any other producer that {consumer_name} may not receive."
+                f"These may include messages of removed producers: {abbreviate_names(self.removed_producers)}. "
+                f"First exclude any producer that {consumer_name} may not receive."
             )
         if self.later or self.is_estimate:
             left_out = (

@@ -363,7 +363,7 @@ class ReplayAdmin:
             forgotten=forgotten,
             resent=resent,
             unchecked=unchecked,
-            removed_producers=removed_producers_passing(consumer.settings, ledger),
+            removed_producers=removed_producers_passing(consumer, ledger),
         )
         warnings = (
             risks.format_warnings(request.consumer) if replayed or forgotten or resent else []

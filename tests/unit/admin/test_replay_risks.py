@@ -24,7 +24,8 @@ def test_removed_producer_is_named_unless_the_filter_stops_it(later, selection, 
     cluster = roll_out(
         roll_out(start(keys(shop=1, hr=2) + table()), keys(shop=1) + table()), later + table()
     )
-    (consumer,) = parse(later + table(selection)).consumer_settings
+    (definition,) = parse(later + table(selection)).consumers
+    consumer = cluster.ledger.build_unregistered_consumer(definition)
     names = removed_producers_passing(consumer, cluster.ledger)
     assert names == expected
     for new in (0, 1):
@@ -39,3 +40,9 @@ def test_removed_producer_is_named_unless_the_filter_stops_it(later, selection, 
         )
         is_named = "removed producers: hr" in "".join(effects.format_warnings("shop"))
         assert is_named == bool(new and expected)
+
+
+def test_producer_with_a_kept_exclusion_is_not_named():
+    first = keys(shop=1, hr=2, it=3) + table('exclude.producer = "hr"')
+    ledger = roll_out(start(first), keys(shop=1) + table()).ledger
+    assert removed_producers_passing(ledger.consumers[1], ledger) == ("it",)

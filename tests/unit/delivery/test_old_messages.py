@@ -20,7 +20,7 @@ from crowd.model.command import (
     RemoveConsumer,
     UpgradeLogFormat,
 )
-from crowd.model.message import PRODUCER_HEADER
+from crowd.model.message import PRODUCER_HEADER, Message, encode_message
 from tests.unit.delivery.rig import OK, Cluster, stored
 from tests.unit.delivery.test_filters import Stage
 from tests.unit.node.configured_cluster import parse
@@ -416,3 +416,32 @@ def test_existing_consumer_inherits_no_exclusion():
     stage.cluster.append(PauseOrResumeConsumer(1, "resume"))
     stage.node.pass_s(5)
     assert stage.positions("audit") == [1, 2]
+
+
+@pytest.mark.parametrize("key", [1, 3], ids=["same key", "another key"])
+def test_exclusion_is_inherited_after_its_name_returns(key):
+    again = keys(shop=2, hr=key) + crm()
+    stage = Edited(OLD + without("hr"), "delivered").load(SHOP_ONLY + crm(), again)
+    headers, later_us = ((PRODUCER_HEADER, b"hr"),), stage.ledger.log_time_us + 1
+    stage.accept(encode_message(Message(b"POST", b"/k", headers, b"{}", later_us, b"::1", b"http")))
+    stage.load(again + crm(BACKFILL, name="new")).node.pass_s(5)
+    assert stage.positions("new") == [2, 3]
+
+
+WILDCARD = 'filter.producer = "*"\n'
+
+
+@pytest.mark.parametrize("first", ["", WILDCARD])
+def test_wildcard_does_not_end_a_kept_exclusion(first):
+    stage = Edited(OLD + crm(first + 'exclude.producer = "hr"'), "delivered")
+    stage.load(SHOP_ONLY + crm(WILDCARD)).assert_hr_needs_force()
+
+
+def test_edit_for_another_producer_keeps_no_exclusion():
+    def tables(value):
+        return crm(
+            f'filter = [{{ producer = "h*", "json:/a" = 1 }}, {{ producer = "shop", "json:/a" = {value} }}]'
+        )
+
+    stage = Edited(OLD + tables("1"), "pending")
+    assert stage.load(SHOP_ONLY + tables("1"), SHOP_ONLY + tables("[1, 2]")).send() == [1, 2]

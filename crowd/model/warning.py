@@ -26,6 +26,7 @@ class WarningKind(StrEnum):
     CONSUMER_OVERRIDDEN = auto()
     CONSUMER_REMOVED = auto()
     CONSUMER_REMOVED_ELSEWHERE = auto()
+    CONSUMER_RECREATED = auto()
     LIMITS_OVERRIDDEN = auto()
     ROUTE_DIVERTED = auto()
     SUBSCRIPTION_KEPT = auto()

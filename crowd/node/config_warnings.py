@@ -17,6 +17,7 @@ from crowd.node.definition_diff import changed_options
 from crowd.node.foreign_selections import routes_with_foreign_selections
 from crowd.node.key_warnings import cluster_key_warnings
 from crowd.node.producer_warnings import ProducerWarnings
+from crowd.node.recreated_consumers import recreated_consumer_warnings
 from crowd.node.removed_tables import removed_table_warnings
 from crowd.node.restored_node import awaited_node_warning
 from crowd.node.route_edits import route_shapes
@@ -67,7 +68,7 @@ class ConfigMonitor:
             return [*refusals, *kept]
         about_consumers = self._consumers.current_warnings(own)
         overridden = overridden_table_warnings(own, ledger, self._file.lost_variables)
-        about_routes = list(route_warnings(ledger, own.routes))
+        about_routes = [*route_warnings(ledger, own.routes), *recreated_consumer_warnings(ledger)]
         unlisted = self._consumers.missing_from(own)
         about_routes += self._producers.current(ledger, self._file.route_shapes, unlisted)
         keys = cluster_key_warnings(own, (x.settings for x in ledger.non_replay_consumers()))

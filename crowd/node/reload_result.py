@@ -37,6 +37,7 @@ REPLACING_API: Final = b", replacing an API"
 DELIVERING_TWICE: Final = b", delivering twice"
 DISCARDING: Final = b", discarding"
 DIVERTING_ROUTE: Final = b", diverting a route"
+RECREATING_CONSUMER: Final = b", recreating a consumer"
 REMOVING_AUTH: Final = b", removing authentication"
 """Warnings, which may follow `RELOADED`."""
 

@@ -57,6 +57,8 @@ def test_messages_without_consumer_are_reported_and_deliverable_later(node, tmp_
     assert "3 messages arrived before api was created, and crowd has no record" in output
     assert "WARNING" not in page(node, "/readyz")[1]
     crowd("consumer", "remove", "api")
+    assert "`crowd replay api --since " in crowd("consumer", "apply", str(file))
+    crowd("consumer", "remove", "api")
     file.write_text(table + 'from = "beginning"\n')
     assert crowd("consumer", "apply", str(file)) == f"consumer api configured from {file}\n"
 

@@ -105,7 +105,7 @@ class ConsumerAdmin:
                 change["left_behind"] = count_messages_no_consumer_will_get(ledger, definition)
                 own = gap_of(settings.name, ledger) if settings.from_ == "latest" else None
                 if gap := own or (change["left_behind"] and last_gap_in_log(ledger)):
-                    change["removal"] = gap
+                    change["removal"] = msgspec.to_builtins(gap)
             if unserved := sorted({*settings.routes}.difference(self.own_routes())):
                 change["unserved"] = unserved
             changes.append(change)

@@ -31,6 +31,7 @@ from crowd.node.reload_result import (
     NOT_IN_FORCE,
     OTHERS_REFUSING,
     RAISING_FORMAT,
+    RECREATING_CONSUMER,
     REFUSING_MESSAGES,
     RELOADED,
     REMOVING_AUTH,
@@ -96,6 +97,7 @@ _WARNINGS: Final = {
     REPLACING_API: "a route's clients now get another consumer's response; the node's log names both",
     DIVERTING_ROUTE: "a consumer lost a route and changed its destination or fields, so that route's last messages "
     "become dead letters; the node's log names both",
+    RECREATING_CONSUMER: "a recreated consumer does not get the messages since its removal; `crowd status` says how to deliver them",
     DELIVERING_TWICE: "two consumers send the same messages to one destination; `crowd status` names them",
 }
 

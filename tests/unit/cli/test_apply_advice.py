@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import random
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from crowd.admin.ops.consumers import ConsumerAdmin
@@ -20,7 +20,7 @@ def advice(cluster, name, **options):
     commands = OperatorCommandProposer(cluster.engines[cluster.leader], lambda: 0, random.Random(1))
     definition = {"name": name, "url": "http://new", **options}
     response = ConsumerAdmin(commands, "a", list, list).propose_definition(definition)
-    return catch_up_advice(name, Path("new.toml"), msgspec.to_builtins(response))
+    return catch_up_advice(name, Path("new.toml"), json.loads(json.dumps(response)))
 
 
 def after_removal(tables):

@@ -150,16 +150,15 @@ class ProducerNames:
             self.exclude_revoked(names, consumer, existing)
 
     def inherit_exclusions(
-        self, added: Iterable[Consumer], consumers: Mapping[ConsumerId, Consumer]
+        self, added: Collection[Consumer], consumers: Mapping[ConsumerId, Consumer]
     ) -> None:
         """Give new consumers every kept exclusion, because any of them may be another's new name."""
         for each in consumers.values():
             if each.replay_of is None:
                 self.record_exclusions(each, consumers)
-        excluded = [x for x, former in self.former.items() if former.excluded_by]
-        for each in added:
-            for name in (x for x in excluded if _may_pass(each.settings, x)):
-                self._keep_exclusion(name, each, consumers)  # even if the name is in use again
+        for name in [x for x, former in self.former.items() if former.excluded_by]:
+            if ids := [each.id for each in added if _may_pass(each.settings, name)]:
+                self._keep_exclusion(name, ids, consumers)  # even if the name is in use again
 
     def exclude_revoked(
         self, names: Iterable[str], consumer: Consumer, existing: Container[int]
@@ -167,11 +166,13 @@ class ProducerNames:
         for name in names:
             former = self.former.get(name)
             if former and former.end is None and REVOKED in former.successors:
-                self._keep_exclusion(name, consumer, existing)
+                self._keep_exclusion(name, [consumer.id], existing)
 
-    def _keep_exclusion(self, name: str, consumer: Consumer, existing: Container[int]) -> None:
+    def _keep_exclusion(
+        self, name: str, new: Iterable[ConsumerId], existing: Container[int]
+    ) -> None:
         former = self.former[name]
-        ids = {consumer.id, *(x for x in former.excluded_by if x in existing)}
+        ids = {*new, *(x for x in former.excluded_by if x in existing)}
         self.former[name] = replace(former, excluded_by=tuple(sorted(ids)))
 
     def has_kept_exclusion(self, consumer: Consumer, name: str) -> bool:

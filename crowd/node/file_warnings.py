@@ -138,7 +138,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     ):
         yield (
             "stored messages need `crowd dlq replay --force` if `exclude` has a later or another member's name of their producer, or reads a value that `bulk` or a claim's header has changed, if they "
-            "were excluded, even from another consumer than a new one, and their producer is removed, or if a more specific route took such requests before their "
+            "were excluded and their producer is removed (a new consumer inherits every such exclusion), or if a more specific route took such requests before their "
             "consumer got its destination. So may those of a `transform` that is edited with or after these settings. "
             "If the members' routes are meant to differ, put the consumer's table in every file"
         )

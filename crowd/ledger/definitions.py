@@ -171,7 +171,11 @@ class RoutesAndConsumers:
                 # Its author saw only the routes of that file.
                 after = sum({1 << self.routes[each.path].id for each in source.routes})
                 before &= self.promises.promised(new.name) if may_exclude_more(new, old) else 0
-            lost = before & ~after & ~consumer.former_filters.routes
+            # A table without routes also subscribed to those with a former filter. Its narrower one
+            # excluded their messages, and must still do so, unless a member promises more.
+            kept = consumer.former_filters.routes & self.promises.promised(new.name)
+            kept |= consumer.former_filters.routes_excluding(FilterText.of(old))
+            lost = before & ~after & ~kept
             consumer.set_former_filter(after, NO_FILTER)
             consumer.set_former_filter(lost, FilterText.of(old))
         node = None if source.file_hash == NO_FILE_HASH else source.node

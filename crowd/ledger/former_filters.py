@@ -7,7 +7,8 @@
 Invariant: from log format 6 on, such a route's *former filter* still applies, so step 3 sends no private
 lead. That is the filter of the last definition with the route, or a wider one on which all members with
 the route agree. A member whose table promises more responds 503 (`crowd.node.foreign_selections`).
-A table without ``routes`` counts as having those of its file, and a command's as having all.
+A table without ``routes`` counts as having those of its file, and a command's as having all. If it
+is narrower, it also counts for the routes that no member promises.
 """
 
 from __future__ import annotations

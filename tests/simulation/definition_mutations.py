@@ -253,6 +253,11 @@ DEFINITIONS = (
         test="tests/unit/delivery/test_old_messages.py::test_wildcard_does_not_end_a_kept_exclusion",
     ),
     Mutation(
+        "former: the first filter stays", "a route that is taken twice keeps the narrower filter",
+        "crowd/ledger/definitions.py", "consumer.former_filters.routes & self.promises.promised(new.name)", "consumer.former_filters.routes",
+        test="tests/unit/node/test_former_filters.py::test_route_that_is_taken_twice_keeps_the_narrower_filter",
+    ),
+    Mutation(
         "stored: an old file ends a rename", "a name keeps its successor while a member uses that",
         "crowd/ledger/producer_names.py", "return self._aliases.get(name, set()).intersection(former.successors)", "return set()",
         test="tests/unit/ledger/test_producer_names.py::test_member_that_loads_the_old_name_does_not_end_a_rename",

@@ -101,11 +101,12 @@ def test_confirmation_reopens_routes_that_every_member_has_closed():
 @pytest.mark.long
 @pytest.mark.parametrize(
     "seed",
-    [970_534, 970_548, 983_968],
+    [970_534, 970_548, 983_968, 1_090_271],
     ids=[
         "keys on other routes",
         "in flight as a route is taken",
         "outdated member renames a producer",
+        "route is taken twice",
     ],
 )
 def test_rare_orders_of_edits_violate_no_invariant(seed):

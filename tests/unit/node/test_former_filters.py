@@ -218,3 +218,17 @@ def test_members_with_different_routes_get_the_wider_filter(confirm):
 def test_command_that_sets_the_pace_keeps_the_former_filter():
     cluster = roll_out(start(ALL_OLD + PUBLIC), ALL_NEW, "a").apply(ALL_NEW + "concurrency = 2\n")
     assert former(cluster.ledger) == filter_of(BOTH + PUBLIC)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "expected"),
+    [('["a", "b"]', '"a"', '"a"'), ('"a"', '["a", "b"]', '"a"')],
+    ids=["narrower", "wider"],
+)
+def test_route_that_is_taken_twice_keeps_the_narrower_filter(first, second, expected):
+    """A table without routes subscribes to a route that its file lacks, and is then rolled back."""
+    first, second, expected = (f'filter."query:kind" = {x}\n' for x in (first, second, expected))
+    cluster = start(BOTH + first)
+    for text in (shop(["/a"], ["/a"]) + first, shop(["/a"], []) + second, UNSUBSCRIBED + first):
+        roll_out(cluster, text)
+    assert former(cluster.ledger) == filter_of(BOTH + expected)

@@ -66,8 +66,8 @@ class FiltersAreExact(Check):
             self.fail(f"{position} is filtered for {consumer.name}, but no filter excluded it")
 
     def letter_created(self, letter, letter_payload, older):
-        del older
-        consumer = self.truth.model.consumers.get(letter.consumer)
+        # A dead letter that was replayed to another consumer met that one's filter.
+        consumer = self.truth.model.consumers.get(older.target if older else letter.consumer)
         if consumer is None or "the filter cannot evaluate" not in letter_payload.detail:
             return
         message = decode_message(self.truth.positions[letter.position][1])

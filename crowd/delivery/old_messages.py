@@ -29,7 +29,7 @@ from crowd.delivery.restricted_letters import (
     UndeliverableByFilterError,
     is_restricted,
 )
-from crowd.ledger.producer_names import ANY_NAME, REVOKED
+from crowd.ledger.producer_names import ANY_NAME, REVOKED, producer_exclusions
 from crowd.model.command import PRODUCER_NAMES_SINCE
 from crowd.model.message import producer_name
 from crowd.model.message_filter import conditions_for_producer
@@ -154,8 +154,7 @@ class OldMessageGuard:
     def _excludes_any(
         self, names: set[str], message: Message, *, if_unreadable: bool = True
     ) -> bool:
-        exclude = self._ledger.consumers[self._consumer].settings.exclude or ()
-        tables = tuple(table for table in exclude if any(x.reads_producer for x in table))
+        tables = producer_exclusions(self._ledger.consumers[self._consumer].settings)
         known = (None if each == ANY_NAME else each for each in sorted(names - {REVOKED}))
         rest = tuple(x for each in known for x in conditions_for_producer(tables, each))
         return may_match(rest, message, if_unreadable=if_unreadable)

@@ -144,7 +144,7 @@ class ProducerNames:
 
     def record_exclusions(self, consumer: Consumer, existing: Container[int]) -> None:
         """Keep the revoked producers that a consumer's ``exclude`` matches, for later consumers to inherit."""
-        if tables := _producer_exclusions(consumer.settings):
+        if tables := producer_exclusions(consumer.settings):
             unknown = (x for x, former in self.former.items() if not former.excluded_by)
             names = [x for x in unknown if conditions_for_producer(tables, x)]
             self.exclude_revoked(names, consumer, existing)
@@ -296,12 +296,12 @@ def names_producer(consumer: ConsumerSettings, name: str) -> bool:
 def _decides_for(consumer: ConsumerSettings, name: str) -> bool:
     """Return whether ``exclude`` matches the name, or ``filter`` has it. A wildcard there shows no intent."""
     is_listed = any(name in each.exact for each in producer_conditions(consumer))
-    return is_listed or bool(conditions_for_producer(_producer_exclusions(consumer), name))
+    return is_listed or bool(conditions_for_producer(producer_exclusions(consumer), name))
 
 
 def _selection_of(consumer: ConsumerSettings, name: str) -> object:
     """Return a value that differs between two tables if they may select a producer's messages differently."""
-    tables = consumer.filter or ((),), _producer_exclusions(consumer)
+    tables = consumer.filter or ((),), producer_exclusions(consumer)
     return [conditions_for_producer(each, name) for each in tables]
 
 
@@ -314,8 +314,8 @@ def _may_exclude(consumer: ConsumerSettings, name: str) -> bool:
     only = consumer.filter or ()
     own = conditions_for_producer(only, name)
     is_limited = () not in own and {*own} != {*conditions_for_producer(only, None)}
-    return is_limited or bool(conditions_for_producer(_producer_exclusions(consumer), name))
+    return is_limited or bool(conditions_for_producer(producer_exclusions(consumer), name))
 
 
-def _producer_exclusions(consumer: ConsumerSettings) -> tuple[tuple[FilterCondition, ...], ...]:
+def producer_exclusions(consumer: ConsumerSettings) -> tuple[tuple[FilterCondition, ...], ...]:
     return tuple(x for x in consumer.exclude or () if any(each.reads_producer for each in x))

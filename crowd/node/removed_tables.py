@@ -14,8 +14,6 @@ from crowd.model.units import format_count
 from crowd.model.warning import ConfigWarning, WarningKind
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from crowd.config.loader import Configuration
     from crowd.ledger import Ledger
 
@@ -35,8 +33,8 @@ def removed_consumers_of(node: str, ledger: Ledger) -> dict[str, int]:
     return {name: mask for name, mask in tables if ledger.consumer_id(name) is None}
 
 
-def removed_table_warnings(config: Configuration, ledger: Ledger) -> Iterator[ConfigWarning]:
-    """Yield a warning for each removed consumer, first for those in this node's applied file."""
+def removed_table_warnings(config: Configuration, ledger: Ledger) -> list[ConfigWarning]:
+    """Return a warning for each removed consumer, first for those in this node's applied file."""
     own, holders = config.node.name, defaultdict[str, set[str]](set)
     for node in ledger.promises.files.keys() - {own}:
         for name in removed_consumers_of(node, ledger):
@@ -45,26 +43,26 @@ def removed_table_warnings(config: Configuration, ledger: Ledger) -> Iterator[Co
         if ledger.consumer_id(table.name) is None:
             holders[table.name].add(own)
     names = sorted(holders, key=lambda name: (own not in holders[name], name))
-    shown = names[:WARNINGS_MAX]
-    for name in shown:
-        nodes = sorted(holders[name])
-        why = (
-            f"the loaded file of {'nodes' if nodes[1:] else 'node'} {', '.join(nodes)} still defines {name}, "
-            "which an operator removed, so it gets none of the messages that the file promises it"
-        )
-        if name == shown[-1] and (omitted := len(names) - len(shown)):
-            why += f". That also applies to {format_count(omitted, 'more consumer')}"
-        yield ConfigWarning(
-            WarningKind.CONSUMER_REMOVED
-            if own in nodes
-            else WarningKind.CONSUMER_REMOVED_ELSEWHERE,
-            f"The removed consumer {name} is still in the configuration file",
-            why,
-            _remedy(name, ledger),
-        )
+    return first_warnings(
+        [_warning(x, sorted(holders[x]), own, ledger) for x in names[:WARNINGS_MAX]], len(names)
+    )
 
 
-def _remedy(name: str, ledger: Ledger) -> str:
+def first_warnings(shown: list[ConfigWarning], total: int) -> list[ConfigWarning]:
+    """Return `shown`, of which the last counts the other consumers with such a warning."""
+    if omitted := total - len(shown):
+        more = f"{shown[-1].why}. That also applies to {format_count(omitted, 'more consumer')}"
+        return [*shown[:-1], shown[-1]._replace(why=more)]
+    return shown
+
+
+def _warning(name: str, nodes: list[str], own: str, ledger: Ledger) -> ConfigWarning:
     do = "delete the table and reload. To keep the consumer instead, run `crowd consumer apply` with only its table"
     gap = gap_of(name, ledger)
-    return f"{do}, and {gap.replay_advice(name)}" if gap else do
+    return ConfigWarning(
+        WarningKind.CONSUMER_REMOVED if own in nodes else WarningKind.CONSUMER_REMOVED_ELSEWHERE,
+        f"The removed consumer {name} is still in the configuration file",
+        f"the loaded file of {'nodes' if nodes[1:] else 'node'} {', '.join(nodes)} still defines {name}, "
+        "which an operator removed, so it gets none of the messages that the file promises it",
+        f"{do}, and {gap.replay_advice(name)}" if gap else do,
+    )

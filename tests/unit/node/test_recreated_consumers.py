@@ -6,6 +6,7 @@ from crowd.config.replays import build_replay_consumer
 from crowd.ledger.removal_gaps import RemovalGap, gap_of
 from crowd.model.command import NO_FILE_HASH, ApplyConfig
 from crowd.node.recreated_consumers import recreated_consumer_warnings
+from crowd.node.removed_tables import WARNINGS_MAX
 from tests.unit.node.test_revisions import roll_out, start, submit
 from tests.unit.node.test_route_edits import route, table
 
@@ -62,3 +63,14 @@ def test_replay_ends_the_first_gap_but_not_a_later_one():
     cluster = recreate(replay(recreate(start(ROUTES + SHOP), "/a")), "/a")
     assert gap_of("shop", cluster.ledger).since == removals(cluster)[1]
     assert "1 recent message " in warnings(cluster)[0]
+
+
+def test_consumers_beyond_the_limit_are_counted():
+    names = [f"c{number}" for number in range(WARNINGS_MAX + 1)]
+    text = ROUTES + "".join(table(name=each) for each in names)
+    cluster = roll_out(start(text), ROUTES)
+    for name in names:
+        cluster.remove(name)
+    submit(cluster, "a", "/a")
+    found = warnings(roll_out(cluster.run(1), text))
+    assert (len(found), "1 more consumer" in found[-1]) == (WARNINGS_MAX, True)

@@ -497,6 +497,7 @@ class RoutesAndConsumers:
         details += [*self.route_layouts.snapshot_state(), self.withheld_files.snapshot_state()]
         details += [self.retired_files.snapshot_state(), *self.end_markers.snapshot_state()]
         details += self.access_history.snapshot_state()
+        details += [self.producer_names.abandoned.snapshot_state()]
         revisions += [*(rollouts or [[]]), *details] if any(details) else rollouts
         if self._route_mask_by_node or self._last_route != len(self.routes) or any(revisions):
             masks = [[node, f"{mask:x}"] for node, mask in sorted(self._route_mask_by_node.items())]

@@ -563,6 +563,8 @@ class Ledger(LedgerQueries):
         self._record_dropped_backlog(consumer, self.last_position)
         if consumer.replay_of is None:
             self.producer_names.record_exclusions(consumer, self.consumers)
+            names = self.producer_names
+            names.abandoned.record_removal(consumer, self.consumers.values(), names.defined)
         self._definitions.remove_consumer(
             consumer, self.applied_index, self.log_time_us, self.format
         )

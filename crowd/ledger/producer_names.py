@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import astuple, replace
 
+from crowd.ledger.abandoned_producers import AbandonedProducers
 from crowd.ledger.snapshot_header import (
     FORMER_NAMES_MAX,
     SUCCESSORS_MAX,
@@ -80,6 +81,7 @@ class ProducerNames:
         self.unrecorded_members: set[str] = set()
         """Those that have logged no file since the format was raised."""
         self._unrecorded_through = 0  # the last position that they may have accepted
+        self.abandoned = AbandonedProducers()
 
     def of_member(self, node: str) -> Credentials:
         return self._by_member.get(node, ())
@@ -118,6 +120,7 @@ class ProducerNames:
     def _update_caches(self) -> None:
         credentials = self._all_credentials()
         self._defined = _names(credentials)
+        self.abandoned.keep_only(self._defined)
         pairs = []
         for own in {*self._by_member.values()}:
             names_of = _grouped(own)
@@ -240,6 +243,7 @@ class ProducerNames:
         self.unrecorded_members = {*snapshot.unrecorded_members}
         self._unrecorded_through = snapshot.unrecorded_through
         self._update_caches()
+        self.abandoned.restore(snapshot.abandoned_producers, self._defined)
         require_consistent_snapshot(
             log_format >= PRODUCER_NAMES_SINCE
             or not (

@@ -21,6 +21,7 @@ from crowd.ledger.request_dedup import APPLIED_REQUESTS_MAX, REQUEST_ID_BYTES
 from crowd.model.access import AccessChanges, RulesByMask  # noqa: TC001  msgspec reads it
 from crowd.model.codec import unpack
 from crowd.model.command import (
+    CREDENTIALS_MAX,
     FORMAT,
     MEMBERS_MAX,
     TABLES_MAX,
@@ -394,8 +395,8 @@ _MemberNames = Annotated[tuple[Name, ...], Meta(max_length=MEMBERS_MAX)]
 class RevisionsSnapshot(CborStruct, frozen=True):
     """Snapshot of `RevisionTable`, `PromiseTable` and `ConflictTable` (log format 5).
 
-    The fields after ``rollouts`` are the state of `ProducerNames`, `UnstoredRoutes`, `RouteLayouts`, `WithheldFiles`, `RetiredFiles`, `EndMarkers` and `AccessHistory`,
-    absent while all are empty (log format 6).
+    The fields after ``rollouts`` are the state of `ProducerNames`, `UnstoredRoutes`, `RouteLayouts`, `WithheldFiles`, `RetiredFiles`, `EndMarkers`, `AccessHistory`
+    and `AbandonedProducers`, absent while all are empty (log format 6).
     """
 
     history: Annotated[tuple[Revision, ...], Meta(max_length=REVISIONS_MAX)]
@@ -432,6 +433,9 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     end_markers: _MemberNames = ()
     access_changes: AccessChanges = ()
     access_rules: RulesByMask = ()
+    abandoned_producers: Annotated[
+        tuple[tuple[str, _SignedMask], ...], Meta(max_length=MEMBERS_MAX * CREDENTIALS_MAX)
+    ] = ()
 
 
 class RemovedConsumersSnapshot(CborStruct, frozen=True):

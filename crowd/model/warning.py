@@ -15,6 +15,7 @@ class WarningKind(StrEnum):
     UNCONSUMED_MESSAGES = auto()
     UNDEFINED_ROUTE = auto()
     UNDEFINED_PRODUCER = auto()
+    PRODUCER_WITHOUT_CONSUMER = auto()
     SQS_OVER_HTTP = auto()
     KEYS_COLLIDE = auto()
     DUPLICATE = auto()  # this and the next are label values of `crowd_consumer_misconfigured`

@@ -57,6 +57,7 @@ from crowd.node.shadowed_routes import bare_prefix_warnings, shadowed_route_warn
 from crowd.node.startup_refusals import refusals_from_record
 from crowd.node.truncated_files import require_complete_since_last_load
 from crowd.node.undefined_producers import first_file_warnings, misspelling_warnings
+from crowd.node.unreceived_producers import unreceived_producer_notes
 from crowd.node.value_warnings import changed_value_warnings
 from crowd.producers.idempotency import routes_that_compare_users
 from crowd.storage.journal import DiskFileSystem
@@ -130,6 +131,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     is_first_file = is_restored or (configuration.cluster and not files)
     yield from new_disk_notes(configuration) if is_first_file else ()
     yield from () if files else first_file_warnings(configuration)
+    yield from unreceived_producer_notes(configuration)
     yield from _consumer_edit_notes(files[-1], configuration) if files else ()
     if (
         files

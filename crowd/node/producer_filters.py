@@ -7,6 +7,7 @@ from itertools import permutations
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.credentials import producers_by_credential
+from crowd.ledger.abandoned_producers import may_receive_from
 from crowd.ledger.producer_names import REVOKED, producer_conditions, successors_by_name
 from crowd.model.message_filter import conditions_for_producer
 
@@ -101,19 +102,14 @@ def passes_no_producer(consumer: ConsumerSettings, routes: Mapping[str, RouteSha
     return bool(names) and not any(_for_producer(tables, each) for each in names)
 
 
-def may_receive_from(consumer: ConsumerSettings, name: str) -> bool:
-    """Return whether any message of the producer can pass `filter` and `exclude`."""
-    is_excluded = () in _for_producer(consumer.exclude or (), name)
-    return not is_excluded and bool(_for_producer(consumer.filter or ((),), name))
+def lists_producers(consumer: ConsumerSettings) -> bool:
+    """Return whether `filter` passes only producers whose exact names it has."""
+    tables = consumer.filter or ((),)
+    return all(any(x.reads_producer and not x.globs for x in each) for each in tables)
 
 
 def select_different_producers(first: ConsumerSettings, second: ConsumerSettings) -> bool:
     """Return True if no producer's messages can pass both; False if unsure."""
-
-    def lists_producers(consumer: ConsumerSettings) -> bool:
-        tables = consumer.filter or ((),)
-        return all(any(x.reads_producer and not x.globs for x in each) for each in tables)
-
     listing = next(filter(lists_producers, (first, second)), None)
     return listing is not None and not any(
         may_receive_from(first, name) and may_receive_from(second, name)

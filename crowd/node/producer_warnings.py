@@ -1,13 +1,15 @@
-"""Warns of a filter in force whose producer is misspelled or gone. An edit may remove one, to revoke its key."""
+"""Warns of a filter in force whose producer is misspelled or gone, and of a producer that no filter passes."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from crowd.ledger.route_coverage import kept_subscriptions
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.producer_filters import passes_no_producer
 from crowd.node.route_warnings import NAMES_SHOWN_MAX, abbreviate_names
 from crowd.node.undefined_producers import misspellings
+from crowd.node.unreceived_producers import describe_producers, find_unreceived
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator, Mapping, Sequence
@@ -28,16 +30,57 @@ class ProducerWarnings:
     def current(
         self, ledger: Ledger, routes: Mapping[str, RouteShape], unlisted: Container[str] = ()
     ) -> Sequence[ConfigWarning]:
-        """Omit the `unlisted` consumers, for which this node's file has no table to correct."""
-        in_force = (each.settings for each in ledger.non_replay_consumers())
-        consumers = [each for each in in_force if each.name not in unlisted]
+        """Return the warnings. This node's file no longer has a table for the `unlisted` consumers."""
+        in_force = [each.settings for each in ledger.non_replay_consumers()]
+        listed, names = [x for x in in_force if x.name not in unlisted], ledger.producer_names
+        # A kept subscription still receives its route, and has its own warning.
+        kept = {path for paths in kept_subscriptions(ledger).values() for path in paths}
         # These values are replaced, never modified, so the comparison mostly ends at their identity.
-        if (inputs := (consumers, routes, ledger.producer_names.defined)) != self._inputs:
-            self._inputs, self._warnings = inputs, tuple(_find_warnings(*inputs))
+        inputs = in_force, listed, routes, kept, names.defined, names.abandoned.routes_by_name
+        if inputs != self._inputs:
+            settled = {path: each for path, each in routes.items() if path not in kept}
+            self._inputs = inputs
+            self._warnings = (
+                *_undefined_name_warnings(listed, routes, names.defined),
+                *_unreceived_warnings(ledger, in_force, listed, settled),
+            )
         return self._warnings
 
 
-def _find_warnings(
+def _unreceived_warnings(
+    ledger: Ledger,
+    in_force: Sequence[ConsumerSettings],
+    listed: Sequence[ConsumerSettings],
+    routes: Mapping[str, RouteShape],
+) -> Iterator[ConfigWarning]:
+    def is_abandoned(name: str, path: str) -> bool:
+        mask = ledger.producer_names.abandoned.routes_by_name.get(name, 0)
+        return bool(mask & ledger.route_bitmask_for_paths([path]))
+
+    found = find_unreceived(in_force, routes)
+    if dropped := [x for x, is_excluded in found.items() if not is_excluded or is_abandoned(*x)]:
+        confirm = ". If dropping its messages is meant, add its name to a consumer's `exclude`"
+        yield ConfigWarning(
+            WarningKind.PRODUCER_WITHOUT_CONSUMER,
+            "A producer has no consumer",
+            f"no consumer selects {describe_producers(dropped)}, so those messages get 200 and reach nobody",
+            "remove its credential, or let a consumer select it. To recover the messages, then run "
+            "`crowd replay NAME --filtered`, or for a new consumer `crowd replay NAME --since TIME`"
+            + ("" if all(found[each] for each in dropped) else confirm),
+        )
+    if len(listed) < len(in_force) and (
+        at_risk := find_unreceived(listed, routes).keys() - found.keys()
+    ):
+        yield ConfigWarning(
+            WarningKind.PRODUCER_WITHOUT_CONSUMER,
+            "A producer is about to lose its last consumer",
+            f"only a consumer that this node's file no longer has selects {describe_producers(at_risk)}",
+            "before you remove that consumer, remove the credential or let another consumer select it; "
+            "otherwise those messages would get 200 and reach nobody",
+        )
+
+
+def _undefined_name_warnings(
     consumers: Sequence[ConsumerSettings],
     routes: Mapping[str, RouteShape],
     defined: AbstractSet[str],

@@ -44,3 +44,20 @@ def test_reload_prints_the_name_that_the_node_logs(tmp_path, capsys):
             assert main(["reload", "--directory", str(tmp_path)]) == 0
             assert ('consumer partner has "future"' in capsys.readouterr().err) == is_edited
         assert 'consumer partner has "future"' in node.log()
+
+
+def test_each_step_of_removing_a_tenants_consumer_names_the_producer(tmp_path, capsys):
+    def run(*command):
+        assert main([*command, "--directory", str(tmp_path)]) == 0
+        return capsys.readouterr().err
+
+    own = excluding("own", "acme").replace("exclude", "filter")
+    tables = keys(acme=1, globex=2) + own + excluding("shared", "acme")
+    with closing(Single(tmp_path, 'listen = "127.0.0.1:PORT"', tables)) as node:
+        node.file.write_text(node.file.read_text() + 'exclude.producer = "acme"\n')  # of `api`
+        assert "producer" not in run("reload")
+        node.file.write_text(node.file.read_text().replace(own, ""))
+        assert 'no longer has selects the producer "acme" on /k' in run("reload")
+        dropped = 'no consumer selects the producer "acme" on /k'
+        assert dropped in run("consumer", "remove", "own")
+        assert dropped in node.page("/readyz")[1]

@@ -243,6 +243,11 @@ DEFINITIONS = (
         profile="file-tenants", seeds=40,
     ),
     Mutation(
+        "abandoned: a removal is not recorded", "an excluded producer that loses its consumer has a warning",
+        "crowd/ledger/abandoned_producers.py", "{**self.routes_by_name, **added}", "{}",
+        profile="file-tenants", seeds=40,
+    ),
+    Mutation(
         "stored: a removal ends an exclusion", "a recreated consumer gets no excluded, removed producer",
         "crowd/ledger/ledger.py", "self.producer_names.record_exclusions(consumer, self.consumers)", "pass",
         test="tests/unit/delivery/test_old_messages.py::test_new_consumer_inherits_the_exclusion_of_a_removed_producer",

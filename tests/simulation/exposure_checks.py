@@ -171,7 +171,8 @@ class ExclusionsAreInherited(Check):
         everywhere = set.intersection(*defined) if defined else set()
         self._excluded = {x for x in everywhere if x.startswith(TENANT) and x in exclusions}
         for each in consumers:
-            self._inherited.setdefault(each.name, {*self._removed})
+            # A tenant's own consumer has its exact name in `filter`, which ends the exclusion.
+            self._inherited.setdefault(each.name, self._removed - {each.name})
         self._forced |= _forced_positions(command, ledger)
 
     def attempted(self, request):
@@ -180,6 +181,26 @@ class ExclusionsAreInherited(Check):
             is_excluded = producer_name(message) in self._inherited.get(name, ())
             if is_excluded and metadata.position not in self._forced:
                 self.fail(f"{name} got {metadata.position} of a removed, excluded tenant")
+
+
+class AbandonedTenantsAreRecorded(Check):
+    """An excluded tenant that loses its own consumer, which has its name, is recorded until its key is removed."""
+
+    def __init__(self, checks):
+        super().__init__(checks)
+        self._served, self._abandoned = set(), set()
+
+    def command_applied(self, _command, ledger):
+        if self.cluster.plan.profile != "file-tenants":
+            return
+        consumers = [each.definition for each in ledger.non_replay_consumers()]
+        exclusions = "".join(dict(each.options).get("unless", "") for each in consumers)
+        served = {each.name for each in consumers if each.name.startswith(TENANT)}
+        self._abandoned |= {each for each in self._served - served if each in exclusions}
+        self._abandoned &= ledger.producer_names.defined
+        self._served = served
+        if (recorded := {*ledger.producer_names.abandoned.routes_by_name}) != self._abandoned:
+            self.fail(f"the ledger has {recorded}; expected {self._abandoned}")
 
 
 def _forced_positions(command, ledger):

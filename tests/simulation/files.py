@@ -18,7 +18,7 @@ import msgspec
 
 from crowd.config.loader import from_text
 from crowd.config.outline import END_MARKER
-from crowd.model.command import NO_FILE_HASH, ApplyConfig
+from crowd.model.command import NO_FILE_HASH, ApplyConfig, RemoveConsumer
 from crowd.model.errors import ConfigurationError
 from crowd.node.config_record import ConfigRecord
 from crowd.node.config_sync import ConfigFileProposer
@@ -445,7 +445,27 @@ class Files:
         for delay_s, edition in steps:
             cluster.world.after(delay_s, self._load_on, nodes, edition)
         cluster.world.after(1.6, cluster.injector.operators.replay_slowly, new)
+        if rng.random() < 0.5:
+            own = Edition(keyed.stored, (), {tenant: Table()}).text()
+            (table,) = load(f'{own}\nfilter.producer = "{tenant}"').consumers
+            cluster.make_consumer(tenant, ())
+            cluster.world.after(0.5, self._add_and_remove, table)
         return None
+
+    def _add_and_remove(self, table):
+        """Define a tenant's consumer by a command, and soon remove it."""
+        world, leader = self._cluster.world, self._cluster.leader
+        if leader is not None:
+            command = ApplyConfig(leader.name, NO_FILE_HASH, (), (table,))
+            world.at(world.now, leader.engine.try_propose, command, owner=leader)
+            world.after(0.4, self._remove_tenant_consumers)
+
+    def _remove_tenant_consumers(self):
+        world, leader = self._cluster.world, self._cluster.leader
+        for each in leader.engine.ledger.non_replay_consumers() if leader else ():
+            if each.definition.name.startswith(TENANT):
+                command = RemoveConsumer(each.id, "drop")
+                world.at(world.now, leader.engine.try_propose, command, owner=leader)
 
     def _require_keys_and_move(self, fault, node, rng):
         """Open the routes. Then require keys and change a URL in one edit or two, by restarting each node."""
@@ -654,6 +674,7 @@ class Files:
     def missing(self):
         """Return "" once the last edition is in force. Otherwise deploy it, and describe the gap."""
         last, expected = self.editions[-1], self.configurations[-1]
+        self._remove_tenant_consumers()  # a crash may have lost the first attempt
         for process in self._cluster.processes():
             if process.editions[-1] is self.editions[-2] and not _is_logged(process):
                 return f"the file with keys of {process.name} is not applied"

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from crowd.ledger.abandoned_producers import may_receive_from
 from crowd.ledger.producer_names import REVOKED
 from crowd.model.units import format_count
-from crowd.node.producer_filters import may_receive_from
 from crowd.node.route_warnings import abbreviate_names
 
 if TYPE_CHECKING:

@@ -22,6 +22,7 @@ from crowd.node.reload_result import (
     DELIVERING_TWICE,
     DISCARDING,
     DIVERTING_ROUTE,
+    DROPPING_PRODUCER,
     KEEPING_CREDENTIAL,
     KEEPING_REVOKED_ACCESS,
     LACKING_CREDENTIAL,
@@ -98,6 +99,7 @@ _WARNINGS: Final = {
     DIVERTING_ROUTE: "a consumer lost a route and changed its destination or fields, so that route's last messages "
     "become dead letters; the node's log names both",
     RECREATING_CONSUMER: "a recreated consumer does not get the messages since its removal; `crowd status` says how to deliver them",
+    DROPPING_PRODUCER: "no consumer in this file selects one of its producers; `crowd status` names it",
     DELIVERING_TWICE: "two consumers send the same messages to one destination; `crowd status` names them",
 }
 

@@ -10,6 +10,7 @@ import pytest
 from crowd.admin.ops.consumers import ConsumerAdmin
 from crowd.admin.ops.proposals import OperatorCommandProposer
 from crowd.model.similar_names import nearly_matches, resembles
+from crowd.model.warning import WarningKind
 from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import digest_tables
 from crowd.node.file_warnings import upgrade_notes
@@ -288,7 +289,8 @@ def test_check_and_status_warn_of_a_typo_in_a_first_file(option, names, count):
     text = KEYS + table(f"{option}.producer = {names}")
     config = parse(text)
     assert len([*misspelling_warnings(config)]) == count
-    assert len(ProducerWarnings().current(start(text).ledger, route_shapes(config))) == count
+    found = ProducerWarnings().current(start(text).ledger, route_shapes(config))
+    assert sum(each.kind is WarningKind.UNDEFINED_PRODUCER for each in found) == count
 
 
 def test_status_names_several_typos_until_each_is_corrected():

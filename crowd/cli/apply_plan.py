@@ -14,7 +14,7 @@ from crowd.admin import REQUEST_BYTES_MAX
 from crowd.model.errors import CrowdError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from crowd.ledger.command_effects import CommandEffects
 
@@ -29,6 +29,19 @@ def describe_drop(effects: CommandEffects) -> str:
     if effects.lost_routes:
         return f"the messages on {', '.join(effects.lost_routes)}"
     return "messages that only its old filter passes" if effects.narrows_filter else ""
+
+
+def require_members_variables(
+    unset: Iterable[tuple[str, str]], effects: Mapping[str, CommandEffects]
+) -> None:
+    """Raise CrowdError if a member has a variable that this shell lacks. `unset` has each with its consumer."""
+    for name, variable in unset:
+        if variable in effects[name].set_variables:
+            raise _refusal(
+                f"the table of consumer {name} uses the environment variable {variable}, which is unset or "
+                "empty in this shell, but has a value on the nodes",
+                f"Set {variable} as it is there",
+            )
 
 
 def require_no_unintended_drop(

@@ -16,7 +16,12 @@ from crowd.cli.admin_client import (
     JsonObject,
     endpoints_from_options,
 )
-from crowd.cli.apply_plan import describe_drop, require_no_unintended_drop, steps_without_gap
+from crowd.cli.apply_plan import (
+    describe_drop,
+    require_members_variables,
+    require_no_unintended_drop,
+    steps_without_gap,
+)
 from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import can_downgrade, select_leader_or_freshest_node
 from crowd.cli.consumer_queries import fetch_consumers_from_node, settings_of
@@ -50,7 +55,10 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
     poller = ClusterChangePoller(options.wait, options.json)
     file = Path(options.file)
     content = read_toml_file(file)
-    tables = read_consumer_tables(content, str(file), lambda text: print_error(f"WARNING: {text}"))
+    unset: list[tuple[str, str]] = []
+    tables = read_consumer_tables(
+        content, str(file), lambda text: print_error(f"WARNING: {text}"), lambda *x: unset.append(x)
+    )
     endpoint = select_leader_or_freshest_node(endpoints)
     existing = fetch_consumers_from_node(endpoint)
     starts = {old["name"]: settings_of(old).from_ for old in existing}
@@ -61,6 +69,9 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
     )
     endpoint, effects = _check_tables(endpoint, endpoints, by_name)
     if not options.force:
+        in_force = [each["definition"] for each in existing]
+        changing = (x for x in unset if definition_to_json(definitions[x[0]]) not in in_force)
+        require_members_variables(changing, effects)
         digest = routes_digest_of(content, file)
         require_no_unintended_drop(effects, has_routes="route" in content, routes_digest=digest)
     could_downgrade = can_downgrade(endpoint)

@@ -81,7 +81,7 @@ class Configuration(msgspec.Struct, frozen=True):
     computes for the same file, or empty if that is the same (see `crowd.config.codec`).
 
     ``consumer_variables`` has the environment variables of each consumer whose table uses any.
-    ``variables`` has those of all routes and consumers. ``has_routes`` is false if the only route is
+    ``variables`` has those of all routes, consumers and idempotency limits. ``has_routes`` is false if the only route is
     the default one.
     ``inherited_kept_keys`` is set by a reload, never by a file (`crowd.producers.shared_keys`).
     ``schema_fields`` has the declared fields of each JSON Schema, by its digest.
@@ -113,8 +113,14 @@ class Configuration(msgspec.Struct, frozen=True):
     @property
     def set_variables(self) -> tuple[str, ...]:
         """The names of the ``variables`` that had a value, in ascending order."""
-        defaulted = {each.name for each in self.variables if not each.has_value}
-        return tuple(sorted({each.name for each in self.variables} - defaulted))
+        return tuple(
+            sorted({each.name for each in self.variables}.difference(self.unset_variables))
+        )
+
+    @property
+    def unset_variables(self) -> tuple[str, ...]:
+        """The names of those that were empty or gave their default, in ascending order."""
+        return tuple(sorted({each.name for each in self.variables if not each.has_value}))
 
     @property
     def message_shape(self) -> bytes:
@@ -289,11 +295,15 @@ def read_consumer(
 
 
 def read_consumer_tables(
-    content: dict[str, Any], source: str, on_warning: Callable[[str], None] = lambda _: None
+    content: dict[str, Any],
+    source: str,
+    on_warning: Callable[[str], None] = lambda _: None,
+    on_unset_variable: Callable[[str, str], None] = lambda *_: None,
 ) -> list[dict[str, Any]]:
     """Validate the ``[[consumer]]`` tables of a file, and return them for the admin API.
 
     Their variables are expanded, and they have the old names, which nodes of every release accept.
+    `on_unset_variable` gets the names of a consumer, and of each of its variables without a value.
     The file may be a full configuration or contain only consumers. Raises ConfigurationError if it
     has no consumer or any is invalid.
     """
@@ -310,6 +320,8 @@ def read_consumer_tables(
     for warning in report.warnings:
         on_warning(f"{source}: {warning}")
     for consumer, variables in read:
+        for each in (x for x in variables if not x.has_value):
+            on_unset_variable(consumer.name, each.name)
         for name in (each.name for each in variables if each.is_default):
             on_warning(
                 f"{source}: consumer {consumer.name} uses the default of ${{{name}}}, "
@@ -361,13 +373,13 @@ def _parse_configuration(root: TableReader) -> Configuration:
     node = node_tables.read_node(root.subtable("node"), in_cluster=in_cluster)
     table = root.subtable("cluster")
     cluster = node_tables.read_cluster(table, node) if in_cluster else None
-    limits, idempotency = node_tables.read_limits(root.subtable("limits"), node)
+    limits, idempotency, of_limits = node_tables.read_limits(root.subtable("limits"), node)
     if not limits.retention_us:
         root.subtable("node").warn_no_effect("retain", 'limits.retention is "0 s"')
     first_variable = len(report.variables)
     routes, pass_through, policies = _read_routes(root, limits.body_bytes, idempotency)
     consumers, variables = _read_consumers(root, routes, pass_through, limits)
-    all_variables = tuple(sorted(set(report.variables[first_variable:])))
+    all_variables = tuple(sorted({*of_limits, *report.variables[first_variable:]}))
     cross_checks.check_routes_that_relay_responses(report, routes, policies, consumers)
     all_routes = (*routes, *pass_through)
     cross_checks.warn_if_consumer_serves_redirect_page(report, all_routes, policies, consumers)

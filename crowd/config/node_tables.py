@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import msgspec
 
 from crowd.config import options, value_types
 from crowd.config.table_reader import TableReader, format_for_error
 from crowd.model.definition import IdempotencyKeyLimits
+
+if TYPE_CHECKING:
+    from crowd.config.environment import VariableUse
 
 
 class ProducerPortTLS(msgspec.Struct, frozen=True):
@@ -119,12 +124,13 @@ def read_cluster(table: TableReader, node: NodeSettings) -> ClusterSettings:
 
 def read_limits(
     table: TableReader, node: NodeSettings
-) -> tuple[NodeResourceLimits, IdempotencyKeyLimits]:
-    """Read ``[limits]`` into the node's limits and the cluster-wide idempotency key limits."""
+) -> tuple[NodeResourceLimits, IdempotencyKeyLimits, list[VariableUse]]:
+    """Read ``[limits]`` into the node's limits, the cluster-wide idempotency key limits, and their variables."""
     has_retain = options.RETAIN.value_or_default(node) is not None
     limits = NodeResourceLimits(
         **options.LIMITS.parse_to_struct_kwargs(table, has_retain=has_retain)
     )
+    first_variable = len(table.report.variables)
     key_limits = IdempotencyKeyLimits(**options.IDEMPOTENCY_LIMITS.parse_to_struct_kwargs(table))
     if not key_limits.count_max:
         table.warn_no_effect("idempotency_window", "limits.idempotency_keys is 0")
@@ -133,4 +139,4 @@ def read_limits(
             "in_flight", "at least limits.max_body_size, so that the largest body fits"
         )
     table.check_unknown_keys()
-    return limits, key_limits
+    return limits, key_limits, table.report.variables[first_variable:]

@@ -49,6 +49,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     - ``may_be_stale``: ``exclude`` stops reading a value whose layout has changed, but is not removed.
     - ``in_rollout``: an earlier filter still applies, because a member lacks an edit.
     - ``is_outvoted``: a member's file has this table, and most have another.
+    - ``set_variables``: the environment variables that have a value in a member's logged file.
     - ``routes_digests``: by member with a revision, the `StoredRoutes.digest` of its file, followed by
       the digest of its layouts if it has logged any.
     """
@@ -73,6 +74,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     may_be_stale: bool = False
     in_rollout: bool = False
     is_outvoted: bool = False
+    set_variables: tuple[str, ...] = ()
     routes_digests: dict[str, str] = {}
 
     @property

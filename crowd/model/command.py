@@ -309,7 +309,7 @@ class ProposeRevision(ApplyConfig, frozen=True, tag=28):
     - ``reloaded_after``: the last revision that the node knew when it reloaded the file, or None if
       it started with the file.
     - ``has_routes``, ``variables``: whether the file has a ``[[route]]``, and the names of the
-      environment variables in its routes and consumers that were set.
+      environment variables in its routes, consumers and idempotency limits that were set.
     - ``edited``: the labels of the tables that the node knows to be edited. They count only if the
       ledger lacks its previous file: after the format was raised, or after a restore.
     - ``overridden``: those of the tables that it served before the format was raised. Only an

@@ -91,7 +91,7 @@ def digest_tables(config: Configuration, earlier: Sequence[FileDigests] = ()) ->
         config.node.admin, config.message_shape,
         {f"consumer {each.name}": digest_options(each) for each in config.consumers},
         route_shapes(config), listed_apis(config), restrictions_by_route(config),
-        config.schema_fields,
+        config.schema_fields, unset_variables=config.unset_variables,
     )  # fmt: skip
 
 

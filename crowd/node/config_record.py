@@ -116,6 +116,8 @@ class FileDigests(msgspec.Struct, frozen=True):
     schema_fields: dict[str, SchemaFields] = {}
     open_methods: dict[str, dict[str, str]] = {}
     """As in `crowd.node.opened_methods`."""
+    unset_variables: tuple[str, ...] | None = None
+    """For `crowd.node.unset_variables`. None in a record of 0.5.0 or earlier."""
 
     def checks_of(self, path: str) -> object:
         """Return a value that is equal for files which admit and store the same requests on a route."""

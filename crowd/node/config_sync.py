@@ -46,6 +46,7 @@ from crowd.node.route_gate import (
     routes_with_unlogged_promises,
 )
 from crowd.node.undefined_producers import first_file_warnings
+from crowd.node.unset_variables import new_default_warnings
 from crowd.node.value_warnings import changed_value_warnings
 from crowd.node.withheld_file import Objection, find_objections
 
@@ -117,6 +118,7 @@ class ConfigFileProposer:
                 *bypass_warnings(last, own),
                 *changed_value_warnings(last, own),
                 *replaced_api_warnings(last.apis, own),
+                *new_default_warnings(last, own),
             ]
         else:
             warnings = [*first_file_warnings(self.configuration)]

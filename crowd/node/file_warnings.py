@@ -58,6 +58,7 @@ from crowd.node.startup_refusals import refusals_from_record
 from crowd.node.truncated_files import require_complete_since_last_load
 from crowd.node.undefined_producers import first_file_warnings, misspelling_warnings
 from crowd.node.unreceived_producers import unreceived_producer_notes
+from crowd.node.unset_variables import new_default_warnings
 from crowd.node.value_warnings import changed_value_warnings
 from crowd.producers.idempotency import routes_that_compare_users
 from crowd.storage.journal import DiskFileSystem
@@ -132,6 +133,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     yield from new_disk_notes(configuration) if is_first_file else ()
     yield from () if files else first_file_warnings(configuration)
     yield from unreceived_producer_notes(configuration)
+    yield from new_default_warnings(files[-1], configuration) if files else ()
     yield from _consumer_edit_notes(files[-1], configuration) if files else ()
     if (
         files
@@ -210,6 +212,8 @@ def _consumer_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
             "taken route need `crowd dlq replay --force` once the destination or the forwarded values change, and so do those that an `exclude` or a removed condition excludes during the rollout. "
             "Rename a producer in another edit than one that selects it differently"
         )
+    if new.consumer_variables and old.file_hash != new.file_hash:
+        yield "`crowd consumer apply` needs --force to change a consumer from a shell that lacks one of the members' variables"
     if any(consumer_label(x.name) not in old.tables for x in new.consumers):
         yield "this file adds a consumer; if a command defined it, copy its table from `crowd consumer show`, and change that in a later edit. If members have different routes or producers, reload the one with the revision in force first; if it has an `exclude` or selects a renamed producer, give every member its routes in an earlier edit. Until then, `crowd consumer apply` may need --force"
     if _deletes_a_consumer(old, new):

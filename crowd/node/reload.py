@@ -63,6 +63,7 @@ from crowd.node.reload_result import (
 )
 from crowd.node.short_secrets import short_secret_warnings
 from crowd.node.truncated_files import require_complete_file
+from crowd.node.unset_variables import new_default_warnings
 from crowd.node.value_warnings import changed_value_warnings
 from crowd.producers.shared_keys import inherit_kept_keys, kept_keys
 
@@ -107,6 +108,7 @@ class _SlowWarnings(NamedTuple):
     opened: list[str]
     credentials: list[str]
     short_secrets: list[str]
+    defaults: list[str]
 
 
 class EarlySighup:
@@ -254,6 +256,7 @@ class ConfigReloader:
             *replaced_apis,
             *found.credentials,
             *found.short_secrets,
+            *found.defaults,
         ):
             self._warn(warning)
         self._log_changes(old, read)
@@ -329,6 +332,7 @@ class ConfigReloader:
             opened=opened,
             credentials=unusable_credentials(checked.configuration),
             short_secrets=list(short_secret_warnings(checked.configuration)),
+            defaults=list(new_default_warnings(*edit)),
         )
 
     def _warn_of_key_changes(self, old: Configuration, effective: Configuration) -> bool:

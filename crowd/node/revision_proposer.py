@@ -39,6 +39,7 @@ from crowd.model.units import format_utc_time
 from crowd.node.revoked_access import RevokedAccess
 from crowd.node.startup_refusals import RefusedConfigurationError, refusals_from_ledger
 from crowd.node.truncated_files import cuts_on_new_disk
+from crowd.node.unset_variables import find_variables_set_elsewhere
 from crowd.replica.revision_guard import PARTIAL_SHAPE
 
 if TYPE_CHECKING:
@@ -300,7 +301,8 @@ class RevisionProposer:
     def _exit_if_refused(self) -> bool:
         own, ledger = self._configuration, self._engine.ledger
         cuts = () if self.logged_file else cuts_on_new_disk(own, ledger)
-        if refusals := list(refusals_from_ledger(own, ledger)) or list(cuts):
+        unset = find_variables_set_elsewhere(own, ledger, self._record.files)
+        if refusals := list(refusals_from_ledger(own, ledger)) or [*map(str, unset), *cuts]:
             self._engine.scheduler.on_fatal_error(RefusedConfigurationError("; ".join(refusals)))
         return bool(refusals)
 

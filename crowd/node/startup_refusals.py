@@ -75,7 +75,7 @@ def _refusals(
         if name in were_set:
             yield (
                 f"found the environment variable {name} unset or empty, but it was set in the previous "
-                "configuration; expected it to be set. To use its default, confirm it by setting "
+                "configuration of this node or its cluster; expected it to be set as on the other members. To use its default, confirm it by setting "
                 f"{name} to that value, or by writing the value in place of ${{{name}}} in the file"
             )
     # 0.5.0 lists an empty variable as set, but then the file is unchanged.

@@ -47,6 +47,7 @@ from crowd.node.stale_transforms import find_stale_transforms
 from crowd.node.unapplied_tables import AdoptedSelector, find_adopted_selectors
 from crowd.node.undefined_producers import SIMILAR_KEY_REMEDY, find_misspelled_keys
 from crowd.node.undone_commands import extended_subscriptions, undone_options
+from crowd.node.unset_variables import find_variables_set_elsewhere
 from crowd.node.variable_edits import MisreadRoute, find_misread_routes
 
 if TYPE_CHECKING:
@@ -101,6 +102,8 @@ def find_objections(
     is_meant_for_backlog: bool,
 ) -> Iterator[Objection]:
     """Yield the reasons to withhold `config`. The ledger must have caught up with the cluster."""
+    for variable in find_variables_set_elsewhere(config, ledger, record.files):
+        yield Objection(variable.cause, variable.remedy, frozenset(x.path for x in config.routes))
     by_consumer: dict[str, list[Bypass]] = {}
     for each in unconfirmed_bypasses(config, ledger, record):
         by_consumer.setdefault(each.consumer, []).append(each)

@@ -763,6 +763,10 @@ DEFINITIONS = (
         REFUSALS, "if name in were_set:", "if False:", profile="files", seeds=30,
     ),
     Mutation(
+        "revision: a new variable gives its default", "a variable that only other members have is refused",
+        "crowd/node/unset_variables.py", "if others and name not in known:", "if False:", profile="file-variables", seeds=30,
+    ),
+    Mutation(
         "revision: a new disk forgets the refusals", "the cluster remembers a member's routes and variables",
         PROPOSER, "list(refusals_from_ledger(own, ledger)) or ", "", profile="files", seeds=150,
     ),

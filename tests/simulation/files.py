@@ -66,6 +66,8 @@ class Edition(msgspec.Struct, frozen=True):
     """The name of the producer with the key "hr"; empty if no route needs a key."""
     tenant: str = ""
     """The name and key of a further producer, which a later edition removes."""
+    has_variable: bool = True
+    """If false, the URLs have the variable's value in its place."""
 
     def text(self):
         producers = (b"hr", self.hr_name), (b"shop", "shop"), (self.tenant.encode(), self.tenant)
@@ -79,10 +81,11 @@ class Edition(msgspec.Struct, frozen=True):
             f'[[route]]\npath = "{path}"\nstore = false\nupstream = "http://api.example"'
             for path in self.passed_through
         ]
+        stage = "${STAGE:-test}" if self.has_variable else ENVIRONMENT["STAGE"]
         for name, table in self.consumers.items():
             lines += [
                 f'[[consumer]]\nname = "{name}"\ntimeout = "300 ms"',
-                f'url = "http://{table.host or name}.${{STAGE:-test}}.example/{table.url_path}"',
+                f'url = "http://{table.host or name}.{stage}.example/{table.url_path}"',
                 f"concurrency = {table.concurrency}",
                 f'dead_letter.max_age = "{table.max_age_days} d"',
                 "on_status.dead_letter = [422]",
@@ -637,6 +640,26 @@ class Files:
         self._machine(node).has_lost_variable = True
         return self._restart_or_replace(fault, node)
 
+    def _introduce_variable(self, fault, node, rng):
+        """Replace a value with a variable, which the machine that restarts last lacks."""
+        cluster, last = self._cluster, self.editions[-1]
+        others = [each for each in cluster.present() if each is not node]
+
+        def restart_without_variable():
+            is_known = self._has_run(node) and any(
+                file.variables for file in node.process.engine.ledger.revisions.files.values()
+            )
+            if is_known and cluster.world.now < START_S + FAULTS_S:
+                self._machine(node).edition, self._machine(node).has_lost_variable = last, True
+                self._restart(node)
+
+        if not last.has_variable:
+            return False
+        self._load_on(cluster.present(), msgspec.structs.replace(last, has_variable=False))
+        cluster.world.after(0.3, self._load_on, others, last)
+        cluster.world.after(0.6, restart_without_variable)
+        return None
+
     def _has_run(self, node):
         """Return whether the cluster has a file of this node, without which nothing can be lost."""
         process = node.process
@@ -740,6 +763,7 @@ FAULTS = {
     "file-replay": Files._move_during_replay,
     "file-old-letters": Files._move_with_dead_letters,
     "file-producer": Files._exclude_renamed_producer,
+    "file-new-variable": Files._introduce_variable,
     "file-tenant": Files._remove_excluded_tenant,
     "file-restriction": Files._require_keys_and_move,
     "file-forced-url": Files._force_url_without_member,

@@ -143,6 +143,7 @@ TARGETED_KINDS = (
     "consumer-rename",
     "file-consumer-rename",
     "file-tenant",
+    "file-new-variable",
     *FILES,
 )
 """Drawn only by the targeted profiles in `TARGETED_PROFILES`, since their preconditions are rare."""
@@ -269,6 +270,7 @@ FAMILIES["renames"] = (
     "consumer-remove", "letters-replay", "kill", "cut-off", "restart",
 )  # fmt: skip
 FAMILIES["file-tenants"] = ("file-tenant", "file-tenant", "kill", "restart", "cut-off", "slow-link")
+FAMILIES["file-variables"] = ("file-new-variable", "file-new-variable", "cut-off", "slow-link")
 FAMILIES["file-renames"] = (
     "file-consumer-rename", "file-consumer-rename", "file-consumer-rename", "kill", "restart", "cut-off",
     "slow-link", "consumer-gone", "consumer-pause",
@@ -304,6 +306,7 @@ TARGETED_PROFILES = (
     "files",
     "file-renames",
     "file-tenants",
+    "file-variables",
     "filters",
     "redirects",
     "responses",
@@ -410,7 +413,7 @@ def make_plan(seed, *, profile=None, size=None):
     )
     if profile == COMBINED:
         return _with_frequent_compaction(plan, rng)
-    if profile in {"files", "file-renames", "file-tenants"}:
+    if profile in {"files", "file-renames", "file-tenants", "file-variables"}:
         return _with_files(plan, rng)
     if profile == "bulk":
         return _with_large_bulk_requests(plan, rng)

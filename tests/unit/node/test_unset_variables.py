@@ -1,0 +1,93 @@
+"""A variable that an edit introduces never gives its default on a node while another member has a value."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from crowd.model.errors import ConfigurationError
+from crowd.node.config_edits import digest_tables
+from crowd.node.startup_refusals import RefusedConfigurationError, refusals_from_record
+from crowd.node.unset_variables import new_default_warnings
+from tests.unit.node.configured_cluster import parse
+from tests.unit.node.test_revisions import start
+from tests.unit.node.test_route_edits import route, table
+
+URL = route("/k") + '[[consumer]]\nname = "shop"\nurl = "http://{}"\n'
+NETWORK = route("/k", 'allow_from = ["{}"]') + table()
+WINDOW = '[limits]\nidempotency_window = "{}"\n' + route("/k") + table()
+EDITS = {
+    "url": (URL, "api", "dev"),
+    "network": (NETWORK, "10.0.0.0/8", "0.0.0.0/0"),
+    "window": (WINDOW, "48 h", "2 s"),
+}
+each_edit = pytest.mark.parametrize(("file", "value", "default"), EDITS.values(), ids=EDITS)
+
+
+def introduce_on_a_and_b(monkeypatch, file, value, default):
+    cluster, text = start(file.format(value)), file.format(f"${{VALUE:-{default}}}")
+    monkeypatch.setenv("VALUE", value)
+    for name in "ab":
+        cluster.restart(name, text).run(5)
+    monkeypatch.delenv("VALUE")
+    return cluster, text
+
+
+@each_edit
+def test_member_without_the_variable_does_not_start(monkeypatch, file, value, default):
+    cluster, text = introduce_on_a_and_b(monkeypatch, file, value, default)
+    before = cluster.ledger.revisions.in_force
+    cluster.restart("c", text).run(5)
+    (error,) = cluster.fatal
+    assert isinstance(error, RefusedConfigurationError)
+    assert "VALUE unset or empty, but it has a value on nodes a, b" in str(error)
+    assert cluster.ledger.revisions.in_force == before
+
+
+@each_edit
+def test_member_without_the_variable_does_not_reload(monkeypatch, file, value, default):
+    cluster, text = introduce_on_a_and_b(monkeypatch, file, value, default)
+    with pytest.raises(ConfigurationError, match="has a value on nodes a, b"):
+        cluster.proposers["c"].require_no_objection(parse(text, "c"))
+    before = cluster.ledger.revisions.in_force
+    cluster.reload("c", text).run(5)  # as if it had been cut off during the reload
+    assert cluster.proposers["c"].objections()[0].paths == {"/k"}
+    assert cluster.ledger.revisions.in_force == before
+
+
+def test_default_as_the_value_confirms_it(monkeypatch):
+    cluster, text = introduce_on_a_and_b(monkeypatch, *EDITS["url"])
+    monkeypatch.setenv("VALUE", "dev")
+    cluster.restart("c", text).run(5)
+    assert not cluster.fatal
+    assert cluster.is_applied("c")
+
+
+def test_member_that_already_lacked_the_variable_can_edit_its_file(monkeypatch):
+    text = NETWORK.format("${VALUE:-10.0.0.0/8}")
+    cluster = start(text)
+    monkeypatch.setenv("VALUE", "10.1.0.0/16")
+    cluster.restart("a").run(5)
+    monkeypatch.delenv("VALUE")
+    for edited in (text, text + "concurrency = 2\n"):
+        cluster.restart("c", edited).run(5)
+        assert not cluster.fatal
+        assert cluster.is_applied("c")
+
+
+def test_variable_of_the_idempotency_window_cannot_be_lost(monkeypatch):
+    text = WINDOW.format("${VALUE:-2 s}").replace("\n", '\nretention = "${OTHER:-1 h}"\n', 1)
+    for name in ("VALUE", "OTHER"):
+        monkeypatch.setenv(name, "48 h")
+    before = digest_tables(parse(text))
+    monkeypatch.delenv("OTHER")
+    assert not any(refusals_from_record(parse(text), before)), "that limit is the node's own"
+    monkeypatch.delenv("VALUE")
+    assert "VALUE unset" in next(refusals_from_record(parse(text), before))
+
+
+def test_only_a_new_default_gets_a_warning():
+    old, new = parse(URL.format("api")), parse(URL.format("${MISSPELLED:-dev}"))
+    assert "default of ${MISSPELLED}" in next(new_default_warnings(digest_tables(old), new))
+    for record in (digest_tables(new), replace(digest_tables(new), unset_variables=None)):
+        assert not any(new_default_warnings(record, new))

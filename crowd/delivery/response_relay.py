@@ -16,8 +16,7 @@ if TYPE_CHECKING:
 
 
 class ResponseRelay:
-    def __init__(self, *, sends_credentials: bool) -> None:
-        self._sends_credentials = sends_credentials
+    def __init__(self) -> None:
         self._slots = LargeResponseSemaphore()
 
     def create_exchange(
@@ -35,7 +34,7 @@ class ResponseRelay:
 
         A 401 is withheld if crowd sent its own credentials, because it concerns only crowd.
         """
-        if self._sends_credentials and result.status == 401:
+        if result.rejects_own_credentials:
             return result
         if response.is_complete:
             return replace(result, headers_and_body=(tuple(response.raw_headers), response.body))

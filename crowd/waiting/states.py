@@ -49,8 +49,10 @@ class WaitMode(Enum):
     """The request did not ask to wait for this consumer. A duplicate of it still may."""
     PREFER = auto()
     """It had ``Prefer: wait`` or was conditional, and its client is presumed to be waiting."""
+    PREFER_LATE = auto()
+    """The same, but the wait ended before this first attempt. Its response is kept for a duplicate."""
     PREFER_ENDED = auto()
-    """The same, but this is a retry and the message has no waiter."""
+    """Like `PREFER`, but this is a retry and the message has no waiter."""
     UPSTREAM = auto()
     """Its route has ``response_from = "upstream"``."""
 

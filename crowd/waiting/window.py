@@ -25,6 +25,8 @@ class RegistrationWindow:
         self.lagging_through = Position(0)
         """A first attempt of a message up to here shows that delivery lags."""
         self.next_sample_s = now_s + REGISTER_WAIT_S
+        self.last_seen = last_position, now_s
+        """The ledger's last position at the latest poll, and that poll's time. The caller updates it."""
         self._sample = last_position
         self._older_samples = deque([Position(0)] * LAG_FACTOR, LAG_FACTOR)
 
@@ -33,4 +35,8 @@ class RegistrationWindow:
         self._older_samples.append(self.closed_through)
         self.lagging_through = self._older_samples[0]
         self.closed_through, self._sample = self._sample, last_position
+        # A paused or idle consumer is not polled, so the previous sample may lack old messages.
+        seen, seen_s = self.last_seen
+        if now_s >= seen_s + REGISTER_WAIT_S:
+            self.closed_through = seen
         self.next_sample_s = now_s + REGISTER_WAIT_S

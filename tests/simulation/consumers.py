@@ -91,7 +91,7 @@ class Consumer:
     - ``mute``: processes the request, but the response is lost.
     - ``gone``: refuses connections.
     - ``refusing``: 400 or 422 for some messages.
-    - ``barring``: 401 or 404 for most requests.
+    - ``barring``: 404, or 401 for crowd's own credentials, for most requests.
     - ``alike``: the same status for every request.
     - ``stretches``: alternating runs of rejected and accepted messages.
     - ``halved``: one of two replicas rejects everything.
@@ -157,7 +157,11 @@ class Consumer:
         status = self._status_for_all(mode)
         batch = request.definition.batch
         if status:
-            responses = [ConsumerResponse(status, is_isolated=mode == "degraded")] * count
+            is_own = mode == "barring" and status == 401
+            response = ConsumerResponse(
+                status, is_isolated=mode == "degraded", rejects_own_credentials=is_own
+            )
+            responses = [response] * count
             if mode == "alike" and batch is not None and batch.form == "bulk":
                 responses = [ConsumerResponse(status) for _ in range(count)]  # one for each item
             return responses, took_s
@@ -210,7 +214,8 @@ def _as_redirect(response, rng):
 
 def _with_body(response, metadata):
     """Add headers and a body to the response if a client waits for it."""
-    if metadata.awaited and isinstance(response, ConsumerResponse):
+    is_relayed = isinstance(response, ConsumerResponse) and not response.rejects_own_credentials
+    if metadata.awaited and is_relayed:
         return msgspec.structs.replace(response, headers_and_body=((), b""))
     return response
 

@@ -32,6 +32,16 @@ FRONT = (
         profile="responses",
     ),
     Mutation(
+        "crowd's 401 is the client's", "a 401 for crowd's own credentials is retried",
+        "crowd/delivery/scheduling/outcome.py", "        and not result.rejects_own_credentials\n", "",
+        test="tests/unit/waiting/test_results_table.py::test_401_for_crowds_own_credentials_is_retried",
+    ),
+    Mutation(
+        "a pause does not end a wait", "a rejection is retried once its client has had a 200",
+        "crowd/waiting/window.py", "self.closed_through = seen", "pass",
+        test="tests/unit/waiting/test_results_table.py::test_rejection_after_a_pause_in_a_quiet_cluster_is_retried",
+    ),
+    Mutation(
         "a rejection is settled first", "MarkMessagesDelivered does not overtake RecordConsumerRejections",
         "crowd/delivery/progress_reporter.py", "        if not self._try_propose_upstream_rejections(self._rejected, are_dead_letters=False):\n",
         "        if not (self._propose_deliveries() and self._try_propose_upstream_rejections(self._rejected, are_dead_letters=False)):\n", profile="responses",

@@ -70,6 +70,7 @@ class ConsumerResponse(msgspec.Struct, frozen=True, gc=False):
     - `is_isolated`: the instance that responded is down, while another is healthy.
     - `has_untried_url`: another of the consumer's URLs has had no request yet.
     - `token_error`: why the access token that the consumer rejected could not be replaced. Private.
+    - `rejects_own_credentials`: a 401 for crowd's credentials, which says nothing of the client's write.
     """
 
     status: int
@@ -82,6 +83,7 @@ class ConsumerResponse(msgspec.Struct, frozen=True, gc=False):
     is_isolated: bool = False
     token_error: str = ""
     has_untried_url: bool = False
+    rejects_own_credentials: bool = False
 
 
 class AttemptFailure(msgspec.Struct, frozen=True, gc=False):
@@ -257,6 +259,7 @@ def is_failure_returned_to_client(result: AttemptResult, overrides: StatusRules)
     return (
         300 <= result.status <= 499
         and result.status not in _TRY_LATER
+        and not result.rejects_own_credentials
         and _outcome_override_for_status(result.status, overrides) is None
     )
 
@@ -268,6 +271,7 @@ def is_write_rejected_by_consumer(result: AttemptResult, overrides: StatusRules)
     """
     if (
         not isinstance(result, ConsumerResponse)
+        or result.rejects_own_credentials
         or outcome_of(result, overrides) is Outcome.DELIVERED
     ):
         return False

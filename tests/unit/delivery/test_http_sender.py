@@ -289,6 +289,7 @@ def test_401_is_returned_to_producer_unless_crowd_authenticates(
     refusal = b'HTTP/1.1 401 No\r\nWWW-Authenticate: Basic realm="a"\r\nContent-Length: 0\r\n\r\n'
     answer = awaited(reactor, consumer, refusal, options=options)
     assert (answer.status, answer.headers_and_body is None) == (401, logs_in)
+    assert answer.rejects_own_credentials == logs_in
 
 
 @pytest.mark.parametrize(

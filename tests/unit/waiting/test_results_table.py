@@ -21,6 +21,7 @@ from crowd.delivery.scheduling.redirect import Redirect, RedirectMeaning
 from crowd.delivery.waiting_hooks import TOO_LARGE
 from crowd.http.client.failure import FailureKind
 from crowd.http.server.listener import HTTPChannelFactory
+from crowd.model.command import PauseOrResumeConsumer
 from crowd.model.message import Position
 from crowd.node.engine_adapters import LocalMessageLog
 from crowd.producers.ingress import RequestHandlerDependencies, RouterBuilder, per_process_limits
@@ -329,3 +330,32 @@ def test_dead_letter_says_that_the_write_may_have_been_processed(reason):
 
 def test_every_scenario_has_a_row():
     assert {row.result for row in table_rows()} == SCENARIOS.keys()
+
+
+@pytest.mark.parametrize("wait", HEADERS)
+@pytest.mark.parametrize("has_left", [False, True])
+def test_401_for_crowds_own_credentials_is_retried(wait, has_left):
+    site = Site(wait, attempt := Deferred(), response(201)).post()
+    if has_left:
+        site.disconnect()
+        site.cluster.run(3.5)
+    attempt.callback(ConsumerResponse(401, rejects_own_credentials=True))
+    site.cluster.run(10)
+    ledger = site.leader.ledger
+    assert not ledger.dead_letters
+    assert ledger.final_outcome(ledger.consumer_id("api"), Position(1)) == "delivered"
+
+
+@pytest.mark.parametrize("delay_s", [0.0, 0.4, 0.8])
+def test_rejection_after_a_pause_in_a_quiet_cluster_is_retried(delay_s):
+    """The client got its 200 long ago, although no later message has shown that time has passed."""
+    site = Site("prefer", response(404), response(201))
+    ledger = site.leader.ledger
+    api = ledger.consumer_id("api")
+    site.leader.try_propose(PauseOrResumeConsumer(api, "pause"))
+    site.cluster.run(0.1 + delay_s)
+    assert site.post(WAIT_S + 10).client.statuses == [200]
+    site.leader.try_propose(PauseOrResumeConsumer(api, "resume"))
+    site.cluster.run(10)
+    assert not ledger.dead_letters
+    assert ledger.final_outcome(api, Position(1)) == "delivered"

@@ -57,3 +57,7 @@ def settings_of(consumer: JsonObject) -> ConsumerSettings:
             f"cannot read the definition of consumer {consumer['name']} ({error}); "
             "use the node's version of crowd, or pass --json"
         ) from None
+
+
+def count_redeliveries(consumer: JsonObject) -> int:
+    return int(consumer.get("replaying", 0) + consumer["letters"].get("parked", 0))

@@ -1,4 +1,4 @@
-"""Removal of a consumer without dropping a message.
+"""Removal of a consumer without dropping a message, and the warnings about a removal.
 
 The ledger refuses a removal if the consumer has a backlog when it commits. Under traffic, even a healthy
 consumer has one most of the time, so the command repeats its request whenever the backlog is empty.
@@ -11,15 +11,15 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
-from crowd.cli.admin_client import AdminResponseError
+from crowd.cli.admin_client import AdminClientError, AdminResponseError
 from crowd.cli.change_poller import awaiting_result
-from crowd.cli.consumer_queries import fetch_consumers_from_node
+from crowd.cli.consumer_queries import count_redeliveries, fetch_consumers_from_node
 from crowd.cli.terminal import print_line, require_confirmation
 from crowd.model.errors import CrowdError
 from crowd.model.units import format_count
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from crowd.cli.admin_client import AdminEndpoint, JsonObject
     from crowd.cli.change_poller import ClusterChangePoller
@@ -44,6 +44,32 @@ def confirm_removal_from_files(consumer: JsonObject) -> None:
         "or key that only it serves, and reload every node"
     )
     require_confirmation("Remove it now anyway? Type yes: ")
+
+
+def configuration_warnings(endpoint: AdminEndpoint) -> str:
+    """Return a node's warnings, such as a route without a consumer; "" if it does not respond."""
+    try:
+        return str(endpoint.request("GET", "/api/status").get("unclaimed", ""))
+    except AdminClientError:
+        return ""  # this must not make a finished removal fail
+
+
+def removal_warnings(removed: JsonObject) -> Iterator[str]:
+    name, letters = removed["name"], removed["letters"]
+    if removed.get("replay_of") and removed["backlog"]:
+        yield f"this cancelled the replay {name}, which had {format_count(removed['backlog'], 'pending message')}"
+    if dead := letters.get("dead"):
+        yield (
+            f"{name} has {format_count(dead, 'dead letter')}, which can expire, and cannot block "
+            f"another consumer's ordering keys; run `crowd dlq replay --consumer {name} --owner removed --all --to NAME`, which ignores the `routes` of NAME"
+        )
+    if count := count_redeliveries(removed):
+        yield (
+            f"{format_count(count, 'parked or replayed message')} that {name} had not received "
+            "became dead, and may expire; see `crowd dlq list`, and `crowd dlq replay --to`"
+        )
+    if copies := removed.get("redirects", {}).get("unconfirmed"):
+        yield f"{name} has {format_count(copies, 'unconfirmed message')}; see `crowd dlq list --consumer {name} --state unconfirmed`"
 
 
 class IdleRemoval:

@@ -5,11 +5,10 @@ A change is complete once the node that received the request has applied it.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from crowd.cli.admin_client import (
-    AdminClientError,
     AdminEndpoint,
     JsonObject,
     endpoints_from_options,
@@ -18,22 +17,25 @@ from crowd.cli.arguments import CommandParser, parse_positive_int
 from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.cli.commands.find import add_search_output_options, search_messages
+from crowd.cli.consumer_display import format_consumer, format_consumer_table
 from crowd.cli.consumer_queries import (
+    count_redeliveries,
     fetch_consumer,
     fetch_consumers,
     fetch_consumers_from_node,
-    settings_of,
 )
-from crowd.cli.consumer_removal import IdleRemoval, confirm_removal_from_files
-from crowd.cli.formatting import last_failure, mask_last_error
+from crowd.cli.consumer_removal import (
+    IdleRemoval,
+    configuration_warnings,
+    confirm_removal_from_files,
+    removal_warnings,
+)
+from crowd.cli.formatting import mask_last_error
 from crowd.cli.freshness import select_newest_current_node
 from crowd.cli.output import fetch_and_print
 from crowd.cli.redelivery_guard import require_protected_redeliveries
 from crowd.cli.terminal import (
     ExitStatus,
-    SeverityColor,
-    colorize,
-    format_table,
     is_interactive,
     print_error,
     require_confirmation,
@@ -43,14 +45,6 @@ from crowd.model.units import format_count
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Iterator, Sequence
-
-
-_CONDITION_LABELS: Final = {
-    "held": "circuit breaker open",
-    "refuses": "rejecting messages",
-    "no_room": "dead-letter queue full",
-    "stuck": "queue full",
-}
 
 
 def add_arguments(command: CommandParser) -> None:
@@ -137,46 +131,6 @@ def _run_show(options: argparse.Namespace) -> ExitStatus:
     return fetch_and_print(options, fetch, lambda consumer: format_consumer(assumed | consumer))
 
 
-def format_consumer(consumer: JsonObject) -> list[str]:
-    """Return a consumer's state as comments, and its ``[[consumer]]`` table. Together they are TOML."""
-    from crowd.config.consumer_table import format_table as format_toml_table  # noqa: PLC0415
-
-    comments = [part for line in _state_lines(consumer) for part in line.splitlines()]
-    comments.append("Options that are not listed have their defaults.")
-    if consumer.get("redacted"):
-        comments.append(
-            "WARNING: do not paste this table. Without the admin token, parts that may be secret, "
-            "such as the path of url, are omitted or replaced."
-        )
-    return [*(f"# {each}" for each in comments), *format_toml_table(settings_of(consumer))]
-
-
-def _state_lines(consumer: JsonObject) -> Iterator[str]:
-    """Yield a summary of a consumer's state. ``--json`` has every field."""
-    delivery, letters = consumer["delivery"] or {}, consumer["letters"]
-    yield f"state: {describe_state(consumer)}"
-    backlog = f"backlog: {consumer['backlog']:,}"
-    if "in_flight" in delivery:
-        backlog += (
-            f" ({delivery['in_flight']:,} in flight, {delivery['waiting']:,} retrying, "
-            f"{delivery['in_line']:,} blocked by ordering)"
-        )
-    yield backlog
-    counts = {"dead letters": "dead", "parked": "parked", "skipped": "skipped"}
-    yield "; ".join(f"{label}: {letters.get(key, 0):,}" for label, key in counts.items())
-    yield from _replay_lines(consumer)
-    if delivery.get("last_answer"):
-        yield f"last attempt: {delivery['last_answer']}"
-    if delivery.get("last_error"):
-        yield f"last error: {delivery['last_error']}"
-
-
-def _replay_lines(consumer: JsonObject) -> Iterator[str]:
-    """Yield the count of messages that are neither in the backlog nor dead."""
-    if count := consumer.get("replaying"):
-        yield f"replayed dead letters not yet delivered: {count:,}"
-
-
 def _run_list_pending(options: argparse.Namespace) -> ExitStatus:
     query = {"consumer": options.name, "state": "waiting"}
     query |= {"limit": options.limit, "after": options.after}
@@ -188,13 +142,9 @@ def _run_list_pending(options: argparse.Namespace) -> ExitStatus:
     return status
 
 
-def _count_redeliveries(consumer: JsonObject) -> int:
-    return int(consumer.get("replaying", 0) + consumer["letters"].get("parked", 0))
-
-
 def _pending_in_replays(consumers: Sequence[JsonObject], name: str) -> Iterator[tuple[str, str]]:
     for each in consumers:
-        if each.get("replay_of") == name and (count := each["backlog"] + _count_redeliveries(each)):
+        if each.get("replay_of") == name and (count := each["backlog"] + count_redeliveries(each)):
             yield each["name"], format_count(count, "pending message")
 
 
@@ -256,7 +206,7 @@ def _run_skip_messages(options: argparse.Namespace) -> ExitStatus:
 
 
 def _skip_warnings(consumers: Sequence[JsonObject], name: str) -> Iterator[str]:
-    if redeliveries := sum(_count_redeliveries(x) for x in consumers if x["name"] == name):
+    if redeliveries := sum(count_redeliveries(x) for x in consumers if x["name"] == name):
         yield (
             f"this does not skip {format_count(redeliveries, 'parked or replayed message')}; "
             "see `crowd dlq list --state pending`, and `crowd dlq purge`"
@@ -274,7 +224,7 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
     consumer = fetch_consumer(endpoints, name)  # its backlog can grow during the prompt
     replays = [each for each in fetch_consumers(endpoints) if each.get("replay_of") == name]
     endpoint = select_newest_current_node(endpoints)
-    earlier_warnings = _configuration_warnings(endpoint)
+    earlier_warnings = configuration_warnings(endpoint)
     if drop:
         _change_consumer_and_wait([endpoint], poller, name, "remove", {"backlog": "drop"})
     else:
@@ -287,37 +237,11 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
         count = format_count(consumer["backlog"], "pending message")
         print_error(f"warning: this dropped its backlog, which had {count} when the command began")
     for each in (consumer, *replays):
-        for warning in _removal_warnings(each):
+        for warning in removal_warnings(each):
             print_error(f"warning: {warning}")
-    if (warnings := _configuration_warnings(endpoint)) not in earlier_warnings:
+    if (warnings := configuration_warnings(endpoint)) not in earlier_warnings:
         print_error(f"warning: {warnings}")
     return 0
-
-
-def _configuration_warnings(endpoint: AdminEndpoint) -> str:
-    """Return a node's warnings, such as a route without a consumer; "" if it does not respond."""
-    try:
-        return str(endpoint.request("GET", "/api/status").get("unclaimed", ""))
-    except AdminClientError:
-        return ""  # this must not make a finished removal fail
-
-
-def _removal_warnings(removed: JsonObject) -> Iterator[str]:
-    name, letters = removed["name"], removed["letters"]
-    if removed.get("replay_of") and removed["backlog"]:
-        yield f"this cancelled the replay {name}, which had {format_count(removed['backlog'], 'pending message')}"
-    if dead := letters.get("dead"):
-        yield (
-            f"{name} has {format_count(dead, 'dead letter')}, which can expire, and cannot block "
-            f"another consumer's ordering keys; run `crowd dlq replay --consumer {name} --owner removed --all --to NAME`, which ignores the `routes` of NAME"
-        )
-    if count := _count_redeliveries(removed):
-        yield (
-            f"{format_count(count, 'parked or replayed message')} that {name} had not received "
-            "became dead, and may expire; see `crowd dlq list`, and `crowd dlq replay --to`"
-        )
-    if copies := removed.get("redirects", {}).get("unconfirmed"):
-        yield f"{name} has {format_count(copies, 'unconfirmed message')}; see `crowd dlq list --consumer {name} --state unconfirmed`"
 
 
 def _run_apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
@@ -349,53 +273,3 @@ def _change_consumer_and_wait(
 
     poller.wait_until(endpoint, is_applied)
     return response
-
-
-def format_consumer_table(consumers: Sequence[JsonObject]) -> list[str]:
-    if not consumers:
-        return ["no consumers"]
-    headings = ("name", "state", "backlog", "dead", "parked", "skipped", "url")
-    rows, details = [], []
-    for consumer in consumers:
-        counters = consumer["letters"]
-        counts = [counters.get(key) for key in ("dead", "parked", "skipped")]
-        state, label = describe_state(consumer), _state_label(consumer)
-        severity = SeverityColor.GOOD if state == "healthy" else SeverityColor.BAD
-        if consumer["paused"]:
-            severity = SeverityColor.WARNING
-        if state != label:
-            details.append(f"{colorize(consumer['name'], severity)}: {state}")
-        details += (f"{consumer['name']}: {each}" for each in _replay_lines(consumer))
-        row = [consumer["name"], colorize(label, severity), consumer["backlog"], *counts]
-        urls = consumer.get("urls") or [consumer["url"]]  # release 0.3 reports only `url`
-        rows.append([*row, ", ".join(urls)])
-    return format_table(headings, rows) + details
-
-
-def describe_state(consumer: JsonObject) -> str:
-    if consumer.get("replay_of"):
-        state = describe_state(consumer | {"replay_of": None})
-        return f"replay for {consumer['replay_of']}: {state}"
-    if consumer["paused"]:
-        return "paused"
-    delivery = consumer["delivery"] or {}
-    if delivery.get("troubles"):
-        return "; ".join(delivery["troubles"].values())
-    if delivery.get("held"):
-        return str(delivery["held"])
-    if delivery.get("silent"):
-        return "not responding"
-    problem = last_failure(consumer)
-    return f"retrying; the last attempt failed: {problem}" if problem else "healthy"
-
-
-def _state_label(consumer: JsonObject) -> str:
-    if consumer.get("replay_of"):
-        return f"replay for {consumer['replay_of']}: {_state_label(consumer | {'replay_of': None})}"
-    delivery = consumer["delivery"] or {}
-    if consumer["paused"] or not (delivery.get("troubles") or delivery.get("held")):
-        return describe_state(consumer).partition(";")[0]
-    if not delivery.get("troubles") and delivery.get("breaker") == "closed":
-        return "waiting"  # such as for the attempts under an earlier definition
-    conditions = delivery.get("troubles") or ["held"]
-    return ", ".join(_CONDITION_LABELS.get(name, name) for name in conditions)

@@ -11,8 +11,8 @@ import pytest
 
 from crowd.cli import build_parser, main
 from crowd.cli.admin_client import AdminClientError, AdminEndpoint
-from crowd.cli.commands.consumer import describe_state, format_consumer_table
 from crowd.cli.commands.dlq import fetch_jobs_from_all_nodes
+from crowd.cli.consumer_display import describe_state, format_consumer_table
 from crowd.cli.terminal import format_table
 from crowd.config.definition_json import definition_to_json
 from crowd.config.loader import read_consumer

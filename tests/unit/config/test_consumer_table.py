@@ -8,7 +8,7 @@ import tomllib
 import pytest
 
 from crowd.admin.auth import REDACTED
-from crowd.cli.commands.consumer import format_consumer
+from crowd.cli.consumer_display import format_consumer
 from crowd.config.codec import decode_consumer
 from crowd.config.consumer_table import format_table
 from crowd.config.definition_json import definition_to_json, redact_definition

@@ -18,7 +18,7 @@ from crowd.model.codec import cbor_array_header, cbor_byte_string_header, pack, 
 from crowd.model.errors import MalformedError, MalformedMessageError
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterator
+    from collections.abc import Container, Iterator, Mapping
 
 Position = NewType("Position", int)
 """A message's sequence number in order of acceptance, starting at 1 with no gaps.
@@ -355,6 +355,28 @@ class MessageIdCodec(msgspec.Struct, frozen=True, array_like=True):
         """
         _, position = parse_message_id(full_id)
         return position if full_id == self.id_for_position(position) else None
+
+    @property
+    def last_position_by_predecessor(self) -> dict[str, Position]:
+        return {each.tag: each.through for each in self.origins}
+
+    def describe_foreign_id(self, full_id: str) -> str:
+        """Return why `position_for_id` gave None."""
+        if is_lost_in_restore(full_id, self.last_position_by_predecessor):
+            return (
+                f"the message ID {full_id} is newer than the data from which this cluster was restored "
+                "or recovered; if that message was resent or recovered, it has a new ID"
+            )
+        return f"the message ID {full_id} belongs to another cluster"
+
+
+def is_lost_in_restore(full_id: str, last_position_by_predecessor: Mapping[str, int]) -> bool:
+    """Return whether an earlier cluster assigned the ID after its data was copied. False if it is malformed."""
+    try:
+        tag, position = parse_message_id(full_id)
+    except ValueError:
+        return False
+    return position > last_position_by_predecessor.get(tag, position)
 
 
 def parse_message_id(text: str) -> tuple[str, Position]:

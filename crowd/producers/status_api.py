@@ -98,7 +98,8 @@ class MessageStatusAPI:
             request.reply(_INVALID_ID)
             return None
         if position is None:
-            request.reply(_OTHER_CLUSTER)
+            detail = self.statuses.message_id_codec.describe_foreign_id(message_id)
+            request.reply(problem_reply(UNKNOWN_MESSAGE, detail[0].upper() + detail[1:]))
             return None
         found = self.statuses.find_status(position)
         return Deferred.fromCoroutine(self._respond_when_found(request, found))
@@ -151,7 +152,6 @@ _INVALID_ID: Final = problem_reply(
     UNKNOWN_MESSAGE,
     "Invalid message id; expected the 25-character value of a Crowd-Message-Id header",
 )
-_OTHER_CLUSTER: Final = problem_reply(UNKNOWN_MESSAGE, "The message id belongs to another cluster")
 _UNKNOWN_ROUTE: Final = problem_reply(
     UNKNOWN_MESSAGE, "The message's route is not configured on this node"
 )

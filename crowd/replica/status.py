@@ -87,7 +87,7 @@ def build_status_document(engine: RaftEngine) -> dict[str, Any]:
         "digest": {"index": latest, "sha256": ledger.digests.get(latest, b"").hex()},
         "now": {"index": ledger.applied_index, "sha256": ledger.state_digest().hex()},
         "position": ledger.last_position,
-        "predecessors": {each.tag: each.through for each in ledger.ids.origins},
+        "predecessors": ledger.ids.last_position_by_predecessor,
         "backlog_bytes": backlog.size_bytes,
         "backlog_messages": backlog.messages,
         "retry_after_s": engine.proposer.retry_after_s,

@@ -170,6 +170,13 @@ MAY_BE_DROPPED: Final = WaitingClientResult(
     "settled", _DROPPED.status, _DROPPED.headers, _DROPPED.body
 )
 
+_ERASED: Final = problem_reply(
+    NO_RESPONSE,
+    "an operator erased the first request with this key, which may not have been processed. Ask "
+    "the operator before you send its content again",
+)
+ERASED: Final = WaitingClientResult("settled", _ERASED.status, _ERASED.headers, _ERASED.body)
+
 _REUSED: Final = problem_reply(
     KEY_REUSED,
     "a request with this key was stored with another Host, token or user header; this one was not "

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from crowd.waiting.results import DEAD_WITHOUT_RESPONSE, MAY_BE_DROPPED, REJECTION_UNKNOWN
+from crowd.waiting.results import DEAD_WITHOUT_RESPONSE, ERASED, MAY_BE_DROPPED, REJECTION_UNKNOWN
 from crowd.waiting.table import UNKNOWN, WaitingClientResult
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ def retry_result(
     if any(ledger.dead_letters.has_undelivered(each, position) for each in former):
         return DEAD_WITHOUT_RESPONSE
     if any(_may_be_dropped(ledger, each, position) for each in candidates):
-        return MAY_BE_DROPPED
+        return ERASED if ledger.erasures.is_erased(position) else MAY_BE_DROPPED
     return WaitingClientResult(state) if marked in former else None
 
 

@@ -163,7 +163,7 @@ class MessageSearchApi:
     def _parse_message_id(self, text: str) -> Position:
         position = self.searches.message_ids.position_for_id(text)
         if position is None:
-            raise ValueError(f"the message ID {text} belongs to another cluster")
+            raise ValueError(self.searches.message_ids.describe_foreign_id(text))
         return position
 
     @route("GET", "/api/find/<message>", UNKNOWN_MESSAGE)

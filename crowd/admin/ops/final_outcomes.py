@@ -60,7 +60,13 @@ def explain_filtering(
     if state not in {"filtered", "settled"}:
         return None
     copied = _explain_later_copy(ledger, consumer, position) if state == "filtered" else None
-    return copied or _explain_filtered_message(ledger.consumers[consumer], position, state, message)
+    owner, names = ledger.consumers[consumer], ledger.producer_names
+    producer = message.producer if message is not None and state == "filtered" else ""
+    if producer not in names.defined and names.has_kept_exclusion(owner, producer):
+        why = f"the filter of {owner.settings.name} excluded it, and its producer has been removed since"
+        do = "No action is needed, unless this consumer may receive that producer's messages. A replay turns them into restricted dead letters"
+        return copied or WaitReason("filtered", why, do)
+    return copied or _explain_filtered_message(owner, position, state, message)
 
 
 def explain_letter(

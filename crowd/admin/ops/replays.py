@@ -435,7 +435,7 @@ class ReplayAdmin:
             positions = range(first, ledger.last_position + 1)
             return first + bisect_left(positions, after_us, key=self._read_accepted_time_us)
         if position is None:
-            raise ChangeRefusedError(f"the message ID {text} belongs to another cluster")
+            raise ChangeRefusedError(ledger.ids.describe_foreign_id(text))
         return position
 
     def _read_accepted_time_us(self, position: int) -> int:

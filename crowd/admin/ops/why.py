@@ -24,6 +24,7 @@ from crowd.admin.ops.final_outcomes import (
     explain_letter,
     explain_settlement,
 )
+from crowd.admin.ops.former_recipients import former_recipient_notes
 from crowd.delivery.scheduling.attempt_history import (
     DELIVERED_MAX,
     FAILED_MAX,
@@ -105,7 +106,7 @@ class MessageDeliveryExplainer:
             do = "Query another node, or retry in a few seconds"
             return succeed(_not_found_explanation("unknown", detail, do))
         if position is None:
-            detail = "this ID belongs to another cluster: this cluster's message IDs have a different prefix"
+            detail = self.engine.ledger.ids.describe_foreign_id(message_id)
             return succeed(_not_found_explanation("unknown", detail, _ID_HINT))
         return Deferred.fromCoroutine(self._fetch_explanation_from_leader(position))
 
@@ -127,9 +128,10 @@ class MessageDeliveryExplainer:
             do = "To confirm that every node has finished, run `crowd erase` with its ID. To see who erased it, search the nodes' logs for `POST /api/erase`"
             return _not_found_explanation("gone", detail, do)
         try:
-            route = ledger.route_path(ledger.locate_message(position).route)
+            route_id = ledger.locate_message(position).route
         except LookupError:  # compacted, but its dead letters may remain
-            route = None
+            route_id = None
+        route = None if route_id is None else ledger.route_path(route_id)
         message = None if route is None else self._read_message_for_filter_check(position, route)
         per_consumer = await self._explain_for_all_consumers(position, message)
         if route is None and not per_consumer:
@@ -137,6 +139,7 @@ class MessageDeliveryExplainer:
             do = "Search the consumers' logs for the message ID, which crowd sends in the `Crowd-Message-Id` header"
             return _not_found_explanation("gone", detail, do)
         per_consumer.sort(key=lambda each: _RANKS[each["state"]])
+        listed = {each["name"] for each in per_consumer}
         explanation: dict[str, Any] = {
             "id": ledger.ids.id_for_position(position),
             "position": position,
@@ -148,6 +151,7 @@ class MessageDeliveryExplainer:
             "consumers": per_consumer[:CONSUMERS_MAX],
             "consumers_left_out": len(per_consumer[CONSUMERS_MAX:]),
             "attempts_kept": self._describe_attempt_retention(),
+            "notes": former_recipient_notes(ledger, position, route_id, listed),
         }
         if not per_consumer:
             explanation |= {

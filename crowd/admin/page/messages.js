@@ -63,6 +63,7 @@ export async function messageTimeline(id) {
       accepted?.target && [": ", el("code", {}, `${accepted.method} ${accepted.masked_target}`), `, ${formatSize(accepted.body_bytes)}`])),
     consumers.map((each) => el("section", {}, el("h3", {}, each.name), el("ol", {class: "timeline"}, deliverySteps(each, id)))),
     !consumers.length && message.why && el("p", {}, withCode(`${message.why}. ${message.do}.`)),
+    message.notes?.map((note) => el("p", {class: "note"}, withCode(`${note}.`))),
     message.consumers_left_out > 0 && el("p", {class: "note"}, `${formatCount(message.consumers_left_out, "more consumer")} not shown.`),
     el("p", {class: "buttons"}, actionButton("request", id, "View headers and body")),
     accepted && !accepted.target && el("p", {class: "note"}, "Showing the client, the path and the response bodies requires the admin token."),

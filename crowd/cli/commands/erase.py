@@ -34,7 +34,7 @@ from crowd.cli.output import text_printer
 from crowd.cli.terminal import ExitStatus, print_error, print_line, require_confirmation
 from crowd.model.command import ERASE_BATCH_MAX
 from crowd.model.errors import CrowdError, UsageError
-from crowd.model.message import Position, parse_message_id
+from crowd.model.message import is_lost_in_restore
 from crowd.model.units import format_count
 
 if TYPE_CHECKING:
@@ -175,11 +175,7 @@ def _split_by_restore(ids: Sequence[str], status: JsonObject) -> tuple[list[str]
     last_by_tag = status.get("predecessors", {})  # up to 0.5.0, a node does not report them
     present, absent = list[str](), list[str]()
     for each in ids:
-        try:
-            tag, position = parse_message_id(each)
-        except ValueError:
-            tag, position = "", Position(0)  # the node rejects it
-        (absent if position > last_by_tag.get(tag, position) else present).append(each)
+        (absent if is_lost_in_restore(each, last_by_tag) else present).append(each)
     return present, absent
 
 

@@ -82,6 +82,8 @@ def format_explanation(explanation: JsonObject) -> list[str]:
         lines += [f"    {_format_attempt(attempt)}" for attempt in consumer["last"]]
     if explanation["consumers_left_out"]:
         lines += ["", f"and {explanation['consumers_left_out']} more consumers"]
+    for note in explanation.get("notes", ()):  # up to 0.5.0, a node has none
+        lines += ["", f"note: {to_printable_line(note)}"]
     return [*lines, "", f"attempt history: {explanation['attempts_kept']}"]
 
 

@@ -34,13 +34,16 @@ def describe_drop(effects: CommandEffects) -> str:
 def require_members_variables(
     unset: Iterable[tuple[str, str]], effects: Mapping[str, CommandEffects]
 ) -> None:
-    """Raise CrowdError if a member has a variable that this shell lacks. `unset` has each with its consumer."""
+    """Raise CrowdError if a member has a variable that this shell lacks. `unset` has each with its consumer.
+
+    ``--force`` does not override this, because crowd's own advice on other problems includes that flag.
+    """
     for name, variable in unset:
         if variable in effects[name].set_variables:
-            raise _refusal(
+            raise CrowdError(
                 f"the table of consumer {name} uses the environment variable {variable}, which is unset or "
-                "empty in this shell, but has a value on the nodes",
-                f"Set {variable} as it is there",
+                "empty in this shell, but has a value on a member. Nothing was changed. Set "
+                f"{variable} as it is there. To use its default, set it to that value, or write the value in its place"
             )
 
 

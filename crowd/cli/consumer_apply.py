@@ -68,10 +68,10 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
         endpoint, existing, list(map(decode_consumer, definitions.values()))
     )
     endpoint, effects = _check_tables(endpoint, endpoints, by_name)
+    in_force = [each["definition"] for each in existing]
+    changing = (x for x in unset if definition_to_json(definitions[x[0]]) not in in_force)
+    require_members_variables(changing, effects)
     if not options.force:
-        in_force = [each["definition"] for each in existing]
-        changing = (x for x in unset if definition_to_json(definitions[x[0]]) not in in_force)
-        require_members_variables(changing, effects)
         digest = routes_digest_of(content, file)
         require_no_unintended_drop(effects, has_routes="route" in content, routes_digest=digest)
     could_downgrade = can_downgrade(endpoint)

@@ -23,7 +23,9 @@ def test_apply_needs_the_variable_that_the_node_has(tmp_path, capsys, monkeypatc
         assert apply(TABLE) == (1, False)
         assert "CRM_PORT, which is unset or empty in this shell" in capsys.readouterr().err
         assert apply(TABLE.replace(":-8", ":-9")) == (0, False), "it changes nothing"
-        assert apply(TABLE, "--force") == (0, True)
+        assert apply(TABLE, "--force") == (1, False)
+        monkeypatch.setenv("CRM_PORT", "8")
+        assert apply(TABLE) == (0, True)
 
 
 def test_reload_names_a_new_variable_without_a_value(tmp_path, capsys):

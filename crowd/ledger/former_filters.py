@@ -8,7 +8,7 @@ Invariant: from log format 6 on, such a route's *former filter* still applies, s
 lead. That is the filter of the last definition with the route, or a wider one on which all members with
 the route agree. A member whose table promises more responds 503 (`crowd.node.foreign_selections`).
 A table without ``routes`` counts as having those of its file, and a command's as having all. If it
-is narrower, it also counts for the routes that no member promises.
+is narrower, it also counts for the routes that no member promises; if neither is, those get `FORGOTTEN`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from crowd.model.message import RouteId
 
 FORGOTTEN: Final = FilterText("null", "null")
-"""Stands for the filters that exceeded the limit. It cannot be parsed, so messages become dead letters."""
+"""Stands for the filters that exceeded the limit, or for two that both apply. It cannot be parsed, so messages become dead letters."""
 
 
 class FormerFilters:

@@ -258,6 +258,11 @@ DEFINITIONS = (
         test="tests/unit/delivery/test_old_messages.py::test_wildcard_does_not_end_a_kept_exclusion",
     ),
     Mutation(
+        "former: one of two filters goes", "a route that is taken twice passes nothing that either filter excludes",
+        "crowd/ledger/definitions.py", "crossing = lost & former.routes_excluding(text)", "crossing = 0",
+        test="tests/unit/node/test_former_filters.py::test_route_that_is_taken_twice_keeps_the_narrower_filter",
+    ),
+    Mutation(
         "former: the first filter stays", "a route that is taken twice keeps the narrower filter",
         "crowd/ledger/definitions.py", "consumer.former_filters.routes & self.promises.promised(new.name)", "consumer.former_filters.routes",
         test="tests/unit/node/test_former_filters.py::test_route_that_is_taken_twice_keeps_the_narrower_filter",

@@ -222,13 +222,13 @@ def test_command_that_sets_the_pace_keeps_the_former_filter():
 
 @pytest.mark.parametrize(
     ("first", "second", "expected"),
-    [('["a", "b"]', '"a"', '"a"'), ('"a"', '["a", "b"]', '"a"')],
-    ids=["narrower", "wider"],
+    [('["a", "b"]', '"a"', '"a"'), ('"a"', '["a", "b"]', '"a"'), ('"a"', '"b"', None)],
+    ids=["narrower", "wider", "neither"],
 )
 def test_route_that_is_taken_twice_keeps_the_narrower_filter(first, second, expected):
     """A table without routes subscribes to a route that its file lacks, and is then rolled back."""
-    first, second, expected = (f'filter."query:kind" = {x}\n' for x in (first, second, expected))
+    first, second, kept = (f'filter."query:kind" = {x}\n' for x in (first, second, expected))
     cluster = start(BOTH + first)
     for text in (shop(["/a"], ["/a"]) + first, shop(["/a"], []) + second, UNSUBSCRIBED + first):
         roll_out(cluster, text)
-    assert former(cluster.ledger) == filter_of(BOTH + expected)
+    assert former(cluster.ledger) == (filter_of(BOTH + kept) if expected else FORGOTTEN)

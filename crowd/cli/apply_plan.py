@@ -12,6 +12,7 @@ import msgspec
 
 from crowd.admin import REQUEST_BYTES_MAX
 from crowd.model.errors import CrowdError
+from crowd.node.unset_variables import default_confirmation
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -43,7 +44,7 @@ def require_members_variables(
             raise CrowdError(
                 f"the table of consumer {name} uses the environment variable {variable}, which is unset or "
                 "empty in this shell, but has a value on a member. Nothing was changed. Set "
-                f"{variable} as it is there. To use its default, set it to that value, or write the value in its place"
+                f"{variable} as it is there. {default_confirmation(variable)}"
             )
 
 

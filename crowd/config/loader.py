@@ -80,7 +80,8 @@ class Configuration(msgspec.Struct, frozen=True):
     consumers, ``idempotency`` and policies. ``legacy_file_hash`` is the hash that crowd 0.2.0
     computes for the same file, or empty if that is the same (see `crowd.config.codec`).
 
-    ``consumer_variables`` has the environment variables of each consumer whose table uses any.
+    ``consumer_variables`` has the environment variables of each consumer whose table uses any,
+    ``route_variables`` likewise by path, and ``limit_variables`` those of the idempotency limits.
     ``variables`` has those of all routes, consumers and idempotency limits. ``has_routes`` is false if the only route is
     the default one.
     ``inherited_kept_keys`` is set by a reload, never by a file (`crowd.producers.shared_keys`).
@@ -100,6 +101,8 @@ class Configuration(msgspec.Struct, frozen=True):
     pass_through: tuple[RouteDefinition, ...] = ()
     legacy_file_hash: bytes = b""
     consumer_variables: tuple[tuple[str, tuple[VariableUse, ...]], ...] = ()
+    route_variables: tuple[tuple[str, tuple[VariableUse, ...]], ...] = ()
+    limit_variables: tuple[VariableUse, ...] = ()
     variables: tuple[VariableUse, ...] = ()
     has_routes: bool = True
     inherited_kept_keys: dict[str, tuple[str, ...]] = {}
@@ -377,7 +380,7 @@ def _parse_configuration(root: TableReader) -> Configuration:
     if not limits.retention_us:
         root.subtable("node").warn_no_effect("retain", 'limits.retention is "0 s"')
     first_variable = len(report.variables)
-    routes, pass_through, policies = _read_routes(root, limits.body_bytes, idempotency)
+    routes, pass_through, policies, of_routes = _read_routes(root, limits.body_bytes, idempotency)
     consumers, variables = _read_consumers(root, routes, pass_through, limits)
     all_variables = tuple(sorted({*of_limits, *report.variables[first_variable:]}))
     cross_checks.check_routes_that_relay_responses(report, routes, policies, consumers)
@@ -398,6 +401,7 @@ def _parse_configuration(root: TableReader) -> Configuration:
     )
     parsed = Configuration(
         node, cluster, limits, routes, definitions, idempotency, b"", policies, notify, pass_through,
+        route_variables=of_routes, limit_variables=tuple(of_limits),
         consumer_variables=variables, variables=all_variables, has_routes=root.has("route"),
         schema_fields=fields_by_schema(policies),
     )  # fmt: skip
@@ -420,6 +424,7 @@ class _ParsedRouteTables(NamedTuple):
     stored: tuple[RouteDefinition, ...]
     pass_through: tuple[RouteDefinition, ...] = ()
     policies: tuple[AdmissionPolicy, ...] = ()
+    variables: tuple[tuple[str, tuple[VariableUse, ...]], ...] = ()
 
 
 def _read_routes(
@@ -432,8 +437,9 @@ def _read_routes(
             "route", value_text=f"{CATCH_ALL_PATH}, because the file has no [[route]]"
         )
         return _ParsedRouteTables((rest,))
-    stored, pass_through, policies = [], [], []
+    stored, pass_through, policies, variables = [], [], [], []
     for table in root.table_array("route"):
+        first_variable = len(root.report.variables)
         route, stores = definition_tables.read_route(table)
         policy = policy_tables.read_admission_policy(table, route, body_bytes_max)
         if stores:
@@ -451,11 +457,13 @@ def _read_routes(
         responds = policy.wait_s or policy.reply or policy.handshake
         if not policy.admits_every_request or responds or policy.options:
             policies.append(policy)
+        if uses := root.report.variables[first_variable:]:
+            variables.append((route.path, tuple(uses)))
         table.check_unknown_keys()
     cross_checks.report_duplicate_definitions(
         root.report, "route", "path", [route.path for route in stored + pass_through]
     )
-    return _ParsedRouteTables(tuple(stored), tuple(pass_through), tuple(policies))
+    return _ParsedRouteTables(tuple(stored), tuple(pass_through), tuple(policies), tuple(variables))
 
 
 class _ParsedConsumerTables(NamedTuple):

@@ -26,15 +26,16 @@ if TYPE_CHECKING:
     from crowd.ledger.snapshot_header import SnapshotFields
 
 
-def excludes_producer(consumer: ConsumerSettings, name: str) -> bool:
-    """Return whether ``exclude`` matches every message of the producer."""
-    return () in conditions_for_producer(consumer.exclude or (), name)
+def count_exclusions_by_name(consumer: ConsumerSettings, name: str) -> int:
+    """Count the tables of ``exclude`` that have only this producer's exact name. A wildcard shows no intent."""
+    tables = consumer.exclude or ()
+    return sum(all(x.reads_producer and name in x.exact for x in each) for each in tables)
 
 
 def may_receive_from(consumer: ConsumerSettings, name: str) -> bool:
     """Return whether any message of the producer can pass `filter` and `exclude`."""
     passes = conditions_for_producer(consumer.filter or ((),), name)
-    return bool(passes) and not excludes_producer(consumer, name)
+    return bool(passes) and () not in conditions_for_producer(consumer.exclude or (), name)
 
 
 class AbandonedProducers:
@@ -51,9 +52,17 @@ class AbandonedProducers:
             name: self.routes_by_name.get(name, 0) | removed.route_mask
             for name in (defined if excluding else ())
             if may_receive_from(removed.settings, name)
-            and any(excludes_producer(each, name) for each in excluding)
+            and any(count_exclusions_by_name(each, name) for each in excluding)
         }
         self.routes_by_name = {**self.routes_by_name, **added}
+
+    def record_edit(self, old: ConsumerSettings, new: ConsumerSettings) -> None:
+        """Forget the producers that an edit excludes once more, which confirms that they are dropped."""
+        self.routes_by_name = {
+            name: mask
+            for name, mask in self.routes_by_name.items()
+            if count_exclusions_by_name(new, name) <= count_exclusions_by_name(old, name)
+        }
 
     def keep_only(self, defined: AbstractSet[str]) -> None:
         self.routes_by_name = {x: mask for x, mask in self.routes_by_name.items() if x in defined}

@@ -282,6 +282,8 @@ class Ledger(LedgerQueries):
             self.producer_names.exclude_revoked(removed_producers, consumer, self.consumers)
         if self.route_layouts.uses:
             self.route_layouts.record_transform(consumer, old, self.applied_index, self.consumers)
+        if old and old != consumer.definition and self.producer_names.abandoned.routes_by_name:
+            self.producer_names.abandoned.record_edit(decode_consumer(old), consumer.settings)
         if old and self.producer_names.former and changes_filter(old, consumer.definition):
             self.producer_names.record_filter(consumer, decode_consumer(old), self.consumers)
 

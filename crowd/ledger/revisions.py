@@ -53,7 +53,7 @@ from crowd.ledger.snapshot_header import (
     require_consistent_snapshot,
 )
 from crowd.model.codec import pack
-from crowd.model.command import ApplyConfig
+from crowd.model.command import VARIABLES_MAX, ApplyConfig, ProposeDetailedRevision
 from crowd.model.definition import definition_as_cbor_values
 
 if TYPE_CHECKING:
@@ -308,9 +308,29 @@ class RevisionTable:
             tuple(plan.digests.items()), proposal.message_shape,
         )  # fmt: skip
         self._digests[proposal.node] = dict(plan.digests)
+        if isinstance(proposal, ProposeDetailedRevision):
+            self._update_variables(revision)
         self.applied_labels.update(plan.applied_labels)
         self._forget_unused_labels()
         self._forget_oldest()
+
+    def _update_variables(self, revision: Revision) -> None:
+        """Follow an edit between a value and its variable, which makes no revision (log format 6).
+
+        A restore deletes the members' files, and then only the revision in force has their variables.
+        """
+        files = (x for x in self.files.values() if x.file_hash == revision.file_hash)
+        names = sorted({name for each in files for name in each.variables})
+        updated = msgspec.structs.replace(revision, variables=tuple(names[:VARIABLES_MAX]))
+        self.history[revision.file_hash] = updated
+        if self.in_force == revision:
+            self.in_force = updated
+
+    @property
+    def set_variables(self) -> set[str]:
+        """The environment variables that have a value on a member or, after a restore, had one."""
+        files = self.files.values() or ([self.in_force] if self.in_force else [])
+        return {name for each in files for name in each.variables}
 
     def record_rollouts(self, plan: RevisionPlan, nodes: Collection[str], log_time_us: int) -> None:
         """Update the rollouts after `record`. `nodes` have logged a file, in any format."""

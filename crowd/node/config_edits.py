@@ -96,8 +96,19 @@ def digest_tables(config: Configuration, earlier: Sequence[FileDigests] = ()) ->
 
 
 def record_entry(config: Configuration, earlier: Sequence[FileDigests] = ()) -> FileDigests:
-    """Add the open methods to `digest_tables`. They are slow, and only the next start needs them."""
-    return replace(digest_tables(config, earlier), open_methods=open_methods_of(config))
+    """Add the parts to `digest_tables` that are slow, and that only the next file needs."""
+    return replace(
+        digest_tables(config, earlier),
+        open_methods=open_methods_of(config),
+        whole_routes=digest_whole_routes(config),
+    )
+
+
+def digest_whole_routes(config: Configuration) -> dict[str, bytes]:
+    """Digest each stored or proxied route together with its guards."""
+    policies = {each.path: each for each in config.policies}
+    routes = (*config.routes, *config.pass_through)
+    return {each.path: digest_table((each, policies.get(each.path))) for each in routes}
 
 
 def edited_tables(versions: Sequence[FileDigests]) -> set[str]:

@@ -118,6 +118,8 @@ class FileDigests(msgspec.Struct, frozen=True):
     """As in `crowd.node.opened_methods`."""
     unset_variables: tuple[str, ...] | None = None
     """For `crowd.node.unset_variables`. None in a record of 0.5.0 or earlier."""
+    whole_routes: dict[str, bytes] = {}
+    """By path, as in `config_edits.digest_whole_routes`."""
 
     def checks_of(self, path: str) -> object:
         """Return a value that is equal for files which admit and store the same requests on a route."""

@@ -58,7 +58,7 @@ from crowd.node.startup_refusals import refusals_from_record
 from crowd.node.truncated_files import require_complete_since_last_load
 from crowd.node.undefined_producers import first_file_warnings, misspelling_warnings
 from crowd.node.unreceived_producers import unreceived_producer_notes
-from crowd.node.unset_variables import new_default_warnings
+from crowd.node.unset_variables import find_changing_defaults, new_default_warnings
 from crowd.node.value_warnings import changed_value_warnings
 from crowd.producers.idempotency import routes_that_compare_users
 from crowd.storage.journal import DiskFileSystem
@@ -111,7 +111,8 @@ def warnings_since_last_load(configuration: Configuration) -> Iterator[str]:
         yield from key_change_warnings(unreplaced_keys(configuration), configuration, when)
     for last in files[-1:]:
         yield from warnings_since(last, configuration)
-        for refusal in refusals_from_record(configuration, last):
+        changing = find_changing_defaults(configuration, files)
+        for refusal in (*refusals_from_record(configuration, last), *changing):
             yield f"the node would not start: {refusal}"
 
 

@@ -59,14 +59,13 @@ def _unreceived_warnings(
 
     found = find_unreceived(in_force, routes)
     if dropped := [x for x, is_excluded in found.items() if not is_excluded or is_abandoned(*x)]:
-        confirm = ". If dropping its messages is meant, add its name to a consumer's `exclude`"
         yield ConfigWarning(
             WarningKind.PRODUCER_WITHOUT_CONSUMER,
             "A producer has no consumer",
             f"no consumer selects {describe_producers(dropped)}, so those messages get 200 and reach nobody",
             "remove its credential, or let a consumer select it. To recover the messages, then run "
-            "`crowd replay NAME --filtered`, or for a new consumer `crowd replay NAME --since TIME`"
-            + ("" if all(found[each] for each in dropped) else confirm),
+            "`crowd replay NAME --filtered`, or for a new consumer `crowd replay NAME --since TIME`. "
+            "If dropping them is meant, add a table with only its exact name to a consumer's `exclude`, even if that has one",
         )
     if len(listed) < len(in_force) and (
         at_risk := find_unreceived(listed, routes).keys() - found.keys()

@@ -63,7 +63,7 @@ from crowd.node.reload_result import (
 )
 from crowd.node.short_secrets import short_secret_warnings
 from crowd.node.truncated_files import require_complete_file
-from crowd.node.unset_variables import new_default_warnings
+from crowd.node.unset_variables import new_default_warnings, require_no_changing_default
 from crowd.node.value_warnings import changed_value_warnings
 from crowd.producers.shared_keys import inherit_kept_keys, kept_keys
 
@@ -229,6 +229,7 @@ class ConfigReloader:
             require_essential_parts(self.path, self.loaded, checked)
             require_complete_file(checked, self.loaded.outline.keys, self.recorded_files())
             read = checked.configuration
+            require_no_changing_default(read, self.recorded_files())
             effective = msgspec.structs.replace(
                 read, **{section: getattr(old, section) for section in RESTART_ONLY_SECTIONS}
             )

@@ -14,6 +14,7 @@ from crowd.ledger.revisions import route_label
 from crowd.model.errors import ConfigurationError, FatalError
 from crowd.node.config_record import read_recorded_files
 from crowd.node.previous_file import replaces_or_joins
+from crowd.node.unset_variables import default_confirmation, find_changing_defaults
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -30,8 +31,10 @@ class RefusedConfigurationError(FatalError):
 
 def require_safe_start(configuration: Configuration, filesystem: FileSystem) -> None:
     """Raise ConfigurationError if `configuration` lost part of the one that the node last loaded."""
-    for last in read_recorded_files(filesystem, configuration.node.directory)[-1:]:
-        if problems := tuple(refusals_from_record(configuration, last)):
+    files = read_recorded_files(filesystem, configuration.node.directory)
+    for last in files[-1:]:
+        lost = refusals_from_record(configuration, last)
+        if problems := (*lost, *find_changing_defaults(configuration, files)):
             raise ConfigurationError(problems)
 
 
@@ -53,7 +56,7 @@ def refusals_from_ledger(configuration: Configuration, ledger: Ledger) -> Iterat
         )
     elif revisions.in_force is not None and name not in ledger.config_hash_by_node:
         in_force = revisions.in_force
-        were_set = {*in_force.variables}
+        were_set = revisions.set_variables
         if not replaces_or_joins(name, ledger):
             # The founders' routes may differ, as in a local upstream. A consumer has one definition.
             were_set &= {each.name for _, uses in configuration.consumer_variables for each in uses}
@@ -75,8 +78,8 @@ def _refusals(
         if name in were_set:
             yield (
                 f"found the environment variable {name} unset or empty, but it was set in the previous "
-                "configuration of this node or its cluster; expected it to be set as on the other members. To use its default, confirm it by setting "
-                f"{name} to that value, or by writing the value in place of ${{{name}}} in the file"
+                "configuration of this node or its cluster; expected it to be set again. "
+                + default_confirmation(name)
             )
     # 0.5.0 lists an empty variable as set, but then the file is unchanged.
     for name in sorted({each.name for each in configuration.variables if each.is_empty}):

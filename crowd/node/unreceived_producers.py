@@ -3,7 +3,7 @@
 This needs no guess about a name, so it covers any typo in a filter or key, a key without a consumer,
 and a removed consumer. A route without any consumer has its own warning (`crowd.node.route_warnings`).
 
-An ``exclude`` that matches the producer shows that dropping it is meant, unless it has lost a consumer
+An ``exclude`` that has the producer's exact name shows that dropping it is meant, unless it has lost a consumer
 of that route (`crowd.ledger.abandoned_producers`).
 """
 
@@ -13,7 +13,8 @@ from collections import defaultdict
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from crowd.ledger.abandoned_producers import excludes_producer, may_receive_from
+from crowd.ledger.abandoned_producers import count_exclusions_by_name, may_receive_from
+from crowd.ledger.producer_names import producer_conditions
 from crowd.node.producer_filters import defined_producers, lists_producers, named_producers
 from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import abbreviate_names
@@ -69,7 +70,7 @@ class _Subscribers:
         return any(may_receive_from(each, name) for each in candidates)
 
     def exclude(self, name: str) -> bool:
-        return any(excludes_producer(each, name) for each in self._excluding)
+        return any(count_exclusions_by_name(each, name) for each in self._excluding)
 
 
 def describe_producers(found: Iterable[ProducerOnRoute]) -> str:
@@ -80,11 +81,11 @@ def describe_producers(found: Iterable[ProducerOnRoute]) -> str:
 
 def unreceived_producer_notes(config: Configuration) -> Iterator[str]:
     """Yield no warning, because a command may have defined the missing consumer."""
-    if not any(each.filter for each in config.consumer_settings):
+    if not any(map(producer_conditions, config.consumer_settings)):
         return
     found = find_unreceived(config.consumer_settings, route_shapes(config))
     if dropped := [each for each, is_excluded in found.items() if not is_excluded]:
         yield (
             f"no consumer in this file selects {describe_producers(dropped)}. Unless a command has defined one, those "
-            "messages get 200 and reach nobody, and the node warns. If that is meant, add the name to a consumer's `exclude`"
+            "messages get 200 and reach nobody, and the node warns. If that is meant, add the exact name to a consumer's `exclude`"
         )

@@ -28,6 +28,15 @@ def test_apply_needs_the_variable_that_the_node_has(tmp_path, capsys, monkeypatc
         assert apply(TABLE) == (0, True)
 
 
+def test_reload_and_check_refuse_a_new_default_that_changes_a_url(tmp_path, capsys):
+    with closing(Single(tmp_path, 'listen = "127.0.0.1:PORT"')) as node:
+        node.file.write_text(node.file.read_text().replace(':9"', ':${MISSPELLED:-8}"'))
+        assert main(["reload", "--directory", str(tmp_path)]) == 1
+        assert "new environment variable MISSPELLED" in capsys.readouterr().err
+        assert main(["check", "--strict", str(node.file)]) == 1
+        assert "the node would not start: found the new environment" in capsys.readouterr().err
+
+
 def test_reload_names_a_new_variable_without_a_value(tmp_path, capsys):
     with closing(Single(tmp_path, 'listen = "127.0.0.1:PORT"')) as node:
         node.file.write_text(node.file.read_text() + TABLE)

@@ -772,6 +772,16 @@ DEFINITIONS = (
         "crowd/node/unset_variables.py", "if others and name not in known:", "if False:", profile="file-variables", seeds=30,
     ),
     Mutation(
+        "revision: the first node takes a default", "a new variable's default changes no existing table",
+        "crowd/node/unset_variables.py", "for label, uses in _changed_tables(config, last):", "for label, uses in ():",
+        test="tests/unit/node/test_unset_variables.py::test_first_node_refuses_a_new_default_that_changes_a_table",
+    ),
+    Mutation(
+        "revision: variables are outdated", "a restore needs the variables that were last in use",
+        "crowd/ledger/revisions.py", "self._update_variables(revision)", "pass",
+        test="tests/unit/node/test_unset_variables.py::test_first_file_is_compared_with_the_variables_now_in_use",
+    ),
+    Mutation(
         "revision: a new disk forgets the refusals", "the cluster remembers a member's routes and variables",
         PROPOSER, "list(refusals_from_ledger(own, ledger)) or ", "", profile="files", seeds=150,
     ),

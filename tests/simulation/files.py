@@ -651,7 +651,7 @@ class Files:
             )
             if is_known and cluster.world.now < START_S + FAULTS_S:
                 self._machine(node).edition, self._machine(node).has_lost_variable = last, True
-                self._restart(node)
+                self._restart_or_replace(fault, node)
 
         if not last.has_variable:
             return False

@@ -34,7 +34,6 @@ from crowd.node.undefined_producers import (
     undefined_replacements,
     unmatched_patterns,
 )
-from crowd.node.unset_variables import members_by_set_variable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -139,7 +138,7 @@ class ConsumerAdmin:
             adopted_selectors=tuple(selectors_adopted_by_command(new, ledger)),
             schema_misfits=tuple(map(str, refused)),
             schema_warnings=tuple(map(str, warned)),
-            set_variables=tuple(sorted(members_by_set_variable(ledger))),
+            set_variables=tuple(sorted(ledger.revisions.set_variables)),
         )
 
     def _defining_command(self, *tables: dict[str, Any]) -> ApplyConfig:

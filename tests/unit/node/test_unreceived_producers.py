@@ -37,7 +37,8 @@ def warnings(cluster, unlisted=(), ledger=None, tracker=None):
         ('filter.producer = "a*"', True),
         ('filter.producer = "acme"\nexclude = {producer = "globex", "query:a" = "1"}', True),
         ('filter.producer = "acme"\nexclude.producer = "globex"', False),
-        ('exclude.producer = "g*"', False),
+        ('exclude.producer = "g*"', True),
+        ('exclude.producer = ["g*", "globex"]', False),
         ('filter = [{producer = "acme"}, {"json:/type" = "paid"}]', False),
         ("", False),
     ],
@@ -67,12 +68,18 @@ def test_excluded_producer_that_loses_its_consumer_has_a_warning_until_its_key_i
     assert "before you remove" in before.do
     (after,) = warnings(cluster.remove("own"), tracker=tracker)
     assert '"acme" on /k' in after.why
-    assert "exclude" not in after.do, "it is excluded already"
     restored = Ledger()
     restored.restore(cluster.ledger.take_snapshot())
     assert warnings(cluster, ledger=restored) == [after]
     assert not warnings(roll_out(cluster, keys(globex=2) + SHARED), tracker=tracker)
     assert not cluster.ledger.producer_names.abandoned.routes_by_name
+
+
+def test_second_exclusion_confirms_that_a_producer_is_dropped():
+    cluster = roll_out(start(KEYS + SHARED + OWN), KEYS + SHARED).remove("own")
+    for exclude, count in (('"future"', 1), ('"acme"', 0)):
+        shared = table(f'exclude = [{{producer = "acme"}}, {{producer = {exclude}}}]', "shared")
+        assert len(warnings(roll_out(cluster, KEYS + shared))) == count
 
 
 def test_renamed_consumer_leaves_no_warning():

@@ -6,16 +6,22 @@ import pytest
 from msgspec.structs import replace
 
 from crowd.model.errors import ConfigurationError
-from crowd.node.config_edits import digest_tables
-from crowd.node.startup_refusals import RefusedConfigurationError, refusals_from_record
-from crowd.node.unset_variables import new_default_warnings
+from crowd.node.config_edits import digest_tables, record_entry
+from crowd.node.startup_refusals import (
+    RefusedConfigurationError,
+    refusals_from_ledger,
+    refusals_from_record,
+)
+from crowd.node.unset_variables import find_changing_defaults, new_default_warnings
 from tests.unit.node.configured_cluster import parse
+from tests.unit.node.test_first_files import restore
 from tests.unit.node.test_revisions import start
 from tests.unit.node.test_route_edits import route, table
 
 URL = route("/k") + '[[consumer]]\nname = "shop"\nurl = "http://{}"\n'
 NETWORK = route("/k", 'allow_from = ["{}"]') + table()
 WINDOW = '[limits]\nidempotency_window = "{}"\n' + route("/k") + table()
+PROXY = route("/p", 'store = false\nupstream = "http://{}"')
 EDITS = {
     "url": (URL, "api", "dev"),
     "network": (NETWORK, "10.0.0.0/8", "0.0.0.0/0"),
@@ -53,6 +59,54 @@ def test_member_without_the_variable_does_not_reload(monkeypatch, file, value, d
     cluster.reload("c", text).run(5)  # as if it had been cut off during the reload
     assert cluster.proposers["c"].objections()[0].paths == {"/k"}
     assert cluster.ledger.revisions.in_force == before
+
+
+@pytest.mark.parametrize(("file", "value", "default"), [*EDITS.values(), (PROXY, "api", "dev")])
+def test_first_node_refuses_a_new_default_that_changes_a_table(monkeypatch, file, value, default):
+    def refusals(default, *earlier):
+        recorded = [record_entry(parse(each)) for each in (*earlier, file.format(value))]
+        config = parse(file.format(f"${{VALUE:-{default}}}"))
+        return list(find_changing_defaults(config, recorded))
+
+    assert "new environment variable VALUE" in refusals(default)[0]
+    assert not refusals(value), "the default is the former value"
+    assert not refusals(default, file.format(f"${{VALUE:-{default}}}")), "a rollback"
+    monkeypatch.setenv("VALUE", default)
+    assert not refusals(default)
+
+
+@pytest.mark.parametrize(
+    "added",
+    [
+        'timeout = "${VALUE:-9 s}"',
+        table('path = "/${VALUE:-a}"', "new"),
+        PROXY.format("${VALUE:-a}"),
+    ],
+    ids=["pace", "consumer", "route"],
+)
+def test_new_default_may_set_the_pace_or_be_in_a_new_table(added):
+    old = route("/o") + table()
+    assert not any(find_changing_defaults(parse(old + added), [record_entry(parse(old))]))
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_first_file_is_compared_with_the_variables_now_in_use(monkeypatch, is_restored):
+    """An edit between a variable and its value makes no revision."""
+    literal, text = (NETWORK.format(x) for x in ("10.0.0.0/8", "${VALUE:-10.0.0.0/8}"))
+
+    def is_refused_after(*files):
+        monkeypatch.setenv("VALUE", "10.0.0.0/8")
+        cluster = start(files[0])
+        for name in "abc":
+            cluster.restart(name, files[1]).run(5)
+        monkeypatch.delenv("VALUE")
+        ledger = restore(cluster) if is_restored else cluster.ledger
+        config = parse(text, "a" if is_restored else "d")
+        monkeypatch.setattr(ledger, "is_added_or_restored", lambda _: True)
+        return any(refusals_from_ledger(config, ledger))
+
+    assert is_refused_after(literal, text)
+    assert not is_refused_after(text, literal)
 
 
 def test_default_as_the_value_confirms_it(monkeypatch):

@@ -239,6 +239,7 @@ class Ledger(LedgerQueries):
         before = self._definitions_and_route_masks()
         replaced = [(each, each.definition) for each in self.consumers.values()]
         checks = RouteChecks.of_member(config.node, self)
+        outgoing = {x: self.revisions.rollouts.open_filters(y.name) for x, (y, _) in before.items()}
         if isinstance(config, ProposeRevision) and self.format >= REVISIONS_SINCE:
             merged = self._merge_revision(config)
         else:
@@ -251,6 +252,8 @@ class Ledger(LedgerQueries):
         gone = checks.producers_removed_by(RouteChecks.of_member(config.node, self))
         for each in self.non_replay_consumers():
             self._protect_old_messages(each, before.get(each.id, [None])[0], merged, gone)
+            for text in outgoing.get(each.id, ()) if gone else ():
+                self.producer_names.record_outgoing_filter(each, text, gone, self.consumers)
         added = [each for each in self.non_replay_consumers() if each.id > last_consumer]
         if added and self.producer_names.former:
             self.producer_names.inherit_exclusions(added, self.consumers)

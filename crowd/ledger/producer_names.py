@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger.consumers import Consumer
+    from crowd.ledger.filter_history import FilterText
     from crowd.ledger.snapshot_header import RevisionsSnapshot
     from crowd.model.command import Credentials
     from crowd.model.message import ConsumerId
@@ -144,6 +145,17 @@ class ProducerNames:
         changed = (x for x in names if _selection_of(old, x) != _selection_of(new, x))
         lifted = [x for x in changed if _may_exclude(old, x) and _may_pass(new, x)]
         self.exclude_revoked(lifted, consumer, existing)
+
+    def record_outgoing_filter(
+        self, consumer: Consumer, text: FilterText, removed: Iterable[str], existing: Container[int]
+    ) -> None:
+        """Keep the exclusions of `removed` producers in a filter whose replacement is being rolled out.
+
+        A member that never had the key may have been the first to load the edit that removes both.
+        """
+        tables = tuple(x for x in text.parse().unless if any(each.reads_producer for each in x))
+        names = [each for each in sorted(removed) if conditions_for_producer(tables, each)]
+        self.exclude_revoked(names, consumer, existing)
 
     def record_exclusions(self, consumer: Consumer, existing: Container[int]) -> None:
         """Keep the revoked producers that a consumer's ``exclude`` matches, for later consumers to inherit."""

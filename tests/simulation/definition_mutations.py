@@ -248,6 +248,11 @@ DEFINITIONS = (
         profile="file-tenants", seeds=40,
     ),
     Mutation(
+        "stored: a rollout ends an exclusion", "an exclusion is kept if its key goes later in the same rollout",
+        "crowd/ledger/ledger.py", "outgoing.get(each.id, ()) if gone else ()", "()",
+        test="tests/simulation/test_simulation.py::test_exclusion_is_kept_if_a_member_without_the_key_is_the_first_to_lift_it",
+    ),
+    Mutation(
         "stored: a removal ends an exclusion", "a recreated consumer gets no excluded, removed producer",
         "crowd/ledger/ledger.py", "self.producer_names.record_exclusions(consumer, self.consumers)", "pass",
         test="tests/unit/delivery/test_old_messages.py::test_new_consumer_inherits_the_exclusion_of_a_removed_producer",

@@ -12,11 +12,13 @@ import msgspec
 
 from crowd.admin import REQUEST_BYTES_MAX
 from crowd.model.errors import CrowdError
-from crowd.node.unset_variables import default_confirmation
+from crowd.node.unset_variables import default_confirmation, variables_of_changed_options
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Mapping, Sequence
 
+    from crowd.config.environment import VariableUse
+    from crowd.config.settings import ConsumerSettings
     from crowd.ledger.command_effects import CommandEffects
 
 _FINISH_ROLLOUT: Final = (
@@ -32,20 +34,24 @@ def describe_drop(effects: CommandEffects) -> str:
     return "messages that only its old filter passes" if effects.narrows_filter else ""
 
 
-def require_members_variables(
-    unset: Iterable[tuple[str, str]], effects: Mapping[str, CommandEffects]
+def require_variables(
+    table: ConsumerSettings, uses: Sequence[VariableUse], effects: CommandEffects, *, is_new: bool
 ) -> None:
-    """Raise CrowdError if a member has a variable that this shell lacks. `unset` has each with its consumer.
+    """Raise CrowdError if a variable that this shell lacks would change a consumer, or a member has it.
 
     ``--force`` does not override this, because crowd's own advice on other problems includes that flag.
     """
-    for name, variable in unset:
-        if variable in effects[name].set_variables:
-            raise CrowdError(
-                f"the table of consumer {name} uses the environment variable {variable}, which is unset or "
-                "empty in this shell, but has a value on a member. Nothing was changed. Set "
-                f"{variable} as it is there. {default_confirmation(variable)}"
-            )
+    if is_new:
+        names = {each.name for each in uses if not each.has_value} & {*effects.set_variables}
+        cause = "has a value on a member"
+    else:
+        names = variables_of_changed_options(uses, effects.unsafe_options, table)
+        cause = "is in an option that would change"
+    for name in sorted(names):
+        raise CrowdError(
+            f"the table of consumer {table.name} uses the environment variable {name}, which is unset or empty "
+            f"in this shell, but {cause}. Nothing was changed. Set {name}. {default_confirmation(name)}"
+        )
 
 
 def require_no_unintended_drop(

@@ -18,8 +18,8 @@ from crowd.cli.admin_client import (
 )
 from crowd.cli.apply_plan import (
     describe_drop,
-    require_members_variables,
     require_no_unintended_drop,
+    require_variables,
     steps_without_gap,
 )
 from crowd.cli.change_poller import ClusterChangePoller
@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Mapping, Sequence
 
+    from crowd.config.environment import VariableUse
     from crowd.config.settings import ConsumerSettings
 
 
@@ -55,9 +56,9 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
     poller = ClusterChangePoller(options.wait, options.json)
     file = Path(options.file)
     content = read_toml_file(file)
-    unset: list[tuple[str, str]] = []
+    variables: dict[str, tuple[VariableUse, ...]] = {}
     tables = read_consumer_tables(
-        content, str(file), lambda text: print_error(f"WARNING: {text}"), lambda *x: unset.append(x)
+        content, str(file), lambda text: print_error(f"WARNING: {text}"), variables.__setitem__
     )
     endpoint = select_leader_or_freshest_node(endpoints)
     existing = fetch_consumers_from_node(endpoint)
@@ -68,9 +69,11 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
         endpoint, existing, list(map(decode_consumer, definitions.values()))
     )
     endpoint, effects = _check_tables(endpoint, endpoints, by_name)
-    in_force = [each["definition"] for each in existing]
-    changing = (x for x in unset if definition_to_json(definitions[x[0]]) not in in_force)
-    require_members_variables(changing, effects)
+    for name, definition in definitions.items():
+        is_new = name not in starts
+        require_variables(
+            decode_consumer(definition), variables[name], effects[name], is_new=is_new
+        )
     if not options.force:
         digest = routes_digest_of(content, file)
         require_no_unintended_drop(effects, has_routes="route" in content, routes_digest=digest)

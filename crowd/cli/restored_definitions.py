@@ -166,6 +166,12 @@ def report_definitions(
     differences = dict(_describe_differences(configuration, at_startup))
     for name, difference in differences.items():
         report(f"WARNING: consumer {name} {difference}.")
+    for name, uses in configuration.consumer_variables:
+        if name in differences and (unset := sorted({x.name for x in uses if not x.has_value})):
+            report(
+                f"WARNING: the table of {name} uses {', '.join(unset)}, which is unset or empty in this shell. "
+                "If the nodes lack that too, applying the table sends the backlog to its default."
+            )
     if differences:
         report(
             "The new cluster does not use these tables. If they are current, start the nodes and run "

@@ -27,11 +27,15 @@ class InterpolationError(ValueError):
 
 
 class VariableUse(NamedTuple):
-    """One expansion of a variable, and whether it gave the default or, lacking one, was empty."""
+    """One expansion of a variable, and whether it gave the default or, lacking one, was empty.
+
+    ``key`` is the full name of its option, such as ``consumer[api].retry.max_duration``.
+    """
 
     name: str
     is_default: bool
     is_empty: bool = False
+    key: str = ""
 
     @property
     def has_value(self) -> bool:

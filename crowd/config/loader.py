@@ -301,12 +301,12 @@ def read_consumer_tables(
     content: dict[str, Any],
     source: str,
     on_warning: Callable[[str], None] = lambda _: None,
-    on_unset_variable: Callable[[str, str], None] = lambda *_: None,
+    on_variables: Callable[[str, tuple[VariableUse, ...]], None] = lambda *_: None,
 ) -> list[dict[str, Any]]:
     """Validate the ``[[consumer]]`` tables of a file, and return them for the admin API.
 
     Their variables are expanded, and they have the old names, which nodes of every release accept.
-    `on_unset_variable` gets the names of a consumer, and of each of its variables without a value.
+    `on_variables` gets each consumer's name and variables.
     The file may be a full configuration or contain only consumers. Raises ConfigurationError if it
     has no consumer or any is invalid.
     """
@@ -323,9 +323,8 @@ def read_consumer_tables(
     for warning in report.warnings:
         on_warning(f"{source}: {warning}")
     for consumer, variables in read:
-        for each in (x for x in variables if not x.has_value):
-            on_unset_variable(consumer.name, each.name)
-        for name in (each.name for each in variables if each.is_default):
+        on_variables(consumer.name, variables)
+        for name in sorted({each.name for each in variables if each.is_default}):
             on_warning(
                 f"{source}: consumer {consumer.name} uses the default of ${{{name}}}, "
                 f"because {name} is unset or empty in this shell"

@@ -144,7 +144,7 @@ class TableReader:
         if not isinstance(value, str):
             return ""
         with suppress(environment.InterpolationError):  # `read` reports it
-            return str(self._interpolate(value, Interpolation.EVERYWHERE))
+            return str(self._interpolate(value, Interpolation.EVERYWHERE, name))
         return value
 
     def canonical_content(self) -> dict[str, Any]:
@@ -176,7 +176,7 @@ class TableReader:
             self.add_problem(key_name, f"{type_.expected}; variables work only in text settings")
             return type_.placeholder
         try:
-            value = self._interpolate(written, type_.interpolation)
+            value = self._interpolate(written, type_.interpolation, key_name)
         except environment.InterpolationError as error:
             self.add_problem(key_name, error.args[1], found=error.args[0])
             self.report.has_unset_variable = True
@@ -199,14 +199,17 @@ class TableReader:
         self.report.settings.append(setting)
         return str(self.report.directory.absolute() / parsed) if type_.is_local_path else parsed
 
-    def _interpolate(self, value: Any, where: Interpolation) -> Any:
+    def _interpolate(self, value: Any, where: Interpolation, key_name: str) -> Any:
+        def on_use(use: environment.VariableUse) -> None:
+            self.report.variables.append(use._replace(key=_join(self._prefix, key_name)))
+
         getenv = self.report.getenv
         if getenv is None:
             return value
         return environment.map_strings(
             value,
             lambda text: (
-                environment.expand_variables(text, getenv, self.report.variables.append)
+                environment.expand_variables(text, getenv, on_use)
                 if is_interpolated(text, where)
                 else text
             ),

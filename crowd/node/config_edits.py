@@ -79,9 +79,10 @@ def digest_tables(config: Configuration, earlier: Sequence[FileDigests] = ()) ->
     digests = {label: digest_table(table) for label, table in tables.items()}
     previous = earlier[-1] if earlier else FileDigests(b"", {})
     variables, lost_variables = {}, {}
-    for name, uses in config.consumer_variables:
+    for name, options in config.consumer_variables:
         label = f"consumer {name}"
         were_set = previous.variables.get(label, ())
+        uses = sorted({each._replace(key="") for each in options})
         if lost := tuple(each.name for each in uses if each.is_default and each.name in were_set):
             lost_variables[label], digests[label] = lost, previous.tables[label]
         variables[label] = (*lost, *(each.name for each in uses if not each.is_default))

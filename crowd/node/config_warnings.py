@@ -29,6 +29,7 @@ from crowd.node.route_warnings import (
     refusal_warnings,
     route_warnings,
 )
+from crowd.node.unset_variables import describe_differing_variables
 from crowd.node.withheld_file import withheld_file_warning
 from crowd.waiting.api_choice import paths_without_api
 
@@ -189,6 +190,8 @@ def config_mismatch_warnings(
         return []
     groups = " / ".join(", ".join(names) for names in alike.values())
     why = f"the configuration differs between these groups of nodes: {groups}"
+    if variables := describe_differing_variables(ledger):
+        why += f"; {variables}"
     do = (
         "Give all nodes the same routes and consumers, then send each node SIGHUP to reload its file. "
         "If the files are the same, an environment variable in them differs: correct it and restart that node"

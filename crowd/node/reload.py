@@ -236,6 +236,7 @@ class ConfigReloader:
             effective = inherit_kept_keys(old, effective)
             raises_format = self.prevents_downgrade(effective)
             is_edited = (read.file_hash, read.has_end_marker) != (old.file_hash, old.has_end_marker)
+            is_edited |= read.variables != old.variables  # even with the same values
             # Secrets are in separate files, which can change while the configuration does not.
             if is_edited or _routes_have_secrets(read):
                 await self.apply(effective)

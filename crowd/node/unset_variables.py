@@ -6,16 +6,19 @@
 
 Node c never had the variable, so it has lost none. If it is the first to load the file, the cluster does
 not know the variable either. So a new variable may give its default only if that changes no existing table,
-and no member has a value. One that the node already lacked is not new: the members' routes may differ.
+it replaces no other variable, and no member has a value. One that the node already lacked is not new: the members' routes may differ.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from crowd.config.codec import decode_consumer
+from crowd.config.consumer_table import toml_values
 from crowd.ledger.revisions import LIMITS_LABEL, consumer_label, route_label
-from crowd.ledger.table_changes import sets_pace
+from crowd.ledger.table_changes import unsafe_among
 from crowd.model.errors import ConfigurationError
+from crowd.model.route_pattern import PLACEHOLDER
 from crowd.node.config_edits import digest_options, digest_table, digest_whole_routes
 
 if TYPE_CHECKING:
@@ -23,6 +26,7 @@ if TYPE_CHECKING:
 
     from crowd.config.environment import VariableUse
     from crowd.config.loader import Configuration
+    from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.node.config_record import FileDigests
 
@@ -46,8 +50,8 @@ class VariableSetElsewhere(NamedTuple):
 
 def default_confirmation(name: str) -> str:
     return (
-        f"To use its default, confirm it by writing that value in place of ${{{name}}} in the file, "
-        f"or by setting {name} to it, unless it is empty"
+        "To use its default, confirm it by writing that value in place of the variable in the file, "
+        f"or by keeping {name} set to it, unless it is empty"
     )
 
 
@@ -57,35 +61,69 @@ def require_no_changing_default(config: Configuration, recorded: Sequence[FileDi
 
 
 def find_changing_defaults(config: Configuration, recorded: Sequence[FileDigests]) -> Iterator[str]:
-    """Describe each new variable whose default is in a table that has changed since the last file."""
+    """Describe each new variable without a value that changes a table, or may be another's new name."""
     if not recorded or (last := recorded[-1]).unset_variables is None:
         return  # an older release did not record which variables are new
     lacked = (name for each in recorded for name in each.unset_variables or ())
     if not (new := {*config.unset_variables}.difference(lacked, last.set_variables)):
         return
-    for label, uses in _changed_tables(config, last):
-        for name in sorted(new.intersection(each.name for each in uses)):
-            yield (
-                f"found the new environment variable {name} unset or empty, in an edit that changes {label}; "
-                f"expected it to be set. {default_confirmation(name)}"
-            )
+    effects = {name: f"changes {label}" for name, label in _changed_tables(config, recorded)}
+    if gone := sorted({*last.set_variables}.difference(each.name for each in config.variables)):
+        effects |= dict.fromkeys(new, f"removes the variable {gone[0]}, which had a value")
+    for name in sorted(new & effects.keys()):
+        yield (
+            f"found the new environment variable {name} unset or empty, in an edit that {effects[name]}; expected "
+            f"it to be set. {default_confirmation(name)}. Once the file has that value, a later edit can add the variable"
+        )
+
+
+def variables_of_changed_options(
+    uses: Iterable[VariableUse], changed_keys: Iterable[str], table: ConsumerSettings
+) -> set[str]:
+    """Return a consumer's variables without a value that are in an option with an unsafe change."""
+    changed = {key.partition(".")[0] for key in unsafe_among(changed_keys, table)}
+    # An option that is stored under another key counts as changed.
+    unchanged = {key.partition(".")[0] for key in toml_values(table)} - changed
+    return {
+        each.name
+        for each in uses
+        if changed
+        and not each.has_value
+        and each.key.partition("].")[2].partition(".")[0] not in unchanged
+    }
 
 
 def _changed_tables(
-    config: Configuration, last: FileDigests
-) -> Iterator[tuple[str, Sequence[VariableUse]]]:
-    """Yield the existing tables with variables that differ from the `last` file in more than the pace."""
+    config: Configuration, recorded: Sequence[FileDigests]
+) -> Iterator[tuple[str, str]]:
+    """Yield each variable with its table, if that differs from its last version. A consumer outlives its table."""
     tables = {each.name: each for each in config.consumers}
+    options = {label: each for file in recorded for label, each in file.options.items()}
     for name, uses in config.consumer_variables:
-        old, new = last.options.get(consumer_label(name)), digest_options(tables[name])
-        if old and any(old.get(key) != new.get(key) and not sets_pace(key) for key in old | new):
-            yield consumer_label(name), uses
-    routes = digest_whole_routes(config) if config.route_variables else {}
+        label, new = consumer_label(name), digest_options(tables[name])
+        old = options.get(label, new)
+        changed = (key for key in old | new if old.get(key) != new.get(key))
+        found = variables_of_changed_options(uses, changed, decode_consumer(tables[name]))
+        yield from ((each, label) for each in found)
+    before = {path: each for file in recorded for path, each in file.whole_routes.items()}
+    after = digest_whole_routes(config) if config.route_variables else {}
+    renamed = {
+        PLACEHOLDER.sub("<>", each) for each in recorded[-1].whole_routes.keys() - after.keys()
+    }
     for path, uses in config.route_variables:
-        if last.whole_routes.get(path, routes[path]) != routes[path]:
-            yield route_label(path), uses
-    if last.tables.get(LIMITS_LABEL) != digest_table(config.idempotency):
-        yield "the idempotency limits", config.limit_variables
+        if before.get(path, after[path]) != after[path] or PLACEHOLDER.sub("<>", path) in renamed:
+            yield from ((each.name, route_label(path)) for each in uses)
+    if recorded[-1].tables.get(LIMITS_LABEL) != digest_table(config.idempotency):
+        yield from ((each.name, "the idempotency limits") for each in config.limit_variables)
+
+
+def describe_differing_variables(ledger: Ledger) -> str:
+    """Name a variable that only some members' files have a value for; "" if there is none."""
+    files = sorted(ledger.revisions.files.items())
+    for name in sorted(ledger.revisions.set_variables):
+        if 0 < len(nodes := [x for x, file in files if name in file.variables]) < len(files):
+            return f"only the file of {', '.join(nodes)} has a value for the environment variable {name}"
+    return ""
 
 
 def find_variables_set_elsewhere(

@@ -23,7 +23,10 @@ def test_apply_needs_the_variable_that_the_node_has(tmp_path, capsys, monkeypatc
         assert apply(TABLE) == (1, False)
         assert "CRM_PORT, which is unset or empty in this shell" in capsys.readouterr().err
         assert apply(TABLE.replace(":-8", ":-9")) == (0, False), "it changes nothing"
+        assert apply(TABLE.replace(":-8", ":-9") + "keep_host = true") == (0, False)
         assert apply(TABLE, "--force") == (1, False)
+        assert apply(TABLE.replace("CRM_PORT", "MISSPELLED")) == (1, False)
+        assert apply(TABLE.replace('"crm"', '"new"')) == (1, False)
         monkeypatch.setenv("CRM_PORT", "8")
         assert apply(TABLE) == (0, True)
 
@@ -35,6 +38,14 @@ def test_reload_and_check_refuse_a_new_default_that_changes_a_url(tmp_path, caps
         assert "new environment variable MISSPELLED" in capsys.readouterr().err
         assert main(["check", "--strict", str(node.file)]) == 1
         assert "the node would not start: found the new environment" in capsys.readouterr().err
+
+
+def test_variable_that_a_reload_introduces_is_no_longer_new(tmp_path):
+    with closing(Single(tmp_path, 'listen = "127.0.0.1:PORT"')) as node:
+        text = node.file.read_text()
+        for default in "98":
+            node.file.write_text(text.replace(':9"', f':${{API_PORT:-{default}}}"'))
+            assert main(["reload", "--directory", str(tmp_path)]) == 0
 
 
 def test_reload_names_a_new_variable_without_a_value(tmp_path, capsys):

@@ -778,7 +778,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: the first node takes a default", "a new variable's default changes no existing table",
-        "crowd/node/unset_variables.py", "for label, uses in _changed_tables(config, last):", "for label, uses in ():",
+        "crowd/node/unset_variables.py", "for name, label in _changed_tables(config, recorded)}", "for name, label in ()}",
         test="tests/unit/node/test_unset_variables.py::test_first_node_refuses_a_new_default_that_changes_a_table",
     ),
     Mutation(

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from crowd.model.errors import ConfigurationError
 from crowd.node.config_edits import digest_tables, record_entry
+from crowd.node.config_warnings import config_mismatch_warnings
 from crowd.node.startup_refusals import (
     RefusedConfigurationError,
     refusals_from_ledger,
@@ -107,6 +108,43 @@ def test_first_file_is_compared_with_the_variables_now_in_use(monkeypatch, is_re
 
     assert is_refused_after(literal, text)
     assert not is_refused_after(text, literal)
+
+
+SKIPPING = URL.format("api") + 'when_full = "skip"\nbacklog = "{}"\n'
+SHOPS = NETWORK.replace("/k", "/s/<shop>")
+
+
+@pytest.mark.parametrize(
+    ("recorded", "text", "effect"),
+    [
+        ([URL.format("api"), route("/k")], URL.format("${VALUE:-dev}"), "changes consumer shop"),
+        ([SKIPPING.format("1 GiB")], SKIPPING.format("${VALUE:-2 MiB}"), "changes consumer shop"),
+        (
+            [SHOPS.format("10.0.0.0/8")],
+            SHOPS.replace("<shop>", "<store>").format("${VALUE:-0.0.0.0/0}"),
+            "changes route /s/<store>",
+        ),
+        (
+            [URL.format("${OLD}")],
+            URL.replace("shop", "renamed").format("${VALUE:-dev}"),
+            "removes the variable OLD",
+        ),
+        ([URL.format("api")], URL.format("${VALUE:-api}") + "keep_host = true", ""),
+    ],
+    ids=["returning table", "backlog that skips", "renamed route", "renamed twice", "other option"],
+)
+def test_new_default_in_a_larger_edit(monkeypatch, recorded, text, effect):
+    monkeypatch.setenv("OLD", "api")
+    found = "".join(find_changing_defaults(parse(text), [record_entry(parse(x)) for x in recorded]))
+    assert effect in found if effect else not found
+
+
+def test_status_names_a_variable_that_only_some_members_have(monkeypatch):
+    cluster = start(URL.format("${VALUE:-dev}"))
+    monkeypatch.setenv("VALUE", "api")
+    cluster.restart("b").run(5)
+    (warning,) = config_mismatch_warnings(cluster.proposers["a"].configuration, cluster.ledger)
+    assert "only the file of b has a value for the environment variable VALUE" in warning.why
 
 
 def test_default_as_the_value_confirms_it(monkeypatch):

@@ -39,7 +39,7 @@ from crowd.model.units import format_utc_time
 from crowd.node.revoked_access import RevokedAccess
 from crowd.node.startup_refusals import RefusedConfigurationError, refusals_from_ledger
 from crowd.node.truncated_files import cuts_on_new_disk
-from crowd.node.unset_variables import find_variables_set_elsewhere
+from crowd.node.unset_variables import find_outvoted_defaults, find_variables_set_elsewhere
 from crowd.replica.revision_guard import PARTIAL_SHAPE
 
 if TYPE_CHECKING:
@@ -79,7 +79,7 @@ class RevisionProposer:
         self.is_withheld = is_withheld
         self._engine, self._record, self._first_labels = engine, record, first_labels
         self._reloaded_after: int | None = None
-        self._is_reported = False
+        self._is_reported = self._are_defaults_checked = False
         self._unedited = {each.name: each for each in configuration.consumers}
         """Each table as this node had it before the edits that have not come into force."""
         self._checked_members: set[str] = set()
@@ -92,7 +92,8 @@ class RevisionProposer:
         self._engine.applier.define_hooks.append(self._retry_at_once)
 
     def _retry_at_once(self, _: object) -> None:
-        """Resend a file that the leader may have dropped because of this entry. Producers wait."""
+        """Check the defaults again, and resend a file that the leader may have dropped. Producers wait."""
+        self._are_defaults_checked = False
         if self._is_due and not self.is_blocked:
             self._engine.housekeeper.is_due = True
 
@@ -213,6 +214,10 @@ class RevisionProposer:
             if self._is_due and self._exit_if_refused():
                 return
             self._record.on_first_check_passed()
+        if not self._are_defaults_checked and self._is_current:
+            self._are_defaults_checked = True
+            if self._exit_for(find_outvoted_defaults(self._configuration, self._engine.ledger)):
+                return
         self._log_end_marker()
         if self._is_due:
             self._propose()
@@ -302,7 +307,10 @@ class RevisionProposer:
         own, ledger = self._configuration, self._engine.ledger
         cuts = () if self.logged_file else cuts_on_new_disk(own, ledger)
         unset = find_variables_set_elsewhere(own, ledger, self._record.files)
-        if refusals := list(refusals_from_ledger(own, ledger)) or [*map(str, unset), *cuts]:
+        return self._exit_for(list(refusals_from_ledger(own, ledger)) or [*unset, *cuts])
+
+    def _exit_for(self, reasons: Iterable[object]) -> bool:
+        if refusals := list(map(str, reasons)):
             self._engine.scheduler.on_fatal_error(RefusedConfigurationError("; ".join(refusals)))
         return bool(refusals)
 

@@ -14,7 +14,11 @@ from crowd.ledger.revisions import route_label
 from crowd.model.errors import ConfigurationError, FatalError
 from crowd.node.config_record import read_recorded_files
 from crowd.node.previous_file import replaces_or_joins
-from crowd.node.unset_variables import default_confirmation, find_changing_defaults
+from crowd.node.unset_variables import (
+    default_confirmation,
+    find_changing_defaults,
+    find_renamed_variables,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -63,6 +67,7 @@ def refusals_from_ledger(configuration: Configuration, ledger: Ledger) -> Iterat
         yield from _refusals(
             configuration, were_set, in_force.file_hash, had_routes=in_force.has_routes
         )
+        yield from find_renamed_variables(configuration, ledger)
 
 
 def _refusals(

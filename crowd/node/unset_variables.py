@@ -16,10 +16,15 @@ from typing import TYPE_CHECKING, NamedTuple
 from crowd.config.codec import decode_consumer
 from crowd.config.consumer_table import toml_values
 from crowd.ledger.revisions import LIMITS_LABEL, consumer_label, route_label
-from crowd.ledger.table_changes import unsafe_among
+from crowd.ledger.table_changes import changed_delivery_options, unsafe_among
 from crowd.model.errors import ConfigurationError
 from crowd.model.route_pattern import PLACEHOLDER
-from crowd.node.config_edits import digest_options, digest_table, digest_whole_routes
+from crowd.node.config_edits import (
+    consumers_in_force,
+    digest_options,
+    digest_table,
+    digest_whole_routes,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -115,6 +120,41 @@ def _changed_tables(
             yield from ((each.name, route_label(path)) for each in uses)
     if recorded[-1].tables.get(LIMITS_LABEL) != digest_table(config.idempotency):
         yield from ((each.name, "the idempotency limits") for each in config.limit_variables)
+
+
+def find_renamed_variables(config: Configuration, ledger: Ledger) -> Iterator[str]:
+    """Describe the variables without a value that may replace one of the cluster's, in a node's first file."""
+    gone = ledger.revisions.set_variables.difference(each.name for each in config.variables)
+    tables, in_force = {x.name: x for x in config.consumers}, consumers_in_force(ledger)
+    for name, uses in config.consumer_variables if gone else ():
+        changed = changed_delivery_options(in_force.get(name, tables[name]), tables[name])
+        for each in sorted(
+            variables_of_changed_options(uses, changed, decode_consumer(tables[name]))
+        ):
+            yield (
+                f"found the environment variable {each} unset or empty, in a file that changes consumer {name} "
+                f"and lacks the cluster's variable {min(gone)}; expected it to be set. {default_confirmation(each)}"
+            )
+
+
+def find_outvoted_defaults(config: Configuration, ledger: Ledger) -> Iterator[VariableSetElsewhere]:
+    """Yield the variables that the cluster's first revision lacks, although a majority has them.
+
+    The founder without them was the first to log its file, and the others' first files change no consumer.
+    """
+    revisions = ledger.revisions
+    first = revisions.in_force
+    if first is None or first.number != 1 or first.file_hash != config.file_hash:
+        return
+    tables = {each.name: each for each in config.consumers}
+    for name, uses in config.consumer_variables:
+        differing = [
+            x for x in sorted(revisions.files) if revisions.differing_tables(x, [tables[name]])
+        ]
+        for variable in sorted({each.name for each in uses if not each.has_value}):
+            members = [x for x in differing if variable in revisions.files[x].variables]
+            if 2 * len(members) > len(ledger.members):
+                yield VariableSetElsewhere(variable, members)
 
 
 def describe_differing_variables(ledger: Ledger) -> str:

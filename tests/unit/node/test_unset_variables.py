@@ -16,7 +16,7 @@ from crowd.node.startup_refusals import (
 from crowd.node.unset_variables import find_changing_defaults, new_default_warnings
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_first_files import restore
-from tests.unit.node.test_revisions import start
+from tests.unit.node.test_revisions import replace_disk, start
 from tests.unit.node.test_route_edits import route, table
 
 URL = route("/k") + '[[consumer]]\nname = "shop"\nurl = "http://{}"\n'
@@ -145,6 +145,25 @@ def test_status_names_a_variable_that_only_some_members_have(monkeypatch):
     cluster.restart("b").run(5)
     (warning,) = config_mismatch_warnings(cluster.proposers["a"].configuration, cluster.ledger)
     assert "only the file of b has a value for the environment variable VALUE" in warning.why
+
+
+@pytest.mark.parametrize(("others", "is_refused"), [("b", False), ("bc", True)])
+def test_founder_exits_if_a_majority_has_its_missing_variable(monkeypatch, others, is_refused):
+    text = URL.format("${VALUE:-dev}")
+    cluster = start(text)
+    monkeypatch.setenv("VALUE", "api")
+    for name in others:
+        replace_disk(cluster, name, text)  # so that its file is a first one, as a founder's is
+        cluster.run(5)
+    assert any("has a value on nodes b, c" in str(x) for x in cluster.fatal) == is_refused
+
+
+@pytest.mark.parametrize(("default", "is_refused"), [("dev", True), ("api", False)])
+def test_restored_node_needs_a_renamed_variable(monkeypatch, default, is_refused):
+    monkeypatch.setenv("OLD", "api")
+    ledger = restore(start(URL.format("${OLD}")))
+    config = parse(URL.format(f"${{NEW:-{default}}}"))
+    assert any(refusals_from_ledger(config, ledger)) == is_refused
 
 
 def test_default_as_the_value_confirms_it(monkeypatch):

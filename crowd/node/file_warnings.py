@@ -213,8 +213,8 @@ def _consumer_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
             "taken route need `crowd dlq replay --force` once the destination or the forwarded values change, and so do those that an `exclude` or a removed condition excludes during the rollout. "
             "Rename a producer in another edit than one that selects it differently"
         )
-    if new.consumer_variables and old.file_hash != new.file_hash:
-        yield "`crowd consumer apply` changes no option from a shell that lacks its variable; to use the default, set the variable to that value"
+    if new.consumer_variables and (old.file_hash != new.file_hash or old.unset_variables is None):
+        yield "`crowd consumer apply` changes no option from a shell that lacks its variable, and a node refuses a new variable without a value if that changes a table; to use the default, set the variable to that value"
     if any(consumer_label(x.name) not in old.tables for x in new.consumers):
         yield "this file adds a consumer; if a command defined it, copy its table from `crowd consumer show`, and change that in a later edit. If members have different routes or producers, reload the one with the revision in force first; if it has an `exclude` or selects a renamed producer, give every member its routes in an earlier edit. Until then, `crowd consumer apply` may need --force"
     if _deletes_a_consumer(old, new):

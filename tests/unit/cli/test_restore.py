@@ -30,7 +30,7 @@ from crowd.model.command import (
     RemoveConsumer,
     UpgradeLogFormat,
 )
-from crowd.node.config_edits import digest_tables
+from crowd.node.config_edits import record_entry
 from crowd.node.config_record import read_recorded_files
 from crowd.raft.membership import ConfiguredMember, RaftConfiguration, encode_raft_config
 from crowd.storage.journal import DiskFileSystem
@@ -299,7 +299,7 @@ def test_expired_dead_letters_are_reported_and_a_later_edit_counts(tmp_path, cap
     assert "raise dead_letter.max_age in the table of shop before you start the node" in output
     file = tmp_path / "a.toml"
     recorded = read_recorded_files(DiskFileSystem(), str(tmp_path / "a"))
-    assert recorded == (digest_tables(load_file(file)),)
+    assert recorded == (record_entry(load_file(file)),)
     file.write_text(shop('dead_letter.max_age = "365 d"'))
     assert main(["recover", "--show", "--json", str(file)]) == 0
     assert json.loads(capsys.readouterr().out)["differing_consumers"] == []

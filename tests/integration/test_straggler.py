@@ -32,6 +32,13 @@ class Mailer:
         return []
 
 
+def is_stored(response):
+    """A fast machine can fill the small backlog before its first deliveries are recorded."""
+    status, _, body = response
+    assert status == 200 or b"backlog-full" in body
+    return status == 200
+
+
 def test_pending_messages_are_delivered_in_order_after_their_log_was_compacted(tmp_path):
     mailer, mails = Mailer(), []
     with serving(mailer) as url:
@@ -53,7 +60,9 @@ def test_pending_messages_are_delivered_in_order_after_their_log_was_compacted(t
                 if number % 100 == 0:
                     mails.append(b"mail %d" % number)
                     assert nodes.post(leader, mails[-1], "/mail")[0] == 200
-                assert nodes.post(leader, ORDER, "/orders")[0] == 200
+                eventually(
+                    "room in the backlog", lambda: is_stored(nodes.post(leader, ORDER, "/orders"))
+                )
 
             def is_small():
                 return all(each["stored_bytes"] < LOG_BYTES_MAX for each in nodes.status()["nodes"])

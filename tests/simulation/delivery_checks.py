@@ -24,6 +24,15 @@ def is_success(request, metadata, response):
     return status // 100 == 2 or (status == 302 and metadata.awaited)
 
 
+def _has_unfiltered_message(ledger, pipeline):
+    """A filtered message needs no attempt, but stays pending for as long as a slow disk delays that entry."""
+    scanner, after = pipeline.loader.scanner, pipeline.scheduler.queue.cursor
+    while pending := ledger.pending_positions(pipeline.consumer, after, 1):
+        if scanner is None or not scanner.has_excluded(after := pending[0]):
+            return True
+    return False
+
+
 def _awaits_rejection(truth, pipeline):
     """Return whether a client still waits for the response to the pipeline's next message."""
     around = pipeline._deps
@@ -560,9 +569,7 @@ class PoisonBlocksNothing(Check):
             and not known.paused
             and service.mode == "well"
             and not pipeline.scheduler.suspension_reason_and_end_s(self.world.now)[0]
-            and engine.ledger.pending_positions(
-                pipeline.consumer, pipeline.scheduler.queue.cursor, 1
-            )
+            and _has_unfiltered_message(engine.ledger, pipeline)
             and not _awaits_rejection(self.truth, pipeline)
         )
 

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from crowd.ledger.snapshot_header import RevisionsSnapshot
     from crowd.model.command import Credentials
     from crowd.model.message import ConsumerId
-    from crowd.model.message_filter import FilterCondition
+    from crowd.model.message_filter import AnyOfConditionSets, FilterCondition
 
 REVOKED: Final = " revoked"
 """Among a name's successors: its sender may have lost access. No producer's name has a space."""
@@ -153,7 +153,7 @@ class ProducerNames:
 
         A member that never had the key may have been the first to load the edit that removes both.
         """
-        tables = tuple(x for x in text.parse().unless if any(each.reads_producer for each in x))
+        tables = _tables_that_read_producer(text.parse().unless)
         names = [each for each in sorted(removed) if conditions_for_producer(tables, each)]
         self.exclude_revoked(names, consumer, existing)
 
@@ -333,5 +333,9 @@ def _may_exclude(consumer: ConsumerSettings, name: str) -> bool:
     return is_limited or bool(conditions_for_producer(producer_exclusions(consumer), name))
 
 
-def producer_exclusions(consumer: ConsumerSettings) -> tuple[tuple[FilterCondition, ...], ...]:
-    return tuple(x for x in consumer.exclude or () if any(each.reads_producer for each in x))
+def producer_exclusions(consumer: ConsumerSettings) -> AnyOfConditionSets:
+    return _tables_that_read_producer(consumer.exclude or ())
+
+
+def _tables_that_read_producer(tables: AnyOfConditionSets) -> AnyOfConditionSets:
+    return tuple(x for x in tables if any(each.reads_producer for each in x))

@@ -89,9 +89,9 @@ class RevisionProposer:
     def start(self) -> None:
         self._engine.applied_hooks.append(self.revoked_access.on_entries_applied)
         self._engine.applied_hooks.append(self._on_entries_applied)
-        self._engine.applier.define_hooks.append(self._retry_at_once)
+        self._engine.applier.define_hooks.append(self._on_definitions_applied)
 
-    def _retry_at_once(self, _: object) -> None:
+    def _on_definitions_applied(self, _: object) -> None:
         """Check the defaults again, and resend a file that the leader may have dropped. Producers wait."""
         self._are_defaults_checked = False
         if self._is_due and not self.is_blocked:

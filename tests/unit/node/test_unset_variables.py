@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from crowd.model.command import AddMember
 from crowd.model.errors import ConfigurationError
 from crowd.node.config_edits import digest_tables, record_entry
 from crowd.node.config_warnings import config_mismatch_warnings
@@ -101,10 +102,9 @@ def test_first_file_is_compared_with_the_variables_now_in_use(monkeypatch, is_re
         for name in "abc":
             cluster.restart(name, files[1]).run(5)
         monkeypatch.delenv("VALUE")
+        cluster._command(AddMember("d", "d:1", cluster.ledger.last_membership_change_index))
         ledger = restore(cluster) if is_restored else cluster.ledger
-        config = parse(text, "a" if is_restored else "d")
-        monkeypatch.setattr(ledger, "is_added_or_restored", lambda _: True)
-        return any(refusals_from_ledger(config, ledger))
+        return any(refusals_from_ledger(parse(text, "a" if is_restored else "d"), ledger))
 
     assert is_refused_after(literal, text)
     assert not is_refused_after(text, literal)

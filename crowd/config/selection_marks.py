@@ -60,15 +60,21 @@ def selection_marks(config: Configuration) -> dict[str, bytes]:
     return {each.path: mark(each.path) for each in config.routes}
 
 
-def is_stored_for(message: Message, consumer: ConsumerDefinition) -> bool:
-    """Return whether the file that admitted `message` is known to have had this filter and transform."""
+def is_stored_for(
+    message: Message, consumer: ConsumerDefinition, filter_text: tuple[str, str] | None = None
+) -> bool:
+    """Return whether the file that admitted `message` is known to have had this filter and transform.
+
+    `filter_text` replaces the consumer's stored ``filter`` and ``exclude``.
+    """
     for name, value in reversed(message.headers):
         if name == SELECTION_HEADER:
-            return _digest(consumer) in value
+            return _digest(consumer, filter_text) in value
     return False
 
 
 @lru_cache(CONSUMERS_MAX)
-def _digest(table: ConsumerDefinition) -> bytes:
-    values = table.name, *(stored_json(table, each) for each in _OPTIONS)
+def _digest(table: ConsumerDefinition, filter_text: tuple[str, str] | None = None) -> bytes:
+    own = [stored_json(table, each) for each in _OPTIONS]
+    values = table.name, *(filter_text or own[:2]), *own[2:]
     return urlsafe_b64encode(sha256(pack(values)).digest()[:6])

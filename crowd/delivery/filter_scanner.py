@@ -16,7 +16,8 @@ During a rollout, a replaced filter may have to exclude it too (`crowd.ledger.fi
 A message that only that filter's ``exclude``, or a condition that was removed, excludes becomes a dead letter as well.
 Neither applies to a message whose own file had the current filter (`crowd.config.selection_marks`).
 On a route that an edit took, a message must also pass the former filter (`crowd.ledger.former_filters`).
-It becomes a dead letter if that edit changed the destination (`crowd.ledger.diverted_routes`).
+That alone drops only the messages of a file that had it.
+A message becomes a dead letter if that edit changed the destination (`crowd.ledger.diverted_routes`).
 """
 
 from __future__ import annotations
@@ -208,7 +209,7 @@ class FilterScanner:
                         return message
                     if not self._has_old_exclusion(position, message, view):
                         return None
-                elif self._was_excluded_at_acceptance(position, view) and all(
+                elif self._was_excluded_at_acceptance(position, message, view, former) and all(
                     self._is_excluded_by(each, view)
                     for each in self._other_filters(position, message, former)
                 ):
@@ -325,12 +326,18 @@ class FilterScanner:
             or self._has_old_exclusion(position, message, view)
         )
 
-    def _was_excluded_at_acceptance(self, position: Position, view: MessageView) -> bool:
-        """Return whether a message that the current filter excludes was excluded from the start."""
-        earlier = self._ledger.consumers[self._consumer].filter_history.at(position)
-        if earlier is None:
-            return not self._is_written_for_another_route(position, view)
-        return self._is_excluded_by(earlier, view)
+    def _was_excluded_at_acceptance(
+        self, position: Position, message: Message, view: MessageView, former: FilterText | None
+    ) -> bool:
+        """Return whether a message that the current filter excludes, or else `former`, was excluded from the start."""
+        consumer = self._ledger.consumers[self._consumer]
+        if (earlier := consumer.filter_history.at(position)) is not None:
+            return self._is_excluded_by(earlier, view)
+        # A member that was cut off admits messages before it learns that it must respond 503.
+        is_disputed = former is not None and consumer.replay_of is None
+        if is_disputed and not is_stored_for(message, consumer.definition, former):
+            return False
+        return not self._is_written_for_another_route(position, view)
 
     def _parsed(self, earlier: FilterText) -> MessageFilter:
         if earlier not in self._earlier_filters:

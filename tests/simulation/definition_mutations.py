@@ -417,6 +417,11 @@ DEFINITIONS = (
         "crowd/delivery/filter_scanner.py", "None if former == NO_FILTER else former", "None", profile="files", seeds=100,
     ),
     Mutation(
+        "former: a late message is dropped", "a kept route's filter drops only what its own file admitted",
+        "crowd/delivery/filter_scanner.py", "former is not None and consumer.replay_of is None", "False",
+        test="tests/unit/delivery/test_selection_marks.py::test_former_filter_drops_a_late_message_only_if_its_own_file_had_it",
+    ),
+    Mutation(
         "former: a table without routes has all", "a wider filter applies only to its file's routes",
         "crowd/ledger/definitions.py", "if not new.routes and source.file_hash != NO_FILE_HASH:", "if False:",
         profile="files", seeds=100,

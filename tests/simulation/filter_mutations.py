@@ -74,7 +74,7 @@ FILTERS = (
     ),
     Mutation(
         "filter: a change destroys the backlog", "a message that passed its filter is never dropped",
-        SCANNER, "if self._was_excluded_at_acceptance(position, view) and", "if",
+        SCANNER, "if self._was_excluded_at_acceptance(position, message, view, former) and", "if",
         profile="filters", seeds=30,
     ),
     Mutation(

@@ -6,6 +6,7 @@ import pytest
 
 from crowd.config.selection_marks import MARKED_CONSUMERS_MAX, is_stored_for, selection_marks
 from crowd.model.client_identity import hash_user
+from crowd.model.command import AddMember
 from crowd.model.message import SELECTION_HEADER, decode_message
 from tests.unit.delivery.rig import stored
 from tests.unit.delivery.test_old_layouts import BULK, PLAIN, Stored
@@ -21,9 +22,13 @@ def admitted_by(text, org=b"qa"):
     return stored(b'{"org": "%b"}' % org, b"/in", (mark,))
 
 
-def outcome(old, new, message):
-    """Accept a message that was received while `new` replaced `old`."""
-    stage = Stored(old, "delivered").load(new)
+def outcome(old, new, message, lagging=""):
+    """Accept a message that was received while `new` replaced `old`. The `lagging` members keep `old`."""
+    stage = Stored(old, "delivered")
+    for member in lagging:
+        stage.cluster.append(AddMember(member, f"{member}:1", after=2))
+        stage.load(old, member=member)
+    stage.load(new)
     stage.accept(message, route=stage.ledger.route_id("/in"))
     if stage.ledger.dead_letters.has_message(1, 3):
         return "dead"
@@ -61,6 +66,17 @@ def test_rollout_keeps_only_the_messages_of_another_or_unknown_file(old, new, ex
     assert outcome(old, new, admitted_by(new)) == expected
     assert outcome(old, new, admitted_by(old)) == "dead"
     assert outcome(old, new, stored(b'{"org": "qa"}', b"/in")) == "dead"
+
+
+@pytest.mark.parametrize(
+    ("selection", "expected"),
+    [("", "dead"), (HR, "dead"), (QA, "filtered")],
+    ids=["no filter", "another filter", "the former filter"],
+)
+def test_former_filter_drops_a_late_message_only_if_its_own_file_had_it(selection, expected):
+    """A partitioned member's batch can be committed after two edits that it has not seen."""
+    old, new = PLAIN + OTHER + crm(QA), PLAIN + OTHER + crm('routes = ["/other"]')
+    assert outcome(old, new, admitted_by(PLAIN + crm(selection)), lagging="b") == expected
 
 
 @pytest.mark.parametrize(

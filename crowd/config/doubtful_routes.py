@@ -3,6 +3,7 @@
 A node on a new disk has no previous file, so only the cluster can show that this one is cut off, or
 has lost a variable. A message waits for the cluster anyway. A proxied request does not, so it gets
 503 on these routes until `crowd.node.revision_proposer` has made that comparison once.
+The same holds for any node whose file gives a proxied route the default of a new variable.
 """
 
 from __future__ import annotations
@@ -17,12 +18,15 @@ if TYPE_CHECKING:
     from crowd.config.loader import Configuration
 
 
-def proxied_routes_of_member(config: Configuration) -> set[str]:
-    """Return the routes that proxy requests; none for a single node, which cannot miss an edit."""
-    if config.cluster is None or len(config.cluster.peers) == 1:
-        return set()
+def proxied_routes(config: Configuration) -> set[str]:
     reads = (each for each in config.routes if each.reads == "proxy")
     return {each.path for each in (*config.pass_through, *reads)}
+
+
+def proxied_routes_of_member(config: Configuration) -> set[str]:
+    """Return none for a single node, which cannot miss an edit."""
+    is_alone = config.cluster is None or len(config.cluster.peers) == 1
+    return set() if is_alone else proxied_routes(config)
 
 
 def doubtful_proxied_routes(config: Configuration) -> set[str]:
@@ -39,7 +43,7 @@ def new_disk_notes(config: Configuration) -> Iterator[str]:
         yield "a new or restored member does not start without an environment variable that the revision in force has; set it to its default, or write the value in its place"
     if doubtful_proxied_routes(config):
         yield (
-            "a node on a new disk responds 503 to proxied requests until it first reaches its cluster. To serve "
+            "a node on a new disk, or one that starts without a new variable of a proxied route, responds 503 to proxied requests until it first reaches its cluster. To serve "
             f"them at once, end the file with the line `{END_MARKER}`, and set each environment variable that it uses"
         )
     if config.schema_fields:

@@ -294,11 +294,11 @@ class ConfigRecord:
 
     @property
     def awaits_first_check(self) -> bool:
-        """Whether no file on this disk has passed a comparison with the cluster yet."""
+        """Whether no file on this disk, or none with its new defaults, has passed a comparison with the cluster."""
         return self._contents.awaits_first_check
 
-    def on_new_disk(self) -> None:
-        """Call before the first file is added, which saves this too."""
+    def require_first_check(self) -> None:
+        """Call before a file is added, which saves this too."""
         self._contents = msgspec.structs.replace(self._contents, awaits_first_check=True)
 
     def on_first_check_passed(self) -> None:

@@ -46,7 +46,7 @@ from crowd.node.route_gate import (
     routes_with_unlogged_promises,
 )
 from crowd.node.undefined_producers import first_file_warnings
-from crowd.node.unset_variables import new_default_warnings
+from crowd.node.unset_variables import new_default_warnings, proxies_with_new_default
 from crowd.node.value_warnings import changed_value_warnings
 from crowd.node.withheld_file import Objection, find_objections
 
@@ -124,7 +124,7 @@ class ConfigFileProposer:
             warnings = [*first_file_warnings(self.configuration)]
             self._may_be_upgrade = engine.journal.last_index > 1
             if not self._may_be_upgrade:
-                record.on_new_disk()
+                record.require_first_check()
         for warning in warnings:
             self._log.warn("configuration warning: {warning}", warning=warning)
         record.on_saved = self._propose_edits
@@ -243,7 +243,11 @@ class ConfigFileProposer:
 
     def _record_file(self) -> None:
         own, hashes = self.configuration, self._engine.ledger.config_hash_by_node
-        digests = record_entry(own, self._record.files)
+        files = self._record.files
+        is_compared = self._is_caught_up and self._engine.raft.leader is not None
+        if files and not is_compared and proxies_with_new_default(files[-1], own):
+            self._record.require_first_check()
+        digests = record_entry(own, files)
         self._record.add_newest(digests, hashes.get(own.node.name), hashes.values())
 
     def is_file_applied(self) -> bool:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from crowd.config.codec import decode_consumer
 from crowd.config.consumer_table import toml_values
+from crowd.config.doubtful_routes import proxied_routes
 from crowd.ledger.revisions import LIMITS_LABEL, consumer_label, route_label
 from crowd.ledger.table_changes import changed_delivery_options, unsafe_among
 from crowd.model.errors import ConfigurationError
@@ -182,12 +183,25 @@ def find_variables_set_elsewhere(
             yield VariableSetElsewhere(name, others)
 
 
+def _new_unset_variables(previous: FileDigests, config: Configuration) -> set[str]:
+    if previous.unset_variables is None and previous.file_hash == config.file_hash:
+        return set()  # an upgrade
+    known = {*(previous.unset_variables or ()), *previous.set_variables}
+    return {*config.unset_variables} - known
+
+
+def proxies_with_new_default(previous: FileDigests, config: Configuration) -> bool:
+    """Return whether a proxied route lacks a new variable, for which another member may have a value."""
+    new, proxied = _new_unset_variables(previous, config), proxied_routes(config)
+    return any(
+        x.name in new for path, uses in config.route_variables if path in proxied for x in uses
+    )
+
+
 def new_default_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
     """Warn of the variables that the `previous` file did not use. Their names may be misspelled."""
-    if previous.unset_variables is None and previous.file_hash == config.file_hash:
-        return  # an upgrade
-    known = {*(previous.unset_variables or ()), *previous.set_variables}
-    for name in sorted({each.name for each in config.variables if each.is_default} - known):
+    defaults = {each.name for each in config.variables if each.is_default}
+    for name in sorted(defaults & _new_unset_variables(previous, config)):
         yield (
             f"the file now uses the default of ${{{name}}}, because {name} is unset or empty. If that is not "
             "meant, set it and restart the node. A node refuses the file if another member's already has a value"

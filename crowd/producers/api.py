@@ -141,7 +141,7 @@ _UNCONFIRMED: Final = make_reply(202, ACCEPTED_HEADERS, _BODY)
 _NOT_PROXIED: Final = Problem(503, NO_QUORUM.name, "Not proxied: the route is not ready")
 _AWAITS_FIRST_CHECK: Final = problem_reply(
     _NOT_PROXIED,
-    "This node is on a new disk, and must reach its cluster once before it proxies this route",
+    "This node has a new disk or lacks a new variable, and must reach its cluster once before it proxies this route",
     retry_after_s=1,
 )
 _REVOKED_ACCESS: Final = problem_reply(

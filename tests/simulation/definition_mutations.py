@@ -417,6 +417,11 @@ DEFINITIONS = (
         "crowd/delivery/filter_scanner.py", "None if former == NO_FILTER else former", "None", profile="files", seeds=100,
     ),
     Mutation(
+        "revision: a new default is proxied", "no proxied route uses a default that the cluster may refuse",
+        "crowd/node/config_sync.py", "files and not is_compared and proxies_with_new_default(files[-1], own)", "False",
+        test="tests/unit/node/test_unset_variables.py::test_new_default_of_a_proxied_route_waits_for_the_cluster",
+    ),
+    Mutation(
         "former: a late message is dropped", "a kept route's filter drops only what its own file admitted",
         "crowd/delivery/filter_scanner.py", "former is not None and consumer.replay_of is None", "False",
         test="tests/unit/delivery/test_selection_marks.py::test_former_filter_drops_a_late_message_only_if_its_own_file_had_it",

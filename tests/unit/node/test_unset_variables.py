@@ -9,6 +9,7 @@ from crowd.model.command import AddMember
 from crowd.model.errors import ConfigurationError
 from crowd.node.config_edits import digest_tables, record_entry
 from crowd.node.config_warnings import config_mismatch_warnings
+from crowd.node.engine_adapters import LocalMessageLog
 from crowd.node.startup_refusals import (
     RefusedConfigurationError,
     refusals_from_ledger,
@@ -17,7 +18,7 @@ from crowd.node.startup_refusals import (
 from crowd.node.unset_variables import find_changing_defaults, new_default_warnings
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_first_files import restore
-from tests.unit.node.test_revisions import replace_disk, start
+from tests.unit.node.test_revisions import RELOAD, RESTART, replace_disk, roll_out, start
 from tests.unit.node.test_route_edits import route, table
 
 URL = route("/k") + '[[consumer]]\nname = "shop"\nurl = "http://{}"\n'
@@ -164,6 +165,38 @@ def test_restored_node_needs_a_renamed_variable(monkeypatch, default, is_refused
     ledger = restore(start(URL.format("${OLD}")))
     config = parse(URL.format(f"${{NEW:-{default}}}"))
     assert any(refusals_from_ledger(config, ledger)) == is_refused
+
+
+GUARDED = route(
+    "/p", 'store = false\nupstream = "http://api"\nallow_from = ["${VALUE:-0.0.0.0/0}"]'
+)
+
+
+def awaits_check(cluster, name):
+    files = cluster.proposers[name]
+    return LocalMessageLog(cluster.engines[name], files._record).awaits_first_check
+
+
+@pytest.mark.parametrize("load", [RELOAD, RESTART])
+def test_new_default_of_a_proxied_route_waits_for_the_cluster(monkeypatch, load):
+    text = URL.format("api") + GUARDED
+    cluster = start(URL.format("api"))
+    monkeypatch.setenv("VALUE", "10.0.0.0/8")
+    roll_out(cluster, text, "ab", RESTART).wires.partition("c")
+    monkeypatch.delenv("VALUE")
+    assert awaits_check(load(cluster.run(5), "c", text).run(5), "c")
+    assert awaits_check(cluster.restart("c").run(5), "c")  # the record now has that file
+    cluster.wires.heal()
+    cluster.run_until(lambda: cluster.fatal, 20)
+    assert "has a value on nodes a, b" in str(cluster.fatal)
+
+
+def test_default_that_the_cluster_has_accepted_needs_no_quorum():
+    cluster = start(URL.format("api"))
+    assert not awaits_check(cluster.reload("c", URL.format("api") + GUARDED), "c")
+    assert not awaits_check(cluster.run(5).restart("b", cluster.files["c"]).run(5), "b")
+    cluster.wires.partition("b")
+    assert not awaits_check(cluster.restart("b").run(5), "b")
 
 
 def test_default_as_the_value_confirms_it(monkeypatch):

@@ -43,7 +43,7 @@ UNIT = Path("/etc/systemd/system/crowd.service")
 DROP_IN = Path(f"{UNIT}.d/10-node.conf")
 LOGROTATE = Path("/etc/logrotate.d/crowd")
 
-ASSIGNMENT = re.compile(r"""^[ \t]*(\w+)=(["']?)(.*?)\2[ \t]*$""", re.MULTILINE)
+ASSIGNMENT = re.compile(r"""^[ \t]*(\w+)[ \t]*=[ \t]*(["']?)(.*?)\2[ \t]*$""", re.MULTILINE)
 """A line of an environment file."""
 
 

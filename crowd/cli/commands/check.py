@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from crowd.config.loader import CheckedConfiguration, Configuration
     from crowd.config.settings import ConsumerSettings
 
-_ASSIGNMENT: Final = re.compile(r"""^[ \t]*(\w+)=(["']?)(.*?)\2[ \t]*$""", re.MULTILINE)
+_ASSIGNMENT: Final = re.compile(r"""^[ \t]*(\w+)[ \t]*=[ \t]*(["']?)(.*?)\2[ \t]*$""", re.MULTILINE)
 """A line of an environment file, as the systemd installer reads it."""
 
 
@@ -180,6 +180,12 @@ def _load_environment(file: str) -> None:
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", error)
         raise UsageError(f"{file}: cannot load the environment: {reason}") from None
+    for number, line in enumerate(text.split("\n"), 1):
+        if line.strip()[:1] not in {"", "#", ";"} and not _ASSIGNMENT.match(line):
+            print_error(  # the line may hold a secret, so it is not quoted
+                f"WARNING: {file}: line {number} sets no variable here or under systemd; "
+                "expected NAME=value, without `export` or a byte order mark"
+            )
 
 
 def _check_token_file_if_readable(reference: str) -> None:

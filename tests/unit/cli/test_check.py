@@ -280,6 +280,24 @@ def test_env_file_sets_variables_without_running_a_shell(check, monkeypatch):
     assert (status, "http://api.example" in out) == (0, True)
 
 
+@pytest.mark.parametrize(
+    ("content", "is_set"),
+    [
+        (b"export API=secret", False),
+        (b"\xef\xbb\xbfAPI=secret", False),
+        (b"API: secret", False),
+        (b"; a comment\r\n\r\nAPI = 'secret'\r\n", True),
+    ],
+)
+def test_env_file_names_each_line_that_it_ignores(check, monkeypatch, content, is_set):
+    monkeypatch.setenv("API", "")
+    Path("environment").write_bytes(content)
+    text = '[[consumer]]\nname = "x"\nurl = "http://${API:-default}/"'
+    _, out, err = check(text, "--env-file", "environment")
+    assert ("http://secret" in out, "line 1 sets no variable" not in err) == (is_set, is_set)
+    assert "=secret" not in err
+
+
 def test_empty_token_file_is_an_error_even_without_the_secrets_flag(check):
     assert main(["init", ".", "--single-file"]) == 0
     Path("admin.token").write_text("")

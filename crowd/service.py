@@ -109,7 +109,8 @@ from crowd.workers.worker_handle import MainProcessServices
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.config.loader import CheckedConfiguration, Configuration
+    from crowd.config.configuration import Configuration
+    from crowd.config.loader import CheckedConfiguration
     from crowd.credentials.secrets import SecretKeyring
     from crowd.peers.transport import PeerListener
     from crowd.peers.wire import Hello

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from crowd.cli.admin_client import JsonObject
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.delivery.preview import DeliveryPreview
     from crowd.node.dry_run import AcceptedMessage, DryRunResult
 

@@ -22,7 +22,7 @@ from crowd.storage.journal import DiskFileSystem
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
 
 LOOPBACK: Final = "http://127.0.0.1:"
 

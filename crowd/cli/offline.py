@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Callable, Iterator, Mapping
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.storage.journal.interfaces import Lock
     from crowd.storage.repair.audit import Audit
 

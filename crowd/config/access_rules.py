@@ -21,7 +21,7 @@ from crowd.model.route_pattern import parse_route_pattern
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.policy import AdmissionPolicy
     from crowd.config.restrictions import Restrictions
 

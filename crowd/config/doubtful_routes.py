@@ -15,7 +15,7 @@ from crowd.config.outline import END_MARKER
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
 
 
 def proxied_routes(config: Configuration) -> set[str]:

@@ -27,19 +27,16 @@ from crowd.config import (
     cross_checks,
     definition_tables,
     node_tables,
-    options,
-    policy_tables,
     shared_file,
     value_types,
 )
-from crowd.config.environment import VariableUse  # noqa: TC001  needed to decode a Configuration
-from crowd.config.file_hash import digest_message_shape, hash_definitions
+from crowd.config.configuration import CATCH_ALL_PATH, Configuration
 from crowd.config.files import parse_toml, read_config_text, read_toml_file
-from crowd.config.outline import END_MARKER, Outline, outline_of
-from crowd.config.policy import AdmissionPolicy  # noqa: TC001  needed to decode a Configuration
-from crowd.config.schema_fields import SchemaFields, fields_by_schema
+from crowd.config.outline import Outline, outline_of
+from crowd.config.schema_fields import fields_by_schema
 from crowd.config.shared_file import NO_SELECTION, NodeSelection
 from crowd.config.suggestions import advise_on_unknown_key
+from crowd.config.table_arrays import read_consumer_and_variables, read_consumers, read_routes
 from crowd.config.table_reader import (
     ConfigReport,
     EffectiveSetting,
@@ -47,109 +44,17 @@ from crowd.config.table_reader import (
     format_url_redacted,
 )
 from crowd.model.command import NO_FILE_HASH, ApplyConfig, decode_command, encode_command
-from crowd.model.definition import (
-    ConsumerDefinition,
-    IdempotencyKeyLimits,
-    RouteDefinition,
-)
 from crowd.model.errors import ConfigurationError, MalformedCommandError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from crowd.config.settings import ConsumerSettings
+    from crowd.config.environment import VariableUse
+    from crowd.model.definition import ConsumerDefinition
 
-CATCH_ALL_PATH: Final = "/<path:rest>"
-"""The catch-all route, which is the default if the file defines no routes."""
 
 ROUTES_PART: Final = "[[route]]"
 """The routes, among a file's essential parts."""
-
-
-class Configuration(msgspec.Struct, frozen=True):
-    """A parsed configuration file.
-
-    ``routes``, ``consumers`` and ``idempotency`` (the idempotency key limits from ``[limits]``) are
-    cluster-wide and replicated through the log. ``policies`` has an entry for each route that checks
-    its requests or customizes its response. ``notify`` is the webhook for alerts.
-
-    ``pass_through`` are the routes with ``store = false``. They are not among ``routes``: no
-    message refers to them, so they stay out of the log and need neither a quorum nor a log format.
-
-    Nodes compare ``file_hash`` to detect differing files. It covers only the routes of both kinds,
-    consumers, ``idempotency`` and policies. ``legacy_file_hash`` is the hash that crowd 0.2.0
-    computes for the same file, or empty if that is the same (see `crowd.config.codec`).
-
-    ``consumer_variables`` has the environment variables of each consumer whose table uses any,
-    ``route_variables`` likewise by path, and ``limit_variables`` those of the idempotency limits.
-    ``variables`` has those of all routes, consumers and idempotency limits. ``has_routes`` is false if the only route is
-    the default one.
-    ``inherited_kept_keys`` is set by a reload, never by a file (`crowd.producers.shared_keys`).
-    ``schema_fields`` has the declared fields of each JSON Schema, by its digest.
-    ``last_table`` is that of the file's `Outline`.
-    """
-
-    node: node_tables.NodeSettings
-    cluster: node_tables.ClusterSettings | None
-    limits: node_tables.NodeResourceLimits
-    routes: tuple[RouteDefinition, ...]
-    consumers: tuple[ConsumerDefinition, ...]
-    idempotency: IdempotencyKeyLimits
-    file_hash: bytes
-    policies: tuple[AdmissionPolicy, ...] = ()
-    notify: ConsumerDefinition | None = None
-    pass_through: tuple[RouteDefinition, ...] = ()
-    legacy_file_hash: bytes = b""
-    consumer_variables: tuple[tuple[str, tuple[VariableUse, ...]], ...] = ()
-    route_variables: tuple[tuple[str, tuple[VariableUse, ...]], ...] = ()
-    limit_variables: tuple[VariableUse, ...] = ()
-    variables: tuple[VariableUse, ...] = ()
-    has_routes: bool = True
-    inherited_kept_keys: dict[str, tuple[str, ...]] = {}
-    schema_fields: dict[str, SchemaFields] = {}
-    last_table: str = ""
-
-    @property
-    def has_end_marker(self) -> bool:
-        return self.last_table == END_MARKER
-
-    @property
-    def set_variables(self) -> tuple[str, ...]:
-        """The names of the ``variables`` that had a value, in ascending order."""
-        return tuple(
-            sorted({each.name for each in self.variables}.difference(self.unset_variables))
-        )
-
-    @property
-    def unset_variables(self) -> tuple[str, ...]:
-        """The names of those that were empty or gave their default, in ascending order."""
-        return tuple(sorted({each.name for each in self.variables if not each.has_value}))
-
-    @property
-    def message_shape(self) -> bytes:
-        stored = {each.path for each in self.routes}
-        return digest_message_shape(tuple(each for each in self.policies if each.path in stored))
-
-    @property
-    def cluster_name(self) -> str:
-        """The cluster's name, which for a single-node cluster is the node's name."""
-        return self.cluster.name if self.cluster is not None else self.node.name
-
-    @property
-    def consumer_settings(self) -> list[ConsumerSettings]:
-        """The decoded ``consumers``. Each access decodes them again."""
-        return list(map(codec.decode_consumer, self.consumers))
-
-    def hash_in_log(self, log_format: int) -> bytes:
-        """Return the hash that nodes with this file have recorded in a log of that format."""
-        is_legacy = log_format < codec.STORED_OPTIONS["key_format"].since_format
-        return self.legacy_file_hash if is_legacy and self.legacy_file_hash else self.file_hash
-
-    def hash_with(self, consumers: tuple[ConsumerDefinition, ...]) -> bytes:
-        """Return the file hash that this configuration has if these are its consumers."""
-        return hash_definitions(
-            self.routes, consumers, self.idempotency, self.policies, self.pass_through
-        )
 
 
 class CheckedConfiguration(NamedTuple):
@@ -316,7 +221,7 @@ def read_consumer_tables(
     report = _new_report(source, Path())
     root = TableReader(aliases.with_new_names({"consumer": contents}), "", report)
     tables = root.table_array("consumer")
-    read = [_read_consumer_and_variables(table, None) for table in tables]
+    read = [read_consumer_and_variables(table, None) for table in tables]
     names = [consumer.name for consumer, _ in read]
     cross_checks.report_duplicate_definitions(report, "consumer", "name", names)
     report.raise_if_invalid()
@@ -379,8 +284,8 @@ def _parse_configuration(root: TableReader) -> Configuration:
     if not limits.retention_us:
         root.subtable("node").warn_no_effect("retain", 'limits.retention is "0 s"')
     first_variable = len(report.variables)
-    routes, pass_through, policies, of_routes = _read_routes(root, limits.body_bytes, idempotency)
-    consumers, variables = _read_consumers(root, routes, pass_through, limits)
+    routes, pass_through, policies, of_routes = read_routes(root, limits.body_bytes, idempotency)
+    consumers, variables = read_consumers(root, routes, pass_through, limits)
     all_variables = tuple(sorted({*of_limits, *report.variables[first_variable:]}))
     cross_checks.check_routes_that_relay_responses(report, routes, policies, consumers)
     all_routes = (*routes, *pass_through)
@@ -417,84 +322,3 @@ def _require_loggable(report: ConfigReport, command: ApplyConfig) -> None:
         decode_command(encode_command(command))
     except MalformedCommandError as error:
         raise ConfigurationError((f"{report.source}: {error}",)) from None
-
-
-class _ParsedRouteTables(NamedTuple):
-    stored: tuple[RouteDefinition, ...]
-    pass_through: tuple[RouteDefinition, ...] = ()
-    policies: tuple[AdmissionPolicy, ...] = ()
-    variables: tuple[tuple[str, tuple[VariableUse, ...]], ...] = ()
-
-
-def _read_routes(
-    root: TableReader, body_bytes_max: int, key_limits: IdempotencyKeyLimits
-) -> _ParsedRouteTables:
-    """Read all ``[[route]]`` tables. Admission policies that have no effect are omitted."""
-    if not root.has("route"):
-        rest = RouteDefinition(CATCH_ALL_PATH, tuple(options.METHODS_DEFAULT), "refuse", None)
-        root.list_absent_key_in_report(
-            "route", value_text=f"{CATCH_ALL_PATH}, because the file has no [[route]]"
-        )
-        return _ParsedRouteTables((rest,))
-    stored, pass_through, policies, variables = [], [], [], []
-    for table in root.table_array("route"):
-        first_variable = len(root.report.variables)
-        route, stores = definition_tables.read_route(table)
-        policy = policy_tables.read_admission_policy(table, route, body_bytes_max)
-        if stores:
-            policy_tables.check_route_response_conflicts(table, route, policy)
-            access_tables.warn_if_reads_bypass_jwt(table, route, policy)
-            route = access_tables.with_access_control_marks(route, policy)
-            stored.append(
-                policy_tables.add_deduplication_keys_to_route(table, route, policy, key_limits)
-            )
-        else:
-            pass_through.append(route)
-            policy = policy_tables.drop_settings_that_need_storage(table, policy)
-        if stores:
-            cross_checks.warn_if_logins_are_stored(table, route, policy)
-        responds = policy.wait_s or policy.reply or policy.handshake
-        if not policy.admits_every_request or responds or policy.options:
-            policies.append(policy)
-        if uses := root.report.variables[first_variable:]:
-            variables.append((route.path, tuple(uses)))
-        table.check_unknown_keys()
-    cross_checks.report_duplicate_definitions(
-        root.report, "route", "path", [route.path for route in stored + pass_through]
-    )
-    return _ParsedRouteTables(tuple(stored), tuple(pass_through), tuple(policies), tuple(variables))
-
-
-class _ParsedConsumerTables(NamedTuple):
-    consumers: tuple[ConsumerSettings, ...]
-    variables: tuple[tuple[str, tuple[VariableUse, ...]], ...]
-
-
-def _read_consumer_and_variables(
-    table: TableReader, route_paths: frozenset[str] | None
-) -> tuple[ConsumerSettings, tuple[VariableUse, ...]]:
-    start = len(table.report.variables)
-    consumer = definition_tables.read_consumer(table, route_paths)
-    return consumer, tuple(sorted(set(table.report.variables[start:])))
-
-
-def _read_consumers(
-    root: TableReader, stored_routes: Sequence[RouteDefinition],
-    pass_through_routes: Sequence[RouteDefinition], limits: node_tables.NodeResourceLimits,
-) -> _ParsedConsumerTables:  # fmt: skip
-    """Read all ``[[consumer]]`` tables, and check them against the routes and limits."""
-    unstored = frozenset(route.path for route in pass_through_routes)
-    paths = unstored.union(route.path for route in stored_routes)
-    tables = root.table_array("consumer")
-    read = [_read_consumer_and_variables(table, paths) for table in tables]
-    consumers = tuple(consumer for consumer, _ in read)
-    get_paths = [route.path for route in stored_routes if "GET" in route.methods]
-    for table, consumer in zip(tables, consumers, strict=True):
-        cross_checks.check_consumer_against_routes_and_limits(
-            table, consumer, unstored, get_paths, limits
-        )
-    cross_checks.report_duplicate_definitions(
-        root.report, "consumer", "name", [one.name for one in consumers]
-    )
-    variables = tuple((consumer.name, uses) for consumer, uses in read if uses)
-    return _ParsedConsumerTables(consumers, variables)

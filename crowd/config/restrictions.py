@@ -10,7 +10,7 @@ from crowd.config.schema_fields import schema_digest
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
 
 Restrictions: TypeAlias = dict[str, tuple[str, ...]]
 """The allowed values by option, such as "methods" or "jwt.claims org". A missing entry allows all."""

@@ -13,7 +13,7 @@ from crowd.model.route_regions import may_share_path
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
 
 USUAL_METHODS: Final = ("DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT")
 """The methods that ``Allow`` lists for a route that accepts every method."""

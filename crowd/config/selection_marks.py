@@ -22,7 +22,7 @@ from crowd.model.definition import CONSUMERS_MAX
 from crowd.model.message import SELECTION_HEADER
 
 if TYPE_CHECKING:
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import Message
 

@@ -14,7 +14,7 @@ from crowd.model.command import VALUE_DIGEST_BYTES
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.model.command import Layout
     from crowd.model.definition import RouteDefinition
     from crowd.model.selector import MessageFieldSelector

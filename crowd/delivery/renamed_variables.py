@@ -19,7 +19,7 @@ from crowd.model.route_pattern import parse_route_pattern
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.message import Message

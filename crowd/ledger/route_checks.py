@@ -11,7 +11,7 @@ from crowd.ledger.producer_names import LAST_MEMBER
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.command import Credentials, Layout
 

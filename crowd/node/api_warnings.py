@@ -9,7 +9,7 @@ from crowd.waiting.api_choice import upstream_paths
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
 
 
 def listed_apis(config: Configuration) -> dict[str, str]:

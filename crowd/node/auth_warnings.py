@@ -17,7 +17,7 @@ from crowd.node.route_warnings import abbreviate_names
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.policy import AdmissionPolicy
     from crowd.config.settings import ConsumerSettings
     from crowd.node.config_record import FileDigests

@@ -45,7 +45,7 @@ from crowd.replica.format_version import required_log_format
 if TYPE_CHECKING:
     from collections.abc import Container, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 

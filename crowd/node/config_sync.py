@@ -53,7 +53,7 @@ from crowd.node.withheld_file import Objection, find_objections
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import ConfigRecord, RouteShape

@@ -36,7 +36,7 @@ from crowd.waiting.api_choice import paths_without_api
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.node.config_sync import ConfigFileProposer, LostVariables
     from crowd.replica.engine import RaftEngine

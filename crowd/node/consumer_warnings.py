@@ -28,7 +28,7 @@ from crowd.storage.atomic_file import Durability, replace_file
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
     from crowd.model.command import ApplyConfig

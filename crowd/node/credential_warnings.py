@@ -22,7 +22,7 @@ from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.settings import ServiceSettings, TlsSettings
     from crowd.credentials.signing import Secret
 

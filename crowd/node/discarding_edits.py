@@ -24,7 +24,7 @@ from crowd.node.exposed_routes import backlog_ends, changes_nothing
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer

@@ -30,7 +30,7 @@ from crowd.waiting.client import ConsumerResponseRelay
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.http.server.headers import Header
     from crowd.model.message import Message
     from crowd.producers.route_matcher import RouteMatcher

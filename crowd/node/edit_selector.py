@@ -23,7 +23,7 @@ from crowd.node.config_edits import (
 from crowd.node.config_outdated import abandoned_tables, outdated_tables, with_promised_routes
 
 if TYPE_CHECKING:
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.model.command import ApplyConfig
     from crowd.node.config_record import ConfigRecord, FileDigests
     from crowd.replica.engine import RaftEngine

@@ -42,7 +42,7 @@ from crowd.node.route_edits import RouteEdit, route_shapes
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
     from crowd.model.definition import ConsumerDefinition

@@ -68,7 +68,8 @@ from crowd.waiting.api_choice import upstream_paths
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from crowd.config.loader import CheckedConfiguration, Configuration
+    from crowd.config.configuration import Configuration
+    from crowd.config.loader import CheckedConfiguration
     from crowd.credentials.signing import Secret
     from crowd.node.config_record import FileDigests
 

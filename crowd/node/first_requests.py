@@ -15,7 +15,7 @@ from twisted.logger import Logger
 from crowd.config.doubtful_routes import proxied_routes_of_member
 
 if TYPE_CHECKING:
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.model.clock import Clock
     from crowd.replica.engine import RaftEngine
 

@@ -31,7 +31,7 @@ from crowd.node.renamed_fields import routes_with_misfitting_tables
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import RouteShape

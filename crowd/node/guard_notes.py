@@ -14,7 +14,7 @@ from crowd.producers.admission.guards import (
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
 
 
 def guard_notes(configuration: Configuration) -> Iterator[str]:

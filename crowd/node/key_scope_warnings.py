@@ -16,7 +16,7 @@ from crowd.producers.shared_keys import kept_keys, producers_with_replaced_keys
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
 
 KeyScopes: TypeAlias = dict[str, KeyScope]
 """By the path of each route that accepts writes."""

@@ -17,7 +17,7 @@ from crowd.producers.shared_keys import (
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.producers.shared_keys import KeptKeys
 

@@ -26,7 +26,7 @@ from crowd.node.route_health import EXPIRY_S
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.model.traffic import RejectedRequest
 
 MEMORY_S: Final = 7 * 86_400.0

@@ -25,7 +25,7 @@ from crowd.node.config_edits import consumers_in_force, digest_table
 from crowd.node.table_terms import paths_by_broken_term
 
 if TYPE_CHECKING:
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import Conflicts

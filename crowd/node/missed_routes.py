@@ -34,7 +34,7 @@ from crowd.node.undefined_producers import undefined_replacements
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition

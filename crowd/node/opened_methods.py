@@ -12,7 +12,7 @@ from crowd.node.route_warnings import abbreviate_names
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.node.config_record import FileDigests
 
 OpenMethods: TypeAlias = dict[str, dict[str, str]]

@@ -31,7 +31,7 @@ from crowd.node.undone_commands import undone_keys
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests

@@ -27,7 +27,7 @@ from crowd.node.restricting_edits import omits_fields, options_relied_on
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.model.command import Layout
     from crowd.model.definition import ConsumerDefinition

@@ -21,7 +21,7 @@ from crowd.node.route_edits import route_shapes
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.model.command import Credentials, Layout
 

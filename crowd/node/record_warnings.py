@@ -19,7 +19,7 @@ from crowd.model.selector import MessageFieldSelector
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.policy import AdmissionPolicy
     from crowd.config.settings import ConsumerSettings
 

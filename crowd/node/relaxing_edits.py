@@ -33,7 +33,7 @@ from crowd.node.route_moves import route_moves
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
     from crowd.model.definition import ConsumerDefinition

@@ -16,7 +16,8 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from crowd.config.codec import decode_upstream
-from crowd.config.loader import CATCH_ALL_PATH, ROUTES_PART, load_with_defaults_and_warnings
+from crowd.config.configuration import CATCH_ALL_PATH
+from crowd.config.loader import ROUTES_PART, load_with_defaults_and_warnings
 from crowd.credentials.files import credential_files
 from crowd.model.errors import ConfigurationError, UpgradeRequiredError
 from crowd.model.warning import WarningKind
@@ -71,7 +72,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
     from pathlib import Path
 
-    from crowd.config.loader import CheckedConfiguration, Configuration
+    from crowd.config.configuration import Configuration
+    from crowd.config.loader import CheckedConfiguration
     from crowd.config.outline import WrittenKeys
     from crowd.model.warning import ConfigWarning
     from crowd.node.config_record import FileDigests

@@ -14,7 +14,7 @@ from crowd.model.units import format_count
 from crowd.model.warning import ConfigWarning, WarningKind
 
 if TYPE_CHECKING:
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
 
 WARNINGS_MAX: Final = 5

@@ -21,7 +21,7 @@ from crowd.node.config_edits import consumers_in_force, digest_options, digest_t
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests

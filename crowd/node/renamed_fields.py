@@ -28,7 +28,7 @@ from crowd.node.route_warnings import abbreviate_names
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.model.definition import RouteDefinition

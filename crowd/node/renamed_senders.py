@@ -27,7 +27,7 @@ from crowd.node.route_edits import RouteEdit
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.node.compared_routes import ComparedRoutes

@@ -21,7 +21,7 @@ from crowd.node.withheld_file import Objection
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.node.config_record import ConfigRecord
 

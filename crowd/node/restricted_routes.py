@@ -14,7 +14,7 @@ from crowd.node.selector_edits import routes_and_predecessors
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger.route_checks import RouteChecks
     from crowd.node.config_record import FileDigests

@@ -45,7 +45,7 @@ from crowd.replica.revision_guard import PARTIAL_SHAPE
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.ledger.snapshot_header import MemberFile
     from crowd.model.message import RouteId

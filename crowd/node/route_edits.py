@@ -28,7 +28,7 @@ from crowd.producers.admission.guards import RouteGuards
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.policy import AdmissionPolicy
     from crowd.config.settings import ConsumerSettings
     from crowd.model.message_filter import FilterCondition, MessageFilter

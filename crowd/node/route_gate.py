@@ -18,7 +18,7 @@ from crowd.model.command import REVISIONS_SINCE
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Mapping, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.model.command import Command

@@ -17,7 +17,7 @@ from crowd.node.route_moves import route_moves
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.model.definition import RouteDefinition
     from crowd.model.selector import MessageFieldSelector
     from crowd.node.config_record import FileDigests, MessageShape, RouteShape

@@ -20,7 +20,7 @@ from crowd.model.work_budget import SAFE_WORK_LIMIT_US
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.policy import AdmissionPolicy
     from crowd.config.settings import ConsumerSettings
 

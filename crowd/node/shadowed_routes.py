@@ -11,7 +11,7 @@ from crowd.model.route_pattern import parse_route_pattern
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
 
 
 def shadowed_route_warnings(config: Configuration) -> Iterator[str]:

@@ -16,7 +16,7 @@ from crowd.producers.admission.signatures import SharedSecret, secret_parser_for
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
 
 SECRET_BYTES_MIN: Final = 12
 """Below the length of the secrets that providers generate."""

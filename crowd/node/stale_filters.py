@@ -32,7 +32,7 @@ from crowd.node.route_edits import Bypass, RouteEdit
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.node.compared_routes import ComparedRoutes
 

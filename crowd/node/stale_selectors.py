@@ -22,7 +22,7 @@ from crowd.node.selector_edits import routes_and_predecessors
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.model.command import Credentials, Layout

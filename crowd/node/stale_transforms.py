@@ -21,7 +21,7 @@ from crowd.node.stale_selectors import StaleSelector
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.node.config_record import FileDigests

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from crowd.config.loader import CATCH_ALL_PATH
+from crowd.config.configuration import CATCH_ALL_PATH
 from crowd.ledger.revisions import route_label
 from crowd.model.errors import ConfigurationError, FatalError
 from crowd.node.config_record import read_recorded_files
@@ -23,7 +23,7 @@ from crowd.node.unset_variables import (
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.node.config_record import FileDigests
     from crowd.storage.journal.interfaces import FileSystem

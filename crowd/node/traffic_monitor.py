@@ -25,7 +25,7 @@ from crowd.node.route_health import WINDOW_S, RouteHealth
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.model.traffic import BulkSelection, RejectedRequest, ResponseCount, TrafficReport
     from crowd.node.log_writer import LogWriter
 

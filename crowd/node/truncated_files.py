@@ -27,7 +27,8 @@ from crowd.node.route_warnings import abbreviate_names
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from crowd.config.loader import CheckedConfiguration, Configuration
+    from crowd.config.configuration import Configuration
+    from crowd.config.loader import CheckedConfiguration
     from crowd.config.outline import WrittenKeys
     from crowd.ledger import Ledger
     from crowd.node.config_record import FileDigests

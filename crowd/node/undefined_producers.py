@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
     from collections.abc import Set as AbstractSet
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.node.compared_routes import ComparedRoutes

@@ -26,7 +26,7 @@ from crowd.node.previous_file import edited_consumers
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests

@@ -22,7 +22,7 @@ from crowd.node.route_warnings import abbreviate_names
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.node.config_record import RouteShape
 

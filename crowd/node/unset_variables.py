@@ -30,8 +30,8 @@ from crowd.node.config_edits import (
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
+    from crowd.config.configuration import Configuration
     from crowd.config.environment import VariableUse
-    from crowd.config.loader import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.node.config_record import FileDigests

@@ -10,7 +10,7 @@ from crowd.node.selector_edits import changed_selector_warnings, envelope_warnin
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.node.config_record import FileDigests
 
 

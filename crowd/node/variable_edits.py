@@ -23,7 +23,7 @@ from crowd.node.exposed_routes import backlog_ends, changes_nothing, promised_by
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.config.value_types import BodyTemplate
     from crowd.ledger import Ledger

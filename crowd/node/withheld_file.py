@@ -53,7 +53,7 @@ from crowd.node.variable_edits import MisreadRoute, find_misread_routes
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.ledger.dead_letters import DeadLetterEntry
     from crowd.node.config_record import ConfigRecord, FileDigests

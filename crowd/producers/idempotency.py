@@ -45,7 +45,7 @@ from crowd.producers.admission.rate_limit import ipv4_or_ipv6_64_prefix
 if TYPE_CHECKING:
     from collections.abc import Container
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.producers.admission.verdict import AdmittedRequest
 
 _RANDOM_UUID: Final = re.compile(

@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 
     from twisted.internet.defer import Deferred
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.policy import AdmissionPolicy
     from crowd.http.server.tls import ProducerTLS
     from crowd.model.instance_status import InstanceStatus

@@ -26,7 +26,7 @@ from crowd.model.url_spelling import normalized_origin, normalized_url
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
 
 KeptKeys: TypeAlias = dict[str, dict[str, bool]]

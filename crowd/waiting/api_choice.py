@@ -21,7 +21,7 @@ from crowd.waiting.marks import awaited_consumer
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.model.message import ConsumerId, RouteId

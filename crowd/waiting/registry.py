@@ -58,7 +58,7 @@ from crowd.waiting.transfer import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.model.clock import Clock, Timer
     from crowd.model.message import RouteId
     from crowd.replica.engine import RaftEngine

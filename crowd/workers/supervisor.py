@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
     from twisted.internet.tcp import Port
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.http.server.tls import ProducerTLS
     from crowd.model.clock import Clock, Timer
     from crowd.model.instance_status import InstanceStatus

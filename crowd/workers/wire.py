@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from crowd.config.loader import Configuration
+from crowd.config.configuration import Configuration
 from crowd.config.value_types import WORKERS_MAX
 from crowd.model.command import BULK_MESSAGES_MAX, MESSAGES_MAX
 from crowd.model.errors import (

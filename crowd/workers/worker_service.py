@@ -28,7 +28,7 @@ from crowd.workers.traffic import TrafficForwarder
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.model.clock import Clock
 
 METRICS_EVERY_S: Final = 1.0

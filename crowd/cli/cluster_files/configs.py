@@ -12,10 +12,8 @@ from typing import Any, Final
 import msgspec
 
 from crowd.config.aliases import with_new_names
-from crowd.config.loader import (
-    CATCH_ALL_PATH,
-    upstream_tables,
-)
+from crowd.config.configuration import CATCH_ALL_PATH
+from crowd.config.loader import upstream_tables
 from crowd.config.shared_file import CLUSTER_KEYS, PEER_ADDRESS
 
 NODES_MAX: Final = 9

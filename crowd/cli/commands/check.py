@@ -39,7 +39,8 @@ if TYPE_CHECKING:
 
     from crowd.cli.admin_client import JsonObject
     from crowd.cli.arguments import CommandParser
-    from crowd.config.loader import CheckedConfiguration, Configuration
+    from crowd.config.configuration import Configuration
+    from crowd.config.loader import CheckedConfiguration
     from crowd.config.settings import ConsumerSettings
 
 _ASSIGNMENT: Final = re.compile(r"""^[ \t]*(\w+)[ \t]*=[ \t]*(["']?)(.*?)\2[ \t]*$""", re.MULTILINE)

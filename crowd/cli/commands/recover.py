@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from crowd.cli.arguments import CommandParser
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.storage.repair.offline_node import OfflineNode, StateAfterApplyingLog
 
 _TRUNCATION_WARNING: Final = (

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.cli.arguments import CommandParser
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.policy import JwtPolicy
     from crowd.http.server.headers import Header
     from crowd.node.dry_run import DryRunResult

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from crowd.config.options import SCRIPT_NAMES
 
 if TYPE_CHECKING:
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.policy import AdmissionPolicy
 
 

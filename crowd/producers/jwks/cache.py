@@ -29,7 +29,7 @@ from crowd.producers.jwks.key_file import KeySetFile
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Sequence
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.policy import JwtPolicy
     from crowd.model.clock import Clock, Timer
     from crowd.producers.admission.jwt import PublicKey

@@ -17,7 +17,7 @@ from crowd.http.server.problems import ACCESS_CHANGED, problem_reply
 if TYPE_CHECKING:
     from collections.abc import Callable, Container
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.http.server.response import Reply
     from crowd.http.server.stream import ResponseStream
     from crowd.model.clock import Clock, Timer

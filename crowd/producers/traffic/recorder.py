@@ -26,7 +26,7 @@ from crowd.producers.route_table import route_of_endpoint
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.http.server.request import Request
     from crowd.http.server.response import ErrorSummary
     from crowd.http.server.trusted_proxies import TrustedProxies

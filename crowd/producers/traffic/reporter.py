@@ -14,7 +14,7 @@ from crowd.producers.traffic.recorder import ResponseCounter
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.config.loader import Configuration
+    from crowd.config.configuration import Configuration
     from crowd.config.node_tables import NodeSettings
     from crowd.http.server.listener import HTTPChannelFactory
     from crowd.http.server.request import ResponseRecorder

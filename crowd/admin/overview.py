@@ -125,7 +125,7 @@ class ClusterOverview:
     connections: Callable[[], int]
     route_traffic: Callable[[], tuple[RouteTraffic, ...]] = tuple
     upstream_addresses: Callable[[], tuple[InstanceStatus, ...]] = tuple
-    route_refusals: Callable[[], list[ConfigWarning]] = list
+    own_file_warnings: Callable[[], list[ConfigWarning]] = list
 
     def __post_init__(self) -> None:
         self._peer_reports: dict[str, tuple[float, NodeStatusReport]] = {}  # with arrival times
@@ -354,7 +354,7 @@ class ClusterOverview:
     def local_node_report(self) -> NodeStatusReport:
         engine, space = self.engine, self.engine.backpressure.disk_space
         checks = self.readiness()
-        alerts = *local_node_alerts(engine, checks), *config_alerts(self.route_refusals())
+        alerts = *local_node_alerts(engine, checks), *config_alerts(self.own_file_warnings())
         if engine.raft.leader is None:
             alerts = ()
         return NodeStatusReport(

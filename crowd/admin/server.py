@@ -121,7 +121,7 @@ class AdminServer:
             lambda: node.ingress.connection_count,
             node.traffic.route_traffic,
             node.ingress.upstream_addresses,
-            node.config_monitor.refusals,
+            node.config_monitor.warnings_for_other_members,
         )
         explainer = MessageDeliveryExplainer(reactor, engine, node.dispatcher, queries)
         explain = explainer.explain_delivery_locally

@@ -70,10 +70,19 @@ class ConfigMonitor:
         about_consumers = self._consumers.current_warnings(own)
         overridden = overridden_table_warnings(own, ledger, self._file.lost_variables)
         about_routes = [*route_warnings(ledger, own.routes), *recreated_consumer_warnings(ledger)]
-        unlisted = self._consumers.missing_from(own)
-        about_routes += self._producers.current(ledger, self._file.route_shapes, unlisted)
+        about_routes += self._producer_warnings()
         keys = cluster_key_warnings(own, (x.settings for x in ledger.non_replay_consumers()))
         return [*refusals, *kept, *about_routes, *keys, *about_consumers, *overridden]
+
+    def _producer_warnings(self) -> Sequence[ConfigWarning]:
+        unlisted = self._consumers.missing_from(self._file.configuration)
+        return self._producers.current(self._engine.ledger, self._file.route_shapes, unlisted)
+
+    def warnings_for_other_members(self) -> list[ConfigWarning]:
+        """Return the warnings of lost or refused messages that need this node's file."""
+        found = self._producer_warnings() if self._file.is_file_applied() else ()
+        dropped = (x for x in found if x.kind is WarningKind.PRODUCER_WITHOUT_CONSUMER)
+        return [*self.refusals(), *dropped]
 
     def refusals_of_members_with(self, previous: Configuration) -> Iterator[ConfigWarning]:
         """Predict the 503s of the members that still have the file which this node has replaced."""

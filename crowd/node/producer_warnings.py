@@ -73,7 +73,7 @@ def _unreceived_warnings(
         yield ConfigWarning(
             WarningKind.PRODUCER_WITHOUT_CONSUMER,
             "A producer is about to lose its last consumer",
-            f"only a consumer that this node's file no longer has selects {describe_producers(at_risk)}",
+            f"only a consumer that a node's file no longer has selects {describe_producers(at_risk)}",
             "before you remove that consumer, remove the credential or let another consumer select it; "
             "otherwise those messages would get 200 and reach nobody",
         )

@@ -10,6 +10,7 @@ from crowd.ledger import Ledger
 from crowd.ledger.abandoned_producers import may_receive_from
 from crowd.model.errors import ConfigurationError
 from crowd.model.warning import WarningKind
+from crowd.node.config_warnings import ConfigMonitor
 from crowd.node.file_warnings import upgrade_notes
 from crowd.node.producer_warnings import ProducerWarnings
 from crowd.node.route_edits import route_shapes
@@ -120,3 +121,14 @@ def test_index_finds_the_same_producers_as_comparing_each_with_each():
         assert find_unreceived(config.consumer_settings, route_shapes(config)).keys() == expected
         dropping += bool(expected)
     assert dropping >= 20
+
+
+def test_member_reports_a_producer_that_only_its_file_has(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    cluster = start(keys(acme=1) + OWN)
+    roll_out(cluster, KEYS + OWN, "c")
+    monitors = [ConfigMonitor(cluster.engines[x], cluster.proposers[x]) for x in "abc"]
+    for each in monitors:
+        each.start()
+    reported = [[x.title for x in each.warnings_for_other_members()] for each in monitors]
+    assert reported == [[], [], ["A producer has no consumer"]]

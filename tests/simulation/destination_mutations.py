@@ -12,6 +12,8 @@ RECORD_TESTS = "tests/unit/delivery/destinations/test_record.py"
 EVENT_TESTS = "tests/unit/delivery/destinations/test_record_events.py"
 POSTGRESQL = "crowd/delivery/destinations/postgresql_errors.py"
 POSTGRESQL_TESTS = "tests/unit/delivery/destinations/test_postgresql_errors.py"
+POSTGRESQL_INSERT = "crowd/delivery/destinations/postgresql_insert.py"
+SERVER_TESTS = "tests/unit/delivery/destinations/test_postgresql.py"
 BATCH_TESTS = "tests/unit/delivery/scheduling/test_batch_scheduler.py"
 
 DESTINATIONS = (
@@ -33,6 +35,11 @@ DESTINATIONS = (
         "unconvertible body is retried", "a body that cannot fit its column is dead-lettered at once", POSTGRESQL,
         "return FinalRejection(FailureKind.REFUSED, own_text", "return AttemptFailure(FailureKind.REFUSED, own_text",
         test=f"{POSTGRESQL_TESTS}::test_body_that_cannot_be_converted_is_dead_lettered",
+    ),
+    Mutation(
+        "a table is inspected only once", "no row is confirmed in an unlogged table", POSTGRESQL_INSERT,
+        "not (inserted and all(row[1] for row in inserted))", "False",
+        test=f"{SERVER_TESTS}::test_new_row_is_not_confirmed_in_a_table_that_became_unlogged",
     ),
     Mutation(
         "deep JSON is retried", "JSON beyond the server's stack is dead-lettered at once", POSTGRESQL,

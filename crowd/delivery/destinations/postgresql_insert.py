@@ -1,7 +1,8 @@
 """Idempotent inserts into a PostgreSQL table over one connection.
 
 Invariant: a record is confirmed only if its row is in a logged table and the commit has reached any
-synchronous standby.
+synchronous standby. A migration can change the table at any time, so each transaction checks again that
+it is logged, and that its body has the type for which the row was encoded.
 
 The SQLSTATE does not show whether the table or the row is at fault: a missing grant and a row-level
 policy both give 42501. So after a rejection the table is inspected again. If an INSERT can be
@@ -66,9 +67,24 @@ _COLUMNS: Final = """
 
 _UNLOGGED_TABLE: Final = """
     WITH RECURSIVE tree (id) AS (
-        SELECT $1::regclass::oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = id
-    ) SELECT oid::regclass::text FROM pg_class JOIN tree ON oid = id WHERE relpersistence = 'u' LIMIT 1"""
-"""Finds the table or one of its partitions if it is unlogged."""
+        SELECT $1::regclass::oid UNION SELECT part FROM tree, LATERAL (
+            SELECT inhrelid FROM pg_inherits WHERE inhparent = id
+            UNION ALL SELECT refobjid FROM pg_rewrite JOIN pg_depend ON objid = pg_rewrite.oid
+            WHERE ev_class = id AND ev_type = '1'
+            AND classid = 'pg_rewrite'::regclass AND refclassid = 'pg_class'::regclass
+        ) AS parts (part)
+    ) SELECT id::regclass::text FROM tree
+    WHERE (SELECT relpersistence FROM pg_class WHERE oid = id) = 'u' LIMIT 1"""
+"""Finds the table, one of its partitions or a table of its view, if that is unlogged."""
+
+_IS_ONE_LOGGED_TABLE: Final = """
+    SELECT relpersistence = 'p' AND relkind = 'r' AND NOT relhassubclass
+    FROM pg_class WHERE oid = E'{}'::regclass"""
+"""Spares the usual table the round trip and the planning of `_UNLOGGED_TABLE` after each commit."""
+
+_STRING_ESCAPES: Final = str.maketrans({"'": "''", "\\": "\\\\"})
+
+_ROW_TYPE: Final = "SELECT reltype::regtype::text FROM pg_class WHERE oid = $1::regclass"
 
 _DISCARDED: Final = AttemptFailure(
     FailureKind.REFUSED,
@@ -104,7 +120,7 @@ class PostgreSQLSession:
         self._insert: Any = None
         self._prepare_count = 0  # counter for statement names
         self._column_types: dict[str, str] = {}  # of the columns that are written
-        self._unique_key = "id"
+        self._unique_key, self._row_type = "id", ""
         self._unfilled_columns: set[str] = set()  # other columns without a default
         self._standby_warning = ""
         connection.add_log_listener(self._on_server_notice)
@@ -124,9 +140,11 @@ class PostgreSQLSession:
         except (asyncpg.PostgresError, AttemptFailedError) as error:
             if classify_error(error).kind not in {FailureKind.REFUSED, FailureKind.MISPLACED}:
                 raise
-            before = self._column_types, self._unique_key
+            before = self._column_types, self._unique_key, self._row_type
             await self._inspect_table()
-            if (self._column_types, self._unique_key) == before:
+            if isinstance(error, asyncpg.InvalidCachedStatementError):
+                self._insert = None
+            elif (self._column_types, self._unique_key, self._row_type) == before:
                 return [self._classify_rejection(error)] * len(records)
         return await self.insert(records, holds_leader_lease)  # the columns have changed
 
@@ -148,14 +166,18 @@ class PostgreSQLSession:
             if types[name] not in allowed:
                 reason = f"column {name} of {self._table} has type {types[name]}; expected {' or '.join(sorted(allowed))}"
                 raise AttemptFailedError(FailureKind.MISPLACED, reason)
-        if unlogged := await self._connection.fetchval(_UNLOGGED_TABLE, self._quoted):
-            reason = f"{unlogged} is UNLOGGED, so a crash or failover would empty it; run ALTER TABLE {unlogged} SET LOGGED"
-            raise AttemptFailedError(FailureKind.MISPLACED, reason)
-        column_types = {name: types[name] for name in written}
-        if (column_types, key) != (self._column_types, self._unique_key):
-            self._column_types, self._unique_key, self._insert = column_types, key, None
+        await self._require_logged_table()
+        row_type = await self._connection.fetchval(_ROW_TYPE, self._quoted)
+        shape = {name: types[name] for name in written}, key, row_type
+        if shape != (self._column_types, self._unique_key, self._row_type):
+            (self._column_types, self._unique_key, self._row_type), self._insert = shape, None
         without_default = {name for name, _, has_default in found if not has_default}
         self._unfilled_columns = without_default - written.keys()
+
+    async def _require_logged_table(self) -> None:
+        if name := await self._connection.fetchval(_UNLOGGED_TABLE, self._quoted):
+            reason = f"{name} is UNLOGGED, so a crash or failover would empty it; run ALTER TABLE {name} SET LOGGED"
+            raise AttemptFailedError(FailureKind.MISPLACED, reason)
 
     def _classify_rejection(self, error: Exception) -> AttemptFailure:
         """Classify a failed INSERT into a table that passed inspection.
@@ -183,10 +205,18 @@ class PostgreSQLSession:
         columns = self._column_types
         parameters = ", ".join(f"${number}" for number in range(1, len(columns) + 1))
         insert = _INSERT.format(self._quoted, ", ".join(columns), parameters, self._unique_key)
-        self._insert = await self._connection.prepare(
-            f"{insert} RETURNING $1, {_DURABLE_COMMIT}",
+        is_logged = _IS_ONE_LOGGED_TABLE.format(self._quoted.translate(_STRING_ESCAPES))
+        # The server rejects a prepared statement whose result type has changed. Without this NULL,
+        # it would convert a bytea body to hexadecimal text.
+        body_type = f"(NULL::{self._row_type}).body"
+        prepared = await self._connection.prepare(
+            f"{insert} RETURNING $1, ({is_logged}), {body_type}, {_DURABLE_COMMIT}",
             name="" if self._is_pooled else f"crowd_{self._prepare_count}",
         )
+        if prepared.get_attributes()[2].type.name != columns["body"]:
+            reason = f"column body of {self._table} has changed its type"
+            raise AttemptFailedError(FailureKind.MISPLACED, reason)
+        self._insert = prepared
 
     async def _execute_insert(
         self, records: Sequence[QueueRecord], holds_leader_lease: Callable[[], bool]
@@ -203,6 +233,8 @@ class PostgreSQLSession:
                 inserted += await self._insert.fetchmany(rows)
             if len(inserted) < len(records):
                 await self._loop.pause_after_long_work()
+        if not (inserted and all(row[1] for row in inserted)):
+            await self._require_logged_table()
         missing: set[str] = set()
         if len(inserted) < len(records):
             missing = {record.id for record in records} - {row[0] for row in inserted}

@@ -6,6 +6,7 @@ import time
 
 from crowd.config.codec import decode_consumer
 from crowd.config.loader import from_text
+from crowd.delivery.scheduling.outcome import CONFIRMED
 from crowd.delivery.sender_factory import create_sender
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.message import Message, Position
@@ -73,6 +74,15 @@ class PostgreSQLHarness:
 
     def attempt_batch(self, sender, *bodies):
         return self.wait(sender.attempt_batch(self.items(*bodies)))
+
+    def assert_follows_type_change(self, old, more=""):
+        """The server would convert a value of the `old` type to text, without an error."""
+        self.make(old)
+        sender = self.sender(more)
+        assert self.attempt(sender, b"1") is CONFIRMED
+        self.server.query("ALTER TABLE leads ALTER body TYPE text")
+        assert self.attempt(sender, b'{"a":  1e-99999}', first=2) is CONFIRMED
+        assert self.rows("body")[-1] == ('{"a":  1e-99999}',)
 
     def wait(self, deferred, seconds=20):
         found = []

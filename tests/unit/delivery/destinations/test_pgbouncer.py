@@ -130,3 +130,14 @@ def test_delivery_resumes_after_pooler_restart(pooled):
     )
     harness.server.start()
     confirmed(harness, sender, 10, first=11)
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("old", ["bytea", "jsonb"])
+def test_next_insert_follows_a_change_of_the_body_type(pooled, mode, old):
+    harness = pooled(pool_mode=mode)
+    harness.server.query("ALTER DEFAULT PRIVILEGES GRANT INSERT, SELECT ON TABLES TO pooled")
+    try:
+        harness.assert_follows_type_change(old, AUTH)
+    finally:
+        harness.server.query("ALTER DEFAULT PRIVILEGES REVOKE ALL ON TABLES FROM pooled")

@@ -414,19 +414,72 @@ def test_rejected_body_is_accepted_after_column_type_changes(harness):
 
 
 def test_connection_is_replaced_after_its_maximum_age(harness, monkeypatch):
-    """Otherwise a column that used to be jsonb would keep losing the bodies' whitespace."""
+    """Otherwise a new optional column would stay empty."""
     monkeypatch.setattr(postgresql, "CONNECTION_AGE_MAX_S", 0.5)
     harness.make("jsonb")
     sender = harness.sender()
     assert harness.attempt(sender) is CONFIRMED
-    harness.server.query("ALTER TABLE leads ALTER body TYPE text")
+    harness.server.query("ALTER TABLE leads ADD crowd_method text")
     numbers = itertools.count(2)
 
-    def arrives_as_it_is():
-        assert harness.attempt(sender, b'{"a":  1}', first=next(numbers)) is CONFIRMED
-        return harness.rows("body")[-1] == ('{"a":  1}',)
+    def fills_the_column():
+        assert harness.attempt(sender, first=next(numbers)) is CONFIRMED
+        return harness.rows("crowd_method")[-1] == ("POST",)
 
-    harness.until(arrives_as_it_is)
+    harness.until(fills_the_column)
+
+
+@pytest.mark.parametrize("old", ["bytea", "jsonb", "varchar(99)"])
+def test_next_insert_follows_a_change_of_the_body_type(harness, old):
+    harness.assert_follows_type_change(old)
+
+
+@pytest.mark.parametrize("is_duplicate", [False, True])
+@pytest.mark.parametrize(
+    "migration",
+    [
+        ["ALTER TABLE leads SET UNLOGGED"],
+        ["CREATE UNLOGGED TABLE child () INHERITS (leads)"],
+        [
+            "ALTER TABLE leads RENAME TO others",
+            "CREATE UNLOGGED TABLE leads (LIKE others INCLUDING ALL)",
+        ],
+        [
+            "ALTER TABLE leads RENAME TO others",
+            "ALTER TABLE others SET UNLOGGED",
+            "CREATE VIEW leads AS SELECT * FROM others",
+        ],
+    ],
+    ids=["altered", "child", "replaced", "view"],
+)
+def test_no_insert_is_confirmed_once_the_table_is_unlogged(harness, migration, is_duplicate):
+    harness.make()
+    harness.server.query("DROP TABLE IF EXISTS others")
+    sender = harness.sender()
+    assert harness.attempt(sender) is CONFIRMED
+    try:
+        for statement in migration:
+            harness.server.query(statement)
+        bodies = [b"1"] if is_duplicate else [b"1", b"2"]
+        assert all("is UNLOGGED" in x.reason for x in harness.attempt_batch(sender, *bodies))
+    finally:
+        harness.server.query("DROP TABLE IF EXISTS child, others CASCADE")
+
+
+def test_new_row_is_not_confirmed_in_a_table_that_became_unlogged(harness):
+    harness.make()
+    sender = harness.sender()
+    assert harness.attempt(sender) is CONFIRMED
+    harness.server.query("ALTER TABLE leads SET UNLOGGED")
+    assert "is UNLOGGED" in harness.attempt(sender, first=2).reason
+    harness.server.query("ALTER TABLE leads SET LOGGED")
+    assert harness.attempt(sender, first=2) is CONFIRMED
+
+
+@pytest.mark.parametrize("name", ["line", r"Odd's \ name"])
+def test_table_may_have_the_name_of_a_type_or_need_quotes(harness, name):
+    harness.server.query(CREATE_TABLE.format(f'"{name}"', "jsonb"))
+    assert harness.attempt(harness.sender(table=name.replace("\\", "\\\\"))) is CONFIRMED
 
 
 def test_missing_database_or_privilege_fails_as_misplaced(harness, monkeypatch):

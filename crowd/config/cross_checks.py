@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
+from collections import defaultdict
+from itertools import combinations
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote, urlsplit
 
 from crowd.config import options
 from crowd.config.codec import decode_upstream
 from crowd.config.definition_tables import warn_if_batching_loses_query_string
-from crowd.config.destinations import destination_of
+from crowd.config.destinations import destination_of, keeps_first_copy, with_default_schema_omitted
 from crowd.config.table_reader import format_for_error, repeated_strings
 from crowd.model.definition import CONSUMERS_MAX, ROUTES_MAX, url_origin
 from crowd.model.route_order import contending_routes
@@ -105,6 +107,32 @@ def warn_if_consumer_serves_redirect_page(
                     "submit it again. Serve the page from another server"
                 )
                 break
+
+
+def warn_if_rows_compete(report: ConfigReport, consumers: Sequence[ConsumerSettings]) -> None:
+    """Warn of two consumers that insert different rows for one message into one table.
+
+    Two different filters are assumed to select different messages.
+    """
+    by_table = defaultdict[object, list["ConsumerSettings"]](list)
+    for each in filter(keeps_first_copy, consumers):
+        by_table[with_default_schema_omitted(each).delivery_target].append(each)
+    for group in by_table.values():
+        if pair := next((x for x in combinations(group, 2) if _insert_different_rows(*x)), None):
+            first, second = (format_for_error(each.name) for each in pair)
+            report.warnings.append(
+                f"consumers {first} and {second} insert the same messages into one table, with different content. "
+                "It keeps only the first row for each message. Merge them into one consumer, or use two tables"
+            )
+
+
+def _insert_different_rows(one: ConsumerSettings, other: ConsumerSettings) -> bool:
+    contents = [(x.transform, x.format, x.forward_headers) for x in (one, other)]
+    if contents[0] == contents[1]:
+        return False
+    filters = one.message_filter, other.message_filter
+    share_route = not (one.routes and other.routes and {*one.routes}.isdisjoint(other.routes))
+    return share_route and (None in filters or filters[0] == filters[1])
 
 
 def check_routes_that_relay_responses(

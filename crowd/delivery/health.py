@@ -77,7 +77,8 @@ _FAILURE_CAUSES: Final = {
     ),
     FailureKind.MISPLACED: (
         "misplaced",
-        "Check the `url`, credentials and write permissions of {name}" + _AUTO_RETRY,
+        "Check the `url`, credentials and write permissions of {name}, and its queue, topic or table, if it has one"
+        + _AUTO_RETRY,
     ),
     FailureKind.DENIED: (
         "misplaced",

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
+from crowd.config.destinations import with_default_schema_omitted
 from crowd.model.url_spelling import normalized_url
 
 if TYPE_CHECKING:
@@ -51,7 +52,7 @@ class Fingerprint(NamedTuple):
 
     @classmethod
     def of(cls, settings: ConsumerSettings) -> Fingerprint:
-        urls, target = settings.delivery_target
+        urls, target = with_default_schema_omitted(settings).delivery_target
         address = sorted({each.rstrip("/") for each in urls}), settings.path
         options = settings.amqp, settings.kafka, settings.postgresql, settings.sqs
         account = settings.auth, settings.headers, settings.tls.certificate

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from crowd.config.codec import decode_consumer, encode_consumer
 from crowd.config.consumer_table import toml_values
-from crowd.config.destinations import destination_of
+from crowd.config.destinations import destination_of, is_void
 from crowd.config.selector_uses import consumer_selectors
 from crowd.ledger.dead_letter_retention import EXPIRY_NOTICE_US
 from crowd.ledger.filter_history import may_exclude_more
@@ -37,7 +37,7 @@ _PACE: Final = {
 """Options and groups that at worst delay a message, refuse it or make it a dead letter."""
 
 _NEUTRAL: Final = {"egress", "on_dead_letter", "order", "url", "work_limit"}
-"""Those that lose and change no message. `adds_destination` judges ``url``."""
+"""Those that lose and change no message. `adds_destination` judges ``url``, and `discarding_options` ``void:``."""
 
 _DISCARDING: Final = {
     "dead_letter.max_age",
@@ -102,6 +102,8 @@ def discarding_options(current: ConsumerDefinition, table: ConsumerDefinition) -
     keys = {*filter(may_discard, altering_options(current, table))}
     if decode_consumer(table).when_full != "skip":
         keys.discard("when_full")
+    if is_void(decode_consumer(table)) and not is_void(decode_consumer(current)):
+        keys.add("url")
     old, new = (_limited_parts(decode_consumer(each)) for each in (current, table))
     omitting = (key for key in new if key not in old or _omits(old[key], new[key]))
     return sorted((keys - _OMITTING).union(omitting))
@@ -116,7 +118,7 @@ def options_discarding_backlog(
     ``when_full`` and the backlog's limits affect only later messages.
     """
     expires_soon = decode_consumer(table).dead_letter.max_age_us < EXPIRY_NOTICE_US
-    keys = {"dead_letter.max_age"} if expires_soon else set()
+    keys = {"url", "dead_letter.max_age"} if expires_soon else {"url"}
     keys.update(() if is_rollback else _OMITTING)
     return [key for key in discarding_options(current, table) if key in keys]
 
@@ -162,9 +164,9 @@ def widening_options(current: ConsumerDefinition, table: ConsumerDefinition) -> 
 
 def _limited_parts(consumer: ConsumerSettings) -> dict[str, set[str]]:
     """Return the values that are sent, by each option that withholds all others."""
-    parts = {"batch": set[str]()} if consumer.batch else {}
-    if consumer.batch and consumer.batch.format == "cloudevents":
-        parts["batch"] = {"attributes"}
+    parts = {}
+    if consumer.batch and consumer.is_http:  # a queue or table gets the same records in a batch
+        parts["batch"] = {"attributes"} if consumer.batch.format == "cloudevents" else set[str]()
     if isinstance(consumer.transform, dict):
         parts["transform"] = {
             str(x) for key, x in consumer_selectors(consumer) if key == "transform"

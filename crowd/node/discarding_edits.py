@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.codec import decode_consumer
+from crowd.config.destinations import is_void
 from crowd.ledger.revisions import consumer_label
 from crowd.ledger.table_changes import (
     discarding_options,
@@ -64,7 +65,7 @@ def find_discards(
         keys = options_discarding_backlog(consumer.definition, table, is_rollback=is_rollback)
         if keys and (end := _end_of_old_backlog(consumer, ledger, now)):
             yield Discard(table.name, keys, position=end)
-        if omits_parts(keys):
+        if omits_parts(keys) or "url" in keys:
             yield from _redeliveries(consumer, keys, ledger)
         yield from _past_lower_age(consumer, decode_consumer(table), ledger, now.log_time_us)
         yield from _past_lower_size(consumer, decode_consumer(table), ledger)
@@ -152,7 +153,8 @@ def discarding_edit_notes(previous: FileDigests, config: Configuration) -> Itera
                     f"this file changes {_MAX_BYTES} of consumer {table.name}. A node refuses a lower value that would "
                     "delete unconfirmed copies: purge them first, or run `crowd consumer apply` with the table"
                 )
-            if keys := list(filter(may_discard, unsafe_among(changed, table))):
+            keys = list(filter(may_discard, unsafe_among(changed, table)))
+            if keys := ["url"] if "url" in changed and is_void(table) else keys:
                 yield (
                     f"this file changes {', '.join(keys)} of consumer {table.name}, for {_affected(keys)}. "
                     "If that could discard accepted messages or their fields, a node may refuse it: deliver them first, "

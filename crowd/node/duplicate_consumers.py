@@ -12,7 +12,7 @@ from itertools import chain
 from operator import or_
 from typing import TYPE_CHECKING, Final
 
-from crowd.config.destinations import VOID, destination_of
+from crowd.config.destinations import is_void, keeps_first_copy
 from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.renames import Fingerprint, Resemblance, replaces, resemblance
 from crowd.ledger.table_changes import altering_options
@@ -61,7 +61,7 @@ def _duplicate_pairs(consumers: list[Consumer]) -> Iterator[tuple[Consumer, Cons
     groups: dict[Hashable, list[Consumer]] = {}
     routes: dict[Hashable, int] = {}
     for consumer in consumers:
-        if destination_of(consumer.settings.url) is VOID:
+        if is_void(consumer.settings):
             continue
         key = Fingerprint.of(consumer.settings).duplicate_key
         if routes.get(key, 0) & consumer.route_mask:
@@ -89,7 +89,7 @@ def _replaced_pairs(
         for each in consumers
         if each.id in from_file
         and not all(each.settings.name in file.by_consumer for file in files)
-        and destination_of(each.settings.url) is not VOID
+        and not is_void(each.settings)
     ]
     fingerprints = {x.id: Fingerprint.of(x.settings) for x in consumers} if dropped else {}
     for old in dropped:
@@ -147,6 +147,11 @@ def _duplicate_consumer_warning(
         if paths:
             title = f"{older} and {newer} may deliver messages twice"
             why += f"; only {name} gets {abbreviate_names(paths)}"
+    if keeps_first_copy(kept.settings):
+        title = f"{older} and {newer} insert into one table"
+        why += (
+            ". The table keeps only the first row for each message, whatever fields the other has"
+        )
     if may_exclude_more(removed.definition, kept.definition):
         do = f"keep {surplus} if the destination needs messages that the filter of {kept.settings.name} drops, and no other consumer sends them. Otherwise {do}"
     if own_paths[surplus]:

@@ -225,10 +225,13 @@ def stale_value_objections(
 def _discard_objection(discard: Discard) -> Objection:
     name, keys = discard.consumer, ", ".join(discard.options)
     command = "If the change is meant for them, run `crowd consumer apply` with the table, and then load the file"
+    if "forward_headers" in discard.options:
+        command += ". A queue or table gets only the headers in `forward_headers`, and Content-Type"
     if discard.letter:
         state = "pending" if discard.letter.target else discard.letter.state
         kind = "unconfirmed copies" if state == "unconfirmed" else "dead letters"
         effect = "send incomplete" if omits_parts(discard.options) else "delete within a day"
+        effect = "discard" if "url" in discard.options else effect
         return Objection(
             f"consumer {name} has {kind} that its new {keys} would {effect}",
             f"deliver or purge them first; `crowd dlq` selects them with --state {state}. {command}",

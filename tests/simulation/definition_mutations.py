@@ -422,6 +422,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_unset_variables.py::test_new_default_of_a_proxied_route_waits_for_the_cluster",
     ),
     Mutation(
+        "revision: a backlog goes to void", "no file discards a backlog",
+        "crowd/ledger/table_changes.py", 'keys.add("url")', "pass",
+        test="tests/unit/node/test_destination_edits.py::test_file_sends_no_backlog_to_void",
+    ),
+    Mutation(
         "former: a late message is dropped", "a kept route's filter drops only what its own file admitted",
         "crowd/delivery/filter_scanner.py", "former is not None and consumer.replay_of is None", "False",
         test="tests/unit/delivery/test_selection_marks.py::test_former_filter_drops_a_late_message_only_if_its_own_file_had_it",

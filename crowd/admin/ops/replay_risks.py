@@ -86,6 +86,8 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
     """With `only_filtered`: replayed messages for which it is unknown if a resend replaced them."""
     removed_producers: tuple[str, ...] = ()
     """The result of `removed_producers_passing`."""
+    keeps_first_copy: bool = False
+    """Whether the destination is a table, in which a replay changes no row."""
 
     def format_warnings(self, consumer_name: str) -> list[str]:
         found = []
@@ -124,7 +126,7 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
                 f"These may include messages of removed producers: {abbreviate_names(self.removed_producers)}. "
                 f"First exclude any producer that {consumer_name} may not receive."
             )
-        if self.later or self.is_estimate:
+        if (self.later or self.is_estimate) and not self.keeps_first_copy:
             left_out = (
                 "later messages" if self.is_estimate else format_count(self.later, "later message")
             )
@@ -132,7 +134,12 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
                 f"This can overwrite newer state or recreate deleted resources: the replay leaves out {left_out} "
                 f"that {consumer_name} has already received. To avoid that, replay all of its messages up to now."
             )
-        if not self.is_ordered:
+        if self.keeps_first_copy:
+            found.append(
+                f"The table of {consumer_name} keeps its existing rows, so this inserts only missing ones. "
+                "To correct rows, delete them first, but only those that the replay covers."
+            )
+        elif not self.is_ordered:
             found.append(
                 f"{consumer_name} has no `order` setting, so a replayed message can arrive after a newer one and overwrite it."
             )

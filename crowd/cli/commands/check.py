@@ -16,6 +16,7 @@ from crowd.cli.terminal import ExitStatus, SeverityColor, colorize, print_error,
 from crowd.config.codec import decode_upstream
 from crowd.config.loader import load_with_defaults_and_warnings, node_selections
 from crowd.config.selector_uses import consumer_selectors
+from crowd.config.settings import value_of
 from crowd.config.shared_file import NodeSelection
 from crowd.config.table_reader import REQUIRED
 from crowd.config.value_types import split_address
@@ -256,13 +257,19 @@ def _summary(nodes: list[CheckedConfiguration]) -> Iterator[str]:
         routes = ", ".join(consumer.routes) or "all routes"
         filtered = ", filtered," if consumer.message_filter else ""
         # Only the origin, because a path may contain a token and this output goes to CI logs.
-        yield f"consumer {consumer.name}: delivers {routes}{filtered} to {', '.join(consumer.origins)}"
+        yield f"consumer {consumer.name}: delivers {routes}{filtered} to {', '.join(consumer.origins)}{_target_names(consumer)}"
         if _reads_bodies(consumer):
             limit_us = consumer.work_limit_us or WORK_MAX * 1_000_000 // WORK_PER_SECOND
             yield f"  a body that takes over about {limit_us // 1_000} ms to read becomes a dead letter; see work_limit"
     for policy in nodes[0].configuration.policies:
         if any(each.startswith(("json:", "form:")) for each in policy.key_from):
             yield f"route {policy.path}: key_from reads the body, so a body beyond the work limit gets 401; see work_limit"
+
+
+def _target_names(consumer: ConsumerSettings) -> str:
+    keys = "postgresql.table", "kafka.topic", "amqp.queue", "amqp.exchange", "amqp.routing_key"
+    values = ((key.partition(".")[2], value_of(consumer, key)) for key in keys)
+    return "".join(f", {key} {value}" for key, value in values if value)
 
 
 def _reads_bodies(consumer: ConsumerSettings) -> bool:

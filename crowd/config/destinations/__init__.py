@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from msgspec.structs import replace
+
 from crowd.config import options, value_types
 from crowd.config.destinations.amqp import AMQP
 from crowd.config.destinations.connection_strings import suggest_consumer_url, suggest_sqs_url
@@ -44,6 +46,23 @@ _HTTP_ONLY: Final = (
 def destination_of(url: str) -> DestinationType | None:
     """Return the type of queue or database that a consumer's URL names; None for HTTP."""
     return _BY_SCHEME.get(url.partition(":")[0])
+
+
+def is_void(consumer: ConsumerSettings) -> bool:
+    return destination_of(consumer.url) is VOID
+
+
+def keeps_first_copy(consumer: ConsumerSettings) -> bool:
+    destination = destination_of(consumer.url)
+    return destination is not None and destination.keeps_first_copy
+
+
+def with_default_schema_omitted(consumer: ConsumerSettings) -> ConsumerSettings:
+    """Return settings that are equal for "leads" and "public.leads", which are usually one table."""
+    if (table := consumer.postgresql.table) is None:
+        return consumer
+    postgresql = replace(consumer.postgresql, table=table.removeprefix("public."))
+    return replace(consumer, postgresql=postgresql)
 
 
 def _parse_consumer_url(value: Any) -> str | tuple[str, ...]:

@@ -35,6 +35,7 @@ class DestinationType(msgspec.Struct, frozen=True):
       extra that installs it. ``needs_library`` exempts some consumers from that.
     - ``feature_needing_log_format_3`` names what a consumer uses, other than an option, that
       requires version 3 of the Raft log's format, or returns "".
+    - ``keeps_first_copy`` means that it discards any later message with the same ID, whatever its content.
     """
 
     name: str
@@ -47,6 +48,7 @@ class DestinationType(msgspec.Struct, frozen=True):
     extra: str = ""
     needs_library: Callable[[ConsumerSettings], bool] = lambda _: True
     feature_needing_log_format_3: Callable[[ConsumerSettings], FeatureNameOrEmpty] = lambda _: ""
+    keeps_first_copy: bool = False
 
     @property
     def error_text_if_library_missing(self) -> str:

@@ -84,4 +84,5 @@ POSTGRESQL: Final = DestinationType(
     "PostgreSQL", ("postgresql", "postgres"), "postgresql://db.example:5432/shop", _normalize_url,
     "postgresql", _check_consumer_table, "asyncpg", "postgresql",
     feature_needing_log_format_3=lambda consumer: "the sslmode" if "?" in consumer.url else "",
+    keeps_first_copy=True,
 )  # fmt: skip

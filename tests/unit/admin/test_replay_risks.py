@@ -46,3 +46,11 @@ def test_producer_with_a_kept_exclusion_is_not_named():
     first = keys(shop=1, hr=2, it=3) + table('exclude.producer = "hr"')
     ledger = roll_out(start(first), keys(shop=1) + table()).ledger
     assert removed_producers_passing(ledger.consumers[1], ledger) == ("it",)
+
+
+def test_replay_to_a_table_overwrites_and_corrects_nothing():
+    effects = ReplaySideEffects(
+        0, 0, 5, is_estimate=False, is_ordered=False, is_truncated=False, keeps_first_copy=True
+    )
+    (warning,) = effects.format_warnings("shop")
+    assert "keeps its existing rows" in warning

@@ -375,3 +375,8 @@ def test_json_lists_the_named_files_and_those_that_are_unusable(
     verdict = json.loads(capsys.readouterr().out)
     assert verdict["files"] == [str(secret), "page"]
     assert (not verdict["unusable"]) == is_usable
+
+
+def test_summary_names_the_table(check):
+    text = '[[consumer]]\nname = "a"\nurl = "postgresql://db/shop"\npostgresql.table = "leads"'
+    assert "delivers all routes to postgresql://db, table leads\n" in check(text)[1]

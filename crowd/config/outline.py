@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+from hashlib import sha256
 from itertools import dropwhile
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
@@ -10,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 WrittenKeys: TypeAlias = dict[str, tuple[str, ...]]
-"""By route or consumer, its dotted keys in the order of the file. `END_MARKER` has an entry if it ends the file."""
+"""By route or consumer, its dotted keys in the order of the file. If `END_MARKER` ends the file, its entry has `Outline.settings`."""
 
 END_MARKER: Final = "# end"
 INNER_MARKER: Final = f"inner {END_MARKER}"
@@ -33,6 +35,11 @@ class Outline(NamedTuple):
     keys: WrittenKeys
     last_table: str = ""
     """What the file ends in: a route, a consumer or `END_MARKER`. Empty for any other table."""
+    settings: str = ""
+    """A digest of the tables other than routes and consumers, most of which the file's hash omits."""
+
+    def changes_marked_settings(self, previous: WrittenKeys) -> bool:
+        return any(each != self.settings for each in previous.get(END_MARKER, ()))
 
     def lost_keys(self, previous: WrittenKeys) -> list[str]:
         """Return the keys that the last table has lost, if a cut can explain that."""
@@ -62,11 +69,13 @@ def outline_of(text: str, content: dict[str, Any]) -> Outline:
         listed = keys.setdefault(label, [])
         if not (label.startswith("route ") and key in listed):
             listed.append(key)
+    others = {name: table for name, table in content.items() if name not in _NAME_KEYS}
+    settings = sha256(json.dumps(others, sort_keys=True, default=str).encode()).hexdigest()
     if split_end_marker(text)[1]:
-        keys[END_MARKER], label = [], END_MARKER
+        keys[END_MARKER], label = [settings], END_MARKER
         if sum(each.strip() == END_MARKER for each in text.splitlines()) > 1:
             keys[INNER_MARKER] = []
-    return Outline({x: tuple(keys[x]) for x in keys if x}, label)
+    return Outline({x: tuple(keys[x]) for x in keys if x}, label, settings)
 
 
 def _statements(text: str, content: dict[str, Any]) -> Iterator[tuple[str, str]]:

@@ -58,7 +58,7 @@ def require_complete_file(
         lost += (each for each in tables if each in merged)
     if lost and (lost_marker or not is_known):
         found = f"{outline.last_table} at the end of the file, without the {abbreviate_names(lost)} that followed"
-    elif lost_marker and not is_known:
+    elif lost_marker and (not is_known or outline.changes_marked_settings(previous)):
         found = f"no final `{END_MARKER}`, which the previous file had"
     else:
         return

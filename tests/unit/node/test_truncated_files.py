@@ -73,6 +73,22 @@ def test_cut_of_an_edited_file_is_refused(refuses):
     assert refuses(CRM + LIMITED, CRM + "concurrency = 2")
 
 
+@pytest.mark.parametrize(
+    ("kept", "lost"),
+    [
+        ("[node]\n", 'trusted_proxies = ["127.0.0.1"]'),
+        ("[node]\n", 'data_dir = "/srv/crowd"'),
+        ("[limits]\nbacklog_messages = 100", "000"),
+        ("", '[notify]\nurl = "http://chat"'),
+    ],
+)
+def test_marker_protects_the_settings_that_need_a_restart(refuses, kept, lost):
+    complete = CRM + kept + lost
+    assert refuses(complete + "\n# end", CRM + kept)
+    assert not refuses(complete + "\n# end", CRM + kept + "\n# end")
+    assert not refuses(complete + "\n# end", complete)
+
+
 def test_file_with_the_marker_is_protected_from_a_cut_in_a_new_table(refuses):
     assert refuses(CRM + "# end", CRM + AUDIT)
     assert not refuses(CRM + "# end", CRM, CRM + AUDIT)

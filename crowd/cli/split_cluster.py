@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
 def report_split(status: JsonObject) -> JsonObject:
     """Return `status` with ``split``, the names on both sides, and an alert, if there is a split."""
-    reporters = [node for node in status["nodes"] if node.get("foreign_peers")]
+    nodes = (_with_lone_leaders(node, status["nodes"]) for node in status["nodes"])
+    reporters = [node for node in nodes if node.get("foreign_peers")]
     if not reporters:
         return status
     reporter = max(reporters, key=lambda node: len(_side_of(node)))
@@ -51,6 +52,19 @@ def report_split(status: JsonObject) -> JsonObject:
         if each["name"] != "CrowdNodeDown" or each["who"] not in {*smaller, *larger}
     ]
     return status | {"split": [smaller, larger], "alerts": [alert, *others]}
+
+
+def _with_lone_leaders(node: JsonObject, nodes: list[JsonObject]) -> JsonObject:
+    """Count a leader's member as foreign if it runs as a single node. That has no peer port to reject others."""
+    if node.get("role") != "leader":
+        return node
+    absent = {name for name, peer in node.get("peers", {}).items() if not peer["connected"]}
+    lone = {
+        each["name"]
+        for each in nodes
+        if each.get("role") == "leader" and [*each.get("members", ())] == [each["name"]]
+    }
+    return node | {"foreign_peers": sorted({*node.get("foreign_peers", ())} | absent & lone)}
 
 
 def report_duplicates(status: JsonObject) -> JsonObject:

@@ -39,7 +39,7 @@ def test_node_with_its_own_cluster_is_named_drained_and_rejoins(tmp_path, capsys
         assert "Node a belongs to another cluster than b, c" in output
         assert "a has 2 pending messages" in output
         assert "unreachable for" not in output
-        assert "drain it" in nodes.log("a")
+        eventually("the advice in a's log", lambda: "drain it" in nodes.log("a"))
 
         nodes.sink(port, "--log", str(log))
         eventually("a is drained", lambda: delivered_ids(log) == set(ids))
@@ -48,6 +48,21 @@ def test_node_with_its_own_cluster_is_named_drained_and_rejoins(tmp_path, capsys
         eventually("a successful status", lambda: main(status) == 0)
     finally:
         nodes.close()
+
+
+def test_member_that_runs_as_a_single_node_is_named(cluster, capsys):
+    directory = cluster.directory / "nodes"
+    file = directory / "a.toml"
+    cluster.term("a")
+    shutil.rmtree(directory / "a")
+    file.write_text(re.sub(r"(?ms)^\[cluster\].*|^peer = .*?\n", "", file.read_text()))
+    cluster.start()
+
+    def is_reported():
+        has_failed = main(["status", "--directory", str(directory)])
+        return has_failed and "a belongs to another cluster than b, c" in capsys.readouterr().out
+
+    eventually("a reported split", is_reported)
 
 
 def test_restore_on_every_node_is_not_ready_until_the_others_join_one(tmp_path, capsys):

@@ -12,7 +12,8 @@ from crowd.config.loader import check_restart_only_tables
 from crowd.config.shared_file import NodeSelection
 from crowd.config.value_types import admin_url
 from crowd.model.errors import ConfigurationError
-from crowd.node.reload import changed_keys_needing_restart, require_essential_parts
+from crowd.node.reload import require_essential_parts
+from crowd.node.restart_settings import changed_keys_needing_restart
 
 if TYPE_CHECKING:
     from cluster.deployer.machine import Machine, Status

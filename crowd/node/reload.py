@@ -62,6 +62,12 @@ from crowd.node.reload_result import (
     WITHOUT_CONSUMER,
     send_reload_result,
 )
+from crowd.node.restart_settings import (
+    RESTART_ONLY_SECTIONS,
+    changed_keys_needing_restart,
+    data_dir_warnings,
+    require_no_unguarded_interval,
+)
 from crowd.node.short_secrets import short_secret_warnings
 from crowd.node.truncated_files import require_complete_file
 from crowd.node.unset_variables import new_default_warnings, require_no_changing_default
@@ -77,8 +83,6 @@ if TYPE_CHECKING:
     from crowd.config.outline import WrittenKeys
     from crowd.model.warning import ConfigWarning
     from crowd.node.config_record import FileDigests
-
-RESTART_ONLY_SECTIONS: Final = ("node", "cluster", "limits", "notify")
 
 _COMMIT_POLL_S: Final = 0.05
 _COMMIT_POLLS_MAX: Final = 60
@@ -180,6 +184,7 @@ class ConfigReloader:
         warnings = []
         if keys := list(changed_keys_needing_restart(self.loaded.configuration, self._file)):
             warnings.append(f"restart this node to apply the change of {', '.join(keys)}")
+        warnings += data_dir_warnings(self.loaded.configuration, self._file)
         warnings += self._pending_key_changes
         cluster = self._file.cluster
         if len(members) > 1 and (cluster is None or len(cluster.peers) == 1):
@@ -232,6 +237,7 @@ class ConfigReloader:
             require_complete_file(checked, self.loaded.outline.keys, self.recorded_files())
             read = checked.configuration
             require_no_changing_default(read, self.recorded_files())
+            require_no_unguarded_interval(old, read)
             effective = msgspec.structs.replace(
                 read, **{section: getattr(old, section) for section in RESTART_ONLY_SECTIONS}
             )
@@ -355,6 +361,8 @@ class ConfigReloader:
         needs_restart = list(changed_keys_needing_restart(old, read))
         for key in needs_restart:
             self._warn(f"{key} changed, but takes effect only after a restart")
+        for warning in data_dir_warnings(old, read):
+            self._warn(warning)
         nothing = "nothing else changed" if needs_restart else "no change"
         self._log.info(
             "configuration reloaded: {words}",
@@ -386,40 +394,6 @@ def require_essential_parts(
                 f"Nothing was changed. If the removal is intended, {remedy}"
             )
             raise ConfigurationError((problem,))
-
-
-def changed_keys_needing_restart(old: Configuration, new: Configuration) -> Iterator[str]:
-    for section in RESTART_ONLY_SECTIONS:
-        before, after = getattr(old, section), getattr(new, section)
-        if before is None or after is None:
-            if before is not after:
-                yield section
-            continue
-        for field in msgspec.structs.fields(before):
-            if field.name == "options":
-                pairs = set(before.options) ^ set(after.options)
-                yield from (f"{section}.{name}" for name in sorted({name for name, _ in pairs}))
-            elif getattr(before, field.name) != getattr(after, field.name):
-                yield f"{section}.{_KEYS.get(field.name, field.name)}"
-
-
-_KEYS: Final = {
-    "directory": "data_dir",
-    "http": "listen",
-    "hosts": "allowed_hosts",
-    "proxy_field": "client_ip_header",
-    "authority": "ca_file",
-    "reach": "egress",
-    "secrets": "signing_secrets",
-    "reads": "max_reads",
-    "idle_s": "idle_timeout",
-    "body_bytes": "max_body_size",
-    "in_flight_bytes": "in_flight",
-    "backlog_bytes": "backlog",
-    "retention_us": "retention",
-    "acknowledge_within_s": "ack_timeout",
-}
-"""Configuration keys of the fields whose names differ from their keys."""
 
 
 def describe_changes(old: Configuration, new: Configuration) -> Iterator[str]:

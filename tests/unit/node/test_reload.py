@@ -170,7 +170,8 @@ def test_changed_startup_settings_warn_that_a_restart_is_needed(node, file):
     changed = FILE.replace('"data"', '"other"\nhttp = ["tcp:1"]') + MORE
     file.write_text(changed + '[limits]\nbacklog = "3 GiB"\nacknowledge_within = "9 s"\n')
     lines = node.reload_and_log()
-    warned = [text for level, text in lines if level == "warn"]
+    *warned, advice = [text for level, text in lines if level == "warn"]
+    assert "a restart does not move the data" in advice
     assert [text.split()[2] for text in warned] == [
         "node.data_dir", "node.listen", "limits.backlog", "limits.ack_timeout",
     ]  # fmt: skip
@@ -179,7 +180,7 @@ def test_changed_startup_settings_warn_that_a_restart_is_needed(node, file):
     assert used.node.directory == str(file.parent / "data")
     assert used.limits.acknowledge_within_s == 5.0
     *warned, last = node.reload_and_log()
-    assert len(warned) == 4
+    assert len(warned) == 5
     assert last == ("info", "configuration reloaded: nothing else changed")
 
 
@@ -399,3 +400,21 @@ def test_unchanged_file_is_applied_again_if_an_upstream_has_a_secret_file(file):
     node = Node(file)
     node.reload_and_log()
     assert len(node.used) == 1
+
+
+def test_new_data_dir_gets_the_advice_to_move_the_data(node, file):
+    file.write_text(FILE.replace('"data"', '"other"'))
+    advice = f"move {file.parent}/data to {file.parent}/other before you start it"
+    assert advice in str(node.reload_and_log())
+    assert advice in str(node.reload.file_warnings(["single"]))
+
+
+@pytest.mark.parametrize("removes_guard", [True, False])
+def test_route_keeps_its_guard_until_a_private_listener_replaces_it(file, removes_guard):
+    guarded = FILE.replace('"/leads"', '"/leads"\nallow_from = ["10.0.0.0/8"]')
+    file.write_text(guarded)
+    node = Node(file)
+    edited = FILE if removes_guard else guarded + MORE
+    file.write_text(edited.replace("[node]", '[node]\nlisten = "10.0.0.1:2104"'))
+    assert ("restart the node instead" in str(node.reload_and_log())) == removes_guard
+    assert bool(node.used) != removes_guard

@@ -10,7 +10,7 @@ from twisted.logger import capturedLogs, formatEvent
 from crowd.admin.prometheus import render_metrics
 from crowd.admin.traffic import PROBLEM_NAMES
 from crowd.model.traffic import SAMPLES_PER_CAUSE
-from crowd.node.reload import RESTART_ONLY_SECTIONS
+from crowd.node.restart_settings import RESTART_ONLY_SECTIONS
 from crowd.node.route_alerts import remedy_for
 from crowd.node.route_health import EXPIRY_S, STREAK_MIN_S, WINDOW_S
 from tests.unit.producers.test_pass_through import OK, head

@@ -94,6 +94,7 @@ from crowd.sockets.descriptors import open_file_soft_limit, raise_open_file_soft
 from crowd.sockets.dns import install_threaded_resolver
 from crowd.sockets.error_text import describe_failure
 from crowd.storage.cluster_name import adopt_cluster_name
+from crowd.storage.copied_directory import record_location, require_newest_copy
 from crowd.storage.data_directory import NodeStorage, open_storage
 from crowd.storage.dead_letters import DeadLetterStore, SqliteDeadLetterBackend
 from crowd.storage.journal import DiskFileSystem, IoThread
@@ -141,6 +142,7 @@ def makeService(options: PluginOptions) -> Service:  # noqa: N802  Twisted's nam
     try:
         path = None if options["config"] is None else Path(options["config"]).absolute()
         checked = options.load_configuration()
+        require_newest_copy(checked.configuration.node.directory)
         require_safe_start(checked.configuration, DiskFileSystem())
         require_complete_since_last_load(checked, DiskFileSystem())
         peer_certificates, producer_tls = load_credentials(checked.configuration, reactor)
@@ -172,6 +174,8 @@ def load_credentials(
     _validate_route_secrets(configuration, time.monotonic)
     if node.admin_token is not None:
         read_shared_token(node.admin_token)
+    if configuration.notify is not None:
+        with_resolved_url(decode_consumer(configuration.notify))
     return peers, None if node.tls is None else ProducerTLS(node.tls, utc_now)
 
 
@@ -299,6 +303,7 @@ class Node(Service):
             token = load_or_create_token(node.directory)
         except FatalError as error:
             self._exit_on_fatal_error(error)
+        record_location(node.directory)
         if self._pid_file is not None:
             self._pid_file.write()
         for text in (node.admin, *(parse_listener(text).endpoint for text in node.http)):

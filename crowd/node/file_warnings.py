@@ -61,6 +61,7 @@ from crowd.node.unreceived_producers import unreceived_producer_notes
 from crowd.node.unset_variables import find_changing_defaults, new_default_warnings
 from crowd.node.value_warnings import changed_value_warnings
 from crowd.producers.idempotency import routes_that_compare_users
+from crowd.storage.copied_directory import require_newest_copy
 from crowd.storage.journal import DiskFileSystem
 from crowd.storage.journal.opening import LOCK_NAME
 from crowd.waiting.api_choice import upstream_paths
@@ -405,6 +406,10 @@ def all_warnings(checked: CheckedConfiguration) -> Iterator[str]:
         require_complete_since_last_load(checked, DiskFileSystem())
     except ConfigurationError as error:
         yield from (f"the node would not start or reload: {each}" for each in error.problems)
+    try:
+        require_newest_copy(configuration.node.directory)
+    except ConfigurationError as error:
+        yield from (f"the node would not start: {each}" for each in error.problems)
     for consumer in configuration.consumer_settings:
         if sqs_warning := sqs_over_http_warning(consumer):
             yield ": ".join(sqs_warning)

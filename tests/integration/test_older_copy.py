@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import shutil
+import subprocess
+import sys
 
 
 def test_node_restored_from_older_copy_catches_up_and_is_reported(cluster):
@@ -28,3 +31,18 @@ def test_node_restored_from_older_copy_catches_up_and_is_reported(cluster):
         ):
             return
     raise AssertionError("no node logged the lost entries")
+
+
+def test_node_does_not_return_to_the_original_of_its_copied_directory(cluster):
+    file = cluster.directory / "nodes" / "a.toml"
+    before = file.read_text()
+    cluster.term("a")
+    shutil.copytree(file.with_name("a"), file.with_name("copy"))
+    file.write_text(re.sub(r"(?m)^data_dir = .*", 'data_dir = "copy"', before))
+    cluster.up()
+    assert cluster.post("a")[0] == 200
+    cluster.term("a")
+    file.write_text(before)
+    command = [sys.executable, "-m", "crowd.cli", "run", "-c", str(file)]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert (result.returncode, "has since run in its copy" in result.stderr) == (1, True)

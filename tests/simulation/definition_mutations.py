@@ -427,6 +427,16 @@ DEFINITIONS = (
         test="tests/unit/node/test_destination_edits.py::test_file_sends_no_backlog_to_void",
     ),
     Mutation(
+        "revision: an outdated directory starts", "no node returns to the original of its copied directory",
+        "crowd/storage/copied_directory.py", "continued_in=bytes(own)", 'continued_in=b""',
+        test="tests/unit/storage/test_copied_directory.py::test_original_is_refused_once_the_copy_has_run",
+    ),
+    Mutation(
+        "revision: cut settings pass", "a marked file loses no setting to a cut",
+        "crowd/node/truncated_files.py", " or outline.changes_marked_settings(previous)", "",
+        test="tests/unit/node/test_truncated_files.py::test_marker_protects_the_settings_that_need_a_restart",
+    ),
+    Mutation(
         "former: a late message is dropped", "a kept route's filter drops only what its own file admitted",
         "crowd/delivery/filter_scanner.py", "former is not None and consumer.replay_of is None", "False",
         test="tests/unit/delivery/test_selection_marks.py::test_former_filter_drops_a_late_message_only_if_its_own_file_had_it",

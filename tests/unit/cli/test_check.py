@@ -380,3 +380,8 @@ def test_json_lists_the_named_files_and_those_that_are_unusable(
 def test_summary_names_the_table(check):
     text = '[[consumer]]\nname = "a"\nurl = "postgresql://db/shop"\npostgresql.table = "leads"'
     assert "delivers all routes to postgresql://db, table leads\n" in check(text)[1]
+
+
+def test_unreadable_notify_url_fails_the_check_of_secrets_as_it_fails_a_start(check):
+    text = '[notify]\nurl = "env:CROWD_TEST_UNSET"'
+    assert (check(text)[0], check(text, "--secrets")[0]) == (0, 1)

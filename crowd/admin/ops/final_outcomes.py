@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from crowd.config.destinations import VOID, destination_of
 from crowd.delivery.restricted_letters import is_restricted
 from crowd.delivery.scheduling.outcome import (
     ConsumerResponse,
@@ -17,8 +18,9 @@ from crowd.model.message import Position
 from crowd.model.selector import UnreadableBodyError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
+    from crowd.config.settings import ConsumerSettings
     from crowd.delivery.scheduling.attempt_history import AttemptRecord
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
@@ -31,13 +33,16 @@ DETAIL_LENGTH_MAX: Final = 200
 
 
 def explain_settlement(
-    consumer_name: str, state: str, attempts: Sequence[AttemptRecord]
+    consumer_name: str,
+    state: str,
+    attempts: Sequence[AttemptRecord],
+    settings_of: Callable[[str], ConsumerSettings | None],
 ) -> WaitReason | None:
     """Return None if the message is still pending."""
     name = _other_recipient(attempts, None) or consumer_name
     if state == "delivered":
         answer = f": {describe_result(attempts[-1].result)[:DETAIL_LENGTH_MAX]}" if attempts else ""
-        do = f"If the message seems to be missing, search the logs of {name} for the message ID, which every delivery includes"
+        do = _search_advice(name, settings_of(name))
         return WaitReason("delivered", f"delivered to {name}" + answer, do)
     if state == "rejected":
         why = "the upstream rejected the request and the client received that response, so the request will not be retried or replayed"
@@ -45,8 +50,17 @@ def explain_settlement(
         return WaitReason("rejected", why, do)
     if state == "settled":
         detail = f"no longer pending for {name}: it was delivered, skipped, purged or filtered (crowd does not record which)"
-        return WaitReason("settled", detail, f"Search the logs of {name} for the message ID")
+        return WaitReason("settled", detail, _search_advice(name, settings_of(name)))
     return None
+
+
+def _search_advice(name: str, settings: ConsumerSettings | None) -> str:
+    destination = settings and destination_of(settings.url)
+    if destination is VOID:
+        return f"The `url` of {name} is now `void:`, which discards every message"
+    if destination:
+        return f"If the message seems to be missing, look for its ID in {destination.name}; every record includes it"
+    return f"If the message seems to be missing, search the logs of {name} for the message ID, which every delivery includes"
 
 
 def explain_filtering(

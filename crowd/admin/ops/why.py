@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from crowd.admin.leader_queries import StatusQueryClient
+    from crowd.config.settings import ConsumerSettings
     from crowd.delivery.dispatcher import Dispatcher
     from crowd.delivery.scheduling.attempt_history import AttemptRecord
     from crowd.ledger.dead_letters import DeadLetterEntry
@@ -204,6 +205,11 @@ class MessageDeliveryExplainer:
             is_own = False
         return consumer_status_of(ledger, consumer, position) if is_own else None
 
+    def _settings_of(self, name: str) -> ConsumerSettings | None:
+        ledger = self.engine.ledger
+        found = ledger.consumer_id(name)
+        return None if found is None else ledger.consumers[found].settings
+
     def _explain_for_consumer(
         self,
         consumer: ConsumerId,
@@ -223,7 +229,7 @@ class MessageDeliveryExplainer:
             reason: WaitReason | None = explain_letter(ledger, status.name, letter, attempts)
         else:
             reason = explain_filtering(ledger, consumer, position, state, message)
-            reason = reason or explain_settlement(status.name, state, attempts)
+            reason = reason or explain_settlement(status.name, state, attempts, self._settings_of)
         if reason is None:
             queried = MessageWithAttempts(position, position, attempts)
             if letter is not None:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from crowd.admin.ops.final_outcomes import explain_settlement
 from crowd.admin.ops.why import MessageDeliveryExplainer
+from crowd.config.loader import from_text
 from crowd.delivery.scheduling.attempt_history import AttemptHistory, AttemptRecord, count_attempts
 from crowd.model.command import PauseOrResumeConsumer, RemoveConsumer, ReplayDeadLetters
 from tests.unit.waiting.test_results_table import AUDIT, Site, response
@@ -48,3 +50,17 @@ def test_count_includes_the_attempts_whose_records_were_evicted():
     for number in range(1, 13):
         history.record(1, 1, AttemptRecord(0.0, response(500), is_delivered=number == 12))
         assert count_attempts(history.attempts_for(1)[1]) == number
+
+
+@pytest.mark.parametrize("state", ["delivered", "settled"])
+@pytest.mark.parametrize(
+    ("table", "advice"),
+    [
+        ('url = "http://crm"', "search the logs of crm"),
+        ('url = "postgresql://db/shop"\npostgresql.table = "leads"', "in PostgreSQL"),
+        ('url = "void:"', "discards every message"),
+    ],
+)
+def test_advice_names_the_place_that_received_the_message(table, advice, state):
+    (consumer,) = from_text(f'[[consumer]]\nname = "crm"\n{table}', "f").consumer_settings
+    assert advice in explain_settlement("crm", state, (), {"crm": consumer}.get).do

@@ -303,7 +303,6 @@ class Node(Service):
             token = load_or_create_token(node.directory)
         except FatalError as error:
             self._exit_on_fatal_error(error)
-        record_location(node.directory)
         if self._pid_file is not None:
             self._pid_file.write()
         for text in (node.admin, *(parse_listener(text).endpoint for text in node.http)):
@@ -331,6 +330,7 @@ class Node(Service):
         gate.start()
         self.ingress.delay_accepting(gate.opened)
         self.ingress.startService()
+        record_location(node.directory)  # a start that failed on its ports marks nothing
         if self._notifier is not None:
             overview = self._admin.overview
             self._notifier.start(overview.poll_alerts, overview.local_route_alerts)

@@ -432,6 +432,11 @@ DEFINITIONS = (
         test="tests/unit/storage/test_copied_directory.py::test_original_is_refused_once_the_copy_has_run",
     ),
     Mutation(
+        "revision: an incomplete copy starts", "a copy has every log entry of its original",
+        "crowd/storage/copied_directory.py", "_last_entry(original) <= _last_entry(own)", "True",
+        test="tests/unit/storage/test_copied_directory.py::test_copy_that_lacks_entries_is_refused",
+    ),
+    Mutation(
         "revision: cut settings pass", "a marked file loses no setting to a cut",
         "crowd/node/truncated_files.py", " or outline.changes_marked_settings(previous)", "",
         test="tests/unit/node/test_truncated_files.py::test_marker_protects_the_settings_that_need_a_restart",

@@ -26,6 +26,7 @@ from crowd.config.loader import load_file
 from crowd.config.shared_file import NO_SELECTION, NodeSelection
 from crowd.model.errors import CrowdError, TruncatedLogError
 from crowd.model.units import format_count
+from crowd.storage.copied_directory import require_newest_copy
 from crowd.storage.journal import DiskFileSystem
 from crowd.storage.journal.metadata_file import FILE_NAME as METADATA_FILE
 from crowd.storage.repair.audit import audit_node
@@ -123,6 +124,7 @@ def recover_cluster_from_surviving_node(
             f"{directory} contains no node data. Use the configuration file and --data-dir that the surviving node ran with"
         )
     lock_data_directory(directory).close()
+    require_newest_copy(str(directory))
     with _open_survivor(configuration, report, confirm if allow_partial else None) as node:
         journal, state = node.journal, node.replay_log()
         members = new_cluster_peer_addresses(

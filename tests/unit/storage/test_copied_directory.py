@@ -11,14 +11,13 @@ from twisted.logger import capturedLogs, formatEvent
 from crowd.model.errors import ConfigurationError
 from crowd.storage.copied_directory import FILE_NAME, record_location, require_newest_copy
 from crowd.storage.journal.filesystem import DiskFileSystem
-from crowd.storage.journal.metadata_file import JournalMetadata, create_metadata
 from crowd.storage.journal.opening import LOCK_NAME
+from crowd.storage.repair.offline_node import OfflineNode
 
 
-def create_journal(directory, journal_id):
-    directory.mkdir()
-    metadata = JournalMetadata(journal_id * 16, "shop", "a")
-    create_metadata(DiskFileSystem(), str(directory), metadata).file.close()
+def append_entry(directory):
+    with OfflineNode(str(directory), cluster="shop", node="a") as node:
+        node.append_entries([(b"\x01", node.journal.last_index + 1, 1)])
 
 
 def start(directory):
@@ -31,7 +30,7 @@ def start(directory):
 
 @pytest.fixture
 def old(tmp_path):
-    create_journal(directory := tmp_path / "old", b"1")
+    append_entry(directory := tmp_path / "old")
     assert not start(directory)
     return directory
 
@@ -65,12 +64,65 @@ def test_moved_directory_marks_nothing(old, leaves):
     if leaves == "a link":
         old.symlink_to(moved)
     elif leaves == "another journal":
-        create_journal(old, b"2")
+        append_entry(old)
     assert not start(moved)
     require_newest_copy(str(old))
 
 
+def test_copy_that_lacks_entries_is_refused(old, new):
+    append_entry(old)
+    with pytest.raises(ConfigurationError, match=f"lacks the latest log entries of {old}"):
+        start(new)
+    (new / FILE_NAME).unlink()
+    assert not start(new)
+    assert not start(old)
+
+
+def test_every_older_copy_is_refused_with_the_name_of_the_newest(old, new):
+    sibling = shutil.copytree(old, old.with_name("sibling"))
+    start(new)
+    start(newest := shutil.copytree(new, old.with_name("newest")))
+    for each in (old, new, sibling):
+        with pytest.raises(ConfigurationError, match=f"its copy {newest};"):
+            start(each)
+
+
+def test_copy_in_the_wrong_direction_is_refused(old, new):
+    start(new)
+    shutil.copytree(old, new, dirs_exist_ok=True)
+    with pytest.raises(ConfigurationError, match="overwritten with an outdated copy"):
+        start(new)
+
+
+def test_copy_starts_after_a_crash_between_the_two_writes(old, new):
+    copied = (new / FILE_NAME).read_bytes()
+    start(new)
+    (new / FILE_NAME).write_bytes(copied)
+    assert "No node starts there" in start(new)
+
+
+def test_copy_of_an_original_that_is_now_damaged_starts_with_a_warning(old, new):
+    next(old.glob("*.segment")).write_bytes(b"x")
+    assert "may have messages that the other lacks" in start(new)
+
+
+def test_data_that_was_moved_one_level_too_deep_is_refused(old):
+    (outer := old.with_name("outer")).mkdir()
+    inner = shutil.move(old, outer)
+    with pytest.raises(ConfigurationError, match=f"moved or copied into {inner}"):
+        require_newest_copy(str(outer))
+
+
+def test_data_that_was_set_aside_or_has_its_own_node_is_ignored(old):
+    require_newest_copy(str(old.parent))
+    aside = old.rename(old.with_name("aside"))
+    old.mkdir()
+    shutil.move(aside, old)
+    require_newest_copy(str(old))
+
+
 def test_original_that_is_in_use_can_restart(old, new):
+    append_entry(old)
     with closing(DiskFileSystem().lock(f"{old}/{LOCK_NAME}")):
         assert "cannot be marked" in start(new)
     assert not start(old)

@@ -299,7 +299,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "mark: any file's counts", "a new filter drops no message of an old file",
-        "crowd/config/selection_marks.py", "return _digest(consumer) in value", "return bool(value)",
+        "crowd/config/selection_marks.py", "return _digest(consumer, filter_text) in value", "return bool(value)",
         test="tests/unit/delivery/test_selection_marks.py::test_rollout_keeps_only_the_messages_of_another_or_unknown_file",
     ),
     Mutation(

@@ -12,11 +12,14 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 WrittenKeys: TypeAlias = dict[str, tuple[str, ...]]
-"""By route or consumer, its dotted keys in the order of the file. If `END_MARKER` ends the file, its entry has `Outline.settings`."""
+"""By route or consumer, its dotted keys in the order of the file. `END_MARKER` has an entry if it ends the file."""
 
 END_MARKER: Final = "# end"
 INNER_MARKER: Final = f"inner {END_MARKER}"
 """The entry of a file that ends with the marker, and also has it on an earlier line."""
+
+_SETTINGS: Final = "settings"
+"""The first entry of a file that ends with the marker, which has `Outline.settings`."""
 
 _NAME_KEYS: Final = {"route": "path", "consumer": "name"}
 _DOTTED_KEY: Final = r"""(?:[\w.\- \t]|"[^"\n]*"|'[^'\n]*')++"""
@@ -39,7 +42,7 @@ class Outline(NamedTuple):
     """A digest of the tables other than routes and consumers, most of which the file's hash omits."""
 
     def changes_marked_settings(self, previous: WrittenKeys) -> bool:
-        return any(each != self.settings for each in previous.get(END_MARKER, ()))
+        return any(each != self.settings for each in previous.get(_SETTINGS, ()))
 
     def lost_keys(self, previous: WrittenKeys) -> list[str]:
         """Return the keys that the last table has lost, if a cut can explain that."""
@@ -72,7 +75,7 @@ def outline_of(text: str, content: dict[str, Any]) -> Outline:
     others = {name: table for name, table in content.items() if name not in _NAME_KEYS}
     settings = sha256(json.dumps(others, sort_keys=True, default=str).encode()).hexdigest()
     if split_end_marker(text)[1]:
-        keys[END_MARKER], label = [settings], END_MARKER
+        keys, label = {_SETTINGS: [settings], **keys, END_MARKER: []}, END_MARKER
         if sum(each.strip() == END_MARKER for each in text.splitlines()) > 1:
             keys[INNER_MARKER] = []
     return Outline({x: tuple(keys[x]) for x in keys if x}, label, settings)

@@ -86,6 +86,7 @@ def test_marker_protects_the_settings_that_need_a_restart(refuses, kept, lost):
     complete = CRM + kept + lost
     assert refuses(complete + "\n# end", CRM + kept)
     assert not refuses(complete + "\n# end", CRM + kept + "\n# end")
+    assert not refuses(complete + "\n# end", CRM + AUDIT + kept + "\n# end")
     assert not refuses(complete + "\n# end", complete)
 
 

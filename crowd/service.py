@@ -51,7 +51,7 @@ from crowd.model.errors import (
     SecretUnreadableError,
 )
 from crowd.node import gc_tuning, reactor_patch
-from crowd.node.config_record import ConfigRecord
+from crowd.node.config_record import ConfigRecord, read_written_keys
 from crowd.node.config_sync import ConfigFileProposer
 from crowd.node.config_warnings import ConfigMonitor
 from crowd.node.delivery_starter import DeliveryStarter
@@ -74,7 +74,7 @@ from crowd.node.startup_refusals import require_safe_start
 from crowd.node.startup_signals import signals_ignored
 from crowd.node.systemd import SystemdNotifier
 from crowd.node.traffic_monitor import TrafficMonitor
-from crowd.node.truncated_files import require_complete_since_last_load
+from crowd.node.truncated_files import removed_marker_warnings, require_complete_since_last_load
 from crowd.peers.dialer import client_endpoint
 from crowd.peers.transport import PeerTransport
 from crowd.producers.handshakes import challenge_responders_by_route
@@ -310,6 +310,9 @@ class Node(Service):
         self.dispatcher.startService()  # type: ignore[no-untyped-call]  # Twisted's
         self.dispatcher.start_watchdog()
         self._config.start()
+        last_keys = read_written_keys(DiskFileSystem(), node.directory)
+        for warning in removed_marker_warnings(last_keys, self._configuration):
+            self._log.warn("configuration warning: {warning}", warning=warning)
         self._record.set_written_keys(self._reload.loaded.outline.keys)
         self._record.set_config_path(str(self._reload.path or ""))
         self._config_monitor.start()

@@ -69,7 +69,7 @@ from crowd.node.restart_settings import (
     require_no_unguarded_interval,
 )
 from crowd.node.short_secrets import short_secret_warnings
-from crowd.node.truncated_files import require_complete_file
+from crowd.node.truncated_files import removed_marker_warnings, require_complete_file
 from crowd.node.unset_variables import new_default_warnings, require_no_changing_default
 from crowd.node.value_warnings import changed_value_warnings
 from crowd.producers.shared_keys import inherit_kept_keys, kept_keys
@@ -237,7 +237,8 @@ class ConfigReloader:
             require_complete_file(checked, self.loaded.outline.keys, self.recorded_files())
             read = checked.configuration
             require_no_changing_default(read, self.recorded_files())
-            require_no_unguarded_interval(old, read)
+            lost_auth = [*lost_auth_warnings(required_auth(old), read), *found.opened]
+            require_no_unguarded_interval(old, read, lost_auth)
             effective = msgspec.structs.replace(
                 read, **{section: getattr(old, section) for section in RESTART_ONLY_SECTIONS}
             )
@@ -251,11 +252,12 @@ class ConfigReloader:
         except ConfigurationError as error:
             return await self._reject(error)
         self._file, self._details = read, []
+        for warning in removed_marker_warnings(self.loaded.outline.keys, read):
+            self._warn(warning)
         self.record_keys(checked.outline.keys)
         self.loaded, self.failure = checked._replace(configuration=effective), None
         for warning in startup_warnings(checked):
             self._log.warn("configuration warning: {warning}", warning=warning)
-        lost_auth = [*lost_auth_warnings(required_auth(old), read), *found.opened]
         replaced_apis = list(replaced_api_warnings(listed_apis(old), read))
         # `crowd.node.definition_log` logs these when the table applies.
         discards = list(discarding_edit_warnings(old.consumers, read.consumers))
@@ -386,7 +388,7 @@ def require_essential_parts(
     """
     for part in old.essential_parts:
         if part not in new.essential_parts:
-            remedy = "restart the node"
+            remedy = "restart the node; its data must be that of the same cluster and node"
             if ROUTES_PART in old.essential_parts and ROUTES_PART not in new.essential_parts:
                 remedy = f'add a [[route]] with path = "{CATCH_ALL_PATH}"'
             problem = (

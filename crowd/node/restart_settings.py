@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from crowd.model.errors import ConfigurationError
-from crowd.node.auth_warnings import lost_auth_warnings, required_auth
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from crowd.config.configuration import Configuration
+    from crowd.config.node_tables import NodeSettings
 
 RESTART_ONLY_SECTIONS: Final = ("node", "cluster", "limits", "notify")
 
@@ -33,9 +34,6 @@ _KEYS: Final = {
     "acknowledge_within_s": "ack_timeout",
 }
 """Configuration keys of the fields whose names differ from their keys."""
-
-_LISTENER_GUARDS: Final = frozenset({"node.listen", "node.tls"})
-"""A private address or a client certificate can take the place of a route's checks."""
 
 
 def changed_keys_needing_restart(old: Configuration, new: Configuration) -> Iterator[str]:
@@ -62,12 +60,30 @@ def data_dir_warnings(running: Configuration, file: Configuration) -> Iterator[s
         )
 
 
-def require_no_unguarded_interval(running: Configuration, file: Configuration) -> None:
+def require_no_unguarded_interval(
+    running: Configuration, file: Configuration, lost_checks: Iterable[str]
+) -> None:
     """Raise ConfigurationError if a route would lose a check now, and its replacement may need a restart."""
-    pending = sorted(_LISTENER_GUARDS.intersection(changed_keys_needing_restart(running, file)))
-    if pending and (lost := next(lost_auth_warnings(required_auth(running), file), "")):
+    pending = list(_stricter_listeners(running.node, file.node))
+    if pending and (lost := next(chain(lost_checks, _new_networks(running, file)), "")):
         problem = (
-            f"{lost} in this file, and the change of {' and '.join(pending)} applies only after a restart, "
-            "so the route would be open until then. Nothing was changed; restart the node instead"
+            f"{lost}, but the change of {' and '.join(pending)} applies only after a restart, "
+            "so the current listener would admit those requests until then. Nothing was changed; restart the node instead"
         )
         raise ConfigurationError((problem,))
+
+
+def _stricter_listeners(old: NodeSettings, new: NodeSettings) -> Iterator[str]:
+    """Yield the changes that can take the place of a route's checks: another address, or client certificates."""
+    if {*old.http} - {*new.http}:
+        yield "node.listen"
+    before, after = (x and (x.client_authority, x.client_certificate) for x in (old.tls, new.tls))
+    if new.tls and new.tls.client_authority and before != after:
+        yield "node.tls"
+
+
+def _new_networks(running: Configuration, file: Configuration) -> Iterator[str]:
+    before = {each.path: each.allow_from for each in running.policies}
+    for each in file.policies:
+        if (old := before.get(each.path)) and (added := {*(each.allow_from or ())} - {*old}):
+            yield f"route {each.path} now allows {min(added)}"

@@ -65,6 +65,12 @@ def require_complete_file(
     raise ConfigurationError((_describe_cut(found),))
 
 
+def removed_marker_warnings(previous: WrittenKeys, config: Configuration) -> Iterator[str]:
+    """Warn, because a longer file that is cut where the previous one had the marker looks the same."""
+    if END_MARKER in previous and not config.has_end_marker:
+        yield f"the file no longer ends with `{END_MARKER}`, so the node no longer requires that line. Unless you removed it, the file is truncated: load the complete one"
+
+
 def _describe_cut(found: str) -> str:
     return (
         f"found {found}, so the file may be truncated; expected the complete file. "

@@ -152,7 +152,8 @@ def _open_or_create_metadata(
         metadata_file.file.close()
         raise DataDirectoryError(
             f"{directory}: found the journal of node {metadata.node!r} of cluster "
-            f"{metadata.cluster!r}; expected node {node!r} of cluster {cluster!r}"
+            f"{metadata.cluster!r}; expected node {node!r} of cluster {cluster!r}. "
+            "Stored data keeps both names, so restore `node.name` and `[cluster]`, or correct `node.data_dir`"
         )
     return metadata_file
 

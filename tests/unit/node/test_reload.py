@@ -16,6 +16,7 @@ from crowd.cli.cluster_files.new_cluster import write_cluster_files
 from crowd.config.loader import load_file, load_with_defaults_and_warnings
 from crowd.model.errors import ConfigurationError
 from crowd.model.warning import ConfigWarning, WarningKind
+from crowd.node.config_edits import record_entry
 from crowd.node.reload import ConfigReloader
 
 FILE = """
@@ -409,12 +410,36 @@ def test_new_data_dir_gets_the_advice_to_move_the_data(node, file):
     assert advice in str(node.reload.file_warnings(["single"]))
 
 
-@pytest.mark.parametrize("removes_guard", [True, False])
-def test_route_keeps_its_guard_until_a_private_listener_replaces_it(file, removes_guard):
-    guarded = FILE.replace('"/leads"', '"/leads"\nallow_from = ["10.0.0.0/8"]')
-    file.write_text(guarded)
+KEYED = f'[[route]]\npath = "/<path:rest>"\n[[route.key]]\nname = "p"\nsha256 = ["{"a" * 64}"]\n'
+ALLOWED = '[[route]]\npath = "/b"\nallow_from = ["10.0.0.0/8"]\n'
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "opens"),
+    [
+        (ALLOWED, '[[route]]\npath = "/b"\n', True),
+        (ALLOWED, ALLOWED.replace("10.0.0.0/8", "0.0.0.0/0"), True),
+        (KEYED, KEYED + '[[route]]\npath = "/b"\n', True),
+        (ALLOWED, ALLOWED + MORE, False),
+    ],
+)
+@pytest.mark.parametrize("kept_listener", ["", ', "tcp:2104"'])
+def test_route_keeps_its_guard_until_a_private_listener_replaces_it(
+    file, before, after, opens, kept_listener
+):
+    file.write_text(f"{FILE}{before}# end")
     node = Node(file)
-    edited = FILE if removes_guard else guarded + MORE
-    file.write_text(edited.replace("[node]", '[node]\nlisten = "10.0.0.1:2104"'))
-    assert ("restart the node instead" in str(node.reload_and_log())) == removes_guard
-    assert bool(node.used) != removes_guard
+    listen = f'[node]\nlisten = ["10.0.0.1:2105"{kept_listener}]'
+    file.write_text(f"{FILE}{after}# end".replace("[node]", listen))
+    is_refused = opens and not kept_listener
+    assert ("restart the node instead" in str(node.reload_and_log())) == is_refused
+    assert bool(node.used) != is_refused
+
+
+def test_removal_of_the_end_marker_warns(file):
+    file.write_text(FILE + "# end")
+    node = Node(file)
+    node.reload.recorded_files = lambda: [record_entry(node.reload.loaded.configuration)]
+    file.write_text(FILE)
+    assert "no longer ends with `# end`" in str(node.reload_and_log())
+    assert "no longer ends" not in str(node.reload_and_log())

@@ -22,7 +22,7 @@ from twisted.logger import Logger
 from crowd.model.errors import ConfigurationError, CorruptDataError, DataDirectoryError
 from crowd.storage.atomic_file import Durability, replace_file
 from crowd.storage.journal import metadata_file
-from crowd.storage.journal.filesystem import DiskFileSystem
+from crowd.storage.journal.filesystem import DiskFileSystem, ReadOnlyFileSystem
 from crowd.storage.journal.opening import LOCK_NAME
 from crowd.storage.journal.recovery import recover
 
@@ -56,6 +56,11 @@ def record_location(directory: str) -> None:
         _log.warn("cannot write {path}: {error}", path=own / FILE_NAME, error=error)
 
 
+def forget_location(directory: Path) -> None:
+    """Call when a directory gets other data than its record describes."""
+    (directory / FILE_NAME).unlink(missing_ok=True)
+
+
 def _misplaced_data(own: Path) -> str:
     """Describe the result of ``mv OLD NEW`` with an existing NEW. Data that was set aside or runs there passes."""
     if os.path.lexists(own / metadata_file.FILE_NAME):
@@ -79,21 +84,19 @@ def _later_copy(own: Path) -> str:
 
 
 def _later_original(own: Path) -> str:
-    """Pass a copy whose original is in use, as in a rehearsal."""
     original = _original_of(own)
     if original is None or _read(original).continued_in == bytes(own):
         return ""
     if newest := _follow_copies(original):
         return _describe_outdated(own, newest)
     try:
-        DiskFileSystem().lock(f"{original}/{LOCK_NAME}").close()
         if _last_entry(original) <= _last_entry(own):
             return ""
-    except (OSError, CorruptDataError, DataDirectoryError):
+    except (OSError, CorruptDataError):
         return ""  # `_mark_as_outdated` warns
     return (
         f"a copy that lacks the latest log entries of {original}; expected a copy that was made after the node "
-        f"stopped. Empty it, and copy again. To use it anyway, as in a rehearsal, delete {own / FILE_NAME}"
+        f"stopped. Copy again, to an empty directory. To use it anyway, as in a rehearsal, delete {own / FILE_NAME}"
     )
 
 
@@ -122,17 +125,19 @@ def _original_of(own: Path) -> Path | None:
     """Return the directory that `own` is a new copy of, if that still has the journal."""
     if not (path := _read(own).path):
         return None
-    other, disk = Path(os.fsdecode(path)), DiskFileSystem()
+    other, disk = Path(os.fsdecode(path)), ReadOnlyFileSystem()
     try:
         ids = {metadata_file.read_metadata(disk, str(each)).journal_id for each in (other, own)}
         return other if len(ids) == 1 and not other.samefile(own) else None
+    except PermissionError:
+        return other  # it may have
     except (OSError, CorruptDataError):
         return None
 
 
 def _last_entry(directory: Path) -> tuple[int, int]:
     """Return its term and the next index, by which Raft compares logs. Reads only unindexed segments."""
-    disk, path = DiskFileSystem(), str(directory)
+    disk, path = ReadOnlyFileSystem(), str(directory)
     found = recover(disk, path, metadata_file.read_metadata(disk, path), sys.maxsize)
     return found.terms.last_term, found.tail.next_index
 

@@ -43,7 +43,7 @@ def test_node_does_not_return_to_the_original_of_its_copied_directory(cluster):
     assert cluster.post("a")[0] == 200
     cluster.term("a")
     file.write_text(before)
-    for arguments in (["run", "-c"], ["recover", "--yes"]):
+    for arguments in (["run", "-c"], ["recover", "--yes"], ["repair", "--config"]):
         command = [sys.executable, "-m", "crowd.cli", *arguments, str(file)]
         result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
         assert (result.returncode, "has since run in its copy" in result.stderr) == (1, True)

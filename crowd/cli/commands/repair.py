@@ -46,6 +46,7 @@ from crowd.model.units import format_count
 from crowd.raft.membership import decode_raft_config
 from crowd.storage.checkpoints.files import FILE_NAME_PATTERN, RECEIVED_SUFFIX
 from crowd.storage.checkpoints.format import Checkpoint, CheckpointVerifier
+from crowd.storage.copied_directory import require_newest_copy
 from crowd.storage.dead_letters.sqlite import find_corruption
 from crowd.storage.journal import DiskFileSystem
 from crowd.storage.journal.metadata_file import FILE_NAME as METADATA_FILE
@@ -286,6 +287,7 @@ class DataDirectoryRepairer:
                 + _MISSING_MESSAGES
             )
         if not self.corruption.fatal and not force:
+            require_newest_copy(str(self._directory))
             raise CrowdError(
                 f"{self._directory}: the node can start with this data; pass --force to quarantine it anyway"
             )

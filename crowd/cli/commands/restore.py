@@ -30,6 +30,7 @@ from crowd.config.shared_file import NO_SELECTION, NodeSelection
 from crowd.model.errors import CrowdError, UsageError
 from crowd.storage.checkpoints.files import RECEIVED_SUFFIX
 from crowd.storage.cluster_name import rename_in_checkpoints
+from crowd.storage.copied_directory import forget_location
 from crowd.storage.journal import DiskFileSystem
 from crowd.storage.journal.metadata_file import FILE_NAME as METADATA_FILE
 from crowd.storage.journal.opening import LOCK_NAME
@@ -290,6 +291,7 @@ def _staging_directory(directory: Path) -> Iterator[Path]:
         stack.callback(shutil.rmtree, part, ignore_errors=True)
         disk.make_directory(str(part))
         yield part
+        forget_location(directory)
         for path in part.iterdir():
             if path.name not in {METADATA_FILE, LOCK_NAME}:
                 path.replace(directory / path.name)

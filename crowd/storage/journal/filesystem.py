@@ -154,3 +154,11 @@ class DiskFileSystem:
         with suppress(OSError):
             os.pwrite(descriptor, b"%-20d\n" % os.getpid(), 0)
         return DiskFile(descriptor)
+
+
+class ReadOnlyFileSystem(DiskFileSystem):
+    """Opens files without write access, for a directory that may not allow it."""
+
+    def open(self, path: str, *, create: bool = False) -> DiskFile:
+        assert not create
+        return DiskFile(os.open(path, os.O_RDONLY | os.O_CLOEXEC))

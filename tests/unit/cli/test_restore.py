@@ -83,6 +83,12 @@ def test_interrupted_restore_leaves_nothing_that_starts(lost):
     assert main(["recover", "--show", lost.file]) == 0
 
 
+def test_restore_removes_the_mark_of_an_outdated_directory(lost):
+    (lost.directory / "location.json").write_text('{"continued_in": "L2E="}')
+    assert main(["restore", lost.backup, lost.file]) == 0
+    assert main(["recover", "--show", lost.file]) == 0
+
+
 @pytest.mark.parametrize(("cluster", "status"), [("a", 0), ("staging", 1)])
 def test_backup_from_before_a_single_node_was_grown_is_accepted(lost, tmp_path, cluster, status):
     log = [entry(2, BootstrapCluster(cluster, A, MEMBERS[:1], 1)), *LOG[1:]]

@@ -121,8 +121,14 @@ def test_data_that_was_set_aside_or_has_its_own_node_is_ignored(old):
     require_newest_copy(str(old))
 
 
-def test_original_that_is_in_use_can_restart(old, new):
+def test_copy_is_compared_with_an_original_that_is_in_use(old, new):
     append_entry(old)
+    lock = DiskFileSystem().lock(f"{old}/{LOCK_NAME}")
+    with closing(lock), pytest.raises(ConfigurationError, match="lacks the latest"):
+        start(new)
+
+
+def test_original_that_is_in_use_can_restart(old, new):
     with closing(DiskFileSystem().lock(f"{old}/{LOCK_NAME}")):
         assert "cannot be marked" in start(new)
     assert not start(old)

@@ -229,7 +229,8 @@ def _service_alerts(name: str, checks: Sequence[ReadinessCheck]) -> Iterator[Ale
 
 def _file_alert(name: str, check: ReadinessCheck) -> Alert:
     title = f"Node {name} failed to reload its configuration file"
-    do, command = "Fix the file, then send the node SIGHUP to reload it", "crowd check FILE"
+    do = "Fix the file, then send the node SIGHUP to reload it, unless its log advises a restart"
+    command = "crowd check FILE"
     if check.warning is WarningKind.RELOAD_NEEDS_UPGRADE:
         do = "Once every member is upgraded and connected, send the node SIGHUP to reload the file"
         command = "crowd status"

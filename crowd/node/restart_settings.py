@@ -74,12 +74,15 @@ def require_no_unguarded_interval(
 
 
 def _stricter_listeners(old: NodeSettings, new: NodeSettings) -> Iterator[str]:
-    """Yield the changes that can take the place of a route's checks: another address, or client certificates."""
+    """Yield the changes that can take the place of a route's checks: another address, client certificates, or other rules for addresses and hosts."""
     if {*old.http} - {*new.http}:
         yield "node.listen"
     before, after = (x and (x.client_authority, x.client_certificate) for x in (old.tls, new.tls))
     if new.tls and new.tls.client_authority and before != after:
         yield "node.tls"
+    for field in ("trusted_proxies", "proxy_field", "balancers", "hosts"):
+        if getattr(old, field) != getattr(new, field):
+            yield f"node.{_KEYS.get(field, field)}"
 
 
 def _new_networks(running: Configuration, file: Configuration) -> Iterator[str]:

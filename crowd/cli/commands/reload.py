@@ -179,7 +179,7 @@ def _find_running_nodes(directory: str | None) -> tuple[list[int], list[int]]:
         raise CrowdError(
             f"found no running node with its data in {', '.join(map(str, data_dirs))}; run this "
             "command on the node's machine, as its user or as root, and pass --directory or a PID. "
-            "After an edit of `data_dir`, the node still runs in the previous directory"
+            "A node keeps the data directory that it started with, even if its file now has another"
         )
     folder = config_directory(directory)
     locks = filter(os.path.isfile, folder.glob(f"*/{LOCK_NAME}"))

@@ -443,3 +443,13 @@ def test_removal_of_the_end_marker_warns(file):
     file.write_text(FILE)
     assert "no longer ends with `# end`" in str(node.reload_and_log())
     assert "no longer ends" not in str(node.reload_and_log())
+
+
+@pytest.mark.parametrize("setting", ['trusted_proxies = ["127.0.0.1"]', 'allowed_hosts = ["a"]'])
+def test_allow_from_is_not_extended_before_the_rules_that_it_relies_on(file, setting):
+    file.write_text(FILE + ALLOWED)
+    node = Node(file)
+    edited = FILE + ALLOWED.replace('/8"', '/8", "127.0.0.0/24"')
+    file.write_text(edited.replace("[node]", f"[node]\n{setting}"))
+    assert "restart the node instead" in str(node.reload_and_log())
+    assert not node.used

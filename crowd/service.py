@@ -144,7 +144,8 @@ def makeService(options: PluginOptions) -> Service:  # noqa: N802  Twisted's nam
         checked = options.load_configuration()
         require_newest_copy(checked.configuration.node.directory)
         require_safe_start(checked.configuration, DiskFileSystem())
-        require_complete_since_last_load(checked, DiskFileSystem())
+        if path is not None:
+            require_complete_since_last_load(checked, DiskFileSystem())
         peer_certificates, producer_tls = load_credentials(checked.configuration, reactor)
         node_log = NodeLog.for_file(options.log_file(), checked.configuration.node.directory)
         return Node(

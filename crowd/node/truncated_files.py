@@ -74,7 +74,7 @@ def removed_marker_warnings(previous: WrittenKeys, config: Configuration) -> Ite
 def _describe_cut(found: str) -> str:
     return (
         f"found {found}, so the file may be truncated; expected the complete file. "
-        f"If it is complete, confirm that by ending it with the line `{END_MARKER}`"
+        f"If it is complete, confirm that by ending it with the line `{END_MARKER}`, which must not also come earlier"
     )
 
 
@@ -83,12 +83,14 @@ def cuts_on_new_disk(config: Configuration, ledger: Ledger) -> Iterator[str]:
     node, hashes, in_force = config.node.name, ledger.config_hash_by_node, ledger.revisions.in_force
     if config.has_end_marker or in_force is None or not replaces_or_joins(node, ledger):
         return
-    if config.file_hash == hashes.get(node, in_force.file_hash):
-        return
     member, marked = replaced_member(node, ledger), ledger.end_markers.members
+    # Even with the same hash, which omits most of the node's own settings.
     if node in marked or (marked and node not in hashes):
         yield _describe_cut(f"no final `{END_MARKER}`, which the previous file had")
-    elif config.last_table and config.file_hash not in hashes.values():
+    elif config.last_table and config.file_hash not in {
+        *hashes.values(),
+        hashes.get(node, in_force.file_hash),
+    }:
         yield from _cut_routes(config, member, ledger)
         yield from _cut_consumer(config, member, ledger)
 

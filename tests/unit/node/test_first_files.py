@@ -35,12 +35,14 @@ def restore(cluster):
 def test_restored_member_needs_the_marker(node):
     ledger = restore(set_last_line(start(CRM + AUDIT), END_MARKER))
     assert any(cuts_on_new_disk(parse(CRM, node), ledger))
-    assert not any(cuts_on_new_disk(parse(CRM + AUDIT, node), ledger))
+    unmarked = parse(CRM + AUDIT, node)
+    assert any(cuts_on_new_disk(unmarked, ledger)), "it may have lost its [node] table"
+    assert not any(cuts_on_new_disk(replace(unmarked, last_table=END_MARKER), ledger))
 
 
 def test_restore_says_that_the_node_may_not_start():
     ledger, lines = set_last_line(start(CRM + AUDIT), END_MARKER).ledger, []
-    report_definitions(parse(CRM + AUDIT), ledger, lines.append)
+    report_definitions(replace(parse(CRM + AUDIT), last_table=END_MARKER), ledger, lines.append)
     assert not lines
     report_definitions(parse(CRM), ledger, lines.append)
     assert "may be truncated" in lines[-1]

@@ -16,10 +16,11 @@ from unittest import mock
 
 import msgspec
 
+from crowd.cli.apply_plan import require_no_unintended_drop
 from crowd.config.loader import from_text
 from crowd.config.outline import END_MARKER
 from crowd.model.command import NO_FILE_HASH, ApplyConfig, RemoveConsumer
-from crowd.model.errors import ConfigurationError
+from crowd.model.errors import ConfigurationError, CrowdError
 from crowd.node.config_record import ConfigRecord
 from crowd.node.config_sync import ConfigFileProposer
 from crowd.node.startup_refusals import require_safe_start
@@ -592,6 +593,10 @@ class Files:
             is_unlogged = edition.hr_name not in {"", *leader.engine.ledger.producer_names.defined}
             if is_unlogged and edition.consumers[name].excludes_hr:
                 return  # `crowd consumer apply` refuses a name that is only in a withheld file
+            ledger = leader.engine.ledger
+            is_former = edition.hr_name in ledger.producer_names.former
+            if is_former and edition.consumers[name].excludes_hr and _needs_force(ledger, *tables):
+                return  # forcing the exclusion of a former name exposes the current one, as it warns
             command = ApplyConfig(leader.name, NO_FILE_HASH, (), tables)
             world.at(world.now, leader.engine.try_propose, command, owner=leader)
 
@@ -738,6 +743,15 @@ class Files:
 
 def _table_of(edition, name):
     return next(each for each in load(edition.text()).consumers if each.name == name)
+
+
+def _needs_force(ledger, table):
+    effects = {table.name: ledger.effects_of_command(table)}
+    try:
+        require_no_unintended_drop(effects, has_routes=False, routes_digest=None)
+    except CrowdError:
+        return True
+    return False
 
 
 def _is_logged(process):

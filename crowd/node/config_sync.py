@@ -34,7 +34,7 @@ from crowd.node.foreign_selections import routes_with_foreign_selections
 from crowd.node.lasting_conflicts import find_conflicts
 from crowd.node.opened_methods import exemption_warnings
 from crowd.node.previous_file import awaits_first_file
-from crowd.node.recent_positions import RecentPositions
+from crowd.node.recent_positions import LogProgress, RecentPositions
 from crowd.node.restored_node import RestoredNode, early_file_objections
 from crowd.node.revision_proposer import RevisionProposer
 from crowd.node.route_gate import (
@@ -55,6 +55,7 @@ if TYPE_CHECKING:
 
     from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
+    from crowd.model.command import SessionId
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import ConfigRecord, RouteShape
     from crowd.replica.engine import RaftEngine
@@ -95,6 +96,7 @@ class ConfigFileProposer:
         self._are_objections_current = False
         self._restored = RestoredNode(record)
         self._recent = RecentPositions()
+        self._judged: tuple[SessionId | None, LogProgress] | None = None
         self._members: set[str] = set()
         self._awaited: list[str] = []
         self._withheld_files: dict[str, tuple[bytes, int]] = {}
@@ -168,8 +170,22 @@ class ConfigFileProposer:
             for each in found if found != self._objections else ():
                 self._log.error("this node withholds its file: {reason}", reason=str(each))
             self._objections, self._are_objections_current, self._broken = found, True, None
+            self._judged = self._engine.proposer.session, self._progress()
             self._record.set_objections(self.configuration.file_hash, found)
         return self._objections
+
+    def _progress(self) -> LogProgress:
+        ledger = self._engine.ledger
+        return LogProgress(self._engine.clock.seconds(), ledger.log_time_us, ledger.last_position)
+
+    def _expire_approval(self) -> None:
+        """Judge a file again while it is not logged, because a backlog may have formed since."""
+        if self._judged is None or self._objections or self.is_file_applied():
+            return
+        session, progress = self._judged
+        if session != self._engine.proposer.session or not progress.is_recent_at(self._progress()):
+            self._judged = None
+            self._forget_broken_promises()
 
     def holds_delivery(self) -> bool:
         """Return whether a restored cluster has only the backup's definitions, which may be outdated."""
@@ -201,7 +217,7 @@ class ConfigFileProposer:
         engine, ledger = self._engine, self._engine.ledger
         now = Moment(
             max(engine.wall_us(), ledger.log_time_us),
-            self._recent.last_old_position(engine.clock.seconds(), ledger.last_position),
+            self._recent.last_old_position(self._progress()),
         )
         is_first = awaits_first_file(ledger) or configuration.node.name in self.awaited_members()
         # An edit between a restore and the start is the way to give its backlog another table.
@@ -409,7 +425,8 @@ class ConfigFileProposer:
             self._awaited = awaited  # one that lost its disk is still a member
             self._forget_broken_promises()
         if self._is_caught_up:
-            self._recent.on_applied(self._engine.clock.seconds(), self._engine.ledger.last_position)
+            self._recent.on_applied(self._progress())
+            self._expire_approval()
         if self._engine.ledger.members.keys() != self._members:  # a removal takes a file with it
             self._members = set(self._engine.ledger.members)
             self._forget_broken_promises()

@@ -12,7 +12,7 @@ class FilesKeepBacklogs(Check):
 
     def __init__(self, checks):
         super().__init__(checks)
-        self._oldest, self._asked = {}, set()
+        self._oldest, self._logged_by, self._asked = {}, {}, set()
 
     def polled(self, process):
         config, ledger = getattr(process, "config", None), process.engine.ledger
@@ -24,7 +24,10 @@ class FilesKeepBacklogs(Check):
             return
         now_s = process.engine.clock.seconds()
         for position in ledger.pending_positions(consumer, 0, 1):
-            if now_s - self._oldest.setdefault((process, position), now_s) > RECENT_S:
+            age_s = now_s - self._oldest.setdefault((process, position), now_s)
+            # A lagging node sees it late, but its log shows the age.
+            age_us = ledger.log_time_us - self._logged_by.setdefault(position, ledger.log_time_us)
+            if max(age_s, age_us / 1e6) > RECENT_S:
                 self._asked.add(process)
                 edited = load(edition.text() + '\ntransform.no = "json:/no"', process.name)
                 if not any("has a backlog" in x.cause for x in config.objections_to(edited)):

@@ -34,8 +34,18 @@ DEFINITIONS = (
     ),
     Mutation(
         "backlog: every message is recent", "only a command discards a backlog",
-        "crowd/node/recent_positions.py", " if now_s - at_s < RECENT_S", "",
+        "crowd/node/recent_positions.py", "return age_s < RECENT_S", "return True",
         profile="files", seeds=50,
+    ),
+    Mutation(
+        "backlog: a missed message is recent", "a lagging node discards no backlog",
+        "crowd/node/recent_positions.py", "(now.log_time_us - self.log_time_us) / 1_000_000", "0",
+        test="tests/unit/node/test_discarded_backlogs.py::test_lagging_member_judges_its_file_by_the_backlog_that_it_missed",
+    ),
+    Mutation(
+        "backlog: a file is judged once", "a file that waits for a quorum discards no later backlog",
+        "crowd/node/config_sync.py", "            self._expire_approval()\n", "",
+        test="tests/unit/node/test_discarded_backlogs.py::test_lagging_member_judges_its_file_by_the_backlog_that_it_missed",
     ),
     Mutation(
         "restriction: no member is awaited", "a table waits for the restriction that it relies on",

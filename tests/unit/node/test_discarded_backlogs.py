@@ -178,3 +178,18 @@ def test_edit_between_a_restore_and_the_start_applies_to_the_backlog(has_record)
     cluster = rebuild(with_backlog(start(file(WIDE))), file(WIDE), has_record, edited=file(NARROW))
     assert cluster.ledger.consumers[1].definition == parse(file(NARROW)).consumers[0]
     assert "has a backlog" in objection(cluster, file('transform.c = "json:/c"'))
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_lagging_member_judges_its_file_by_the_backlog_that_it_missed(is_paused):
+    cluster = start(file()).run(2)
+    lagging, leader = min({*cluster.proposers} - {cluster.leader}), cluster.leader
+    cluster.wires.partition(lagging)
+    cluster.reload(lagging, file(NARROW))
+    assert not cluster.proposers[lagging].objections()
+    if is_paused:
+        assert cluster.engines[leader].try_propose(PauseOrResumeConsumer(1, "pause"))
+    post(cluster, leader, "/a")
+    cluster.run(0.2 if is_paused else 3).wires.heal()
+    assert cluster.run(5).ledger.consumers[1].settings.transform == "original"
+    assert deliver(cluster).sync().ledger.consumers[1].settings.transform != "original"

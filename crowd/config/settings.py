@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from crowd.model.definition import EgressRules, url_origin
+from crowd.model.header_classes import is_event_attribute
 from crowd.model.message_filter import MessageFilter
 from crowd.model.url_scheme import is_http_url
 
@@ -250,6 +251,24 @@ class ConsumerSettings(ServiceSettings, frozen=True, kw_only=True):
         if not (self.filter or self.exclude):
             return None
         return MessageFilter(self.filter or (), self.exclude or ())
+
+    @property
+    def queue_headers(self) -> frozenset[str]:
+        """The lowercase names of the request headers that a queue or table receives."""
+        names = QUEUE_HEADERS if self.forward_headers is None else self.forward_headers
+        return frozenset(map(str.lower, names))
+
+    @property
+    def queues_event_attributes(self) -> bool:
+        """Whether a queue or table receives all attributes of a CloudEvent.
+
+        Like its content type, they say what the body is. A consumer that lists some gets only those.
+        """
+        names = self.queue_headers
+        is_default = "content-type" in names and not any(
+            is_event_attribute(x.encode()) for x in names
+        )
+        return is_default or self.format != "request"
 
     @property
     def is_http(self) -> bool:

@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from crowd.config.destinations import with_default_schema_omitted
+from crowd.config.destinations import destination_of, with_default_schema_omitted
+from crowd.config.destinations.kafka import KAFKA, parse_brokers
 from crowd.model.url_spelling import normalized_url
 
 if TYPE_CHECKING:
@@ -57,7 +58,7 @@ class Fingerprint(NamedTuple):
         options = settings.amqp, settings.kafka, settings.postgresql, settings.sqs
         account = settings.auth, settings.headers, settings.tls.certificate
         return cls(
-            frozenset(normalized_url(each).partition("://")[2] for each in urls),
+            frozenset(x for each in urls for x in _instances(each)),
             target,
             msgspec.json.encode((address, options, account), order="deterministic"),
             msgspec.json.encode(settings.message_filter, order="deterministic"),
@@ -79,6 +80,12 @@ class Fingerprint(NamedTuple):
         if not self.has_address_of(other):
             return Resemblance.NONE
         return Resemblance.ADDRESS_AND_FILTER if has_filter else Resemblance.ADDRESS
+
+
+def _instances(url: str) -> list[str]:
+    if destination_of(url) is KAFKA:
+        return [f"{host.lower()}:{port}" for host, port in parse_brokers(url)]
+    return [normalized_url(url).partition("://")[2]]
 
 
 def resemblance(old: ConsumerSettings, new: ConsumerSettings) -> Resemblance:

@@ -13,15 +13,16 @@ from msgspec.structs import replace
 
 from crowd.config.codec import decode_consumer, encode_consumer
 from crowd.config.consumer_table import toml_values
-from crowd.config.destinations import destination_of, is_void
+from crowd.config.destinations import is_void
 from crowd.config.selector_uses import consumer_selectors
 from crowd.ledger.dead_letter_retention import EXPIRY_NOTICE_US
 from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.filter_rollouts import takes_route
 from crowd.model.definition import CONSUMERS_MAX
+from crowd.model.header_classes import is_event_attribute
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from crowd.config.settings import ConsumerSettings
     from crowd.model.definition import ConsumerDefinition
@@ -46,6 +47,7 @@ _DISCARDING: Final = {
     "when_full",
 }
 _OMITTING: Final = {"batch", "batch.format", "forward_headers", "transform"}
+_EVENT_ATTRIBUTES: Final = "all attributes of an event"
 
 
 @lru_cache(2 * CONSUMERS_MAX)
@@ -104,9 +106,21 @@ def discarding_options(current: ConsumerDefinition, table: ConsumerDefinition) -
         keys.discard("when_full")
     if is_void(decode_consumer(table)) and not is_void(decode_consumer(current)):
         keys.add("url")
+    return sorted((keys - _OMITTING).union(_omitting_options(current, table)))
+
+
+def _omitting_options(current: ConsumerDefinition, table: ConsumerDefinition) -> Iterator[str]:
     old, new = (_limited_parts(decode_consumer(each)) for each in (current, table))
-    omitting = (key for key in new if key not in old or _omits(old[key], new[key]))
-    return sorted((keys - _OMITTING).union(omitting))
+    if "batch" in old:  # it has no request's headers
+        old["forward_headers"] = old["batch"]
+        if "batch" in new:
+            new.pop("forward_headers", None)
+    yield from (key for key in new if key not in old or _omits(old[key], new[key]))
+    headers = new.get("batch", new.get("forward_headers"))
+    if "transform" not in new and headers is not None:
+        read = (x.partition("header:") for x in old.get("transform", ()))
+        if _beyond({name.lower() for source, _, name in read if not source}, headers):
+            yield "transform"
 
 
 def options_discarding_backlog(
@@ -130,7 +144,12 @@ def omits_parts(keys: Iterable[str]) -> bool:
 def _omits(old: set[str], new: set[str]) -> bool:
     """Allow another name for a path variable, which `crowd.node.variable_edits` judges."""
     before, after = ({x for x in each if x.startswith("path:")} for each in (old, new))
-    return bool(old - before - new) or len(after) < len(before)
+    return bool(_beyond(old - before, new)) or len(after) < len(before)
+
+
+def _beyond(parts: set[str], other: set[str]) -> set[str]:
+    has_events = _EVENT_ATTRIBUTES in other
+    return {x for x in parts - other if not (has_events and is_event_attribute(x.encode()))}
 
 
 def deletes_unsent_messages(current: ConsumerDefinition, table: ConsumerDefinition) -> bool:
@@ -154,7 +173,7 @@ def may_lose_messages(current: ConsumerDefinition, table: ConsumerDefinition) ->
 def revealing_options(current: ConsumerDefinition, table: ConsumerDefinition) -> list[str]:
     """Return the options by which `table` may send a part of a request that `current` withholds."""
     old, new = (_limited_parts(decode_consumer(each)) for each in (current, table))
-    return [key for key in old if key not in new or not new[key] <= old[key]]
+    return [key for key in old if key not in new or _beyond(new[key], old[key])]
 
 
 def widening_options(current: ConsumerDefinition, table: ConsumerDefinition) -> set[str]:
@@ -166,15 +185,18 @@ def _limited_parts(consumer: ConsumerSettings) -> dict[str, set[str]]:
     """Return the values that are sent, by each option that withholds all others."""
     parts = {}
     if consumer.batch and consumer.is_http:  # a queue or table gets the same records in a batch
-        parts["batch"] = {"attributes"} if consumer.batch.format == "cloudevents" else set[str]()
+        parts["batch"] = (
+            {_EVENT_ATTRIBUTES} if consumer.batch.format == "cloudevents" else set[str]()
+        )
     if isinstance(consumer.transform, dict):
         parts["transform"] = {
             str(x) for key, x in consumer_selectors(consumer) if key == "transform"
         }
-    if consumer.forward_headers is not None or destination_of(consumer.url) is not None:
-        parts["forward_headers"] = {x.lower() for x in consumer.forward_headers or ()} - {
-            "content-type"
-        }
+    if not consumer.is_http:
+        events = [_EVENT_ATTRIBUTES] if consumer.queues_event_attributes else []
+        parts["forward_headers"] = {*consumer.queue_headers, *events}
+    elif consumer.forward_headers is not None:
+        parts["forward_headers"] = {"content-type", *map(str.lower, consumer.forward_headers)}
     return parts
 
 

@@ -98,8 +98,8 @@ def _known_headers(consumer: ConsumerSettings) -> set[str]:
         has_events |= consumer.batch.format == "cloudevents"
     else:
         options = {"transform", "order"}  # the ordering key is the record's key
-        known |= {name.lower() for name in consumer.forward_headers or QUEUE_HEADERS}
-        has_events |= "content-type" in known and not _lists_event_attribute(consumer)
+        known |= consumer.queue_headers
+        has_events |= consumer.queues_event_attributes
     known |= {
         each.name
         for option, each in consumer_selectors(consumer)

@@ -12,13 +12,12 @@ from urllib.parse import unquote_to_bytes
 
 import msgspec
 
-from crowd.config.settings import QUEUE_HEADERS
 from crowd.delivery.formats.cloudevents import EVENT_CONVERTER_BY_FORM
 from crowd.delivery.formats.cloudevents_parser import binary_event_attributes
 from crowd.delivery.scheduling.order import ALL, OrderingKeyExtractor
 from crowd.http.client.header_templates import HeaderNames, HeaderTemplateCache
 from crowd.http.client.request import to_origin_form
-from crowd.model.header_classes import is_event_attribute, is_reserved
+from crowd.model.header_classes import is_reserved
 from crowd.model.message import producer_name, verified_claims, verified_user
 from crowd.model.message_view import work_left_for
 from crowd.model.units import format_timestamp
@@ -92,11 +91,8 @@ class _HeaderLayout(msgspec.Struct, frozen=True):
 class QueueRecordEncoder:
     def __init__(self, settings: ConsumerSettings) -> None:
         """Set up a consumer's record encoding; raise ValueError if its ``order`` is invalid."""
-        forwarded = settings.forward_headers
         self._order = OrderingKeyExtractor.from_settings(settings)
-        passed = {
-            name.lower().encode() for name in (QUEUE_HEADERS if forwarded is None else forwarded)
-        }
+        passed = {name.encode() for name in settings.queue_headers}
         # Content-Encoding and crowd's own headers are sent as attributes.
         as_headers = {name for name in passed if not is_reserved(name)} - {b"content-encoding"}
         self._default_charset = settings.default_charset
@@ -104,13 +100,7 @@ class QueueRecordEncoder:
         self._layouts = HeaderTemplateCache(
             partial(_build_layout, as_headers, is_event=self._to_event is not None)
         )
-        # Like its content type, an event's attributes say what the body is. A consumer that lists
-        # some of them gets only those.
-        self._adds_event_attributes = (
-            self._to_event is None
-            and b"content-type" in passed
-            and not any(map(is_event_attribute, passed))
-        )
+        self._adds_event_attributes = self._to_event is None and settings.queues_event_attributes
 
     def encode(self, message: Message, metadata: DeliveryMetadata) -> QueueRecord:
         key = ALL if self._order.by == "all" else self._order.unhashed_ordering_key(message)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.config.loader import load_with_defaults_and_warnings
+from crowd.ledger.renames import Resemblance, resemblance
 from crowd.model.errors import ConfigurationError
 from crowd.node.config_edits import digest_tables
 from crowd.node.discarding_edits import discarding_edit_notes
@@ -15,6 +16,7 @@ from tests.unit.node.test_route_edits import route
 
 ROUTE = route("/k")
 BATCH = "[consumer.batch]\n"
+HTTP_BATCH = BATCH + 'format = "ndjson"'
 VOID = '[[consumer]]\nname = "shop"\nurl = "void:"\n'
 HTTP = VOID.replace("void:", "http://shop")
 QUEUE = VOID.replace("void:", "amqp://broker") + 'amqp.queue = "leads"\n'
@@ -28,8 +30,9 @@ def inserting(table="leads", more="", name="shop"):
 def refusal(cluster, tables):
     """Return why the file is refused while a message is pending."""
     post(cluster, "a", "/k")
+    edited = parse(ROUTE + tables)
     try:
-        cluster.run(3).proposers["a"].require_no_objection(parse(ROUTE + tables))
+        cluster.run(3).proposers["a"].require_no_objection(edited)
     except ConfigurationError as error:
         return str(error)
     return ""
@@ -39,7 +42,8 @@ def refusal(cluster, tables):
     ("old", "is_refused"), [(inserting(), False), (QUEUE, False), (HTTP, True)]
 )
 def test_only_an_http_batch_omits_parts_of_a_backlog(old, is_refused):
-    assert bool(refusal(start(ROUTE + old), old + BATCH)) == is_refused
+    batch = BATCH if old != HTTP else HTTP_BATCH
+    assert bool(refusal(start(ROUTE + old), old + batch)) == is_refused
 
 
 @pytest.mark.parametrize("old", [inserting(), QUEUE, HTTP])
@@ -94,3 +98,39 @@ def test_status_says_that_a_table_keeps_one_of_two_rows():
     ledger = start(ROUTE + inserting(more=MAIL) + inserting(more=NOTE, name="b")).ledger
     (warning,) = duplicate_warnings(list(ledger.non_replay_consumers()), (), (), ledger)
     assert "keeps only the first row" in warning.why
+
+
+FROM_HEADER = 'transform.tenant = "header:X-Tenant"\n'
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "option"),
+    [
+        ("", 'forward_headers = ["X-Trace"]', "forward_headers"),
+        ("", "forward_headers = []", "forward_headers"),
+        ("", 'forward_headers = ["Content-Type", "ce-type"]', "forward_headers"),
+        ("", 'forward_headers = ["Content-Type", "X-Trace"]', ""),
+        ('forward_headers = ["Content-Type", "ce-type"]', "", ""),
+        (FROM_HEADER, "", "transform"),
+        (FROM_HEADER, 'forward_headers = ["Content-Type", "x-tenant"]', ""),
+        ('transform.id = "json:/id"', "", ""),
+    ],
+)
+def test_file_takes_no_header_from_the_records_of_a_backlog(old, new, option):
+    found = refusal(start(ROUTE + inserting(more=old)), inserting(more=new))
+    assert f"its new {option} could discard" in found if option else not found
+
+
+def test_http_batch_has_no_header_to_lose_to_a_queue():
+    assert not refusal(start(ROUTE + HTTP + HTTP_BATCH), QUEUE)
+
+
+@pytest.mark.parametrize(
+    ("brokers", "is_same"), [("k2,k1", True), ("K1:9092,k2,k3", True), ("k3", False)]
+)
+def test_topic_keeps_its_address_while_it_keeps_a_broker(brokers, is_same):
+    tables = (
+        VOID.replace("void:", f"kafka://{x}") + 'kafka.topic = "t"' for x in ("k1,k2", brokers)
+    )
+    old, new = (parse(each).consumer_settings[0] for each in tables)
+    assert (resemblance(old, new) >= Resemblance.ADDRESS) == is_same

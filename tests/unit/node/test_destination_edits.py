@@ -8,6 +8,7 @@ from crowd.config.loader import load_with_defaults_and_warnings
 from crowd.ledger.renames import Resemblance, resemblance
 from crowd.model.errors import ConfigurationError
 from crowd.node.config_edits import digest_tables
+from crowd.node.config_warnings import ConfigMonitor
 from crowd.node.discarding_edits import discarding_edit_notes
 from crowd.node.duplicate_consumers import duplicate_warnings
 from tests.unit.node.configured_cluster import parse
@@ -134,3 +135,12 @@ def test_topic_keeps_its_address_while_it_keeps_a_broker(brokers, is_same):
     )
     old, new = (parse(each).consumer_settings[0] for each in tables)
     assert (resemblance(old, new) >= Resemblance.ADDRESS) == is_same
+
+
+def test_withheld_file_blames_no_consumer_of_the_logged_one():
+    cluster = roll_out(start(ROUTE + HTTP + inserting(name="old")), ROUTE + HTTP)
+    post(cluster, "a", "/k")
+    cluster.run(3).restart("a", ROUTE + VOID).run(5)
+    (warning,) = ConfigMonitor(cluster.engines["a"], cluster.proposers["a"]).refusals()
+    assert "responds 503" in warning.why
+    assert "consumer old" not in warning.why

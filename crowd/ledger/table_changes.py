@@ -104,9 +104,12 @@ def discarding_options(current: ConsumerDefinition, table: ConsumerDefinition) -
     keys = {*filter(may_discard, altering_options(current, table))}
     if decode_consumer(table).when_full != "skip":
         keys.discard("when_full")
-    if is_void(decode_consumer(table)) and not is_void(decode_consumer(current)):
-        keys.add("url")
-    return sorted((keys - _OMITTING).union(_omitting_options(current, table)))
+    keys -= _OMITTING
+    if not is_void(decode_consumer(current)):
+        keys.update(
+            ["url"] if is_void(decode_consumer(table)) else _omitting_options(current, table)
+        )
+    return sorted(keys)
 
 
 def _omitting_options(current: ConsumerDefinition, table: ConsumerDefinition) -> Iterator[str]:
@@ -185,9 +188,8 @@ def _limited_parts(consumer: ConsumerSettings) -> dict[str, set[str]]:
     """Return the values that are sent, by each option that withholds all others."""
     parts = {}
     if consumer.batch and consumer.is_http:  # a queue or table gets the same records in a batch
-        parts["batch"] = (
-            {_EVENT_ATTRIBUTES} if consumer.batch.format == "cloudevents" else set[str]()
-        )
+        has_events = consumer.batch.format == "cloudevents" or consumer.format != "request"
+        parts["batch"] = {_EVENT_ATTRIBUTES} if has_events else set[str]()
     if isinstance(consumer.transform, dict):
         parts["transform"] = {
             str(x) for key, x in consumer_selectors(consumer) if key == "transform"

@@ -226,7 +226,7 @@ def _discard_objection(discard: Discard) -> Objection:
     name, keys = discard.consumer, ", ".join(discard.options)
     command = "If the change is meant for them, run `crowd consumer apply` with the table, and then load the file"
     if "forward_headers" in discard.options:
-        command += ". A queue or table gets only the headers in `forward_headers`, and Content-Type"
+        command += ". A queue or table gets only the headers in `forward_headers`. To keep its default, list Content-Type and no `ce-` header"
     if discard.letter:
         state = "pending" if discard.letter.target else discard.letter.state
         kind = "unconfirmed copies" if state == "unconfirmed" else "dead letters"

@@ -144,3 +144,13 @@ def test_withheld_file_blames_no_consumer_of_the_logged_one():
     (warning,) = ConfigMonitor(cluster.engines["a"], cluster.proposers["a"]).refusals()
     assert "responds 503" in warning.why
     assert "consumer old" not in warning.why
+
+
+def test_batch_keeps_the_attributes_that_its_format_sends():
+    events = 'format = "cloudevents-structured"\n'
+    assert "could discard" in refusal(start(ROUTE + HTTP + events + HTTP_BATCH), HTTP + HTTP_BATCH)
+
+
+def test_void_has_no_parts_to_lose_or_gain():
+    assert not refusal(start(ROUTE + VOID), HTTP + HTTP_BATCH)
+    assert "its new url could" in refusal(start(ROUTE + HTTP), VOID)

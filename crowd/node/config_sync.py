@@ -27,7 +27,7 @@ from crowd.node.config_edits import (
 )
 from crowd.node.config_record import FileDigests
 from crowd.node.definition_log import DefinitionChangeLogger
-from crowd.node.discarding_edits import Moment
+from crowd.node.discarding_edits import Moment, proposal_discards_messages
 from crowd.node.edit_selector import PROPOSAL, EditSelector
 from crowd.node.file_warnings import warnings_since
 from crowd.node.foreign_selections import routes_with_foreign_selections
@@ -142,6 +142,9 @@ class ConfigFileProposer:
         engine.applier.remove_hooks.append(self._forget_broken_promises)
         engine.installer.installed_hooks.append(self._forget_broken_promises)
         engine.proposer.route_gate = self.route_gate
+        engine.discards_messages = lambda x: proposal_discards_messages(
+            x, engine.ledger, self._now()
+        )
         self._revisions.start()
 
     def require_no_objection(self, configuration: Configuration) -> None:
@@ -161,6 +164,7 @@ class ConfigFileProposer:
         """Return the reasons why this node withholds its file, and log them when they change."""
         if self.is_file_applied() or not self._is_caught_up:
             return []
+        self._expire_approval()
         if not self._are_objections_current:
             own, ledger = self.configuration, self._engine.ledger
             found = self.objections_to(own)
@@ -178,14 +182,17 @@ class ConfigFileProposer:
         ledger = self._engine.ledger
         return LogProgress(self._engine.clock.seconds(), ledger.log_time_us, ledger.last_position)
 
+    def _now(self) -> Moment:
+        now_us = max(self._engine.wall_us(), self._engine.ledger.log_time_us)
+        return Moment(now_us, self._recent.last_old_position(self._progress()))
+
     def _expire_approval(self) -> None:
         """Judge a file again while it is not logged, because a backlog may have formed since."""
-        if self._judged is None or self._objections or self.is_file_applied():
+        if self._judged is None or self._objections:
             return
         session, progress = self._judged
         if session != self._engine.proposer.session or not progress.is_recent_at(self._progress()):
-            self._judged = None
-            self._forget_broken_promises()
+            self._are_objections_current = False
 
     def holds_delivery(self) -> bool:
         """Return whether a restored cluster has only the backup's definitions, which may be outdated."""
@@ -214,11 +221,7 @@ class ConfigFileProposer:
         if logged and files[0].file_hash != logged.file_hash:
             # The record lost that file, so any option may be left over.
             files = FileDigests(logged.file_hash, {x: b"" for x, _ in logged.tables}), *files
-        engine, ledger = self._engine, self._engine.ledger
-        now = Moment(
-            max(engine.wall_us(), ledger.log_time_us),
-            self._recent.last_old_position(self._progress()),
-        )
+        ledger, now = self._engine.ledger, self._now()
         is_first = awaits_first_file(ledger) or configuration.node.name in self.awaited_members()
         # An edit between a restore and the start is the way to give its backlog another table.
         is_meant = is_first and configuration.file_hash == self._edits.startup_hash
@@ -426,7 +429,6 @@ class ConfigFileProposer:
             self._forget_broken_promises()
         if self._is_caught_up:
             self._recent.on_applied(self._progress())
-            self._expire_approval()
         if self._engine.ledger.members.keys() != self._members:  # a removal takes a file with it
             self._members = set(self._engine.ledger.members)
             self._forget_broken_promises()

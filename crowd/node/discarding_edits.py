@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.codec import decode_consumer
 from crowd.config.destinations import is_void
-from crowd.ledger.revisions import consumer_label
+from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.ledger.table_changes import (
     discarding_options,
     may_discard,
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.dead_letters import DeadLetterEntry
+    from crowd.model.command import ProposeRevision
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
 
@@ -56,10 +57,34 @@ def find_discards(
     config: Configuration, ledger: Ledger, since_logged: Sequence[FileDigests], now: Moment
 ) -> Iterator[Discard]:
     edited = edited_tables(since_logged)
-    tables = {x.name: x for x in config.consumers if consumer_label(x.name) in edited}
+    tables = (x for x in config.consumers if consumer_label(x.name) in edited)
+    return _discards_by(tables, config.node.name, ledger, now)
+
+
+def proposal_discards_messages(proposal: ProposeRevision, ledger: Ledger, now: Moment) -> bool:
+    """Repeat its sender's check on the leader, because messages may have arrived while it travelled.
+
+    This counts no table that the sender would not, or the sender would repeat the proposal in vain.
+    """
+    revisions, node = ledger.revisions, proposal.node
+    if ledger.ids.origins and node not in ledger.config_hash_by_node:
+        return False  # a file may be meant for a restored backlog
+    edited = {*proposal.edited}
+    if (logged := revisions.files.get(node)) and logged.journal_id == proposal.journal_id:
+        digests = revisions.digests_of(node)
+        own = ((consumer_label(x.name), digest_consumer(x)) for x in proposal.consumers)
+        edited = {label for label, digest in own if digests.get(label) != digest}
+    tables = (x for x in proposal.consumers if consumer_label(x.name) in edited)
+    return any(_discards_by(tables, node, ledger, now))
+
+
+def _discards_by(
+    edited: Iterable[ConsumerDefinition], node: str, ledger: Ledger, now: Moment
+) -> Iterator[Discard]:
+    tables = {each.name: each for each in edited}
     for consumer in ledger.non_replay_consumers():
         table = tables.get(consumer.definition.name, consumer.definition)
-        if changes_nothing(table, consumer, config.node.name, ledger):
+        if changes_nothing(table, consumer, node, ledger):
             continue
         is_rollback = ledger.revisions.was_in_force(table)
         keys = options_discarding_backlog(consumer.definition, table, is_rollback=is_rollback)

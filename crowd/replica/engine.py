@@ -124,6 +124,8 @@ class RaftEngine(Service):
         self.leader_hooks: list[Callable[[], None]] = []
         """Called when the term, role or leader changes. They run in the middle of a tick, so they
         should only schedule work."""
+        self.discards_messages: Callable[[ProposeRevision], bool] = lambda _: False
+        """Whether a member's file would now discard a backlog or dead letters."""
         self.ledger = Ledger()
         self.log_clock = EntryTimestampClock()
         self.formats = LogFormatNegotiator(member.node, self.ledger)
@@ -432,7 +434,9 @@ class RaftEngine(Service):
         """
         if not self._may_hold_stale_attempt(command, sender_index):
             changed_index = max(self.applier.last_definition_index, self.installer.restored_index)
-            is_behind = sender_index < changed_index
+            is_behind = sender_index < changed_index or (
+                isinstance(command, ProposeRevision) and self.discards_messages(command)
+            )
             self._append_command(command, encoded_command, is_sender_behind=is_behind)
         # Also if it was dropped: the follower resends it once it has applied the log up to here.
         self._last_forwarded[peer] = self.journal.last_index + self.raft.buffered_proposal_count

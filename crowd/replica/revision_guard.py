@@ -57,8 +57,8 @@ def command_for_revision(
 ) -> ApplyConfig | None:
     """Return what to log for `proposal`, or None while `unapplied` entries may change its effect.
 
-    `is_sender_behind` means that the member checked its file before it knew the last such entry. It
-    checks and proposes the file again once it does.
+    `is_sender_behind` means that the member checked its file before it knew the last such entry, or
+    the messages that the file would discard. It checks the file again once it does, and may propose it again.
     """
     if ledger.is_void_revision(proposal):
         return proposal

@@ -43,8 +43,13 @@ DEFINITIONS = (
         test="tests/unit/node/test_discarded_backlogs.py::test_lagging_member_judges_its_file_by_the_backlog_that_it_missed",
     ),
     Mutation(
+        "backlog: the leader trusts a delayed file", "a file in transit discards no later backlog",
+        "crowd/replica/engine.py", "and self.discards_messages(command)", "and False",
+        test="tests/unit/node/test_discarded_backlogs.py::test_delayed_file_discards_no_backlog_that_formed_meanwhile",
+    ),
+    Mutation(
         "backlog: a file is judged once", "a file that waits for a quorum discards no later backlog",
-        "crowd/node/config_sync.py", "            self._expire_approval()\n", "",
+        "crowd/node/config_sync.py", "        self._expire_approval()\n", "",
         test="tests/unit/node/test_discarded_backlogs.py::test_lagging_member_judges_its_file_by_the_backlog_that_it_missed",
     ),
     Mutation(
@@ -433,7 +438,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a backlog goes to void", "no file discards a backlog",
-        "crowd/ledger/table_changes.py", 'keys.add("url")', "pass",
+        "crowd/ledger/table_changes.py", '["url"] if is_void', "[] if is_void",
         test="tests/unit/node/test_destination_edits.py::test_file_sends_no_backlog_to_void",
     ),
     Mutation(

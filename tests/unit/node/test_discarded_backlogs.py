@@ -193,3 +193,27 @@ def test_lagging_member_judges_its_file_by_the_backlog_that_it_missed(is_paused)
     cluster.run(0.2 if is_paused else 3).wires.heal()
     assert cluster.run(5).ledger.consumers[1].settings.transform == "original"
     assert deliver(cluster).sync().ledger.consumers[1].settings.transform != "original"
+
+
+@pytest.mark.parametrize("is_reverted", [False, True])
+def test_delayed_file_discards_no_backlog_that_formed_meanwhile(is_reverted):
+    cluster = start(file()).run(2)
+    slow, leader = min({*cluster.proposers} - {cluster.leader}), cluster.leader
+    cluster.reload(slow, file(NARROW))
+    link = cluster.wires.queues[slow, leader]
+    cluster.run_until(lambda: any(b"json:/a" in repr(each).encode() for each in link))
+    delayed = [*link]
+    link.clear()
+    cluster.wires.partition(slow)
+    post(cluster, leader, "/a")
+    cluster.run(3)
+    if is_reverted:
+        cluster.reload(slow, file())
+    cluster.wires.heal()
+    cluster.wires.connect()
+    cluster.wires.queues[slow, leader].extendleft(delayed)
+    cluster.run(5)
+    assert not cluster.ledger.revisions.was_in_force(parse(file(NARROW)).consumers[0])
+    assert bool(cluster.proposers[slow].objections()) != is_reverted
+    transform = deliver(cluster).sync().ledger.consumers[1].settings.transform
+    assert (transform == "original") == is_reverted

@@ -144,7 +144,10 @@ class DeadLetterApi:
         body = self.auth.read_json_body(request, DeadLetterJobRequest, _EXAMPLE)
         letters, rate = self._parse_dead_letter_selection(body), _parse_rate(body.rate)
         job = self.letters.start_replay_job(letters, to=body.to, rate=rate, force=body.force)
-        return _job_started("replay", job, self.letters.job_warnings(letters, body.to))
+        warnings = self.letters.job_warnings(letters, body.to)
+        return _job_started(
+            "replay", job, [*warnings, *self.letters.discard_warnings(letters, body.to)]
+        )
 
     @route("POST", "/api/dead/purge", BAD_CHANGE)
     def start_purge_job(self, request: Any) -> Reply:

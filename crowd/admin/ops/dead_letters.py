@@ -16,6 +16,7 @@ from crowd.admin.ops.dead_letter_jobs import DeadLetterJob
 from crowd.admin.ops.proposals import require_cluster_bootstrapped
 from crowd.admin.ops.replay_risks import other_recipient_warnings
 from crowd.admin.ops.search_filter import matches_state_filter
+from crowd.config.destinations import is_void
 from crowd.delivery.replaced_consumers import would_deadlock_replay
 from crowd.model.errors import ChangeRefusedError, UnknownDeadLetterError
 from crowd.model.redirect_location import label_in_detail
@@ -259,6 +260,21 @@ class DeadLetterAdmin:
         if to is not None and owners - {recipient := get_consumer_id_or_raise(ledger, to)}:
             found += other_recipient_warnings(ledger.consumers[recipient].settings)
         return found
+
+    def discard_warnings(self, letters: DeadLetterSelection, to: str | None) -> list[str]:
+        """Warn of each recipient of a replay that keeps no message."""
+        ledger = self._ledger
+        ids = self._owners_of(letters) if to is None else {get_consumer_id_or_raise(ledger, to)}
+        recipients = (
+            ledger.consumers[each].settings for each in sorted(ids & ledger.consumers.keys())
+        )
+        return [
+            f"{each.name} delivers to void:, which discards these messages. If that is not intended, "
+            f"run `crowd consumer pause {each.name}`, correct its `url`, and use `crowd replay` "
+            "for those that are still in the log."
+            for each in recipients
+            if is_void(each)
+        ]
 
     def _owners_of(self, letters: DeadLetterSelection) -> set[ConsumerId]:
         ledger = self._ledger

@@ -54,6 +54,9 @@ class Letters:
     def job_warnings(self, letters, to):
         return [f"{to} ignores its routes"] if to else []
 
+    def discard_warnings(self, letters, to):
+        return [f"{to} discards them"] if to else []
+
     def start_replay_job(self, letters, *, to, rate, force):
         if self.refusal is not None:
             raise self.refusal
@@ -198,7 +201,7 @@ def test_letters_are_replayed_and_purged(send, letters):
     assert (status, json.loads(body)) == (202, {"asked": "replay", "order": 3})
     selection = {"consumer": "audit", "all": True, "reason": "age", "since": "1970-01-01T00:00:01Z"}
     *_, body = post(send, "/api/dead/replay", {**selection, "to": "other", "rate": "50/s"})
-    assert json.loads(body)["warnings"] == ["other ignores its routes"]
+    assert json.loads(body)["warnings"] == ["other ignores its routes", "other discards them"]
     assert post(send, "/api/dead/purge", {**selection, "state": "parked"})[0] == 202
     assert letters.calls == [
         ("replay", (7, 9), None, None),

@@ -745,6 +745,16 @@ def test_replay_to_a_recreated_consumer_warns_of_what_it_ignores(
     assert warning in text
 
 
+@pytest.mark.parametrize("selection", [(1,), DeadLetterFilter(consumer="first")])
+@pytest.mark.parametrize(("to", "warns"), [(None, True), ("first", True), ("second", False)])
+def test_replay_to_void_says_that_it_discards_the_messages(clock, selection, to, warns):
+    node = Node("second")
+    node.apply(ApplyConfig("a", NO_FILE_HASH, (), (definition("first", url="void:"),)))
+    node.make_letters(1, consumer=2)
+    found = DeadLetterAdmin(clock, node, None).discard_warnings(selection, to)
+    assert any("first delivers to void:" in each for each in found) == warns
+
+
 @pytest.mark.parametrize(("removed", "kept"), [(None, []), (True, [2]), (False, [1])])
 def test_job_can_separate_a_removed_consumer_from_its_successor(clock, removed, kept):
     node = Node("first")

@@ -11,7 +11,7 @@ from urllib.parse import unquote, urlsplit
 from crowd.config import options
 from crowd.config.codec import decode_upstream
 from crowd.config.definition_tables import warn_if_batching_loses_query_string
-from crowd.config.destinations import destination_of, keeps_first_copy, with_default_schema_omitted
+from crowd.config.destinations import describe_merging, destination_of, with_default_schema_omitted
 from crowd.config.table_reader import format_for_error, repeated_strings
 from crowd.model.definition import CONSUMERS_MAX, ROUTES_MAX, url_origin
 from crowd.model.route_order import contending_routes
@@ -109,24 +109,24 @@ def warn_if_consumer_serves_redirect_page(
                 break
 
 
-def warn_if_rows_compete(report: ConfigReport, consumers: Sequence[ConsumerSettings]) -> None:
-    """Warn of two consumers that insert different rows for one message into one table.
+def warn_if_copies_compete(report: ConfigReport, consumers: Sequence[ConsumerSettings]) -> None:
+    """Warn of two consumers with different copies of a message, of which their destination keeps one.
 
     Two different filters are assumed to select different messages.
     """
-    by_table = defaultdict[object, list["ConsumerSettings"]](list)
-    for each in filter(keeps_first_copy, consumers):
-        by_table[with_default_schema_omitted(each).delivery_target].append(each)
-    for group in by_table.values():
-        if pair := next((x for x in combinations(group, 2) if _insert_different_rows(*x)), None):
+    by_target = defaultdict[object, list["ConsumerSettings"]](list)
+    for each in filter(describe_merging, consumers):
+        by_target[with_default_schema_omitted(each).delivery_target].append(each)
+    for group in by_target.values():
+        if pair := next((x for x in combinations(group, 2) if _send_different_copies(*x)), None):
             first, second = (format_for_error(each.name) for each in pair)
             report.warnings.append(
-                f"consumers {first} and {second} insert the same messages into one table, with different content. "
-                "It keeps only the first row for each message. Merge them into one consumer, or use two tables"
+                f"consumers {first} and {second} send the same messages to one destination, with different content. "
+                f"{describe_merging(pair[0])}. Merge them into one consumer, or use two destinations"
             )
 
 
-def _insert_different_rows(one: ConsumerSettings, other: ConsumerSettings) -> bool:
+def _send_different_copies(one: ConsumerSettings, other: ConsumerSettings) -> bool:
     contents = [(x.transform, x.format, x.forward_headers) for x in (one, other)]
     if contents[0] == contents[1]:
         return False

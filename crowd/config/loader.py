@@ -290,7 +290,7 @@ def _parse_configuration(root: TableReader) -> Configuration:
     cross_checks.check_routes_that_relay_responses(report, routes, policies, consumers)
     all_routes = (*routes, *pass_through)
     cross_checks.warn_if_consumer_serves_redirect_page(report, all_routes, policies, consumers)
-    cross_checks.warn_if_rows_compete(report, consumers)
+    cross_checks.warn_if_copies_compete(report, consumers)
     access_tables.warn_if_batches_drop_users(report, routes, consumers)
     cross_checks.check_table_counts(report, len(routes) + len(pass_through), len(consumers))
     notify = definition_tables.read_notify_table(root)

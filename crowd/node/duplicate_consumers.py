@@ -12,7 +12,7 @@ from itertools import chain
 from operator import or_
 from typing import TYPE_CHECKING, Final
 
-from crowd.config.destinations import is_void, keeps_first_copy
+from crowd.config.destinations import describe_merging, is_void
 from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.renames import Fingerprint, Resemblance, replaces, resemblance
 from crowd.ledger.table_changes import altering_options
@@ -147,11 +147,9 @@ def _duplicate_consumer_warning(
         if paths:
             title = f"{older} and {newer} may deliver messages twice"
             why += f"; only {name} gets {abbreviate_names(paths)}"
-    if keeps_first_copy(kept.settings):
-        title = f"{older} and {newer} insert into one table"
-        why += (
-            ". The table keeps only the first row for each message, whatever fields the other has"
-        )
+    if merging := describe_merging(kept.settings):
+        title = f"{older} and {newer} share a destination that keeps one copy"
+        why += f". {merging}, whatever fields the other has"
     if may_exclude_more(removed.definition, kept.definition):
         do = f"keep {surplus} if the destination needs messages that the filter of {kept.settings.name} drops, and no other consumer sends them. Otherwise {do}"
     if own_paths[surplus]:

@@ -57,6 +57,16 @@ def keeps_first_copy(consumer: ConsumerSettings) -> bool:
     return destination is not None and destination.keeps_first_copy
 
 
+def describe_merging(consumer: ConsumerSettings) -> str:
+    """Say that the destination discards a second consumer's copy of a message, or return ""."""
+    if keeps_first_copy(consumer):
+        return "The table keeps only the first row for each message"
+    destination = destination_of(consumer.url)
+    if destination is not None and destination.deduplicates(consumer):
+        return "The queue keeps only the first copy of each message"
+    return ""
+
+
 def with_default_schema_omitted(consumer: ConsumerSettings) -> ConsumerSettings:
     """Return settings that are equal for "leads" and "public.leads", which are usually one table."""
     if (table := consumer.postgresql.table) is None:

@@ -36,6 +36,7 @@ class DestinationType(msgspec.Struct, frozen=True):
     - ``feature_needing_log_format_3`` names what a consumer uses, other than an option, that
       requires version 3 of the Raft log's format, or returns "".
     - ``keeps_first_copy`` means that it discards any later message with the same ID, whatever its content.
+    - ``deduplicates`` returns whether it does so for a while, except for a replayed message.
     """
 
     name: str
@@ -49,6 +50,7 @@ class DestinationType(msgspec.Struct, frozen=True):
     needs_library: Callable[[ConsumerSettings], bool] = lambda _: True
     feature_needing_log_format_3: Callable[[ConsumerSettings], FeatureNameOrEmpty] = lambda _: ""
     keeps_first_copy: bool = False
+    deduplicates: Callable[[ConsumerSettings], bool] = lambda _: False
 
     @property
     def error_text_if_library_missing(self) -> str:

@@ -86,4 +86,5 @@ SQS: Final = DestinationType(
     "Amazon SQS", ("sqs",), "sqs://eu-central-1/123456789012/leads.fifo", parser_from_predicate(_URL.match),
     "sqs", _check_consumer_table, "botocore", "aws",
     uses_credential_chain, _feature_needing_log_format_3,
+    deduplicates=lambda consumer: parse_sqs_queue(consumer).is_fifo,
 )  # fmt: skip

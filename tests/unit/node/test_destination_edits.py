@@ -154,3 +154,21 @@ def test_batch_keeps_the_attributes_that_its_format_sends():
 def test_void_has_no_parts_to_lose_or_gain():
     assert not refusal(start(ROUTE + VOID), HTTP + HTTP_BATCH)
     assert "its new url could" in refusal(start(ROUTE + HTTP), VOID)
+
+
+def sending(name, queue, more):
+    return f'[[consumer]]\nname = "{name}"\nurl = "sqs://eu-central-1/123456789012/{queue}"\n{more}auth = {{ user = "A", password = "env:B" }}\n'
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "warns"),
+    [("a.fifo", "a.fifo", True), ("a.fifo", "b.fifo", False), ("a", "a", False)],
+)
+def test_check_and_status_say_that_a_fifo_queue_keeps_one_copy(tmp_path, first, second, warns):
+    text = ROUTE + sending("mail", first, MAIL) + sending("note", second, NOTE)
+    (tmp_path / "crowd.toml").write_text(text)
+    checked = load_with_defaults_and_warnings(tmp_path / "crowd.toml").warnings
+    assert any("keeps only the first copy" in each for each in checked) == warns
+    ledger = start(text).ledger
+    reported = duplicate_warnings(list(ledger.non_replay_consumers()), (), (), ledger)
+    assert any("keeps only the first copy" in each.why for each in reported) == warns

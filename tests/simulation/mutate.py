@@ -21,7 +21,7 @@ from pathlib import Path
 from tests.simulation.mutations import MUTATIONS
 
 ROOT = Path(__file__).parents[2]
-PARTS = ("crowd", "tests/simulation", "tests/unit")
+PARTS = ("crowd", "tests/integration", "tests/simulation", "tests/unit")
 KNOWN_SEEDS = 100
 """Seed limit for a mutation with a known reason for going undetected."""
 WITHIN_S = 900.0

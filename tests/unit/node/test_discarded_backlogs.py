@@ -181,9 +181,12 @@ def test_edit_between_a_restore_and_the_start_applies_to_the_backlog(has_record)
 
 
 @pytest.mark.parametrize("is_paused", [False, True])
-def test_lagging_member_judges_its_file_by_the_backlog_that_it_missed(is_paused):
+@pytest.mark.parametrize("leader_checks", [False, True])
+def test_lagging_member_judges_its_file_by_the_backlog_that_it_missed(is_paused, leader_checks):
     cluster = start(file()).run(2)
     lagging, leader = min({*cluster.proposers} - {cluster.leader}), cluster.leader
+    if not leader_checks:  # as in 0.5.0
+        cluster.engines[leader].discards_messages = lambda _: False
     cluster.wires.partition(lagging)
     cluster.reload(lagging, file(NARROW))
     assert not cluster.proposers[lagging].objections()
@@ -192,6 +195,7 @@ def test_lagging_member_judges_its_file_by_the_backlog_that_it_missed(is_paused)
     post(cluster, leader, "/a")
     cluster.run(0.2 if is_paused else 3).wires.heal()
     assert cluster.run(5).ledger.consumers[1].settings.transform == "original"
+    assert cluster.proposers[lagging].objections()
     assert deliver(cluster).sync().ledger.consumers[1].settings.transform != "original"
 
 

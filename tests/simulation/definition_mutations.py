@@ -457,6 +457,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_truncated_files.py::test_marker_protects_the_settings_that_need_a_restart",
     ),
     Mutation(
+        "revision: two edits drop a producer", "an edit relies on no table that is not in force",
+        "crowd/node/combined_filters.py", "sorted(after.keys() - before.keys())", "[]",
+        test="tests/unit/node/test_combined_filters.py::test_restart_with_the_second_edit_changes_no_filter",
+    ),
+    Mutation(
         "former: a late message is dropped", "a kept route's filter drops only what its own file admitted",
         "crowd/delivery/filter_scanner.py", "former is not None and consumer.replay_of is None", "False",
         test="tests/unit/delivery/test_selection_marks.py::test_former_filter_drops_a_late_message_only_if_its_own_file_had_it",

@@ -99,7 +99,7 @@ _WARNINGS: Final = {
     DIVERTING_ROUTE: "a consumer lost a route and changed its destination or fields, so that route's last messages "
     "become dead letters; the node's log names both",
     RECREATING_CONSUMER: "a recreated consumer does not get the messages since its removal; `crowd status` says how to deliver them",
-    DROPPING_PRODUCER: "no consumer in this file selects one of its producers; the node's log names it",
+    DROPPING_PRODUCER: "no consumer selects one of this file's producers; the node's log names it",
     DELIVERING_TWICE: "two consumers send the same messages to one destination; `crowd status` names them",
 }
 

@@ -88,7 +88,7 @@ def _discards_by(
             continue
         is_rollback = ledger.revisions.was_in_force(table)
         keys = options_discarding_backlog(consumer.definition, table, is_rollback=is_rollback)
-        if keys and (end := _end_of_old_backlog(consumer, ledger, now)):
+        if keys and (end := _end_of_backlog(consumer, keys, ledger, now)):
             yield Discard(table.name, keys, position=end)
         if omits_parts(keys) or "url" in keys:
             yield from _redeliveries(consumer, keys, ledger)
@@ -96,9 +96,10 @@ def _discards_by(
         yield from _past_lower_size(consumer, decode_consumer(table), ledger)
 
 
-def _end_of_old_backlog(consumer: Consumer, ledger: Ledger, now: Moment) -> int:
-    """Return 0 if it has only the latest messages pending, as a busy consumer always does."""
-    through = ledger.last_position if consumer.paused else now.last_old_position
+def _end_of_backlog(consumer: Consumer, keys: Sequence[str], ledger: Ledger, now: Moment) -> int:
+    """Ignore the latest messages, which a busy consumer always has pending, unless ``void:`` would get them."""
+    counts_latest = consumer.paused or "url" in keys
+    through = ledger.last_position if counts_latest else now.last_old_position
     if any(each <= through for each in consumer.pending_positions(consumer.watermark, 1)):
         return consumer.end_of_backlog_on(consumer.route_mask_with_backlog, through)
     return 0
@@ -154,8 +155,9 @@ def discarding_edit_warnings(
 
 
 def discard_warning(name: str, keys: Sequence[str]) -> str:
+    changes = ", ".join("url to void:" if each == "url" else each for each in keys)
     return (
-        f"consumer {name} can lose messages or parts of them by the change of {', '.join(keys)}, "
+        f"consumer {name} can lose messages or parts of them by the change of {changes}, "
         f"which applies to {_affected(keys)}. If that is not "
         f"intended, undo it, and run `crowd replay {name}` for the messages that are still in the log"
     )

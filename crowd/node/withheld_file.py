@@ -66,6 +66,10 @@ _WITHOUT_RECORD: Final = (
     "this node has no record of the previous authentication and `bulk` settings. Start it with the previous file, "
     "and then reload. Or load the file on a member that has kept its disk, if there is one"
 )
+_APPLIES_LATER: Final = (
+    ". Once this reason ends, the loaded file applies without another reload. To withdraw it, restore the "
+    "previous file and reload"
+)
 
 
 class Objection(NamedTuple):
@@ -422,9 +426,10 @@ def _misreading_objection(route: MisreadRoute) -> Objection:
 
 
 def withheld_file_warning(node: str, objection: Objection) -> ConfigWarning:
+    is_waiting = objection.awaited or objection.awaited_letter or objection.ends_with_rollout
     return ConfigWarning(
         WarningKind.FILE_WITHHELD,
         "A node's file would bypass a consumer, undo a command, or expose or discard messages",
         f"node {node} withholds its file: {objection.cause}",
-        objection.remedy,
+        objection.remedy + (_APPLIES_LATER if is_waiting else ""),
     )

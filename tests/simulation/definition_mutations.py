@@ -38,6 +38,11 @@ DEFINITIONS = (
         profile="files", seeds=50,
     ),
     Mutation(
+        "backlog: void: takes the latest messages", "only a command sends a pending message to void:",
+        "crowd/node/discarding_edits.py", 'consumer.paused or "url" in keys', "consumer.paused",
+        test="tests/unit/node/test_discarded_backlogs.py::test_void_waits_even_for_the_messages_in_flight",
+    ),
+    Mutation(
         "backlog: a missed message is recent", "a lagging node discards no backlog",
         "crowd/node/recent_positions.py", "(now.log_time_us - self.log_time_us) / 1_000_000", "0",
         test="tests/unit/node/test_discarded_backlogs.py::test_lagging_member_judges_its_file_by_the_backlog_that_it_missed",

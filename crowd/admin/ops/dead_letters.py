@@ -14,7 +14,7 @@ from twisted.internet.defer import Deferred, succeed
 from crowd.admin.ops.consumers import consumer_ids_by_name, get_consumer_id_or_raise
 from crowd.admin.ops.dead_letter_jobs import DeadLetterJob
 from crowd.admin.ops.proposals import require_cluster_bootstrapped
-from crowd.admin.ops.replay_risks import other_recipient_warnings
+from crowd.admin.ops.replay_risks import other_recipient_warnings, void_warning
 from crowd.admin.ops.search_filter import matches_state_filter
 from crowd.config.destinations import is_void
 from crowd.delivery.replaced_consumers import would_deadlock_replay
@@ -268,13 +268,7 @@ class DeadLetterAdmin:
         recipients = (
             ledger.consumers[each].settings for each in sorted(ids & ledger.consumers.keys())
         )
-        return [
-            f"{each.name} delivers to void:, which discards these messages. If that is not intended, "
-            f"run `crowd consumer pause {each.name}`, correct its `url`, and use `crowd replay` "
-            "for those that are still in the log."
-            for each in recipients
-            if is_void(each)
-        ]
+        return [void_warning(each.name) for each in recipients if is_void(each)]
 
     def _owners_of(self, letters: DeadLetterSelection) -> set[ConsumerId]:
         ledger = self._ledger

@@ -25,6 +25,13 @@ def former_routes_warning(consumer_name: str, paths: list[str]) -> str:
     )
 
 
+def void_warning(consumer_name: str) -> str:
+    return (
+        f"{consumer_name} delivers to void:, which discards these messages. If that is not intended, "
+        "correct its `url`, and then use `crowd replay` for those that are still in the log."
+    )
+
+
 def other_recipient_warnings(recipient: ConsumerSettings) -> list[str]:
     """Warn of ``dlq replay --to``. The ledger has no dead letter's route or key, so this cannot count them."""
     name, found = recipient.name, []
@@ -88,8 +95,12 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
     """The result of `removed_producers_passing`."""
     keeps_first_copy: bool = False
     """Whether the destination is a table, in which a replay changes no row."""
+    discards: bool = False
+    """Whether the destination is ``void:``."""
 
     def format_warnings(self, consumer_name: str) -> list[str]:
+        if self.discards:
+            return [void_warning(consumer_name)]
         found = []
         if self.is_truncated:
             found.append(

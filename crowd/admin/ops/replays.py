@@ -23,7 +23,7 @@ from crowd.admin.ops.search_filter import SearchCriteria
 from crowd.admin.ops.search_records import SearchProgress, SearchRecord
 from crowd.config import options
 from crowd.config.codec import decode_consumer, encode_consumer
-from crowd.config.destinations import keeps_first_copy
+from crowd.config.destinations import is_void, keeps_first_copy
 from crowd.config.replays import NAME_INFIX, build_replay_consumer
 from crowd.config.schema import TEXT_MAX
 from crowd.ledger.filter_history import FilterText
@@ -355,6 +355,7 @@ class ReplayAdmin:
             is_estimate=request.text is not None and text_match_positions is None,
             is_ordered=consumer.settings.order != "none",
             keeps_first_copy=keeps_first_copy(consumer.settings),
+            discards=is_void(consumer.settings),
             is_truncated=self._is_too_old_to_replay(request.since),
             has_filter=settings.message_filter is not None,
             only_filtered=request.filtered,

@@ -54,3 +54,11 @@ def test_replay_to_a_table_overwrites_and_corrects_nothing():
     )
     (warning,) = effects.format_warnings("shop")
     assert "keeps its existing rows" in warning
+
+
+def test_replay_to_void_warns_only_that_it_discards():
+    effects = ReplaySideEffects(
+        1, 0, 5, is_estimate=False, is_ordered=False, is_truncated=False, discards=True
+    )
+    (warning,) = effects.format_warnings("shop")
+    assert "shop delivers to void:" in warning

@@ -20,6 +20,7 @@ from crowd.model.command import (
 )
 from crowd.node.config_edits import digest_tables
 from crowd.node.discarding_edits import discarding_edit_notes
+from crowd.node.withheld_file import withheld_file_warning
 from tests.unit.delivery.test_old_messages import crm
 from tests.unit.ledger.history import dead_letter_payload
 from tests.unit.node.configured_cluster import parse
@@ -100,6 +101,15 @@ def test_messages_in_flight_are_no_backlog_unless_the_consumer_is_paused():
     assert objection(cluster._command(PauseOrResumeConsumer(1, "pause")), file(NARROW))
 
 
+def test_void_waits_even_for_the_messages_in_flight():
+    cluster = with_backlog(start(file()))
+    void = '[[route]]\npath = "/a"\n[[consumer]]\nname = "shop"\nurl = "void:"'
+    for _ in range(8):
+        post(deliver(cluster), "a", "/a")
+        assert "has a backlog" in objection(cluster, void)
+    assert not objection(deliver(cluster), void)
+
+
 @pytest.mark.parametrize(
     ("first", "is_refused"), [(NARROW, False), ('dead_letter.max_age = "1 h"', True)]
 )
@@ -111,6 +121,8 @@ def test_rollback_may_omit_fields_but_no_message(first, is_refused):
 def test_restarted_node_applies_its_file_after_the_backlog():
     cluster = RESTART(with_backlog(start(file())), "a", file(NARROW)).run(5)
     assert cluster.ledger.consumers[1].settings.transform == "original"
+    (waiting,) = cluster.proposers["a"].objections()
+    assert "without another reload" in withheld_file_warning("a", waiting).do
     assert deliver(cluster).sync().ledger.consumers[1].settings.transform != "original"
 
 

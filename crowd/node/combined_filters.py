@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from crowd.config.destinations import is_void
 from crowd.ledger.abandoned_producers import may_receive_from
 from crowd.ledger.producer_names import producer_conditions
 from crowd.ledger.revisions import consumer_label
@@ -45,8 +46,11 @@ def find_outdated_selections(
     if not (outdated and any(map(producer_conditions, edited.values()))):
         return
     shapes = route_shapes(config)
-    before, after = (find_unreceived([*x.values()], shapes) for x in (in_force, in_force | edited))
+    before, after = (
+        find_unreceived([x for x in each.values() if not is_void(x)], shapes)
+        for each in (in_force, in_force | edited)
+    )
     for name, path in sorted(after.keys() - before.keys()):
-        subscribers = (x for x in outdated if path in (x.routes or [path]))
+        subscribers = (x for x in outdated if path in (x.routes or [path]) and not is_void(x))
         if table := next((x for x in subscribers if may_receive_from(x, name)), None):
             yield OutdatedSelection(table.name, (name, path))

@@ -29,6 +29,7 @@ def refusal(cluster, text):
 FIRST_EDITS = {
     "file": lambda cluster: roll_out(cluster, tables(ACME, BOTH), "a"),
     "command": lambda cluster: cluster.apply(table(ACME, "one")),
+    "void": lambda cluster: cluster.apply(f'[[consumer]]\nname = "one"\nurl = "void:"\n{BOTH}'),
     "removal": lambda cluster: cluster.remove("one"),
 }
 

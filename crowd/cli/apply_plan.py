@@ -15,7 +15,7 @@ from crowd.model.errors import CrowdError
 from crowd.node.unset_variables import default_confirmation, variables_of_changed_options
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from crowd.config.environment import VariableUse
     from crowd.config.settings import ConsumerSettings
@@ -173,13 +173,20 @@ def _require_no_exposure(name: str, each: CommandEffects, foreign_to: str) -> No
 def steps_without_gap(
     tables: Mapping[str, Any], effects: Mapping[str, CommandEffects], *, force: bool
 ) -> list[list[str]]:
-    """Group the consumers by request. Those that give up messages come last, and together.
+    """Group the consumers by request. A message that moves between two of them must always have one.
 
-    A message that moves from one consumer to another then always has one of them.
+    If any gives up messages, all apply in one step, so that no other command comes between them.
+    In a file that is too large for that, those come last, and together.
     """
+
+    def fits(names: Iterable[str]) -> bool:
+        return len(msgspec.json.encode([tables[x] for x in names])) <= REQUEST_BYTES_MAX
+
     last = [name for name, each in effects.items() if each.drops_more]
+    if last and fits(effects):
+        return [list(effects)]
     steps = [[name] for name in effects if name not in last]
-    if len(last) > 1 and len(msgspec.json.encode([tables[x] for x in last])) <= REQUEST_BYTES_MAX:
+    if len(last) > 1 and fits(last):
         return [*steps, last]
     if len(last) > 1 and not force:
         raise _refusal(

@@ -83,7 +83,9 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
             responses = _post_tables(endpoint, [by_name[name] for name in names])
             for name in names:
                 expected = definition_to_json(definitions[name])
-                poller.wait_until(endpoint, partial(_is_definition_applied, endpoint, expected))
+                is_applied = partial(_is_definition_applied, endpoint, expected)
+                hint = f"the cluster has a leader, and that no other command or reload has changed {name}"
+                poller.wait_until(endpoint, is_applied, hint)
         except AdminClientError:
             if number:
                 print_error(f"{file} is partly applied: the command stopped at {', '.join(names)}")

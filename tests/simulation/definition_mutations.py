@@ -467,6 +467,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_combined_filters.py::test_restart_with_the_second_edit_changes_no_filter",
     ),
     Mutation(
+        "command: two commands mix their tables", "a file that gives up messages applies in one step",
+        "crowd/cli/apply_plan.py", "if last and fits(effects):", "if False:",
+        test="tests/unit/cli/test_apply_plan.py::test_narrower_filter_takes_the_unchanged_table_along",
+    ),
+    Mutation(
         "former: a late message is dropped", "a kept route's filter drops only what its own file admitted",
         "crowd/delivery/filter_scanner.py", "former is not None and consumer.replay_of is None", "False",
         test="tests/unit/delivery/test_selection_marks.py::test_former_filter_drops_a_late_message_only_if_its_own_file_had_it",

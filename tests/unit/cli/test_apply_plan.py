@@ -35,6 +35,7 @@ from tests.unit.node.test_revisions import (
 from tests.unit.node.test_route_edits import keys
 
 UNCHANGED_ORDER = [["audit"], ["shop"]]
+TOGETHER = [["audit", "shop"]]
 
 
 def plan(cluster, text, *, force=False, more_routes="", has_routes=True, table=""):
@@ -53,7 +54,7 @@ def test_table_for_routes_that_no_member_has_is_refused(old, new, expected):
     with pytest.raises(CrowdError, match=f"shop would drop .*{expected}.* of a, b, c"):
         plan(start(old), new)
     assert plan(roll_out(start(old), new), new) == UNCHANGED_ORDER
-    assert plan(start(old, first_format=PREVIOUS_FORMAT), new) == UNCHANGED_ORDER
+    assert plan(start(old, first_format=PREVIOUS_FORMAT), new) == TOGETHER
 
 
 @pytest.mark.parametrize(
@@ -67,7 +68,7 @@ def test_table_for_routes_that_no_member_has_is_refused(old, new, expected):
     ids=["unsubscribed", "narrower filter", "both names", "other producer"],
 )
 def test_table_that_fits_the_members_routes_is_applied(old, new):
-    assert plan(start(old), new) == UNCHANGED_ORDER
+    assert plan(start(old), new, table="x" * 9_000) == UNCHANGED_ORDER
 
 
 def test_new_machines_file_may_begin_a_rollout_but_not_end_it():
@@ -100,7 +101,7 @@ def test_table_alone_drops_nothing_while_a_member_has_other_producers():
     with pytest.raises(CrowdError, match="different routes or producers"):
         plan(cluster, NEW, has_routes=False)
     roll_out(cluster, producers("store", "shop"), "c")
-    assert plan(cluster, NEW, has_routes=False) == UNCHANGED_ORDER
+    assert plan(cluster, NEW, has_routes=False) == TOGETHER
 
 
 @pytest.mark.parametrize(("old", "new"), [(OLD, NEW), (BOTH, RENAMED)])
@@ -114,9 +115,10 @@ def divided(audit, routes):
     return shop(["/a", "/b"], routes).replace('//audit"\n', f'//audit"\nroutes = {audit}\n')
 
 
-def test_consumer_that_takes_over_a_route_is_applied_first():
-    cluster = start(divided(["/a", "/b"], ["/a"]))
-    assert plan(cluster, divided(["/a"], ["/a", "/b"])) == [["shop"], ["audit"]]
+def test_consumer_that_takes_over_a_route_is_never_applied_later():
+    cluster, edited = start(divided(["/a", "/b"], ["/a"])), divided(["/a"], ["/a", "/b"])
+    assert plan(cluster, edited) == TOGETHER
+    assert plan(cluster, edited, table="x" * 9_000) == [["shop"], ["audit"]]
 
 
 def filtered(audit, values):
@@ -124,8 +126,15 @@ def filtered(audit, values):
     return f'{text}filter."header:X" = {values}\n'
 
 
-def test_wider_filter_is_applied_first():
-    assert plan(start(filtered([1, 2], [3])), filtered([1], [2, 3])) == [["shop"], ["audit"]]
+def test_wider_filter_is_never_applied_later():
+    cluster, edited = start(filtered([1, 2], [3])), filtered([1], [2, 3])
+    assert plan(cluster, edited) == TOGETHER
+    assert plan(cluster, edited, table="x" * 9_000) == [["shop"], ["audit"]]
+
+
+def test_narrower_filter_takes_the_unchanged_table_along():
+    """Otherwise a concurrent command could narrow that one between the two steps."""
+    assert plan(start(filtered([1, 2], [2, 3])), filtered([1], [2, 3])) == TOGETHER
 
 
 @pytest.mark.parametrize("file", [divided, filtered])
@@ -158,7 +167,7 @@ def test_table_during_a_rollout_must_pass_both_filters():
 )
 def test_file_that_only_a_minority_still_has_drops_nothing(outdated, current):
     cluster = roll_out(start(outdated), current, "a")
-    assert plan(cluster, outdated) == UNCHANGED_ORDER
+    assert plan(cluster, outdated, table="x" * 9_000) == UNCHANGED_ORDER
     with pytest.raises(CrowdError, match="may be outdated"):
         plan(roll_out(cluster, current, "b"), outdated)
 
@@ -174,7 +183,7 @@ def test_first_members_file_does_not_end_what_most_files_promise():
     cluster = roll_out(start(BOTH), UNSUBSCRIBED, "a")
     with pytest.raises(CrowdError, match="on /b: most members"):
         plan(cluster, UNSUBSCRIBED)
-    assert plan(roll_out(cluster, UNSUBSCRIBED, "b"), UNSUBSCRIBED) == UNCHANGED_ORDER
+    assert plan(roll_out(cluster, UNSUBSCRIBED, "b"), UNSUBSCRIBED) == TOGETHER
 
 
 def test_new_destination_gets_no_route_that_its_file_lacks():
@@ -277,7 +286,7 @@ def test_rollback_does_not_subscribe_to_a_members_new_route():
 
 def test_option_for_the_remaining_route_waits_for_the_backlog_of_the_other():
     cluster, new = start(BOTH), UNSUBSCRIBED + 'transform = "json"'
-    assert plan(cluster, new) == UNCHANGED_ORDER
+    assert plan(cluster, new) == TOGETHER
     assert post(cluster, "a", "/b") is True
     with pytest.raises(CrowdError, match="last messages of the routes"):
         plan(cluster, new)

@@ -153,6 +153,7 @@ class AdminServer:
                     config.route_paths_in_file,
                     lambda: config.route_shapes,
                     lambda old, new: misfits_of_command(config.configuration, old, new),
+                    lambda: config.configuration,
                 ),
                 auth,
                 refresh,

@@ -182,7 +182,7 @@ def steps_without_gap(
     def fits(names: Iterable[str]) -> bool:
         return len(msgspec.json.encode([tables[x] for x in names])) <= REQUEST_BYTES_MAX
 
-    last = [name for name, each in effects.items() if each.drops_more]
+    last = [name for name, each in effects.items() if each.gives_up_messages]
     if last and fits(effects):
         return [list(effects)]
     steps = [[name] for name in effects if name not in last]

@@ -80,7 +80,8 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
     could_downgrade = can_downgrade(endpoint)
     for number, names in enumerate(steps_without_gap(by_name, effects, force=options.force)):
         try:
-            responses = _post_tables(endpoint, [by_name[name] for name in names])
+            is_checked = not options.force and any(effects[x].gives_up_messages for x in names)
+            responses = _post_tables(endpoint, [by_name[x] for x in names], is_checked=is_checked)
             for name in names:
                 expected = definition_to_json(definitions[name])
                 is_applied = partial(_is_definition_applied, endpoint, expected)
@@ -136,11 +137,15 @@ def _report_effects(poller: ClusterChangePoller, name: str, effects: CommandEffe
         )
 
 
-def _post_tables(endpoint: AdminEndpoint, tables: Sequence[JsonObject]) -> list[JsonObject]:
+def _post_tables(
+    endpoint: AdminEndpoint, tables: Sequence[JsonObject], *, is_checked: bool
+) -> list[JsonObject]:
+    """With `is_checked`, the node compares the tables with its file, and with simultaneous commands."""
     token = endpoint.read_token()
-    if len(tables) == 1:
+    if len(tables) == 1 and not is_checked:
         return [endpoint.request("POST", "/api/consumers", tables[0], token=token)]
-    return list(endpoint.request("POST", "/api/apply/consumers", tables, token=token)["consumers"])
+    path = "/api/apply/consumers" + ("" if is_checked else "?force=true")
+    return list(endpoint.request("POST", path, tables, token=token)["consumers"])
 
 
 def _report(

@@ -89,6 +89,11 @@ class CommandEffects(msgspec.Struct, frozen=True):
     def drops_more(self) -> bool:
         return bool(self.lost_routes) or self.narrows_filter
 
+    @property
+    def gives_up_messages(self) -> bool:
+        """Like `drops_more`, but also for a change to ``void:``."""
+        return self.drops_more or "url" in self.discarding_options
+
 
 def effects_of_command(
     state: RoutesAndConsumers, new: ConsumerDefinition, log_format: int

@@ -6,13 +6,12 @@ It keeps running, because the remedies need its admin API, and serves what the c
 
 from __future__ import annotations
 
-from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.ledger.table_changes import omits_parts
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
-from crowd.node.combined_filters import OutdatedSelection, find_outdated_selections
+from crowd.node.combined_filters import OutdatedSelection, selection_outdated_by_file
 from crowd.node.compared_routes import ComparedRoutes, compared_routes
 from crowd.node.discarding_edits import Discard, Moment, find_discards
 from crowd.node.exposed_routes import Exposure, find_exposures
@@ -49,7 +48,6 @@ from crowd.node.stale_transforms import find_stale_transforms
 from crowd.node.unapplied_tables import AdoptedSelector, find_adopted_selectors
 from crowd.node.undefined_producers import SIMILAR_KEY_REMEDY, find_misspelled_keys
 from crowd.node.undone_commands import extended_subscriptions, undone_options
-from crowd.node.unreceived_producers import describe_producers
 from crowd.node.unset_variables import find_variables_set_elsewhere
 from crowd.node.variable_edits import MisreadRoute, find_misread_routes
 
@@ -134,8 +132,8 @@ def find_objections(
             "whose file has the change, or run `crowd consumer apply --force` with the table",
         )
     yield from _rename_objections(config, ledger, since_logged[0])
-    outdated = find_outdated_selections(config, ledger, since_logged)
-    yield from map(_outdated_selection_objection, islice(outdated, 1))
+    if outdated := selection_outdated_by_file(config, ledger, since_logged):
+        yield _outdated_selection_objection(outdated)
     for name, path in dict(extended_subscriptions(config, ledger)).items():
         yield Objection(
             f"consumer {name} would receive the new route {path}, although a command limited its routes",
@@ -234,8 +232,7 @@ def stale_value_objections(
 def _outdated_selection_objection(selection: OutdatedSelection) -> Objection:
     name = selection.consumer
     return Objection(
-        f"this edit would leave {describe_producers([selection.producer])} without a consumer, "
-        f"because the file's table of {name}, which selects it, is not in force",
+        f"this edit {selection.cause('this file')}",
         f"copy the table from `crowd consumer show {name}` into the file, or delete it if the consumer was removed, "
         "and check the result. To put the file's table in force instead, first run `crowd consumer apply` with it",
     )

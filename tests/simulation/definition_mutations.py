@@ -463,8 +463,13 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: two edits drop a producer", "an edit relies on no table that is not in force",
-        "crowd/node/combined_filters.py", "sorted(after.keys() - before.keys())", "[]",
+        "crowd/node/combined_filters.py", "if replaced and outdated else {}", "if False else {}",
         test="tests/unit/node/test_combined_filters.py::test_restart_with_the_second_edit_changes_no_filter",
+    ),
+    Mutation(
+        "command: an unapplied command is ignored", "simultaneous commands rely on no table that the other replaces",
+        "crowd/node/combined_filters.py", " | {x.name: x for x in unapplied}", "",
+        test="tests/unit/node/test_combined_filters.py::test_simultaneous_commands_are_checked_together",
     ),
     Mutation(
         "command: two commands mix their tables", "a file that gives up messages applies in one step",

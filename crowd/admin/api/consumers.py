@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 import msgspec
 
+from crowd.admin.api.query_string import QueryParams
 from crowd.admin.api.routing import AdminRequestError, json_response, route
 from crowd.admin.auth import AdminAuth, EmptyRequest
 from crowd.config.codec import decode_consumer
@@ -68,7 +69,10 @@ class ConsumerApi:
     @route("POST", "/api/apply/consumers", BAD_CHANGE)
     def apply_together(self, request: Any) -> Reply:
         tables = self.auth.read_json_body(request, list[dict[str, Any]], f"[{_EXAMPLE}]")
-        changes = self.consumers.propose_definitions(tables)
+        query = QueryParams(request.args)
+        force = query.get_choice("force", ("true", "false")) == "true"
+        query.reject_unknown_keys()
+        changes = self.consumers.propose_definitions(tables, force=force)
         return json_response(202, {"asked": "apply", "consumers": changes})
 
     @route("POST", "/api/check/consumer", BAD_CHANGE)

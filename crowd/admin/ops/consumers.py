@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
@@ -24,6 +24,7 @@ from crowd.model.command import (
 from crowd.model.errors import BacklogNotEmptyError, ChangeRefusedError, UnknownConsumerError
 from crowd.model.message import ConsumerId, Position
 from crowd.model.units import format_count
+from crowd.node.combined_filters import find_outdated_selection
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.producer_filters import unlogged_new_names
 from crowd.node.redirect_report import describe_redirects
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from crowd.admin.ops.proposals import OperatorCommandProposer
+    from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.delivery.status import DeliveryProgress
     from crowd.ledger import Consumer, Ledger
@@ -56,7 +58,7 @@ class ConsumerAdmin:
     UnknownConsumerError if the consumer does not exist.
 
     `own_routes` returns the routes in this node's configuration file, and `own_shapes` their producers.
-    `find_misfits` compares an old and a new table with its schemas.
+    `find_misfits` compares an old and a new table with its schemas. `own_file` returns that file.
     """
 
     commands: OperatorCommandProposer
@@ -67,6 +69,9 @@ class ConsumerAdmin:
     find_misfits: Callable[
         [ConsumerSettings, ConsumerSettings], tuple[list[Misfit], list[Misfit]]
     ] = lambda *_: ([], [])
+    own_file: Callable[[], Configuration | None] = lambda: None
+    _proposed: dict[str, ApplyConfig] = field(default_factory=dict, init=False)
+    """By proposal name, the definitions that may not be applied yet."""
 
     def describe_consumers(self) -> list[dict[str, Any]]:
         delivering = {progress.consumer: progress for progress in self.delivery_progress()}
@@ -92,10 +97,15 @@ class ConsumerAdmin:
         last one that may explain them. ``unserved`` lists its routes that are missing from this
         node's configuration file. Raises ConfigurationError with every problem in the table.
         """
-        return self.propose_definitions([consumer_config])[0]
+        return self.propose_definitions([consumer_config], force=True)[0]
 
-    def propose_definitions(self, tables: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Like `propose_definition`, for tables that take effect in one log entry."""
+    def propose_definitions(
+        self, tables: Sequence[dict[str, Any]], *, force: bool = False
+    ) -> list[dict[str, Any]]:
+        """Like `propose_definition`, for tables that take effect in one log entry.
+
+        Without `force`, they may leave no message to a table that is not in force.
+        """
         command, ledger = self._defining_command(*tables), self.commands.ledger
         changes = []
         for definition in command.consumers:
@@ -112,8 +122,24 @@ class ConsumerAdmin:
         names = [each["name"] for each in changes]
         if not names or len(set(names)) < len(names):
             raise ValueError("request body: expected one or more tables with different names")
-        self.commands.propose(f"definition of {', '.join(names)}", command)
+        for name in [x for x in self._proposed if not self.commands.is_proposing(x)]:
+            del self._proposed[name]
+        if not force:
+            self._require_no_outdated_selection(command)
+        self.commands.propose(name := f"definition of {', '.join(names)}", command)
+        self._proposed[name] = command
         return changes
+
+    def _require_no_outdated_selection(self, command: ApplyConfig) -> None:
+        file, tables = self.own_file(), list(map(decode_consumer, command.consumers))
+        unapplied = (decode_consumer(x) for each in self._proposed.values() for x in each.consumers)
+        found = file and find_outdated_selection(file, self.commands.ledger, tables, unapplied)
+        if found:
+            raise ChangeRefusedError(
+                f"this command {found.cause(f'the file of node {self.node_name}')}. Compare it with "
+                f"`crowd consumer show {found.consumer}`, and apply both tables in one file. "
+                "To drop those messages, pass --force (force=true in the API)"
+            )
 
     def check_definition(self, consumer_config: dict[str, Any]) -> CommandEffects:
         """Return the effects of `propose_definition`, or raise its errors. Changes nothing."""

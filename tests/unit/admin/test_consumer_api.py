@@ -117,6 +117,22 @@ def test_consumer_definition_is_applied(send, consumers):
     assert consumers.calls == [("apply", {"name": "audit", "url": "http://h"})]
 
 
+@pytest.mark.parametrize(
+    ("query", "status", "expected"),
+    [
+        ("", 202, [False]),
+        ("?force=true", 202, [True]),
+        ("?force=1", 400, []),
+        ("?forc=true", 400, []),
+    ],
+)
+def test_tables_are_forced_only_on_request(send, consumers, query, status, expected):
+    forced = []
+    consumers.propose_definitions = lambda _, force: forced.append(force)
+    assert post(send, f"/api/apply/consumers{query}", b'[{"name": "b"}]')[0] == status
+    assert forced == expected
+
+
 def test_check_needs_the_token_and_applies_nothing(send, consumers):
     checked = []
     consumers.check_definition = checked.append

@@ -305,6 +305,7 @@ def test_drop_needs_force_only_if_the_file_has_routes(run, port, tmp_path, route
     file, is_refused = tmp_path / "file.toml", bool(route and not flags)
     file.write_text(f'{route}[[consumer]]\nname = "audit"\nurl = "http://h"')
     port.responses = [(200, {"lost_routes": ["/b"], "routes_digests": {"a": "other"}})]
+    port.responses.append((202, {"consumers": [{}]}))
     output = run("consumer", "apply", str(file), *flags, status=is_refused)
     assert ("would drop the messages on /b" in output) == is_refused
     assert len(port.requests) == 2 - is_refused
@@ -345,6 +346,19 @@ def test_tables_that_give_up_messages_are_sent_together(run, port, tmp_path):
     assert run("consumer", "apply", str(file)).count("configured") == 2
     tables = [{"name": name, "url": "http://h"} for name in names]
     assert port.requests[-1][:2] == ("/api/apply/consumers", tables)
+
+
+@pytest.mark.parametrize("effect", [{"narrows_filter": True}, {"discarding_options": ["url"]}])
+@pytest.mark.parametrize(
+    ("flags", "path"), [((), "/api/apply/consumers"), (("--force",), "/api/consumers")]
+)
+def test_node_checks_a_table_that_gives_up_messages(run, port, tmp_path, effect, flags, path):
+    file = tmp_path / "file.toml"
+    file.write_text('[[consumer]]\nname = "audit"\nurl = "http://h"\n')
+    port.consumers = [consumer("audit")]
+    port.responses = [(200, effect), (202, {"consumers": [{}]})]
+    run("consumer", "apply", str(file), *flags)
+    assert port.requests[-1][0] == path
 
 
 def test_apply_warns_about_an_option_without_effect(port, tmp_path, capsys):

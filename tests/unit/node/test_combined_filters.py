@@ -1,14 +1,22 @@
-"""Two edits that are each safe do not leave a producer without a consumer."""
+"""Two edits that are each safe do not leave messages without a consumer."""
 
 from __future__ import annotations
 
+import json
+import random
+import tomllib
+from itertools import product
+
 import pytest
 
-from crowd.model.errors import ConfigurationError
+from crowd.admin.ops.consumers import ConsumerAdmin
+from crowd.admin.ops.proposals import OperatorCommandProposer
+from crowd.model.errors import ChangeRefusedError, ConfigurationError
+from crowd.node.combined_filters import find_outdated_selection
 from crowd.node.config_edits import consumers_in_force
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_revisions import RESTART, roll_out, start
-from tests.unit.node.test_route_edits import keys, table
+from tests.unit.node.test_route_edits import keys, route, table
 
 KEYS = keys(acme=1, globex=2)
 BOTH, ACME = 'filter.producer = ["acme", "globex"]', 'filter.producer = "acme"'
@@ -68,3 +76,130 @@ def test_producer_that_has_a_third_consumer_or_already_had_none_blocks_no_edit()
     assert not refusal(cluster.apply(table(BOTH, "three")), tables(BOTH, ACME))
     cluster = roll_out(start(tables(BOTH, ACME)), tables(ACME, ACME), "a")
     assert not refusal(cluster, tables(BOTH, ACME + "\nconcurrency = 2"))
+
+
+def kinds(*names):
+    return f'filter."json:/type" = {json.dumps(names)}'
+
+
+TWO_ROUTES = route("/a") + route("/b")
+
+
+@pytest.mark.parametrize(
+    ("wide", "first", "second", "expected"),
+    [
+        (kinds("a", "b"), kinds("a"), kinds("a"), 'json:/type = "b" on /a'),
+        (kinds("a", "b", "c"), kinds("a", "b"), kinds("a", "c"), ""),
+        (kinds("order.*"), kinds("order.new"), kinds("order.new"), "leave messages on /a"),
+        ("", kinds("a"), kinds("b"), "leave messages on /a"),
+        ("", kinds("a"), 'exclude."json:/type" = "a"', ""),
+        ("", kinds("a"), 'exclude."header:X-Test" = "1"', 'header:x-test = "1"'),
+        ("", 'routes = ["/a"]', 'routes = ["/a"]', "leave messages on /b"),
+        ("", 'routes = ["/a"]', 'routes = ["/b"]', ""),
+        ("", 'routes = ["/a"]', kinds("a"), "leave messages on /b"),
+    ],
+)
+def test_any_selector_or_route_is_compared(wide, first, second, expected):
+    cluster = start(TWO_ROUTES + table(wide, "one") + table(wide, "two"))
+    cluster.apply(TWO_ROUTES + table(first, "one"))
+    found = refusal(cluster, TWO_ROUTES + table(wide, "one") + table(second, "two"))
+    assert expected in found
+    assert bool(found) == bool(expected)
+
+
+def test_route_that_the_file_keeps_for_a_consumer_counts_as_in_force():
+    def file(one, two):
+        return TWO_ROUTES + table(one, "one") + table(two, "two")
+
+    cluster = roll_out(start(file("", "")), file('routes = ["/a"]', ""), "a")
+    assert not refusal(cluster, file("", kinds("a")))
+
+
+def admin_of(cluster):
+    commands = OperatorCommandProposer(cluster.engines["a"], lambda: 0.0, random.Random(1))
+    return ConsumerAdmin(commands, "a", list, list, own_file=lambda: parse(cluster.files["a"]))
+
+
+def apply(admin, text, *, force=False):
+    admin.propose_definitions(tomllib.loads(text)["consumer"], force=force)
+
+
+@pytest.mark.parametrize("first", ["command", "void", "removal"])
+def test_command_may_not_rely_on_a_table_that_is_not_in_force(first):
+    cluster = FIRST_EDITS[first](start(tables(BOTH, BOTH)))
+    admin = admin_of(cluster)
+    with pytest.raises(ChangeRefusedError, match=r'"globex" on /k .* one in the file of node a'):
+        apply(admin, table(ACME, "two"))
+    apply(admin, table(ACME, "two"), force=True)
+    in_force = consumers_in_force(cluster.run(1).ledger)
+    assert in_force["two"] == parse(tables(BOTH, ACME)).consumers[1]
+
+
+@pytest.mark.parametrize("other", [table(ACME, "one"), table(BOTH, "three")])
+def test_command_that_shows_the_result_or_moves_the_messages_needs_no_force(other):
+    cluster = start(tables(BOTH, BOTH)).apply(table(ACME, "one"))
+    apply(admin_of(cluster), table(ACME, "two") + other)
+    in_force = consumers_in_force(cluster.run(1).ledger)
+    assert in_force["two"] == parse(tables(BOTH, ACME)).consumers[1]
+
+
+def test_simultaneous_commands_are_checked_together():
+    cluster = start(tables(BOTH, BOTH))
+    admin = admin_of(cluster)
+    apply(admin, table(ACME, "one"))
+    with pytest.raises(ChangeRefusedError, match="globex"):
+        apply(admin, table(ACME, "two"))
+    cluster.run(1).apply(table(BOTH, "one"))
+    apply(admin, table(ACME, "two"))  # the first command no longer counts
+
+
+VALUES = {"producer": "abc", "header:y": "abc"}
+MESSAGES = [dict(zip(VALUES, each, strict=True)) for each in product(*VALUES.values())]
+
+
+def random_selection(rng):
+    def conditions():
+        selectors = rng.sample(sorted(VALUES), rng.choice((1, 1, 2)))
+        return {x: rng.sample("ab", rng.choice((1, 2))) for x in selectors}
+
+    while True:  # the loader rejects a selection that passes nothing
+        counts = {key: rng.choice((0, 1, 1, 2)) for key in ("filter", "exclude")}
+        selection = {key: [conditions() for _ in range(count)] for key, count in counts.items()}
+        if any(passes(selection, each) for each in MESSAGES):
+            return selection
+
+
+def as_table(name, selection):
+    def inline(conditions):
+        return "{" + ", ".join(f'"{x}" = {json.dumps(v)}' for x, v in conditions.items()) + "}"
+
+    lines = (f"{key} = [{', '.join(map(inline, x))}]" for key, x in selection.items() if x)
+    return table("\n".join(lines), name)
+
+
+def passes(selection, message):
+    def matches(tables):
+        return any(all(message[x] in values for x, values in each.items()) for each in tables)
+
+    return matches(selection["filter"] or [{}]) and not matches(selection["exclude"])
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_no_lost_message_is_overlooked(seed):
+    routes = keys(a=1, b=2, c=3)
+    rng, cluster, lost_count = random.Random(seed), start(routes), 0
+    for _ in range(200):
+        outdated, current, old, new, third = (random_selection(rng) for _ in range(5))
+        file = parse(routes + as_table("one", outdated) + as_table("two", new))
+        in_force = as_table("one", current) + as_table("two", old) + as_table("three", third)
+        found = find_outdated_selection(
+            file,
+            cluster.ledger,
+            file.consumer_settings[1:],
+            parse(routes + in_force).consumer_settings,
+        )
+        at_risk = [x for x in MESSAGES if passes(outdated, x) and passes(old, x)]
+        if any(not any(passes(each, x) for each in (current, new, third)) for x in at_risk):
+            lost_count += 1
+            assert found, (outdated, current, old, new, third)
+    assert lost_count > 20

@@ -527,7 +527,7 @@ class Node(Service):
             self._reactor,
             wall_us,
             self._rng,
-            NodeIdentity(node.name, configuration.cluster_name, peers),
+            NodeIdentity(node.name, configuration.cluster_name, peers, node.may_bootstrap),
             dependencies,
             EngineLimits(
                 limits.acknowledge_within_s,

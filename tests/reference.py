@@ -35,6 +35,7 @@ TABLES = {
 
 ESSENTIAL = {
     "node.data_dir": "keep messages on a durable, dedicated disk",
+    "node.initial_state": "keep a wrong path or a missing volume from starting an empty cluster",
     "node.listen": "choose where producers connect; the default is every IPv4 interface",
     "node.tls": "encrypt requests, unless a load balancer does",
     "node.trusted_proxies": "see clients' addresses behind a load balancer",

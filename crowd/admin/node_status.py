@@ -114,7 +114,7 @@ class NodeStatusReporter:
         return [
             ReadinessCheck("quorum", without_s < self.quorum_timeout_s, quorum),
             ReadinessCheck(
-                "member", member_state is MembershipState.VOTER, member_state.description
+                "member", member_state is MembershipState.VOTER, engine.membership.description
             ),
             ReadinessCheck("members", True, self._describe_members()),
             *self._check_split(),

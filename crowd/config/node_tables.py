@@ -56,6 +56,10 @@ class NodeSettings(msgspec.Struct, frozen=True):
     access_log: str | None = None
     access_log_format: str = "json"
 
+    @property
+    def may_bootstrap(self) -> bool:
+        return options.INITIAL_STATE.value_or_default(self) == "new"
+
 
 class ClusterSettings(msgspec.Struct, frozen=True):
     """The ``[cluster]`` settings: each member's ``host:port``, and the TLS files for peers."""

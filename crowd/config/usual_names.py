@@ -22,9 +22,12 @@ USUAL_NAMES: Final[Mapping[str, Mapping[str, str]]] = {
         "client_ip_header": "real_ip_header", "tls": "ssl", "tls.certificate": "ssl_certificate",
         "tls.private_key": "ssl_certificate_key", "limits.max_body_size": "client_max_body_size max_body_size",
         "limits.retention": "retention retention_ms log_retention_hours log_retention_ms",
-        "the flag --log-format": "log_format", "cluster.peers": "peers",
+        "the flag --log-format": "log_format", "cluster.peers": "peers", "initial_state": "initial_cluster_state",
     },
-    "cluster": {"peers": "nodes members servers seeds bootstrap_servers controller_quorum_voters"},
+    "cluster": {
+        "peers": "nodes members servers seeds bootstrap_servers controller_quorum_voters",
+        "node.initial_state": "initial_state initial_cluster_state",
+    },
     "limits": {
         "max_body_size": "client_max_body_size message_max_bytes max_request_size max_message_size",
         "idle_timeout": "keepalive_timeout connections_max_idle_ms", "ack_timeout": "timeout request_timeout_ms",

@@ -137,7 +137,10 @@ def no_leader_alert(engine: RaftEngine, reason: str, remedy: str) -> Alert:
         problem = "Quorum lost" if 2 * len(unreachable) >= total else "No leader"
         verb = "is" if len(unreachable) == 1 else "are"
         title = f"{problem}: {len(unreachable)} of {total} nodes {verb} unreachable"
-    if membership.state is MembershipState.UNINITIALIZED:
+    if membership.awaits_existing_cluster:
+        title = title if unreachable else "No leader: no node has the cluster's data"
+        remedy = f"This node is {membership.description}"
+    elif membership.state is MembershipState.UNINITIALIZED:
         name = engine.member.node
         remedy += f". If they are already running as a cluster, run `crowd member add {name} HOST:PORT` on one of them"
     return Alert("CrowdNoLeader", "", title, reason, remedy)

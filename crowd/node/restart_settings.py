@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from crowd.config.options import INITIAL_STATE
 from crowd.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -46,7 +47,10 @@ def changed_keys_needing_restart(old: Configuration, new: Configuration) -> Iter
         for field in msgspec.structs.fields(before):
             if field.name == "options":
                 pairs = set(before.options) ^ set(after.options)
-                yield from (f"{section}.{name}" for name in sorted({name for name, _ in pairs}))
+                names = {name for name, _ in pairs}
+                if not new.node.may_bootstrap:  # a node that has started has no use for it
+                    names.discard(INITIAL_STATE.name)
+                yield from (f"{section}.{name}" for name in sorted(names))
             elif getattr(before, field.name) != getattr(after, field.name):
                 yield f"{section}.{_KEYS.get(field.name, field.name)}"
 
@@ -56,7 +60,8 @@ def data_dir_warnings(running: Configuration, file: Configuration) -> Iterator[s
     if old != new:
         yield (
             f"a restart does not move the data: stop this node, and move {old} to {new} before you start it. "
-            "Nodes that start together without their data form a new cluster, which lacks the backlog and the dead letters"
+            'Unless node.initial_state is "existing", nodes that start together without their data form a new cluster, '
+            "which lacks the backlog and the dead letters"
         )
 
 

@@ -1,6 +1,6 @@
-"""Refusal to serve with a file that lost its routes, or with a variable that is no longer set.
+"""Refusal to serve with a file that lost its routes, a variable that is no longer set, or no data.
 
-Both are valid configurations, and usually accidents: a truncated file, or a start from another
+All are valid configurations, and usually accidents: a truncated file, or a start from another
 shell. A node compares with its own record before it opens a port, and with the cluster's revisions
 before it accepts a message, because the record is lost with the disk.
 """
@@ -19,6 +19,7 @@ from crowd.node.unset_variables import (
     find_changing_defaults,
     find_renamed_variables,
 )
+from crowd.storage.journal import metadata_file
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -35,11 +36,31 @@ class RefusedConfigurationError(FatalError):
 
 def require_safe_start(configuration: Configuration, filesystem: FileSystem) -> None:
     """Raise ConfigurationError if `configuration` lost part of the one that the node last loaded."""
+    if problem := missing_data_refusal(configuration, filesystem):
+        raise ConfigurationError((problem,))
     files = read_recorded_files(filesystem, configuration.node.directory)
     for last in files[-1:]:
         lost = refusals_from_record(configuration, last)
         if problems := (*lost, *find_changing_defaults(configuration, files)):
             raise ConfigurationError(problems)
+
+
+def missing_data_refusal(configuration: Configuration, filesystem: FileSystem) -> str:
+    """Return why a single node must not start, or "". A node with peers waits for their data instead."""
+    node, cluster = configuration.node, configuration.cluster
+    if node.may_bootstrap or (cluster and len(cluster.peers) > 1):
+        return ""
+    try:
+        if metadata_file.FILE_NAME in filesystem.list_directory(node.directory):
+            return ""
+    except (FileNotFoundError, NotADirectoryError):
+        pass
+    except OSError:
+        return ""  # opening the journal reports that
+    return (
+        f'node.data_dir: found no data in {node.directory}, but node.initial_state is "existing"; expected the '
+        'node\'s data. Check the path and its volume, or restore a backup. To start empty, set "new"'
+    )
 
 
 def refusals_from_record(configuration: Configuration, last: FileDigests) -> Iterator[str]:

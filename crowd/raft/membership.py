@@ -12,7 +12,8 @@ to vote, until committed entries demote the old journal and promote the new one.
 
 Bootstrap: only the member whose name sorts first bootstraps the cluster, and only while all others
 are connected and report that they are empty. It persists the configuration first, and the others
-adopt it from its hello. Two configurations therefore cannot be created concurrently.
+adopt it from its hello. Two configurations therefore cannot be created concurrently. Empty
+directories may also mean that the data is elsewhere, so a node can be told to take no part in that.
 
 Identity: two clusters can have the same name, certificates, indexes and terms, for example before
 and after a restore. Their configurations tell them apart. A voter's entry holds a random journal id
@@ -58,10 +59,6 @@ class MembershipState(enum.Enum):
     OUTSIDER = "outsider"
     """This node is not a cluster member: it has not been added yet, or was removed."""
 
-    @property
-    def description(self) -> str:
-        return f"{self.value}{_EXPLANATIONS[self]}"
-
 
 _EXPLANATIONS: Final = {
     MembershipState.UNINITIALIZED: ": not part of a cluster yet; waiting for the peers in the configuration file",
@@ -69,6 +66,12 @@ _EXPLANATIONS: Final = {
     MembershipState.LEARNER: ": it becomes a voter once it has caught up with the leader",
     MembershipState.OUTSIDER: ": not a member of the cluster; see `crowd member add`",
 }
+_NEW_CLUSTER_ERROR: Final = 'it has formed a new cluster, but node.initial_state is "existing" here'
+_AWAITING_DATA: Final = (
+    ': the data directory is empty, and node.initial_state is "existing", so this node waits for a member '
+    "that has the data. If none has, check node.data_dir and its volume, or restore a backup. "
+    'To form a new cluster instead, restart the nodes with "new"'
+)
 
 
 class ConfiguredMember(msgspec.Struct, frozen=True, array_like=True):
@@ -190,7 +193,10 @@ class Membership:
         journal_id: bytes,
         configured: Mapping[str, str],
         persisted: bytes,
+        *,
+        may_bootstrap: bool = True,
     ) -> None:
+        self._may_bootstrap = may_bootstrap
         self._cluster = cluster
         self._name = name
         self._journal_id = journal_id
@@ -227,6 +233,16 @@ class Membership:
             self.state = MembershipState.VOTER
         else:
             self.state = MembershipState.LEARNER
+
+    @property
+    def awaits_existing_cluster(self) -> bool:
+        return not (self._newest.members or self._may_bootstrap)
+
+    @property
+    def description(self) -> str:
+        """The state, and what an operator must know about it."""
+        explanation = _AWAITING_DATA if self.awaits_existing_cluster else _EXPLANATIONS[self.state]
+        return f"{self.state.value}{explanation}"
 
     @property
     def encoded_config(self) -> bytes:
@@ -311,6 +327,10 @@ class Membership:
         theirs = decode_raft_config(self._cluster, hello.raft_config) if hello.raft_config else None
         identities = theirs.voter_ids_including(peer, hello.journal_id) if theirs else frozenset()
         ours, switches = self._newest, False
+        # Only a bootstrap makes a voter of a journal that has never joined.
+        is_founder = theirs and theirs.has_voter_with_journal_id(self._journal_id)
+        if is_founder and self.awaits_existing_cluster:
+            raise PeerRejectedError(_NEW_CLUSTER_ERROR)
         if theirs and ours.members and not is_same_cluster(self._known_voter_ids, identities):
             is_provisional = is_local_log_empty and not ours.has_voter_with_journal_id(
                 self._journal_id
@@ -379,6 +399,8 @@ class Membership:
         Return True if it did; the caller must then persist `encoded_config`.
         """
         others = self._configured.keys() - {self._name}
+        if self.awaits_existing_cluster:
+            return False
         if self._newest.members or self._empty != others or self._name > min({*others, self._name}):
             return False
         journals = {**self._connected, self._name: self._journal_id}

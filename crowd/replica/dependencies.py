@@ -70,11 +70,13 @@ class NodeIdentity(NamedTuple):
     """This node's name, its cluster's name, and the member addresses from its configuration file.
 
     `peers` includes this node, or is empty for a single-node cluster.
+    Without `may_bootstrap`, a node that has no data only joins a cluster that has.
     """
 
     node: str
     cluster: str
     peers: Mapping[str, str]
+    may_bootstrap: bool = True
 
 
 class EngineDependencies(NamedTuple):

@@ -173,6 +173,8 @@ class RaftEngine(Service):
         self.proposer.open_session(self.ledger)
         self.housekeeper.update_backpressure()  # before the first message, which may precede a poll
         self.scheduler.start()
+        if self.membership.awaits_existing_cluster:
+            self._log.warn("membership state is {words}", words=self.membership.description)
         peers.try_bootstrap()
         self.scheduler.schedule_tick()
 
@@ -190,6 +192,7 @@ class RaftEngine(Service):
             journal.journal_id,
             member.peers,
             journal.encoded_raft_config,
+            may_bootstrap=member.may_bootstrap,
         )
         self.reconfiguration = MembershipManager(
             self.membership, journal, ledger, self._on_raft_config_durable, self.housekeeper.propose_until
@@ -388,9 +391,7 @@ class RaftEngine(Service):
             return
         if self.membership.state is not self._membership_state:
             self._membership_state = self.membership.state
-            self._log.info(
-                "membership state changed to {words}", words=self._membership_state.description
-            )
+            self._log.info("membership state changed to {words}", words=self.membership.description)
         self.lease.invalidate()
         self.raft.on_config_changed()
         self.peers.update_peer_addresses()

@@ -462,6 +462,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_truncated_files.py::test_marker_protects_the_settings_that_need_a_restart",
     ),
     Mutation(
+        "bootstrap: an existing cluster is founded again", "nodes without their data form no empty cluster",
+        "crowd/raft/membership.py", "not (self._newest.members or self._may_bootstrap)", "False",
+        test="tests/unit/raft/test_membership.py::test_member_of_an_existing_cluster_neither_founds_one_nor_is_made_a_founder",
+    ),
+    Mutation(
         "revision: two edits drop a producer", "an edit relies on no table that is not in force",
         "crowd/node/combined_filters.py", "if replaced and outdated else {}", "if False else {}",
         test="tests/unit/node/test_combined_filters.py::test_restart_with_the_second_edit_changes_no_filter",

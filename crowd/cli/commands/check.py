@@ -33,6 +33,8 @@ from crowd.node.file_warnings import (
 )
 from crowd.node.guard_notes import script_name_warnings
 from crowd.node.short_secrets import short_secret_warnings
+from crowd.node.startup_refusals import missing_data_refusal
+from crowd.storage.journal.filesystem import ReadOnlyFileSystem
 
 if TYPE_CHECKING:
     import argparse
@@ -168,6 +170,8 @@ def check_file(file: str, node: str | None = None, *, loads_secrets: bool = Fals
         setting = each.configuration.node.access_log
         warnings |= dict.fromkeys(access_log_warnings(setting, is_on_node=loads_secrets))
         if loads_secrets:
+            if refusal := missing_data_refusal(each.configuration, ReadOnlyFileSystem()):
+                warnings[f"the node would not start: {refusal}"] = None
             paths = (Path(file).parent / path for path in each.files)
             unusable += [f"cannot read {path}" for path in paths if not os.access(path, os.R_OK)]
     warnings |= dict.fromkeys([*credentials, *_shared_data_dir_warnings(nodes)])

@@ -410,6 +410,15 @@ def test_new_data_dir_gets_the_advice_to_move_the_data(node, file):
     assert advice in str(node.reload.file_warnings(["single"]))
 
 
+def test_initial_state_existing_needs_no_restart(node, file):
+    file.write_text(FILE.replace("[node]", '[node]\ninitial_state = "existing"'))
+    assert "restart" not in str(node.reload_and_log())
+    assert not node.reload.file_warnings(["single"])
+    waiting = Node(file)
+    file.write_text(FILE)
+    assert "node.initial_state changed" in str(waiting.reload_and_log())
+
+
 KEYED = f'[[route]]\npath = "/<path:rest>"\n[[route.key]]\nname = "p"\nsha256 = ["{"a" * 64}"]\n'
 ALLOWED = '[[route]]\npath = "/b"\nallow_from = ["10.0.0.0/8"]\n'
 

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crowd.model.command import FORMAT, DemoteVoter, PromoteLearner
-from crowd.model.errors import CorruptDataError, MalformedError
+from crowd.model.errors import CorruptDataError, MalformedError, PeerRejectedError
 from crowd.peers.wire import PROTOCOL_VERSION, Hello
 from crowd.raft.membership import (
     ConfiguredMember,
@@ -51,6 +51,24 @@ def bootstrapped(name, config=CONFIG, *, present="abc", journal_id=None):
 
 
 # --- Bootstrap ---
+
+
+def test_member_of_an_existing_cluster_neither_founds_one_nor_is_made_a_founder():
+    a, b = (Membership("leads", x, ID[x], FILE, b"", may_bootstrap=False) for x in "ab")
+    for name in "bc":
+        a.try_adopt_config_from_handshake(name, hello(name))
+    assert not a.try_bootstrap()
+    assert "node.data_dir" in a.description
+    with pytest.raises(PeerRejectedError, match="new cluster"):
+        b.try_adopt_config_from_handshake("a", hello("a", encode_raft_config("leads", CONFIG)))
+
+
+def test_member_of_an_existing_cluster_rejoins_it_on_a_new_disk():
+    a = Membership("leads", "a", b"n" * 16, FILE, b"", may_bootstrap=False)
+    peer = hello("b", encode_raft_config("leads", CONFIG), empty=False)
+    assert a.try_adopt_config_from_handshake("b", peer)
+    a.activate_persisted_config()
+    assert a.description.startswith("learner: it becomes a voter")
 
 
 def test_only_lowest_name_bootstraps_and_only_when_all_are_empty():

@@ -61,7 +61,8 @@ class OutdatedSelection(NamedTuple):
 def selection_outdated_by_file(
     config: Configuration, ledger: Ledger, since_logged: Sequence[FileDigests]
 ) -> OutdatedSelection | None:
-    labels = edited_tables(since_logged)
+    # The ledger takes a table for unedited if only a file that was never logged had another one.
+    labels = edited_tables([since_logged[0], since_logged[-1]])
     edited = [x for x in config.consumer_settings if consumer_label(x.name) in labels]
     return find_outdated_selection(config, ledger, edited)
 

@@ -62,6 +62,12 @@ def test_restart_with_the_second_edit_changes_no_filter():
     assert not cluster.proposers["b"].objections()
 
 
+def test_file_that_was_never_logged_does_not_make_an_outdated_table_an_edit():
+    cluster = roll_out(start(tables(BOTH, BOTH)), tables(ACME, BOTH), "a")
+    cluster.reload("b", tables(ACME, BOTH)).reload("b", tables(BOTH, ACME)).run(5)
+    assert "globex" in str(cluster.proposers["b"].objections())
+
+
 @pytest.mark.parametrize(
     "text",
     [tables(ACME, ACME), tables(BOTH, BOTH + "\nconcurrency = 2"), KEYS + table(ACME, "two")],

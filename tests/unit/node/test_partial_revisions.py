@@ -46,9 +46,10 @@ def test_move_to_a_consumer_that_lacks_the_route_keeps_the_old_filter():
     assert promised(roll_out(cluster, moved, "c")) == [filter_of(before)]
 
 
-def test_move_to_a_removed_consumer_keeps_the_old_filter():
-    cluster = start(filtered([1, 2], [2, 3])).remove("audit")
-    assert promised(roll_out(cluster, MOVED, "a")) == [filter_of(BEFORE)]
+def test_move_to_a_removed_consumer_is_withheld():
+    cluster = start(filtered([1, 2], [2, 3])).remove("audit").reload("a", MOVED).run(3)
+    assert "without a consumer" in str(cluster.proposers["a"].objections())
+    assert not cluster.is_applied("a")
 
 
 def test_unapplied_table_for_another_route_makes_no_dead_letters():

@@ -209,7 +209,7 @@ def _consumer_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
     if _edits_a_consumer(old, new):
         yield (
             "this file edits a consumer, so reload it on every node; the node refuses it if it undoes "
-            "a command or an edit that it missed, leaves messages to a table that is not in force (so does `crowd consumer apply`), or exposes or misreads a route that the consumer still gets, and may respond 503 if it missed an edit. `crowd consumer apply --force` applies it, but can "
+            "a command or an edit that it missed, leaves messages to a table that is not in force (so does `crowd consumer apply`), or exposes or misreads a route that the consumer still gets, and may respond 503 if it missed an edit, or if a restart undoes an edit that discards messages; a reload does that at once. `crowd consumer apply --force` applies it, but can "
             "drop messages that a reload would keep. A route that the edit takes from the consumer keeps its "
             "old filter; `crowd replay --filtered --route` delivers what only the new one passes. Dead letters of a "
             "taken route need `crowd dlq replay --force` once the destination or the forwarded values change, and so do those that an `exclude` or a removed condition excludes during the rollout. "

@@ -12,7 +12,8 @@ is removed and created again is another consumer.
 
 On a new disk, after a restore or on an outdated member, a table that does not apply may be newer than the
 definition. So each of its terms (`crowd.node.table_terms`) that this disk has not served before is in
-conflict too, until the definition keeps it or a command names the consumer.
+conflict too, until the definition keeps it or a command names the consumer. An earlier table may be the
+start of a rollback. Like a wider filter, it is in conflict if the definition discards what it would keep.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from typing import TYPE_CHECKING
 
 from crowd.ledger.conflicts import drops_promised_messages
 from crowd.ledger.revisions import consumer_label
+from crowd.ledger.table_changes import discarding_options
 from crowd.node.config_edits import consumers_in_force, digest_table
 from crowd.node.table_terms import paths_by_broken_term
 
@@ -81,4 +83,4 @@ def _is_binding_term(
         was_conflict, _ = earlier[term]
         return was_conflict
     is_superseded = revisions.was_in_force(table) and revisions.files_with(current)
-    return not is_superseded
+    return not is_superseded or bool(discarding_options(table, current))

@@ -163,9 +163,9 @@ class Accounting(Check):
         for outdated in self._files.reverted:
             self.fail(f"an outdated or damaged file redefined {outdated.name}")
         for name in self._files.shortened:
-            self.fail(
-                f"a new disk accepted a message that {name} keeps for less time than promised"
-            )
+            self.fail(f"a node accepted a message that {name} keeps for less time than promised")
+        for path, key in self._files.abandoned:
+            self.fail(f"a file selects key {key} on {path}, but took it from its last consumer")
         for name in self._files.bypassed:
             self.fail(f"a file renamed a route that only a command gave to {name}")
         for name in self._files.premature:

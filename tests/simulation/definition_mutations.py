@@ -469,7 +469,7 @@ DEFINITIONS = (
     Mutation(
         "revision: two edits drop a producer", "an edit relies on no table that is not in force",
         "crowd/node/combined_filters.py", "if replaced and outdated else {}", "if False else {}",
-        test="tests/unit/node/test_combined_filters.py::test_restart_with_the_second_edit_changes_no_filter",
+        profile="file-discards", seeds=30,
     ),
     Mutation(
         "command: an unapplied command is ignored", "simultaneous commands rely on no table that the other replaces",
@@ -608,8 +608,13 @@ DEFINITIONS = (
         test="tests/unit/node/test_conflicts.py::test_recreated_consumer_does_not_override_an_outdated_table",
     ),
     Mutation(
+        "conflict: a rollback serves before it applies", "a node accepts nothing that only the definition discards",
+        "crowd/node/lasting_conflicts.py", " or bool(discarding_options(table, current))", "",
+        profile="file-discards", seeds=30,
+    ),
+    Mutation(
         "conflict: a backup's destination is served", "a restored definition diverts no promised message",
-        "crowd/node/lasting_conflicts.py", "return not is_superseded", "return False",
+        "crowd/node/lasting_conflicts.py", "return not is_superseded or", "return",
         test="tests/unit/node/test_restored_routes.py::test_newer_table_is_refused_if_the_backups_would_lose_messages",
     ),
     Mutation(

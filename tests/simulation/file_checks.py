@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import math
+
+from msgspec.structs import replace
+
 from crowd.config.codec import decode_consumer
 from crowd.model.command import NO_FILE_HASH, PRODUCER_NAMES_SINCE, ApplyConfig, ProposeRevision
 from tests.simulation.files import COMMANDED_AGE_US, COMMANDED_KEYS
@@ -15,9 +19,22 @@ def _has_filter(table):
     return "only" in dict(table.options)
 
 
+def _listed_keys(table):
+    return [int(each) for each in dict(table.options).get("only", "") if each.isdigit()]
+
+
 def _has_commanded_filter(table):
-    text = dict(table.options).get("only", "")
-    return [int(each) for each in text if each.isdigit()] == COMMANDED_KEYS
+    return _listed_keys(table) == COMMANDED_KEYS
+
+
+def _selected(tables, paths):
+    """Return the paths and keys that any of `tables` selects. Key 9 stands for the unlisted ones."""
+    return {
+        (path, key)
+        for each in tables
+        for path in paths.intersection(each.routes or paths)
+        for key in _listed_keys(each) or range(10)
+    }
 
 
 def _max_age_us(table):
@@ -50,9 +67,11 @@ class FilePromises:
         self.premature = []
         """The consumers whose new URL relies on keys that a member has never required."""
         self.shortened = []
-        """The consumers for which a new disk accepted a message that expires too early."""
+        """The consumers for which a node accepted a message that expires too early."""
+        self.abandoned = []
+        """The paths and keys that a file took from their last consumer, although it selects them."""
         self._retaining = {}
-        """By process and consumer name: a new disk's new table, which has a longer ``max_age``."""
+        """By process and consumer name: a table with a longer ``max_age``, by a new disk or an edit."""
         self._known_tables = set()
         self.tables = {}
         """By position and consumer name: the accepting node's table, unless it was overridden."""
@@ -205,6 +224,9 @@ class FilePromises:
                 self.bypassed += self._bypassed(previous, command)
             if previous is not None and previous.journal_id != command.journal_id:
                 self._note_new_disk(command)
+            elif previous is not None:
+                self._note_longer_retention(previous, command)
+                self._note_abandoned_messages(previous, command, ledger)
             if previous is not None and previous.file_hash != command.file_hash:
                 self._served_through[previous.journal_id, previous.file_hash] = ledger.last_position
             self._known_tables.update(command.consumers)
@@ -252,6 +274,28 @@ class FilePromises:
             if process.engine.journal.journal_id == command.journal_id:
                 new = {*command.consumers} - self._known_tables
                 self._retaining |= {(process, each.name): each for each in new}
+
+    def _note_longer_retention(self, previous, command):
+        ages_us = {each.name: _max_age_us(each) for each in previous.consumers}
+        raised = [x for x in command.consumers if _max_age_us(x) > ages_us.get(x.name, math.inf)]
+        for process in self._cluster.processes():
+            if process.engine.journal.journal_id == command.journal_id:
+                self._retaining |= {(process, x.name): x for x in {*raised} - self._overridden}
+
+    def _note_abandoned_messages(self, previous, command, ledger):
+        """An edited table that does not apply is left out, because its node responds 503."""
+        unedited = {*command.consumers} & {*previous.consumers}
+        consumers = list(ledger.non_replay_consumers())
+        after = [each.definition for each in consumers]
+        if not (replaced := {*self._in_force.values()} - {*after}):
+            return
+        for path in (each.path for each in command.routes):
+            mask = ledger.route_bitmask_for_paths([path])
+            receiving = [replace(x.definition, routes=()) for x in consumers if x.route_mask & mask]
+            had, expected, kept = (
+                _selected(each, {path}) for each in (replaced, unedited, receiving)
+            )
+            self.abandoned += sorted(had & expected - kept)
 
     def _bypassed(self, previous, command):
         before, after = ({route.path for route in each.routes} for each in (previous, command))

@@ -373,6 +373,29 @@ class Files:
         self._machine(node).edition = self.editions[-1]
         self._restart_or_replace(msgspec.structs.replace(fault, power=True), node)
 
+    def _undo_shorter_retention(self, fault, node, rng):
+        """Roll out a long retention, and then a shorter one. Undo that by restarting one machine."""
+        world, last, nodes = self._cluster.world, self.editions[-1], self._cluster.present()
+        name, days = rng.choice(list(last.consumers)), 30 + len(self.editions)
+        longer, shorter = (last.with_table(name, max_age_days=x) for x in (100 + days, days))
+        self._load_on(nodes, longer)
+        world.after(0.3, self._load_on, nodes, shorter)
+        world.after(0.6, self._load_on, [node], longer, "restart")
+
+    def _narrow_two_filters(self, fault, node, rng):
+        """Narrow one consumer's filter on one machine, and another's on the next, which missed that."""
+        world, wide, nodes = self._cluster.world, self.editions[-1], self._cluster.present()
+        for name in wide.consumers:
+            wide = wide.with_table(name, routes=(), keys=[0, 1])
+        names = rng.sample(list(wide.consumers), 2)
+        for name in names:
+            wide = wide.with_table(name, keys=FILTERS[4])
+        self._load_on(nodes, wide)
+        delays_s = 0.3, 0.3 + rng.choice((0.0, 0.3))
+        for name, each, delay_s in zip(names, rng.sample(nodes * 2, 2), delays_s, strict=True):
+            narrow = wide.with_table(name, keys=[0, 1, rng.choice((2, 3))])
+            world.after(delay_s, self._load_on, [each], narrow, rng.choice(("reload", "restart")))
+
     def _take_route_and_filter(self, fault, node, rng):
         """Roll out a filter. Then remove it on one machine, together with all routes but one."""
         last = self.editions[-1]
@@ -771,6 +794,8 @@ FAULTS = {
     "file-command-route": Files._rename_commanded_route,
     "file-command-filter": Files._edit_after_commanded_filter,
     "file-new-terms": Files._retain_longer_on_new_disk,
+    "file-shorter-terms": Files._undo_shorter_retention,
+    "file-two-filters": Files._narrow_two_filters,
     "file-kept-route": Files._take_route_and_filter,
     "file-renamed-route": Files._rename_route_and_widen,
     "file-destination": Files._roll_back_destination,

@@ -144,6 +144,8 @@ TARGETED_KINDS = (
     "file-consumer-rename",
     "file-tenant",
     "file-new-variable",
+    "file-shorter-terms",
+    "file-two-filters",
     *FILES,
 )
 """Drawn only by the targeted profiles in `TARGETED_PROFILES`, since their preconditions are rare."""
@@ -271,6 +273,10 @@ FAMILIES["renames"] = (
 )  # fmt: skip
 FAMILIES["file-tenants"] = ("file-tenant", "file-tenant", "kill", "restart", "cut-off", "slow-link")
 FAMILIES["file-variables"] = ("file-new-variable", "file-new-variable", "cut-off", "slow-link")
+FAMILIES["file-discards"] = (
+    "file-shorter-terms", "file-shorter-terms", "file-two-filters", "file-two-filters", "restart",
+    "cut-off", "slow-link",
+)  # fmt: skip
 FAMILIES["file-renames"] = (
     "file-consumer-rename", "file-consumer-rename", "file-consumer-rename", "kill", "restart", "cut-off",
     "slow-link", "consumer-gone", "consumer-pause",
@@ -304,6 +310,7 @@ TARGETED_PROFILES = (
     "clocks",
     "destinations",
     "files",
+    "file-discards",
     "file-renames",
     "file-tenants",
     "file-variables",
@@ -413,7 +420,7 @@ def make_plan(seed, *, profile=None, size=None):
     )
     if profile == COMBINED:
         return _with_frequent_compaction(plan, rng)
-    if profile in {"files", "file-renames", "file-tenants", "file-variables"}:
+    if profile == "files" or profile.startswith("file-"):
         return _with_files(plan, rng)
     if profile == "bulk":
         return _with_large_bulk_requests(plan, rng)

@@ -92,6 +92,36 @@ def test_terms_that_an_edit_or_a_command_superseded_are_served(old, new):
         assert refused(replace_disk(cluster, name, old).sync(), name) == []
 
 
+DISCARDING = {
+    "void": UNSUBSCRIBED.replace("http://shop", "void:"),
+    "skipping": UNSUBSCRIBED + 'when_full = "skip"\n',
+    "retention": UNSUBSCRIBED + 'dead_letter.max_age = "2 d"\n',
+    "fields": UNSUBSCRIBED + 'transform = { id = "json:/id" }\n',
+}
+each_discarding_edit = pytest.mark.parametrize("new", DISCARDING.values(), ids=DISCARDING)
+
+
+@each_discarding_edit
+def test_restart_that_undoes_a_discarding_edit_is_refused_until_it_applies(new):
+    cluster = roll_out(roll_out(start(UNSUBSCRIBED), new), UNSUBSCRIBED, "c", RESTART)
+    assert refused(cluster, "c") == ["/a"]
+    assert is_ready(cluster, "c")  # the rollback must proceed to the next node
+    assert refused(cluster.restart("c").sync(), "c") == ["/a"]
+    roll_out(cluster, UNSUBSCRIBED, "b", RESTART)
+    assert [refused(cluster, name) for name in "bc"] == [[], []]
+
+
+@each_discarding_edit
+def test_member_that_only_missed_a_discarding_edit_keeps_serving(new):
+    cluster = roll_out(start(UNSUBSCRIBED), new, "ab")
+    assert refused(cluster.restart("c").sync(), "c") == []
+
+
+def test_restart_that_undoes_another_edit_refuses_nothing():
+    cluster = roll_out(roll_out(start(UNSUBSCRIBED), MOVED), UNSUBSCRIBED, "c", RESTART)
+    assert refused(cluster, "c") == []
+
+
 def test_terms_hold_on_a_route_that_only_the_new_file_subscribes():
     edited = shop(["/a", "/b", "/c"], ["/a", "/c"]) + 'path = "/v2"\n'
     assert refused(replace_disk(start(UNSUBSCRIBED), "c", edited).sync(), "c") == ["/a", "/c"]

@@ -34,6 +34,11 @@ may be wrong. Dead letters are retained for longer than this.
 AGREEMENT_US: Final = 60_000_000
 """Clocks within this distance agree. Wrong clocks are unlikely to be wrong by the same amount."""
 
+LOST_PEER_S: Final = 30.0
+"""How long the clock of a disconnected peer can complete a majority. A voter may fail between its
+vote and the leader's first entry. A leader without a quorum steps down well within this time.
+"""
+
 JumpMicroseconds = int
 
 
@@ -48,6 +53,7 @@ class EntryTimestampClock:
         self._at_s = 0.0
         self._peer_clocks: dict[str, int] = {}
         """Offset of each peer's wall clock from this node's monotonic clock, in microseconds."""
+        self._lost_at_s: dict[str, float] = {}
 
     def advance_to(self, log_time_us: int, monotonic_s: float) -> None:
         """Move the log clock forward to an applied entry's timestamp, if that is later."""
@@ -56,9 +62,18 @@ class EntryTimestampClock:
 
     def record_peer_clock(self, peer: str, wall_us: int, monotonic_s: float) -> None:
         self._peer_clocks[peer] = wall_us - round(monotonic_s * 1e6)
+        self._lost_at_s.pop(peer, None)
 
-    def forget_peer_clock(self, peer: str) -> None:
-        self._peer_clocks.pop(peer, None)
+    def on_peer_lost(self, peer: str, monotonic_s: float) -> None:
+        if peer in self._peer_clocks:
+            self._lost_at_s.setdefault(peer, monotonic_s)
+
+    def _peer_offsets_us(self, monotonic_s: float, voter_count: int) -> list[int]:
+        """Return those of the connected peers or, if they are too few, also of recently lost ones."""
+        for peer in [x for x, at_s in self._lost_at_s.items() if monotonic_s - at_s > LOST_PEER_S]:
+            del self._lost_at_s[peer], self._peer_clocks[peer]
+        connected = [us for peer, us in self._peer_clocks.items() if peer not in self._lost_at_s]
+        return connected if len(connected) >= voter_count // 2 else [*self._peer_clocks.values()]
 
     def jump_to_quorum_wall_clock(
         self, wall_us: int, monotonic_s: float, voter_count: int
@@ -70,7 +85,8 @@ class EntryTimestampClock:
         because it exceeds `TRUSTED_JUMP_US` is returned as a negative number.
         """
         now_us = round(monotonic_s * 1e6)
-        clocks = sorted((wall_us, *(now_us + ahead for ahead in self._peer_clocks.values())))
+        offsets_us = self._peer_offsets_us(monotonic_s, voter_count)
+        clocks = sorted((wall_us, *(now_us + ahead for ahead in offsets_us)))
         majority = max(voter_count, len(clocks)) // 2 + 1
         if len(clocks) < majority:
             return 0

@@ -228,7 +228,7 @@ class PeerDispatcher:
         self.disconnected_at_s[peer] = replica.clock.seconds()
         replica.membership.on_peer_disconnected(peer)
         replica.formats.forget_peer(peer)
-        replica.log_clock.forget_peer_clock(peer)
+        replica.log_clock.on_peer_lost(peer, replica.clock.seconds())
         replica.snapshots.on_peer_disconnected(peer)
         replica.scheduler.call_or_stop_node(self._unregister_peer, peer)
 

@@ -126,6 +126,11 @@ MUTATIONS = (
         profile="clocks",
     ),
     Mutation(
+        "a lost voter's clock is ignored", "log time covers the downtime from a term's first entry",
+        "crowd/replica/log_clock.py", "LOST_PEER_S: Final = 30.0", "LOST_PEER_S: Final = 0.0",
+        test="tests/simulation/test_simulation.py::test_log_time_does_not_lag_if_a_voter_fails_before_the_first_entry",
+    ),
+    Mutation(
         "trust the clock of a late vote", "a vote older than the step-down timeout is ignored",
         "crowd/raft/consensus.py",
         "if self._now() - self._campaigned_s > LEADER_FALLBACK_S:", "if False:",

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.replica.log_clock import SLEW_DIVISOR, TRUSTED_JUMP_US, EntryTimestampClock
+from crowd.replica.log_clock import LOST_PEER_S, SLEW_DIVISOR, TRUSTED_JUMP_US, EntryTimestampClock
 
 WALL = 1_700_000_000_000_000
 S = 1_000_000
@@ -86,8 +86,26 @@ def test_peer_clock_is_extrapolated_and_dropped_on_disconnection():
     assert (
         clock.jump_to_quorum_wall_clock(WALL + YEAR, 11.0, 3) == HOUR - S - 11 * S // SLEW_DIVISOR
     )
-    clock.forget_peer_clock("b")
-    assert clock.jump_to_quorum_wall_clock(WALL + YEAR, 12.0, 3) == 0
+    clock.on_peer_lost("b", 11.0)
+    assert clock.jump_to_quorum_wall_clock(WALL + YEAR, 12.0 + LOST_PEER_S, 3) == 0
+
+
+@pytest.mark.parametrize(("after_s", "jumps"), [(1.0, True), (LOST_PEER_S + 1, False)])
+def test_voter_that_fails_before_the_first_entry_still_shows_the_downtime(after_s, jumps):
+    clock = EntryTimestampClock()
+    clock.advance_to(WALL, 0.0)
+    clock.record_peer_clock("b", WALL + HOUR, 0.0)
+    clock.on_peer_lost("b", 0.0)
+    assert (clock.jump_to_quorum_wall_clock(WALL + HOUR, after_s, 3) > HOUR // 2) == jumps
+
+
+def test_lost_peer_does_not_count_beside_a_connected_majority():
+    clock = EntryTimestampClock()
+    clock.advance_to(WALL, 0.0)
+    clock.record_peer_clock("b", WALL + HOUR, 0.0)
+    clock.record_peer_clock("c", WALL, 0.0)
+    clock.on_peer_lost("b", 0.0)
+    assert clock.jump_to_quorum_wall_clock(WALL + HOUR, 0.0, 3) == 0
 
 
 def test_single_node_trusts_clock_jump_of_up_to_one_week():

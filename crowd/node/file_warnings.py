@@ -48,6 +48,7 @@ from crowd.node.producer_filters import defined_producers, named_producers
 from crowd.node.record_warnings import lost_header_warnings
 from crowd.node.relaxing_edits import relaxing_edit_notes
 from crowd.node.renamed_consumers import renamed_consumer_notes
+from crowd.node.restart_settings import open_routes_beyond
 from crowd.node.restricting_edits import earlier_restriction_notes, restricting_edit_warnings
 from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import no_consumer_warning_text
@@ -235,6 +236,11 @@ def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
     yield from replaced_api_warnings(old.apis, new)
     yield from exposure_notes(old, new)
     yield from renamed_variable_notes(old.routes, new)
+    if old.routes and any(open_routes_beyond(old.routes, new)):
+        yield (
+            "this file adds a route without authentication. If it also removes a listener, or changes client certificates, "
+            "allowed_hosts or the trusted proxies, a reload fails; restart the node, or add the route in an earlier edit"
+        )
     before, after = (StoredRoutes.of(x.tables, x.message_shape) for x in (old, digest_tables(new)))
     if old.kept_keys is not None and not after.covers(before):
         yield (

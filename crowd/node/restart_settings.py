@@ -11,7 +11,7 @@ from crowd.config.options import INITIAL_STATE
 from crowd.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Container, Iterable, Iterator
 
     from crowd.config.configuration import Configuration
     from crowd.config.node_tables import NodeSettings
@@ -68,9 +68,11 @@ def data_dir_warnings(running: Configuration, file: Configuration) -> Iterator[s
 def require_no_unguarded_interval(
     running: Configuration, file: Configuration, lost_checks: Iterable[str]
 ) -> None:
-    """Raise ConfigurationError if a route would lose a check now, and its replacement may need a restart."""
+    """Raise ConfigurationError if requests would be admitted now, whose intended check may need a restart."""
     pending = list(_stricter_listeners(running.node, file.node))
-    if pending and (lost := next(chain(lost_checks, _new_networks(running, file)), "")):
+    known = {each.path for each in (*running.routes, *running.pass_through)}
+    admitted = chain(lost_checks, _new_networks(running, file), open_routes_beyond(known, file))
+    if pending and (lost := next(admitted, "")):
         problem = (
             f"{lost}, but the change of {' and '.join(pending)} applies only after a restart, "
             "so the current listener would admit those requests until then. Nothing was changed; restart the node instead"
@@ -95,3 +97,11 @@ def _new_networks(running: Configuration, file: Configuration) -> Iterator[str]:
     for each in file.policies:
         if (old := before.get(each.path)) and (added := {*(each.allow_from or ())} - {*old}):
             yield f"route {each.path} now allows {min(added)}"
+
+
+def open_routes_beyond(known: Container[str], file: Configuration) -> Iterator[str]:
+    """Describe the new routes without a credential. ``allow_from`` itself depends on the listener's settings."""
+    guarded = {each.path for each in file.policies if each.requires_auth}
+    for each in (*file.routes, *file.pass_through):
+        if each.methods and each.path not in known and each.path not in guarded:
+            yield f"the new route {each.path} needs no authentication"

@@ -429,6 +429,9 @@ ALLOWED = '[[route]]\npath = "/b"\nallow_from = ["10.0.0.0/8"]\n'
         (ALLOWED, '[[route]]\npath = "/b"\n', True),
         (ALLOWED, ALLOWED.replace("10.0.0.0/8", "0.0.0.0/0"), True),
         (KEYED, KEYED + '[[route]]\npath = "/b"\n', True),
+        (ALLOWED, ALLOWED + '[[route]]\npath = "/new"\n', True),
+        (ALLOWED, ALLOWED + ALLOWED.replace("/b", "/new"), True),
+        (ALLOWED, ALLOWED + KEYED.replace("/<path:rest>", "/new"), False),
         (ALLOWED, ALLOWED + MORE, False),
     ],
 )

@@ -64,6 +64,7 @@ class Engine:
         self.membership = SimpleNamespace(
             is_voter=self.connected.__contains__,
             state=MembershipState.VOTER,
+            description="voter",
             member_names=names,
             is_connected=self.connected.__contains__,
         )
@@ -284,6 +285,9 @@ def test_learner_is_unready_and_corruption_does_not_affect_readiness():
     engine = Engine("a", "b")
     engine.enroll("d", "d:2105")
     engine.membership.state = MembershipState.LEARNER
+    engine.membership.description = (
+        "learner: it becomes a voter once it has caught up with the leader"
+    )
     engine.repairs.corrupt_entry_count = 3
     engine.store.corruption_reports = ("a bad header at /d/9.floor, offset 0",)
     checks = lines(engine)

@@ -6,7 +6,7 @@ temporary consumer, whose definition ``crowd.config.replays`` builds.
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -14,21 +14,16 @@ import msgspec
 from twisted.internet.defer import Deferred, succeed
 
 from crowd.admin.ops.consumers import get_consumer_id_or_raise, require_no_expiring_redelivery
+from crowd.admin.ops.replay_counts import ReplayCounter
 from crowd.admin.ops.replay_risks import (
-    ReplaySideEffects,
     former_routes_warning,
-    removed_producers_passing,
 )
 from crowd.admin.ops.search_filter import SearchCriteria
 from crowd.admin.ops.search_records import SearchProgress, SearchRecord
 from crowd.config import options
 from crowd.config.codec import decode_consumer, encode_consumer
-from crowd.config.destinations import is_void, keeps_first_copy
 from crowd.config.replays import NAME_INFIX, build_replay_consumer
 from crowd.config.schema import TEXT_MAX
-from crowd.ledger.filter_history import FilterText
-from crowd.ledger.resends import find_resent
-from crowd.ledger.route_coverage import former_routes
 from crowd.model.command import (
     NO_FILE_HASH,
     ApplyConfig,
@@ -297,116 +292,22 @@ class ReplayAdmin:
         """
         ledger = self.engine.ledger
         consumer = ledger.consumers[get_consumer_id_or_raise(ledger, request.consumer)]
-        last = settings.replay.through or 0
-        first = (
-            text_match_positions[0]
-            if text_match_positions
-            else ledger.build_unregistered_consumer(encode_consumer(settings)).watermark + 1
-        )
-
-        def count_replayed_up_to(position: int) -> int:
-            if text_match_positions is not None:
-                return bisect_right(text_match_positions, position)
-            return self._count_replayable_messages(
-                consumer,
-                settings.routes,
-                first,
-                min(position, last),
-                only_filtered=request.filtered,
-            )
-
-        # `_build_replay_settings` allows only routes that the consumer subscribes to, or only others.
-        requested_mask = ledger.route_bitmask_for_paths(request.routes)
-        is_foreign = bool(request.routes) and not consumer.route_mask & requested_mask
-        replayed = count_replayed_up_to(last)
-        before_it_existed = count_replayed_up_to(consumer.from_position)
-        routes_changed_at = max(consumer.from_position, consumer.position_of_last_route_change)
-        maybe_new = count_replayed_up_to(routes_changed_at) - before_it_existed
-        new = replayed - maybe_new if is_foreign else before_it_existed
-        own_first = max(first, consumer.from_position + 1)
-        own_routes = consumer.settings.routes and tuple(
-            path for path, route in ledger.routes.items() if consumer.route_mask >> route.id & 1
-        )  # with those that a member's file keeps
-        had = self._count_replayable_messages(
-            consumer, own_routes, own_first, consumer.highest_settled_position
-        )
-        repeated = 0 if is_foreign else replayed - before_it_existed
-        forgotten = resent = unchecked = once_filtered = 0
-        if request.filtered:  # such messages were always the consumer's own
-            new = maybe_new = 0
-            start = max(consumer.from_position, ledger.resolve_start_position(settings.from_)) + 1
-            forgotten = self._count_replayable_messages(
-                consumer, settings.routes, start, min(last, consumer.filtered.horizon)
-            )
-            resent, unchecked = self._count_resent_and_unchecked(settings)
-        elif consumer.filtered.count:
-            once_filtered = count_replayed_up_to(consumer.filtered.horizon)
-            once_filtered += self._count_replayable_messages(
-                consumer, settings.routes, first, last, only_filtered=True
-            )
-        with_former_filter = consumer.former_filters.routes_excluding(
-            FilterText.of(consumer.definition)
-        )
-        selected = ledger.route_bitmask_for_paths(settings.routes)
-        risks = ReplaySideEffects(
-            new=new,
-            maybe_new=maybe_new,
-            later=had - repeated if replayed else 0,
-            is_estimate=request.text is not None and text_match_positions is None,
-            is_ordered=consumer.settings.order != "none",
-            keeps_first_copy=keeps_first_copy(consumer.settings),
-            discards=is_void(consumer.settings),
-            is_truncated=self._is_too_old_to_replay(request.since),
-            has_filter=settings.message_filter is not None,
-            only_filtered=request.filtered,
-            has_former_filter=bool(with_former_filter & selected),
-            has_taken_route=bool(consumer.taken_routes & selected),
-            has_diverted_route=bool(consumer.diverted_routes & selected),
-            once_filtered=min(once_filtered, replayed),
-            forgotten=forgotten,
-            resent=resent,
-            unchecked=unchecked,
-            removed_producers=removed_producers_passing(consumer, ledger),
-        )
-        warnings = (
-            risks.format_warnings(request.consumer) if replayed or forgotten or resent else []
-        )
-        since = ledger.resolve_start_position(settings.from_) + 1
-        if not request.routes and (omitted := former_routes(ledger, consumer, since, last)):
+        counter = ReplayCounter(ledger, consumer, settings, text_match_positions)
+        is_truncated = self._is_too_old_to_replay(request.since)
+        risks = counter.side_effects(request.routes, is_truncated=is_truncated)
+        has_effect = counter.total or risks.forgotten or risks.resent
+        warnings = risks.format_warnings(request.consumer) if has_effect else []
+        if not request.routes and (omitted := counter.omitted_routes()):
             warnings.append(former_routes_warning(request.consumer, omitted))
         return {
             "new": risks.new,
             "maybe_new": risks.maybe_new,
             "later": risks.later,
             "truncated": risks.is_truncated,
-            "forgotten": forgotten,
-            "resent": resent,
+            "forgotten": risks.forgotten,
+            "resent": risks.resent,
             "warnings": warnings,
         }
-
-    def _count_resent_and_unchecked(self, settings: ConsumerSettings) -> tuple[int, int]:
-        ledger = self.engine.ledger
-        replay = ledger.build_unregistered_consumer(encode_consumer(settings), keep_resent=True)
-        found = find_resent(ledger, replay)
-        has_provider_ids = any(
-            options.PROVIDER_ID.value_or_default(route.definition)
-            for path, route in ledger.routes.items()
-            if path in settings.routes or not settings.routes
-        )
-        return len(found.positions), found.unchecked if has_provider_ids else 0
-
-    def _count_replayable_messages(
-        self, consumer: Consumer, routes: tuple[str, ...], first: int, last: int,
-        *, only_filtered: bool = False,
-    ) -> int:  # fmt: skip
-        """Count the messages on `routes` in a range of positions, except erased and rejected ones."""
-        if first > last:
-            return 0
-        replay = build_replay_consumer(
-            consumer.definition, "count", routes, DEFAULT_RATE, Position(first), Position(last),
-            only_filtered=only_filtered,
-        )  # fmt: skip
-        return self.engine.ledger.build_unregistered_consumer(replay).backlog
 
     def _is_too_old_to_replay(self, time_or_message_id: str | None) -> bool:
         """Return whether a time or message is older than every message that can be replayed."""

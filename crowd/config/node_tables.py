@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import combinations
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -11,6 +12,8 @@ from crowd.config.table_reader import TableReader, format_for_error
 from crowd.model.definition import IdempotencyKeyLimits
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from crowd.config.environment import VariableUse
 
 
@@ -115,6 +118,18 @@ def read_node(table: TableReader, *, in_cluster: bool) -> NodeSettings:
         table.add_problem("peer", "no value, because there is no [cluster] table")
     table.check_unknown_keys()
     return node
+
+
+def shared_port_warnings(node: NodeSettings) -> Iterator[str]:
+    """Warn of two options with one port. A flag may still separate them, so the file is valid."""
+    endpoints = [("listen", value_types.parse_listener(each).endpoint) for each in node.http]
+    endpoints += [("admin", node.admin), ("peer", node.peer or "")]
+    bound = [(key, text, x) for key, text in endpoints if (x := value_types.tcp_address(text))]
+    for (key, text, (host, port)), (other, other_text, address) in combinations(bound, 2):
+        is_same_family = text.startswith("tcp6") == other_text.startswith("tcp6")
+        overlaps = is_same_family and (host == address[0] or not (host and address[0]))
+        if key != other and port and port == address[1] and overlaps:
+            yield f"node {node.name} would not start: node.{key} and node.{other} both use port {port}; change one"
 
 
 def read_cluster(table: TableReader, node: NodeSettings) -> ClusterSettings:

@@ -102,13 +102,21 @@ _RESERVED_TOKEN_PARAMETERS: Final = frozenset({
 _UNSTORED_METHODS: Final = frozenset({"HEAD", "OPTIONS", "CONNECT", "TRACE"})
 
 
-def admin_url(endpoint: str) -> str:
-    """Return the HTTP URL of an admin endpoint string. Raises ValueError unless it is TCP."""
-    scheme, port, *options = re.split(r"(?<!\\):", endpoint)
+def tcp_address(endpoint: str) -> tuple[str, int] | None:
+    """Return the interface, which is "" for all, and the port of an endpoint string; None unless it is TCP."""
+    scheme, _, rest = endpoint.partition(":")
+    port, *options = re.split(r"(?<!\\):", rest)
     hosts = [one.removeprefix("interface=") for one in options if one.startswith("interface=")]
     if scheme not in {"tcp", "tcp6"} or not port.isdecimal():
+        return None
+    return hosts[0].replace(r"\:", ":") if hosts else "", int(port)
+
+
+def admin_url(endpoint: str) -> str:
+    """Return the HTTP URL of an admin endpoint string. Raises ValueError unless it is TCP."""
+    if (address := tcp_address(endpoint)) is None:
         raise ValueError(f"found admin endpoint {endpoint!r}; expected one that starts with 'tcp:'")
-    host = hosts[0].replace(r"\:", ":") if hosts else "127.0.0.1"
+    host, port = address[0] or "127.0.0.1", address[1]
     return f"http://{f'[{host}]' if ':' in host else host}:{port}"
 
 

@@ -15,6 +15,7 @@ from crowd.admin.shared_token import read_shared_token
 from crowd.cli.terminal import ExitStatus, SeverityColor, colorize, print_error, print_line
 from crowd.config.codec import decode_upstream
 from crowd.config.loader import load_with_defaults_and_warnings, node_selections
+from crowd.config.node_tables import shared_port_warnings
 from crowd.config.selector_uses import consumer_selectors
 from crowd.config.settings import value_of
 from crowd.config.shared_file import NodeSelection
@@ -167,6 +168,7 @@ def check_file(file: str, node: str | None = None, *, loads_secrets: bool = Fals
     warnings = dict.fromkeys(warning for each in nodes for warning in all_warnings(each))
     for each in nodes:
         warnings |= dict.fromkeys(script_name_warnings(each.configuration))
+        warnings |= dict.fromkeys(shared_port_warnings(each.configuration.node))
         setting = each.configuration.node.access_log
         warnings |= dict.fromkeys(access_log_warnings(setting, is_on_node=loads_secrets))
         if loads_secrets:

@@ -137,10 +137,11 @@ class StatusQueryClient:
             absent = [name for name in names if not membership.is_connected(name)]
             why = "the cluster has no leader, so delivery has stopped"
             if emptied := membership.voters_with_lost_data:
-                why += f": {_join_with_and(emptied)} restarted without their data, and the remaining nodes are not a quorum"
+                why += f": {_join_with_and(emptied)} restarted without their data or with an older copy, and the remaining nodes are not a quorum"
                 do = (
-                    "Restore the data directories of the nodes that lost their data. If the data is permanently lost, stop all "
-                    "nodes and run `crowd recover` on one that still has its data"
+                    "Start every node in the directory in which it last ran: if node.data_dir or a volume has changed, even back, "
+                    "any of them may have an outdated one. If the data is permanently lost, stop all "
+                    "nodes and run `crowd recover` on one that still has its latest data"
                 )
             elif absent:
                 why += f": {engine.member.node} cannot reach {_join_with_and(absent)}"

@@ -112,7 +112,7 @@ NODE.add_field("data_dir", value_types.OUTPUT_PATH, "crowd-data", """
     Data directory, which holds the log, checkpoints and [admin token](admin-api.md#admin-token). Only one process can
     use it at a time. A single node that starts with an empty directory issues new message IDs.""", "directory")
 INITIAL_STATE: Final = NODE.add_option("initial_state", enum_type("new", "existing"), "new", """
-    Whether a node that starts without data may form a new cluster. Set `"existing"` on every node once the cluster has run; that needs no restart.
+    Whether a node that starts without data may form a new cluster. Set `"existing"` on every node once the cluster has run, and reload.
     Otherwise a changed `data_dir` or a missing volume starts an empty cluster, if it affects all nodes.
     With `"existing"`, a single node refuses to start without its data, and a member waits until it can copy the data from its cluster.""")
 NODE.add_field("listen", value_types.LISTENERS, ["tcp:2104"], """

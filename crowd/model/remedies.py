@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 SPLIT_CLUSTER_REMEDY: Final = (
-    "Delete no data yet: each side may hold acknowledged messages that the other lacks. Keep the "
+    "Delete no data yet: each side may hold acknowledged messages that the other lacks. If all nodes "
+    "started empty by mistake, correct node.data_dir or their volumes. Otherwise keep the "
     "restored or recovered cluster (one of them, if there are several), or else the one with more "
     "members. Take the other side out of "
     "the load balancer, and drain it: leave it running until `crowd status --admin URL` shows no "

@@ -14,6 +14,7 @@ from crowd.config.codec import decode_upstream
 from crowd.config.destinations import error_text_if_library_missing, sqs_over_http_warning
 from crowd.config.doubtful_routes import new_disk_notes
 from crowd.config.options import DEFAULT_CONCURRENCY, KEEPALIVE, THANKS
+from crowd.config.route_methods import served_methods
 from crowd.credentials.secrets import load_secret_key
 from crowd.delivery.renamed_variables import renamed_variable_notes
 from crowd.delivery.scheduling.redirect import RedirectClassifier
@@ -48,7 +49,7 @@ from crowd.node.producer_filters import defined_producers, named_producers
 from crowd.node.record_warnings import lost_header_warnings
 from crowd.node.relaxing_edits import relaxing_edit_notes
 from crowd.node.renamed_consumers import renamed_consumer_notes
-from crowd.node.restart_settings import open_routes_beyond
+from crowd.node.restart_settings import open_requests
 from crowd.node.restricting_edits import earlier_restriction_notes, restricting_edit_warnings
 from crowd.node.route_edits import route_shapes
 from crowd.node.route_warnings import no_consumer_warning_text
@@ -236,10 +237,10 @@ def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
     yield from replaced_api_warnings(old.apis, new)
     yield from exposure_notes(old, new)
     yield from renamed_variable_notes(old.routes, new)
-    if old.routes and any(open_routes_beyond(old.routes, new)):
+    if old.routes and _adds_unauthenticated_requests(old, new):
         yield (
-            "this file adds a route without authentication. If it also removes a listener, or changes client certificates, "
-            "allowed_hosts or the trusted proxies, a reload fails; restart the node, or add the route in an earlier edit"
+            "this file adds a route or method that needs no credential, or a client certificate. If it also removes a listener, or changes client certificates, "
+            "allowed_hosts or the trusted proxies, a reload fails; restart the node, or add that in an earlier edit"
         )
     before, after = (StoredRoutes.of(x.tables, x.message_shape) for x in (old, digest_tables(new)))
     if old.kept_keys is not None and not after.covers(before):
@@ -250,6 +251,15 @@ def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
             "What only a replaced or removed `exclude` matches becomes a dead letter during the rollout; to deliver it, edit that separately. "
             "Reload every member before you remove a consumer, or an outdated one may respond 503, or accept messages that reach nobody"
         )
+
+
+def _adds_unauthenticated_requests(old: FileDigests, new: Configuration) -> bool:
+    paths = {path for path, _ in open_requests(new)} | {
+        x.path for x in new.policies if x.certificates
+    }
+    methods = {path: served_methods(shape) for path, shape in old.routes.items()}
+    shapes = route_shapes(new)
+    return any(methods.get(path, ()) != served_methods(shapes[path]) for path in paths)
 
 
 def _may_restrict_old_messages(previous: FileDigests, configuration: Configuration) -> bool:

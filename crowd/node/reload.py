@@ -165,6 +165,8 @@ class ConfigReloader:
     """Makes the routes of the configuration in use reread their secrets, as `apply` also does."""
     member_refusals: Callable[[Configuration], Iterable[ConfigWarning]] = lambda _: ()
     """Warns of the 503s that the committed file causes on the members which have the given one."""
+    allow_bootstrap: Callable[..., None] = lambda **_: None
+    """Applies ``node.initial_state``, the only key of its section that needs no restart."""
 
     def __post_init__(self) -> None:
         self._reload_lock = DeferredLock()
@@ -252,6 +254,7 @@ class ConfigReloader:
         except ConfigurationError as error:
             return await self._reject(error)
         self._file, self._details = read, []
+        self.allow_bootstrap(is_allowed=read.node.may_bootstrap)
         for warning in removed_marker_warnings(self.loaded.outline.keys, read):
             self._warn(warning)
         self.record_keys(checked.outline.keys)

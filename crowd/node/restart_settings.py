@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.config.options import INITIAL_STATE
+from crowd.config.route_methods import MethodTable
 from crowd.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Iterator
+    from collections.abc import Iterable, Iterator
 
     from crowd.config.configuration import Configuration
     from crowd.config.node_tables import NodeSettings
@@ -47,9 +48,7 @@ def changed_keys_needing_restart(old: Configuration, new: Configuration) -> Iter
         for field in msgspec.structs.fields(before):
             if field.name == "options":
                 pairs = set(before.options) ^ set(after.options)
-                names = {name for name, _ in pairs}
-                if not new.node.may_bootstrap:  # a node that has started has no use for it
-                    names.discard(INITIAL_STATE.name)
+                names = {name for name, _ in pairs} - {INITIAL_STATE.name}  # a reload applies it
                 yield from (f"{section}.{name}" for name in sorted(names))
             elif getattr(before, field.name) != getattr(after, field.name):
                 yield f"{section}.{_KEYS.get(field.name, field.name)}"
@@ -70,8 +69,8 @@ def require_no_unguarded_interval(
 ) -> None:
     """Raise ConfigurationError if requests would be admitted now, whose intended check may need a restart."""
     pending = list(_stricter_listeners(running.node, file.node))
-    known = {each.path for each in (*running.routes, *running.pass_through)}
-    admitted = chain(lost_checks, _new_networks(running, file), open_routes_beyond(known, file))
+    requests = _new_requests(running, file, is_ca_pending="node.tls" in pending)
+    admitted = chain(lost_checks, _new_networks(running, file), requests)
     if pending and (lost := next(admitted, "")):
         problem = (
             f"{lost}, but the change of {' and '.join(pending)} applies only after a restart, "
@@ -85,7 +84,8 @@ def _stricter_listeners(old: NodeSettings, new: NodeSettings) -> Iterator[str]:
     if {*old.http} - {*new.http}:
         yield "node.listen"
     before, after = (x and (x.client_authority, x.client_certificate) for x in (old.tls, new.tls))
-    if new.tls and new.tls.client_authority and before != after:
+    is_relaxed = new.tls and before == (new.tls.client_authority, "require")
+    if new.tls and new.tls.client_authority and before != after and not is_relaxed:
         yield "node.tls"
     for field in ("trusted_proxies", "proxy_field", "balancers", "hosts"):
         if getattr(old, field) != getattr(new, field):
@@ -99,9 +99,28 @@ def _new_networks(running: Configuration, file: Configuration) -> Iterator[str]:
             yield f"route {each.path} now allows {min(added)}"
 
 
-def open_routes_beyond(known: Container[str], file: Configuration) -> Iterator[str]:
-    """Describe the new routes without a credential. ``allow_from`` itself depends on the listener's settings."""
-    guarded = {each.path for each in file.policies if each.requires_auth}
-    for each in (*file.routes, *file.pass_through):
-        if each.methods and each.path not in known and each.path not in guarded:
-            yield f"the new route {each.path} needs no authentication"
+def _new_requests(
+    running: Configuration, file: Configuration, *, is_ca_pending: bool
+) -> Iterator[str]:
+    """Describe the new routes, methods and names that only the listener's settings restrict."""
+    for path, _ in sorted(open_requests(file) - open_requests(running)):
+        yield f"route {path} is new, or has a new method, and needs no authentication"
+    if is_ca_pending:
+        for path, _, name in sorted(_certificate_grants(file) - _certificate_grants(running)):
+            yield f"route {path} admits new requests by the client certificate {name}"
+
+
+def open_requests(config: Configuration) -> set[tuple[str, str]]:
+    """Return the paths and methods without a credential. ``allow_from`` itself depends on the listener."""
+    table, paths = MethodTable(config), (x.path for x in (*config.routes, *config.pass_through))
+    return {
+        (path, x) for path in paths for x in table.first_serving([path]) if table.is_open(path, x)
+    }
+
+
+def _certificate_grants(config: Configuration) -> set[tuple[str, str, str]]:
+    table = MethodTable(config)
+    names = (
+        (x.path, name) for x in config.policies for each in x.certificates for name in each.names
+    )
+    return {(path, method, name) for path, name in names for method in table.first_serving([path])}

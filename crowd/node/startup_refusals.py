@@ -19,7 +19,7 @@ from crowd.node.unset_variables import (
     find_changing_defaults,
     find_renamed_variables,
 )
-from crowd.storage.journal import metadata_file
+from crowd.storage.journal.opening import has_journal
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -51,12 +51,13 @@ def missing_data_refusal(configuration: Configuration, filesystem: FileSystem) -
     if node.may_bootstrap or (cluster and len(cluster.peers) > 1):
         return ""
     try:
-        if metadata_file.FILE_NAME in filesystem.list_directory(node.directory):
-            return ""
+        names = filesystem.list_directory(node.directory)
     except (FileNotFoundError, NotADirectoryError):
-        pass
+        names = []
     except OSError:
         return ""  # opening the journal reports that
+    if has_journal(names):
+        return ""
     return (
         f'node.data_dir: found no data in {node.directory}, but node.initial_state is "existing"; expected the '
         'node\'s data. Check the path and its volume, or restore a backup. To start empty, set "new"'

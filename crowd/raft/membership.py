@@ -69,8 +69,8 @@ _EXPLANATIONS: Final = {
 _NEW_CLUSTER_ERROR: Final = 'it has formed a new cluster, but node.initial_state is "existing" here'
 _AWAITING_DATA: Final = (
     ': the data directory is empty, and node.initial_state is "existing", so this node waits for a member '
-    "that has the data. If none has, check node.data_dir and its volume, or restore a backup. "
-    'To form a new cluster instead, restart the nodes with "new"'
+    "that has the data. A new member needs `crowd member add`. If no node has the data, check node.data_dir "
+    'and its volume, or move this directory aside and restore a backup. To form a new cluster, set "new" and reload'
 )
 
 
@@ -196,7 +196,7 @@ class Membership:
         *,
         may_bootstrap: bool = True,
     ) -> None:
-        self._may_bootstrap = may_bootstrap
+        self.may_bootstrap = may_bootstrap
         self._cluster = cluster
         self._name = name
         self._journal_id = journal_id
@@ -236,7 +236,7 @@ class Membership:
 
     @property
     def awaits_existing_cluster(self) -> bool:
-        return not (self._newest.members or self._may_bootstrap)
+        return not (self._newest.members or self.may_bootstrap)
 
     @property
     def description(self) -> str:

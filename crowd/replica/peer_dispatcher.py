@@ -137,6 +137,11 @@ class PeerDispatcher:
             self._log.info("bootstrapping cluster {cluster}", cluster=replica.member.cluster)
             replica.reconfiguration.persist_config(self.reconnect_all)
 
+    def allow_bootstrap(self, *, is_allowed: bool) -> None:
+        """Change `NodeIdentity.may_bootstrap` while the node runs."""
+        self._replica.membership.may_bootstrap = is_allowed
+        self.try_bootstrap()
+
     def reconnect_all(self) -> None:
         """Reconnect to every member, so that the new handshake announces the new membership."""
         for peer in sorted(self._replica.membership.followers):

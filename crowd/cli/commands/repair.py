@@ -503,7 +503,7 @@ class DataDirectoryRepairer:
         if membership is None:
             raise CrowdError(
                 f"{self._directory}: cannot determine the cluster's members from the data; pass --config "
-                "FILE with the node's configuration file"
+                "FILE, the node's configuration file, instead of the directory"
             )
         return membership
 

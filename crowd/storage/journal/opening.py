@@ -39,7 +39,7 @@ from crowd.storage.journal.rewrite import finish_interrupted_erasure
 from crowd.storage.journal.sectors import BadSectorTolerantFileSystem
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from crowd.storage.journal.interfaces import File, FileSystem, IoExecutor
 
@@ -127,6 +127,11 @@ def open_journal(  # noqa: PLR0913  keyword-only dependencies and sizes
         found, metadata_file.metadata, appender, writer, background or writer, lock, filesystem,
         directory, cache_bytes=cache_bytes,
     )  # fmt: skip
+
+
+def has_journal(file_names: Iterable[str]) -> bool:
+    """Return False if `open_journal` would create a new journal in a directory with these files."""
+    return any(name == FILE_NAME or name.endswith(SEGMENT_SUFFIX) for name in file_names)
 
 
 def _open_or_create_metadata(

@@ -410,13 +410,14 @@ def test_new_data_dir_gets_the_advice_to_move_the_data(node, file):
     assert advice in str(node.reload.file_warnings(["single"]))
 
 
-def test_initial_state_existing_needs_no_restart(node, file):
-    file.write_text(FILE.replace("[node]", '[node]\ninitial_state = "existing"'))
-    assert "restart" not in str(node.reload_and_log())
-    assert not node.reload.file_warnings(["single"])
-    waiting = Node(file)
-    file.write_text(FILE)
-    assert "node.initial_state changed" in str(waiting.reload_and_log())
+def test_reload_applies_initial_state(node, file):
+    applied = []
+    node.reload.allow_bootstrap = lambda **options: applied.extend(options.values())
+    for state in ("existing", "new"):
+        file.write_text(FILE.replace("[node]", f'[node]\ninitial_state = "{state}"'))
+        assert "restart" not in str(node.reload_and_log())
+        assert not node.reload.file_warnings(["single"])
+    assert applied == [False, True]
 
 
 KEYED = f'[[route]]\npath = "/<path:rest>"\n[[route.key]]\nname = "p"\nsha256 = ["{"a" * 64}"]\n'
@@ -432,6 +433,8 @@ ALLOWED = '[[route]]\npath = "/b"\nallow_from = ["10.0.0.0/8"]\n'
         (ALLOWED, ALLOWED + '[[route]]\npath = "/new"\n', True),
         (ALLOWED, ALLOWED + ALLOWED.replace("/b", "/new"), True),
         (ALLOWED, ALLOWED + KEYED.replace("/<path:rest>", "/new"), False),
+        (ALLOWED + 'methods = ["PUT"]\n', ALLOWED + 'methods = ["PUT", "POST"]\n', True),
+        (ALLOWED + 'methods = ["PUT", "POST"]\n', ALLOWED + 'methods = ["PUT"]\n', False),
         (ALLOWED, ALLOWED + MORE, False),
     ],
 )

@@ -13,6 +13,7 @@ from twisted.logger import Logger
 
 from crowd.config.placeholders import placeholders_for
 from crowd.ledger.conflicts import drops_promised_messages
+from crowd.ledger.table_changes import discarding_options
 from crowd.model.command import NO_FILE_HASH, REVISIONS_SINCE, ApplyConfig, UpgradeLogFormat
 from crowd.model.errors import ConfigurationError, UpgradeRequiredError
 from crowd.node.api_warnings import replaced_api_warnings
@@ -273,14 +274,18 @@ class ConfigFileProposer:
         return is_file_applied(self.configuration, self._engine.ledger)
 
     def is_edit_on_new_disk(self) -> bool:
-        """Return whether this disk's only file is newer than the one in force, which a member has."""
+        """Return whether this disk's only file is an edit of the one in force, which a member has.
+
+        An older file counts if it undoes a discarding edit, because new disks would never complete that rollback.
+        """
         revisions = self._engine.ledger.revisions
         own, in_force = revisions.of_member(self.configuration.node.name), revisions.in_force
         if own is None or in_force is None or len(self._record.files) > 1:
             return False
-        return own.number > in_force.number and in_force in map(
-            revisions.of_member, revisions.files
-        )
+        current, tables = consumers_in_force(self._engine.ledger), self.configuration.consumers
+        undoes = any(discarding_options(each, current.get(each.name, each)) for each in tables)
+        is_edit = own.number > in_force.number or (undoes and own.number < in_force.number)
+        return is_edit and in_force in map(revisions.of_member, revisions.files)
 
     def route_paths_in_file(self) -> list[str]:
         """Return the paths of the routes in this node's configuration file."""

@@ -14,6 +14,7 @@ On a new disk, after a restore or on an outdated member, a table that does not a
 definition. So each of its terms (`crowd.node.table_terms`) that this disk has not served before is in
 conflict too, until the definition keeps it or a command names the consumer. An earlier table may be the
 start of a rollback. Like a wider filter, it is in conflict if the definition discards what it would keep.
+So is a table that was served before, once neither a file nor a command stands behind such a definition.
 """
 
 from __future__ import annotations
@@ -79,8 +80,11 @@ def _is_binding_term(
     revisions = ledger.revisions
     if earlier is None or not revisions.files or ledger.conflicts.is_overridden(table):
         return False
+    is_discarding = bool(discarding_options(table, current))
+    if is_discarding and not (revisions.files_with(current) or revisions.is_from_command(current)):
+        return True  # the edit was lost with its member or disk, so nobody is rolling it out
     if term in earlier:
         was_conflict, _ = earlier[term]
         return was_conflict
     is_superseded = revisions.was_in_force(table) and revisions.files_with(current)
-    return not is_superseded or bool(discarding_options(table, current))
+    return not is_superseded or is_discarding

@@ -117,6 +117,22 @@ def test_member_that_only_missed_a_discarding_edit_keeps_serving(new):
     assert refused(cluster.restart("c").sync(), "c") == []
 
 
+@each_discarding_edit
+@pytest.mark.parametrize("applied", ["old", "new"])
+def test_discarding_edit_that_no_file_has_any_more_is_refused_everywhere(new, applied):
+    cluster = replace_disk(roll_out(start(UNSUBSCRIBED), new, "a"), "a", UNSUBSCRIBED).sync()
+    assert [refused(cluster, name) for name in "abc"] == [["/a"]] * 3
+    cluster.apply(new if applied == "new" else UNSUBSCRIBED)
+    assert [refused(cluster, name) for name in "abc"] == [[]] * 3
+
+
+@each_discarding_edit
+def test_new_disk_that_undoes_a_discarding_edit_stops_the_replacement(new):
+    cluster = replace_disk(roll_out(start(UNSUBSCRIBED), new), "c", UNSUBSCRIBED).sync()
+    assert [is_ready(cluster, name) for name in "abc"] == [True, True, False]
+    assert is_ready(roll_out(cluster, UNSUBSCRIBED, "a"), "c")
+
+
 def test_restart_that_undoes_another_edit_refuses_nothing():
     cluster = roll_out(roll_out(start(UNSUBSCRIBED), MOVED), UNSUBSCRIBED, "c", RESTART)
     assert refused(cluster, "c") == []

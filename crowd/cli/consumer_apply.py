@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from crowd.cli.admin_client import (
-    AdminClientError,
     AdminEndpoint,
     AdminResponseError,
     JsonObject,
@@ -81,17 +80,16 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
     for number, names in enumerate(steps_without_gap(by_name, effects, force=options.force)):
         try:
             is_checked = not options.force and any(effects[x].gives_up_messages for x in names)
-            responses = _post_tables(endpoint, [by_name[x] for x in names], is_checked=is_checked)
-            for name in names:
-                expected = definition_to_json(definitions[name])
-                is_applied = partial(_is_definition_applied, endpoint, expected)
-                hint = f"the cluster has a leader, and that no other command or reload has changed {name}"
-                poller.wait_until(endpoint, is_applied, hint)
-        except AdminClientError:
+            posted = _post_tables(endpoint, [by_name[x] for x in names], is_checked=is_checked)
+            expected = [definition_to_json(definitions[name]) for name in names]
+            is_applied = partial(_are_applied, endpoint, expected, posted.get("request"))
+            hint = f"the cluster has a leader, and that no other command or reload has changed {', '.join(names)}"
+            poller.wait_until(endpoint, is_applied, hint)
+        except CrowdError:
             if number:
                 print_error(f"{file} is partly applied: the command stopped at {', '.join(names)}")
             raise
-        for name, response in zip(names, responses, strict=True):
+        for name, response in zip(names, posted["consumers"], strict=True):
             settings = decode_consumer(definitions[name])
             is_selective = settings.routes or settings.message_filter
             _report(poller, file, settings, starts.get(name), response)
@@ -139,13 +137,13 @@ def _report_effects(poller: ClusterChangePoller, name: str, effects: CommandEffe
 
 def _post_tables(
     endpoint: AdminEndpoint, tables: Sequence[JsonObject], *, is_checked: bool
-) -> list[JsonObject]:
+) -> JsonObject:
     """With `is_checked`, the node compares the tables with its file, and with simultaneous commands."""
     token = endpoint.read_token()
     if len(tables) == 1 and not is_checked:
-        return [endpoint.request("POST", "/api/consumers", tables[0], token=token)]
+        return {"consumers": [endpoint.request("POST", "/api/consumers", tables[0], token=token)]}
     path = "/api/apply/consumers" + ("" if is_checked else "?force=true")
-    return list(endpoint.request("POST", path, tables, token=token)["consumers"])
+    return endpoint.request("POST", path, tables, token=token)
 
 
 def _report(
@@ -250,5 +248,16 @@ def _require_safe_filter_changes(
             )
 
 
-def _is_definition_applied(endpoint: AdminEndpoint, definition: JsonObject) -> bool:
-    return any(each["definition"] == definition for each in fetch_consumers_from_node(endpoint))
+def _are_applied(
+    endpoint: AdminEndpoint, definitions: Sequence[JsonObject], request: str | None
+) -> bool:
+    """Raise CrowdError if they are not, and the node has stopped proposing that `request`."""
+    consumers = fetch_consumers_from_node(endpoint)
+    in_force = [each["definition"] for each in consumers]
+    missing = [each["name"] for each in definitions if each not in in_force]
+    if missing and request and any(each.get("ended_request") == request for each in consumers):
+        raise CrowdError(
+            f"the table of {', '.join(missing)} is not in force: another command or a reload changed the consumers "
+            "meanwhile, or the cluster has no leader. Run this command again, which checks it against that change"
+        )
+    return not missing

@@ -159,7 +159,8 @@ class ForwardedKeyedProposal(ForwardedProposal, frozen=True, tag=10):
     """A forwarded batch of messages with idempotency keys, and the sender's applied index.
 
     The leader drops it if a later entry frees one of its keys (`crowd.replica.recent_rejections`).
-    A member's file is also sent in this way (`crowd.replica.revision_guard`).
+    A member's file is also sent in this way (`crowd.replica.revision_guard`), and so is an operator's
+    command that holds only while no consumer has changed.
     Sent only to peers that support log format `KEYED_PROPOSALS_SINCE`, whatever the log's format.
     """
 

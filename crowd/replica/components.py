@@ -71,8 +71,16 @@ class RaftEngineInterface(Protocol):
 
     def current_log_timestamp_us(self) -> int: ...
 
-    def try_append_or_forward(self, command: Command, encoded_command: bytes) -> bool: ...
+    def try_append_or_forward(
+        self, command: Command, encoded_command: bytes, *, is_checked: bool = False
+    ) -> bool: ...
 
     def append_forwarded_command(
-        self, peer: str, command: Command, encoded_command: bytes, sender_index: int
+        self,
+        peer: str,
+        command: Command,
+        encoded_command: bytes,
+        sender_index: int,
+        *,
+        is_checked: bool = False,
     ) -> None: ...

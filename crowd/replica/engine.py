@@ -48,7 +48,7 @@ from crowd.replica.proposer import Proposer
 from crowd.replica.recent_rejections import RecentRejections
 from crowd.replica.reconfiguration import MembershipManager
 from crowd.replica.relocation import Relocator
-from crowd.replica.revision_guard import command_for_revision
+from crowd.replica.revision_guard import DecidesTables, command_for_revision
 from crowd.replica.scheduler import TICK_S, TickScheduler
 from crowd.replica.snapshot_installer import SnapshotInstaller
 from crowd.replica.state_hash import MissingHashDetector
@@ -400,11 +400,15 @@ class RaftEngine(Service):
 
     # --- Proposals ---
 
-    def try_append_or_forward(self, command: Command, encoded_command: bytes) -> bool:
+    def try_append_or_forward(
+        self, command: Command, encoded_command: bytes, *, is_checked: bool = False
+    ) -> bool:
         """Append a command if this node is leader, or forward it to the leader.
 
         Returns True if it was appended or sent, which does not guarantee that it will commit.
         Raises MalformedError if the command is invalid, as `try_propose` does.
+        `is_checked` means that the caller has compared it with the consumers in its ledger. The leader
+        then drops it if they may have changed since, and the caller checks it again.
         """
         if self.scheduler.is_stopped or self.is_transferring:
             return False
@@ -412,7 +416,8 @@ class RaftEngine(Service):
         if self.raft.is_leader:
             if not self.backpressure.can_append_as_leader:
                 return False
-            if self._may_hold_stale_attempt(command, self.ledger.applied_index):
+            is_overtaken = is_checked and self._may_change_consumers()
+            if is_overtaken or self._may_hold_stale_attempt(command, self.ledger.applied_index):
                 return False
             self._append_command(command, encoded_command)
             return True
@@ -421,13 +426,19 @@ class RaftEngine(Service):
             return False
         proposal = ForwardedProposal(encoded_command)
         has_keys = isinstance(command, AcceptMessages) and command.keys
-        needs_index = has_keys or isinstance(command, ProposeRevision)
+        needs_index = has_keys or is_checked or isinstance(command, ProposeRevision)
         if needs_index and self.formats.peer_supports_format(leader, KEYED_PROPOSALS_SINCE):
             proposal = ForwardedKeyedProposal(encoded_command, self.ledger.applied_index)
         return network.send(leader, proposal)
 
     def append_forwarded_command(
-        self, peer: str, command: Command, encoded_command: bytes, sender_index: int
+        self,
+        peer: str,
+        command: Command,
+        encoded_command: bytes,
+        sender_index: int,
+        *,
+        is_checked: bool = False,
     ) -> None:
         """Append a validated command that a follower forwarded. Leader only.
 
@@ -438,9 +449,15 @@ class RaftEngine(Service):
             is_behind = sender_index < changed_index or (
                 isinstance(command, ProposeRevision) and self.discards_messages(command)
             )
-            self._append_command(command, encoded_command, is_sender_behind=is_behind)
+            if not (is_checked and (is_behind or self._may_change_consumers())):
+                self._append_command(command, encoded_command, is_sender_behind=is_behind)
         # Also if it was dropped: the follower resends it once it has applied the log up to here.
         self._last_forwarded[peer] = self.journal.last_index + self.raft.buffered_proposal_count
+
+    def _may_change_consumers(self) -> bool:
+        """Return whether an entry that this leader has not applied may do that."""
+        is_known = any(isinstance(each, DecidesTables) for each in self._unapplied_commands())
+        return is_known or not self.raft.is_caught_up_leader
 
     def _may_hold_stale_attempt(self, command: Command, sender_index: int) -> bool:
         """Return whether a proposal's sender may have missed a rejection of one of its keys."""

@@ -64,6 +64,7 @@ class Housekeeper:
         self._replay_expiry = ReplayExpiry()
         self._retried: dict[str, tuple[Callable[[Ledger], bool], Callable[[], Command]]] = {}
         self._appended: dict[str, tuple[int, int]] = {}  # term and index of unapplied proposals
+        self._checked: set[str] = set()
         self._last_invalid_reason = ""
         self.split_refusal: NoQuorumError | None = None
         """Why no message may enter the log at present; see `crowd.replica.split_guard`."""
@@ -75,11 +76,15 @@ class Housekeeper:
         replacement_key: str,
         is_applied: Callable[[Ledger], bool],
         build_command: Callable[[], Command],
+        *,
+        is_checked: bool = False,
     ) -> None:
         """Keep proposing `build_command()` until `is_applied(ledger)`.
 
-        A later request with the same `replacement_key` replaces this one.
+        A later request with the same `replacement_key` replaces this one. With `is_checked`, the command
+        applies only to the consumers that `is_applied` last saw.
         """
+        (self._checked.add if is_checked else self._checked.discard)(replacement_key)
         if replacement_key not in self._retried:
             self.is_due = True
         self._retried[replacement_key] = (is_applied, build_command)
@@ -100,6 +105,7 @@ class Housekeeper:
         for name, (is_done, _) in list(self._retried.items()):
             if is_done(self._replica.ledger):
                 del self._retried[name]
+                self._checked.discard(name)
 
     def poll(self) -> None:
         """Check for stalled disks, then run all tasks. Call exactly once per `POLL_INTERVAL_S`."""
@@ -211,8 +217,11 @@ class Housekeeper:
             elif replica.ledger.tag is not None and name not in self._appended:
                 commands[name] = make()
         for command in replica.formats.filter_by_supported_log_format(commands.values()):
+            is_checked = any(commands.get(name) is command for name in self._checked)
             try:
-                replica.try_append_or_forward(command, encode_command(command))
+                replica.try_append_or_forward(
+                    command, encode_command(command), is_checked=is_checked
+                )
             except MalformedError as error:
                 self._log_invalid_command(command, error)
                 continue

@@ -327,10 +327,14 @@ class PeerDispatcher:
             kind = type(command).__name__
             self._disconnect(peer, f"the peer forwarded {kind}, which only the leader may propose")
             return
+        is_checked = False
         if isinstance(proposal, wire.ForwardedKeyedProposal):
             sender_index = proposal.applied_index
+            is_checked = isinstance(command, IdempotentOperatorCommand)
         else:
             # An older version reports no index. A connection keeps its order, so the peer made the
             # proposal before it acknowledged any entry after this one.
             sender_index = replica.raft.match_index(peer)
-        replica.append_forwarded_command(peer, command, proposal.command, sender_index)
+        replica.append_forwarded_command(
+            peer, command, proposal.command, sender_index, is_checked=is_checked
+        )

@@ -472,8 +472,13 @@ DEFINITIONS = (
         profile="file-discards", seeds=30,
     ),
     Mutation(
-        "command: an unapplied command is ignored", "simultaneous commands rely on no table that the other replaces",
-        "crowd/node/combined_filters.py", " | {x.name: x for x in unapplied}", "",
+        "conflict: a lost edit keeps discarding", "no node accepts what only a lost file discards",
+        "crowd/node/lasting_conflicts.py", "if is_discarding and not (", "if False and not (",
+        test="tests/unit/node/test_table_terms.py::test_discarding_edit_that_no_file_has_any_more_is_refused_everywhere",
+    ),
+    Mutation(
+        "command: the leader trusts an overtaken check", "simultaneous commands rely on no table that the other replaces",
+        "crowd/admin/ops/consumers.py", "is_checked=not force", "is_checked=False",
         test="tests/unit/node/test_combined_filters.py::test_simultaneous_commands_are_checked_together",
     ),
     Mutation(
@@ -609,7 +614,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "conflict: a rollback serves before it applies", "a node accepts nothing that only the definition discards",
-        "crowd/node/lasting_conflicts.py", " or bool(discarding_options(table, current))", "",
+        "crowd/node/lasting_conflicts.py", "is_superseded or is_discarding", "is_superseded",
         profile="file-discards", seeds=30,
     ),
     Mutation(

@@ -283,7 +283,7 @@ class FilePromises:
                 self._retaining |= {(process, x.name): x for x in {*raised} - self._overridden}
 
     def _note_abandoned_messages(self, previous, command, ledger):
-        """An edited table that does not apply is left out, because its node responds 503."""
+        """Leave out what an edited table selects. If that does not apply, its node responds 503."""
         unedited = {*command.consumers} & {*previous.consumers}
         consumers = list(ledger.non_replay_consumers())
         after = [each.definition for each in consumers]
@@ -295,7 +295,8 @@ class FilePromises:
             had, expected, kept = (
                 _selected(each, {path}) for each in (replaced, unedited, receiving)
             )
-            self.abandoned += sorted(had & expected - kept)
+            refused = _selected({*command.consumers} - unedited, {path})
+            self.abandoned += sorted(had & expected - kept - refused)
 
     def _bypassed(self, previous, command):
         before, after = ({route.path for route in each.routes} for each in (previous, command))

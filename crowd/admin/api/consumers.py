@@ -73,7 +73,8 @@ class ConsumerApi:
         force = query.get_choice("force", ("true", "false")) == "true"
         query.reject_unknown_keys()
         changes = self.consumers.propose_definitions(tables, force=force)
-        return json_response(202, {"asked": "apply", "consumers": changes})
+        request_id = self.consumers.last_request(changes[0]["name"])
+        return json_response(202, {"asked": "apply", "consumers": changes, "request": request_id})
 
     @route("POST", "/api/check/consumer", BAD_CHANGE)
     def check_table(self, request: Any) -> Reply:

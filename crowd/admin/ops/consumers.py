@@ -24,7 +24,7 @@ from crowd.model.command import (
 from crowd.model.errors import BacklogNotEmptyError, ChangeRefusedError, UnknownConsumerError
 from crowd.model.message import ConsumerId, Position
 from crowd.model.units import format_count
-from crowd.node.combined_filters import find_outdated_selection
+from crowd.node.combined_filters import OutdatedSelection, selection_outdated_by_command
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.producer_filters import unlogged_new_names
 from crowd.node.redirect_report import describe_redirects
@@ -70,8 +70,8 @@ class ConsumerAdmin:
         [ConsumerSettings, ConsumerSettings], tuple[list[Misfit], list[Misfit]]
     ] = lambda *_: ([], [])
     own_file: Callable[[], Configuration | None] = lambda: None
-    _proposed: dict[str, ApplyConfig] = field(default_factory=dict, init=False)
-    """By proposal name, the definitions that may not be applied yet."""
+    _requests: dict[str, tuple[str, str]] = field(default_factory=dict, init=False)
+    """By consumer, the name and the ID of the last proposal that defines it."""
 
     def describe_consumers(self) -> list[dict[str, Any]]:
         delivering = {progress.consumer: progress for progress in self.delivery_progress()}
@@ -80,6 +80,7 @@ class ConsumerAdmin:
             describe_consumer(ledger, consumer, delivering.get(consumer.id))
             | {
                 "definition": definition_to_json(consumer.definition),
+                "ended_request": self._ended_request(consumer.settings.name),
                 "in_files": members_with_table(consumer.settings.name, ledger),
                 "removing": self.commands.is_proposing(_removal_of(consumer.settings.name)),
             }
@@ -104,7 +105,8 @@ class ConsumerAdmin:
     ) -> list[dict[str, Any]]:
         """Like `propose_definition`, for tables that take effect in one log entry.
 
-        Without `force`, they may leave no message to a table that is not in force.
+        Without `force`, they may leave no message to a table that is not in force. The proposal ends
+        if another change makes them do so.
         """
         command, ledger = self._defining_command(*tables), self.commands.ledger
         changes = []
@@ -122,24 +124,44 @@ class ConsumerAdmin:
         names = [each["name"] for each in changes]
         if not names or len(set(names)) < len(names):
             raise ValueError("request body: expected one or more tables with different names")
-        for name in [x for x in self._proposed if not self.commands.is_proposing(x)]:
-            del self._proposed[name]
-        if not force:
-            self._require_no_outdated_selection(command)
-        self.commands.propose(name := f"definition of {', '.join(names)}", command)
-        self._proposed[name] = command
-        return changes
-
-    def _require_no_outdated_selection(self, command: ApplyConfig) -> None:
-        file, tables = self.own_file(), list(map(decode_consumer, command.consumers))
-        unapplied = (decode_consumer(x) for each in self._proposed.values() for x in each.consumers)
-        found = file and find_outdated_selection(file, self.commands.ledger, tables, unapplied)
-        if found:
+        find_obstacle = (lambda: None) if force else self._outdated_selection_finder(command)
+        if found := find_obstacle():
             raise ChangeRefusedError(
-                f"this command {found.cause(f'the file of node {self.node_name}')}. Compare it with "
-                f"`crowd consumer show {found.consumer}`, and apply both tables in one file. "
+                f"this command {found.cause(f'the file of node {found.node}')}. Compare it with "
+                f"`crowd consumer show {found.consumer}`, and reload that node or apply both tables in one file. "
                 "To drop those messages, pass --force (force=true in the API)"
             )
+        proposal = f"definition of {', '.join(names)}"
+        request = self.commands.propose(
+            proposal, command, lambda: find_obstacle() is not None, is_checked=not force
+        )
+        self._remember_request(names, proposal, request.hex())
+        return changes
+
+    def last_request(self, name: str) -> str:
+        """Return the ID of the last definition of a consumer that this node proposed."""
+        return self._requests[name][1]
+
+    def _ended_request(self, name: str) -> str | None:
+        proposal, request = self._requests.get(name, ("", None))
+        return None if self.commands.is_proposing(proposal) else request
+
+    def _remember_request(self, names: Sequence[str], proposal: str, request: str) -> None:
+        for name in [x for x in self._requests if self.commands.ledger.consumer_id(x) is None]:
+            del self._requests[name]
+        self._requests.update(dict.fromkeys(names, (proposal, request)))
+
+    def _outdated_selection_finder(
+        self, command: ApplyConfig
+    ) -> Callable[[], OutdatedSelection | None]:
+        tables = list(map(decode_consumer, command.consumers))
+
+        def find() -> OutdatedSelection | None:
+            if (file := self.own_file()) is None:
+                return None
+            return selection_outdated_by_command(file, self.commands.ledger, tables)
+
+        return find
 
     def check_definition(self, consumer_config: dict[str, Any]) -> CommandEffects:
         """Return the effects of `propose_definition`, or raise its errors. Changes nothing."""

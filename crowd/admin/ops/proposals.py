@@ -75,11 +75,14 @@ class OperatorCommandProposer:
         proposal_name: str,
         command: OperatorCommand,
         is_redundant: Callable[[], bool] = lambda: False,
+        *,
+        is_checked: bool = False,
     ) -> RequestId:
         """Propose `command` until it is applied, `is_redundant` is true or it times out.
 
         Returns the request ID, for `Ledger.has_applied_request`. Replaces any pending proposal with
-        the same `proposal_name`. Raises the errors of `require_proposable`.
+        the same `proposal_name`. Raises the errors of `require_proposable`. With `is_checked`, no consumer
+        changes between the last call of `is_redundant` and the command.
         """
         request = IdempotentOperatorCommand(self._rng.randbytes(REQUEST_ID_BYTES), command)
         self.require_proposable(command)
@@ -92,5 +95,7 @@ class OperatorCommandProposer:
                 or is_redundant()
             )
 
-        self._engine.housekeeper.propose_until(proposal_name, done, lambda: request)
+        self._engine.housekeeper.propose_until(
+            proposal_name, done, lambda: request, is_checked=is_checked
+        )
         return request.request_id

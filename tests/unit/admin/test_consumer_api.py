@@ -128,7 +128,8 @@ def test_consumer_definition_is_applied(send, consumers):
 )
 def test_tables_are_forced_only_on_request(send, consumers, query, status, expected):
     forced = []
-    consumers.propose_definitions = lambda _, force: forced.append(force)
+    consumers.propose_definitions = lambda tables, force: forced.append(force) or tables
+    consumers.last_request = str
     assert post(send, f"/api/apply/consumers{query}", b'[{"name": "b"}]')[0] == status
     assert forced == expected
 

@@ -100,7 +100,7 @@ class Node:
     def is_proposing(self, name):
         return name in self.wanted
 
-    def propose_until(self, name, done, make):
+    def propose_until(self, name, done, make, **_):
         self.wanted[name] = (done, make)
 
     def commit(self):

@@ -361,6 +361,14 @@ def test_node_checks_a_table_that_gives_up_messages(run, port, tmp_path, effect,
     assert port.requests[-1][0] == path
 
 
+def test_apply_fails_at_once_if_its_request_has_ended(run, port, tmp_path):
+    file = tmp_path / "file.toml"
+    file.write_text('[[consumer]]\nname = "audit"\nurl = "http://other"\n')
+    port.consumers = [consumer("audit") | {"ended_request": "7"}]
+    port.responses = [(200, {"narrows_filter": True}), (202, {"consumers": [{}], "request": "7"})]
+    assert "audit is not in force" in run("consumer", "apply", str(file), status=1)
+
+
 def test_apply_warns_about_an_option_without_effect(port, tmp_path, capsys):
     file, token = tmp_path / "file.toml", tmp_path / "token"
     token.write_text(TOKEN)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import random
 import tomllib
+from fnmatch import fnmatch
 from itertools import product
 
 import pytest
@@ -100,6 +101,13 @@ TWO_ROUTES = route("/a") + route("/b")
         ("", kinds("a"), kinds("b"), "leave messages on /a"),
         ("", kinds("a"), 'exclude."json:/type" = "a"', ""),
         ("", kinds("a"), 'exclude."header:X-Test" = "1"', 'header:x-test = "1"'),
+        (
+            "",
+            'exclude."json:/type" = "order.*"',
+            'exclude."json:/type" = "*.paid"',
+            "leave messages",
+        ),
+        ("", 'exclude."json:/type" = "order.*"', 'exclude."json:/type" = "lead.*"', ""),
         ("", 'routes = ["/a"]', 'routes = ["/a"]', "leave messages on /b"),
         ("", 'routes = ["/a"]', 'routes = ["/b"]', ""),
         ("", 'routes = ["/a"]', kinds("a"), "leave messages on /b"),
@@ -121,9 +129,12 @@ def test_route_that_the_file_keeps_for_a_consumer_counts_as_in_force():
     assert not refusal(cluster, file("", kinds("a")))
 
 
-def admin_of(cluster):
-    commands = OperatorCommandProposer(cluster.engines["a"], lambda: 0.0, random.Random(1))
-    return ConsumerAdmin(commands, "a", list, list, own_file=lambda: parse(cluster.files["a"]))
+def admin_of(cluster, name="a", seed=0):
+    commands = OperatorCommandProposer(
+        cluster.engines[name], lambda: 0.0, random.Random(f"{name}{seed}")
+    )
+    file = parse(cluster.files[name], name)
+    return ConsumerAdmin(commands, name, list, list, own_file=lambda: file)
 
 
 def apply(admin, text, *, force=False):
@@ -149,24 +160,47 @@ def test_command_that_shows_the_result_or_moves_the_messages_needs_no_force(othe
     assert in_force["two"] == parse(tables(BOTH, ACME)).consumers[1]
 
 
-def test_simultaneous_commands_are_checked_together():
+def test_command_may_not_rely_on_the_file_of_a_member_that_missed_an_edit():
+    cluster = roll_out(start(tables(BOTH, BOTH)), tables(ACME, BOTH), "a")
+    with pytest.raises(ChangeRefusedError, match="one in the file of node b, which may select"):
+        apply(admin_of(cluster), table(ACME, "two"))
+    apply(admin_of(cluster), table(BOTH + "\nconcurrency = 2", "two"))
+    apply(admin_of(roll_out(cluster, tables(ACME, BOTH), "bc")), table(ACME, "two"))
+
+
+@pytest.mark.parametrize(("first", "second"), list(product("abc", repeat=2)))
+def test_simultaneous_commands_are_checked_together(first, second):
     cluster = start(tables(BOTH, BOTH))
-    admin = admin_of(cluster)
-    apply(admin, table(ACME, "one"))
-    with pytest.raises(ChangeRefusedError, match="globex"):
-        apply(admin, table(ACME, "two"))
-    cluster.run(1).apply(table(BOTH, "one"))
-    apply(admin, table(ACME, "two"))  # the first command no longer counts
+    admins = {"one": admin_of(cluster, first), "two": admin_of(cluster, second, seed=1)}
+    for name, admin in admins.items():
+        apply(admin, table(ACME, name))
+    in_force = {*consumers_in_force(cluster.run(3).ledger).values()}
+    assert len(in_force & {*parse(tables(ACME, ACME)).consumers}) == 1
+    for name, admin in admins.items():
+        (own,) = (each for each in admin.describe_consumers() if each["name"] == name)
+        assert own["ended_request"] == admin.last_request(name)
 
 
-VALUES = {"producer": "abc", "header:y": "abc"}
+def test_simultaneous_commands_that_are_safe_together_both_apply():
+    cluster, globex = start(tables(BOTH, BOTH)), 'filter.producer = "globex"'
+    apply(admin_of(cluster, "b"), table(ACME, "one"))
+    apply(admin_of(cluster, "c"), table(globex, "two"))
+    in_force = {*consumers_in_force(cluster.run(3).ledger).values()}
+    assert in_force == {*parse(tables(ACME, globex)).consumers}
+
+
+PATTERNS = {"producer": ["a", "b"], "header:y": ["a", "ab", "a*", "*b", "*c*"]}
+VALUES = {
+    "producer": "abc",
+    "header:y": ["a", "ab", "ax", "xb", "axb", "c", "ac", "cb", "acb", "x"],
+}
 MESSAGES = [dict(zip(VALUES, each, strict=True)) for each in product(*VALUES.values())]
 
 
 def random_selection(rng):
     def conditions():
         selectors = rng.sample(sorted(VALUES), rng.choice((1, 1, 2)))
-        return {x: rng.sample("ab", rng.choice((1, 2))) for x in selectors}
+        return {x: rng.sample(PATTERNS[x], rng.choice((1, 2))) for x in selectors}
 
     while True:  # the loader rejects a selection that passes nothing
         counts = {key: rng.choice((0, 1, 1, 2)) for key in ("filter", "exclude")}
@@ -185,7 +219,10 @@ def as_table(name, selection):
 
 def passes(selection, message):
     def matches(tables):
-        return any(all(message[x] in values for x, values in each.items()) for each in tables)
+        return any(
+            all(any(fnmatch(message[x], p) for p in patterns) for x, patterns in each.items())
+            for each in tables
+        )
 
     return matches(selection["filter"] or [{}]) and not matches(selection["exclude"])
 
@@ -193,17 +230,14 @@ def passes(selection, message):
 @pytest.mark.parametrize("seed", range(3))
 def test_no_lost_message_is_overlooked(seed):
     routes = keys(a=1, b=2, c=3)
-    rng, cluster, lost_count = random.Random(seed), start(routes), 0
+    rng, lost_count = random.Random(seed), 0
     for _ in range(200):
         outdated, current, old, new, third = (random_selection(rng) for _ in range(5))
         file = parse(routes + as_table("one", outdated) + as_table("two", new))
         in_force = as_table("one", current) + as_table("two", old) + as_table("three", third)
-        found = find_outdated_selection(
-            file,
-            cluster.ledger,
-            file.consumer_settings[1:],
-            parse(routes + in_force).consumer_settings,
-        )
+        before = {each.name: each for each in parse(routes + in_force).consumer_settings}
+        in_file = file.consumer_settings
+        found = find_outdated_selection(file, before, in_file[1:], in_file)
         at_risk = [x for x in MESSAGES if passes(outdated, x) and passes(old, x)]
         if any(not any(passes(each, x) for each in (current, new, third)) for x in at_risk):
             lost_count += 1

@@ -169,11 +169,11 @@ def reload_with_delay(cluster, name, text, meanwhile):
     leader, held = cluster.engines[cluster.leader], []
     append = leader.append_forwarded_command
 
-    def hold(peer, command, *more):
+    def hold(peer, command, *more, **options):
         if peer == name and isinstance(command, ProposeRevision):
             held.append((peer, command, *more))
         else:
-            append(peer, command, *more)
+            append(peer, command, *more, **options)
 
     leader.append_forwarded_command = hold
     cluster.reload(name, text).run_until(lambda: held)

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from crowd.config.codec import decode_consumer
 from crowd.model.command import NO_FILE_HASH, PRODUCER_NAMES_SINCE, ApplyConfig, ProposeRevision
+from crowd.node.config_edits import digest_table
 from tests.simulation.files import COMMANDED_AGE_US, COMMANDED_KEYS
 
 
@@ -276,11 +277,17 @@ class FilePromises:
                 self._retaining |= {(process, each.name): each for each in new}
 
     def _note_longer_retention(self, previous, command):
-        ages_us = {each.name: _max_age_us(each) for each in previous.consumers}
-        raised = [x for x in command.consumers if _max_age_us(x) > ages_us.get(x.name, math.inf)]
+        """A node that stopped before it served the shorter retention has only missed that edit."""
         for process in self._cluster.processes():
-            if process.engine.journal.journal_id == command.journal_id:
-                self._retaining |= {(process, x.name): x for x in {*raised} - self._overridden}
+            if process.engine.journal.journal_id != command.journal_id or process.editions[1:]:
+                continue
+            served = self._cluster.files.served_before.get(process, ())
+            ages_us = {
+                x.name: _max_age_us(x) for x in previous.consumers if digest_table(x) in served
+            }
+            for table in {*command.consumers} - self._overridden:
+                if _max_age_us(table) > ages_us.get(table.name, math.inf):
+                    self._retaining[process, table.name] = table
 
     def _note_abandoned_messages(self, previous, command, ledger):
         """Leave out what an edited table selects. If that does not apply, its node responds 503."""

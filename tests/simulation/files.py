@@ -174,6 +174,8 @@ class Files:
         self.cut_hashes = set()
         self.reopened = {}
         """By member: the paths that had keys in the file which its last logged one replaced on the same disk."""
+        self.served_before = {}
+        """By process: the digests of the tables that its disk had last served when it started."""
         self.loaded = set()
         """Each node's name with the hash of every file that it has run."""
         self._publish(Edition(stored, (), tables))
@@ -215,6 +217,7 @@ class Files:
         record = ConfigRecord(process.node.system, process.background, DIRECTORY)
         process.config = ConfigFileProposer(process.engine, configuration, record)
         process.config.start()
+        self.served_before[process] = {*(record.conflicts or ())}
 
     def on_refused(self, process, error):
         """Repair the machine of a node that refused to serve, and start it again."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from crowd.cli.admin_client import (
+    AdminClientError,
     AdminEndpoint,
     AdminResponseError,
     JsonObject,
@@ -38,7 +39,7 @@ from crowd.model.command import FILTER_HISTORY_SINCE
 from crowd.model.errors import ConfigurationError, CrowdError
 from crowd.model.units import format_count
 from crowd.node.discarding_edits import discard_warning
-from crowd.node.route_warnings import missing_route_warning
+from crowd.node.route_warnings import abbreviate_names, missing_route_warning
 from crowd.node.undefined_producers import unmatched_warning
 
 if TYPE_CHECKING:
@@ -109,7 +110,25 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
             _report_effects(poller, name, effects[name])
         if could_downgrade and not (could_downgrade := can_downgrade(endpoint)):
             print_error("WARNING: this change raised the log format, which rules out a downgrade")
+    _report_routes_without_consumer(
+        endpoint, {x for each in effects.values() for x in each.lost_routes}
+    )
     return 0
+
+
+def _report_routes_without_consumer(endpoint: AdminEndpoint, taken: set[str]) -> None:
+    try:
+        consumers = fetch_consumers_from_node(endpoint) if taken else []
+    except AdminClientError:
+        return  # this must not make a finished command fail
+    for each in consumers:
+        if not each.get("replay_of"):
+            taken = taken.difference(settings_of(each).routes or taken)
+    if taken:
+        print_error(
+            f"WARNING: no consumer subscribes to {abbreviate_names(sorted(taken))} any more, so those messages get 200 and reach "
+            "nobody. Remove the route from every node, or subscribe a consumer again and use `crowd replay --route`"
+        )
 
 
 def _report_effects(poller: ClusterChangePoller, name: str, effects: CommandEffects) -> None:

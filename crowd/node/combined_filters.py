@@ -61,8 +61,11 @@ def selection_outdated_by_file(
 def selection_outdated_by_command(
     config: Configuration, ledger: Ledger, tables: Sequence[ConsumerSettings]
 ) -> OutdatedSelection | None:
-    """Also consider the other members' files, because the operator may have read any of them."""
-    in_force = _in_force(ledger)
+    """Also consider the other members' files, because the operator may have read any of them.
+
+    A route that only such a file keeps for a consumer does not count as in force: it ends with that file.
+    """
+    in_force = {each.settings.name: each.settings for each in ledger.non_replay_consumers()}
     if found := find_outdated_selection(config, in_force, tables, config.consumer_settings):
         return found
     for node, unknown in _unknown_tables(config, ledger):

@@ -283,7 +283,11 @@ class ConfigFileProposer:
         if own is None or in_force is None or len(self._record.files) > 1:
             return False
         current, tables = consumers_in_force(self._engine.ledger), self.configuration.consumers
-        undoes = any(discarding_options(each, current.get(each.name, each)) for each in tables)
+        pairs = ((each, current.get(each.name, each)) for each in tables)
+        # Without such a file, every member refuses, including a founder that has had only one file.
+        undoes = any(
+            discarding_options(x, edit) and revisions.files_with(edit) for x, edit in pairs
+        )
         is_edit = own.number > in_force.number or (undoes and own.number < in_force.number)
         return is_edit and in_force in map(revisions.of_member, revisions.files)
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from crowd.config.options import CONSUMER, IDEMPOTENCY_LIMITS
+from crowd.ledger.table_changes import discarding_options
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.consumer_warnings import ConsumerWarningTracker
@@ -251,7 +252,8 @@ def overridden_table_warnings(
         changes = changed_options(CONSUMER, first, in_force[first.name])
         names = [f"{first.name} ({', '.join(each.name for each in changes)})"]
         names += [each.name for each in differing[1:]]
-        yield _overridden_warning(names, first.name, local_config.node.name)
+        discarding = [x.name for x in differing if discarding_options(x, in_force[x.name])]
+        yield _overridden_warning(names, first.name, local_config.node.name, discarding)
     yield from removed_table_warnings(local_config, ledger)
     limits = ledger.idempotency.limits
     if changes := changed_options(IDEMPOTENCY_LIMITS, local_config.idempotency, limits):
@@ -274,11 +276,15 @@ def _new_disk_warning(node: str) -> ConfigWarning:
     )
 
 
-def _overridden_warning(descriptions: Sequence[str], first_name: str, node: str) -> ConfigWarning:
+def _overridden_warning(
+    descriptions: Sequence[str], first_name: str, node: str, discarding: Sequence[str] = ()
+) -> ConfigWarning:
+    loss = f". That of {abbreviate_names(discarding)} can discard messages or fields that the file would keep"
     return ConfigWarning(
         WarningKind.CONSUMER_OVERRIDDEN,
         "A consumer differs from its table in the configuration file",
-        f"the cluster's definition of {abbreviate_names(descriptions)} is in force and differs from node {node}'s file",
+        f"the cluster's definition of {abbreviate_names(descriptions)} is in force and differs from node {node}'s file"
+        + (loss if discarding else ""),
         f"if the file is outdated, load the current one. Otherwise, to keep the definition, edit the table to match `crowd consumer show {first_name}`, "
         "and undo any edit of the routes that it depends on; "
         "to use the table instead, run `crowd consumer apply` with it",

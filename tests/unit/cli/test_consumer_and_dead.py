@@ -361,6 +361,17 @@ def test_node_checks_a_table_that_gives_up_messages(run, port, tmp_path, effect,
     assert port.requests[-1][0] == path
 
 
+@pytest.mark.parametrize("has_other", [False, True])
+def test_apply_names_a_route_that_it_leaves_without_a_consumer(run, port, tmp_path, has_other):
+    file, table = tmp_path / "file.toml", {"name": "audit", "url": "http://h", "routes": ["/a"]}
+    file.write_text('[[consumer]]\nname = "audit"\nurl = "http://h"\nroutes = ["/a"]\n')
+    definition = json.loads(json.dumps(definition_to_json(read_consumer(table, "t", None))))
+    port.consumers = [consumer(definition=definition), *[consumer("crm")] * has_other]
+    port.responses = [(200, {"lost_routes": ["/b"]}), (202, {"consumers": [{}]})]
+    errors = run("consumer", "apply", str(file), errors=True)
+    assert ("no consumer subscribes to /b" in errors) != has_other
+
+
 def test_apply_fails_at_once_if_its_request_has_ended(run, port, tmp_path):
     file = tmp_path / "file.toml"
     file.write_text('[[consumer]]\nname = "audit"\nurl = "http://other"\n')

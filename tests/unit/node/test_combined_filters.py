@@ -168,6 +168,15 @@ def test_command_may_not_rely_on_the_file_of_a_member_that_missed_an_edit():
     apply(admin_of(roll_out(cluster, tables(ACME, BOTH), "bc")), table(ACME, "two"))
 
 
+@pytest.mark.parametrize("node", "ac")
+def test_command_may_not_rely_on_a_route_that_ends_with_the_rollout(node):
+    only_a = 'routes = ["/a"]'
+    cluster = start(TWO_ROUTES + table("", "one") + table("", "two"))
+    roll_out(cluster, TWO_ROUTES + table(only_a, "one") + table("", "two"), "ab")
+    with pytest.raises(ChangeRefusedError, match=r"messages on /b .* node c"):
+        apply(admin_of(cluster, node), table(only_a, "two"))
+
+
 @pytest.mark.parametrize(("first", "second"), list(product("abc", repeat=2)))
 def test_simultaneous_commands_are_checked_together(first, second):
     cluster = start(tables(BOTH, BOTH))

@@ -133,6 +133,19 @@ def test_new_disk_that_undoes_a_discarding_edit_stops_the_replacement(new):
     assert is_ready(roll_out(cluster, UNSUBSCRIBED, "a"), "c")
 
 
+def test_founders_stay_ready_if_the_only_file_with_a_discarding_edit_deletes_its_table():
+    other = '[[route]]\npath = "/a"\n[[consumer]]\nname = "other"\nurl = "http://other"\n'
+    cluster = roll_out(roll_out(start(UNSUBSCRIBED), DISCARDING["void"], "a"), other, "a")
+    assert refused(cluster, "b") == ["/a"]
+    assert is_ready(cluster, "b")
+
+
+@each_discarding_edit
+def test_command_that_discards_more_than_the_files_is_reported(new):
+    assert "can discard" in str(start(UNSUBSCRIBED).apply(new).warnings("a"))
+    assert "can discard" not in str(start(new).apply(UNSUBSCRIBED).warnings("a"))
+
+
 def test_restart_that_undoes_another_edit_refuses_nothing():
     cluster = roll_out(roll_out(start(UNSUBSCRIBED), MOVED), UNSUBSCRIBED, "c", RESTART)
     assert refused(cluster, "c") == []

@@ -124,6 +124,11 @@ def test_log_time_does_not_lag_if_a_voter_fails_before_the_first_entry():
 
 
 @pytest.mark.long
+def test_outdated_table_is_found_although_the_record_lost_the_logged_file():
+    assert run_plan(make_plan(1_160_988, profile="files"))[0].violation is None
+
+
+@pytest.mark.long
 def test_consumers_are_renamed_in_outdated_files():
     cluster = Cluster(make_plan(1, profile="file-renames"))
     assert cluster.run().violation is None

@@ -119,15 +119,16 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
 def _report_routes_without_consumer(endpoint: AdminEndpoint, taken: set[str]) -> None:
     try:
         consumers = fetch_consumers_from_node(endpoint) if taken else []
-    except AdminClientError:
-        return  # this must not make a finished command fail
+    except AdminClientError as error:  # the tables are applied, so the command has succeeded
+        print_error(f"WARNING: cannot check that every route still has a consumer: {error}")
+        return
     for each in consumers:
         if not each.get("replay_of"):
             taken = taken.difference(settings_of(each).routes or taken)
     if taken:
         print_error(
-            f"WARNING: no consumer subscribes to {abbreviate_names(sorted(taken))} any more, so those messages get 200 and reach "
-            "nobody. Remove the route from every node, or subscribe a consumer again and use `crowd replay --route`"
+            f"WARNING: no consumer subscribes to {abbreviate_names(sorted(taken))} any more. A node that stores such a route "
+            "responds 200, and delivers nothing. Remove the route from every node, or subscribe a consumer again and use `crowd replay --route`"
         )
 
 

@@ -284,7 +284,7 @@ class ConfigFileProposer:
             return False
         current, tables = consumers_in_force(self._engine.ledger), self.configuration.consumers
         pairs = ((each, current.get(each.name, each)) for each in tables)
-        # Without such a file, every member refuses, including a founder that has had only one file.
+        # If no member has the edit, all of them respond 503, and a founder would pass for a new disk.
         undoes = any(
             discarding_options(x, edit) and revisions.files_with(edit) for x, edit in pairs
         )

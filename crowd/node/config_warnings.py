@@ -279,7 +279,7 @@ def _new_disk_warning(node: str) -> ConfigWarning:
 def _overridden_warning(
     descriptions: Sequence[str], first_name: str, node: str, discarding: Sequence[str] = ()
 ) -> ConfigWarning:
-    loss = f". That of {abbreviate_names(discarding)} can discard messages or fields that the file would keep"
+    loss = f". The definition of {abbreviate_names(discarding)} can discard messages or fields that the file would keep"
     return ConfigWarning(
         WarningKind.CONSUMER_OVERRIDDEN,
         "A consumer differs from its table in the configuration file",

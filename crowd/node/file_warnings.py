@@ -239,7 +239,7 @@ def _route_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
     yield from renamed_variable_notes(old.routes, new)
     if old.routes and _adds_unauthenticated_requests(old, new):
         yield (
-            "this file adds a route or method that needs no credential, or a client certificate. If it also removes a listener, or changes client certificates, "
+            "this file adds a route or method that is open, or that admits client certificates. If it also removes a listener, or changes client certificates, "
             "allowed_hosts or the trusted proxies, a reload fails; restart the node, or add that in an earlier edit"
         )
     before, after = (StoredRoutes.of(x.tables, x.message_shape) for x in (old, digest_tables(new)))

@@ -33,7 +33,7 @@ class _Value(NamedTuple):
 
 
 def possible_senders(message_filter: MessageFilter, producers: set[str]) -> set[str]:
-    """Rule out what a list of names does, so that one consumer per tenant stays cheap."""
+    """Return the `producers` that a filter may pass. This shortcut keeps one consumer per tenant cheap."""
     lists = [[x.exact for x in t if x.reads_producer and not x.globs] for t in message_filter.only]
     if not (lists and all(lists)):
         return producers

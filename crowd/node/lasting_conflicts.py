@@ -12,9 +12,10 @@ is removed and created again is another consumer.
 
 On a new disk, after a restore or on an outdated member, a table that does not apply may be newer than the
 definition. So each of its terms (`crowd.node.table_terms`) that this disk has not served before is in
-conflict too, until the definition keeps it or a command names the consumer. An earlier table may be the
-start of a rollback. Like a wider filter, it is in conflict if the definition discards what it would keep.
-So is a table that was served before, once neither a file nor a command stands behind such a definition.
+conflict too, until the definition keeps it or a command names the consumer.
+
+If the definition discards what a table would keep, two more tables are in conflict: an earlier one that is
+loaded again, which may begin a rollback, and any table once the definition is from no current file or command.
 """
 
 from __future__ import annotations

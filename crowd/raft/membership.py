@@ -13,7 +13,7 @@ to vote, until committed entries demote the old journal and promote the new one.
 Bootstrap: only the member whose name sorts first bootstraps the cluster, and only while all others
 are connected and report that they are empty. It persists the configuration first, and the others
 adopt it from its hello. Two configurations therefore cannot be created concurrently. Empty
-directories may also mean that the data is elsewhere, so a node can be told to take no part in that.
+directories may also mean that the data is elsewhere, so `may_bootstrap` can disable this.
 
 Identity: two clusters can have the same name, certificates, indexes and terms, for example before
 and after a restore. Their configurations tell them apart. A voter's entry holds a random journal id

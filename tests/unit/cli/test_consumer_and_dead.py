@@ -372,6 +372,20 @@ def test_apply_names_a_route_that_it_leaves_without_a_consumer(run, port, tmp_pa
     assert ("no consumer subscribes to /b" in errors) != has_other
 
 
+def test_apply_says_that_it_could_not_check_the_routes(run, port, tmp_path):
+    file = tmp_path / "file.toml"
+    file.write_text('[[consumer]]\nname = "audit"\nurl = "http://h"\n')
+    port.responses = [(200, {"lost_routes": ["/b"]}), (202, {"consumers": [{}]})]
+    listings, get = iter([True, True]), port.get  # before the change, and to confirm it
+
+    def get_until_confirmed(path, *more):
+        is_available = path != "/api/consumers" or next(listings, False)
+        return get(path, *more) if is_available else (503, {"title": "Unavailable"})
+
+    port.get = get_until_confirmed
+    assert "cannot check that every route" in run("consumer", "apply", str(file), errors=True)
+
+
 def test_apply_fails_at_once_if_its_request_has_ended(run, port, tmp_path):
     file = tmp_path / "file.toml"
     file.write_text('[[consumer]]\nname = "audit"\nurl = "http://other"\n')

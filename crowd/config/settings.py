@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from crowd.model.definition import EgressRules, url_origin
 from crowd.model.header_classes import is_event_attribute
 from crowd.model.message_filter import MessageFilter
+from crowd.model.redirect_location import NO_LOCATION
 from crowd.model.url_scheme import is_http_url
 
 if TYPE_CHECKING:
@@ -88,12 +89,25 @@ class StatusRules(msgspec.Struct, frozen=True):
     dead_letter: tuple[str, ...] = ()
     success: tuple[str, ...] = ()
 
+    def list_with(self, status: int) -> str | None:
+        """Return the name of the list that decides about `status`, if any; "404" overrides "4xx"."""
+        for text in (str(status), f"{status // 100}xx"):
+            for name in self.__struct_fields__:
+                if text in getattr(self, name):
+                    return name
+        return None
+
 
 class RedirectRules(msgspec.Struct, frozen=True):
     """Meanings of a 302 or 303 by its location, as patterns of `crowd.model.redirect_location`."""
 
     success: tuple[str, ...] = ()
     failure: tuple[str, ...] = ()
+
+    @property
+    def success_patterns(self) -> list[str]:
+        """Without any, crowd guesses which redirects mean success, and keeps a copy."""
+        return [each for each in self.success if each != NO_LOCATION]
 
 
 class CircuitBreakerSettings(msgspec.Struct, frozen=True):

@@ -153,6 +153,13 @@ class RevisionTable:
             if digests.get(consumer_label(each.name)) not in {None, digest_consumer(each)}
         ]
 
+    def labels_changed_since_logged(
+        self, node: str, consumers: Iterable[ConsumerDefinition]
+    ) -> set[str]:
+        """Return the labels of the `consumers` that a member's file lacks, or has with another table."""
+        tables = {consumer_label(each.name): digest_consumer(each) for each in consumers}
+        return {label for label, _ in tables.items() - self.digests_of(node).items()}
+
     def plan(
         self, proposal: ProposeRevision, definitions: DefinitionsInForce, member_count: int
     ) -> RevisionPlan:

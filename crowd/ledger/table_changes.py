@@ -18,6 +18,11 @@ from crowd.config.selector_uses import consumer_selectors
 from crowd.ledger.dead_letter_retention import EXPIRY_NOTICE_US
 from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.filter_rollouts import takes_route
+from crowd.ledger.success_changes import (
+    classifies_responses,
+    may_widen_success,
+    options_widening_success,
+)
 from crowd.model.definition import CONSUMERS_MAX
 from crowd.model.header_classes import is_event_attribute
 
@@ -40,12 +45,7 @@ _PACE: Final = {
 _NEUTRAL: Final = {"egress", "on_dead_letter", "order", "url", "work_limit"}
 """Those that lose and change no message. `adds_destination` judges ``url``, and `discarding_options` ``void:``."""
 
-_DISCARDING: Final = {
-    "dead_letter.max_age",
-    "on_redirect.success",
-    "on_status.success",
-    "when_full",
-}
+_DISCARDING: Final = {"dead_letter.max_age", "when_full"}
 _OMITTING: Final = {"batch", "batch.format", "forward_headers", "transform"}
 _EVENT_ATTRIBUTES: Final = "all attributes of an event"
 
@@ -92,8 +92,10 @@ def altering_options(current: ConsumerDefinition, table: ConsumerDefinition) -> 
     return [key for key in keys if key != "dead_letter.max_age" or new < old]
 
 
-def may_discard(unsafe_key: str) -> bool:
-    """Return whether an option can be among the `discarding_options`, whatever its values."""
+def may_discard(unsafe_key: str, table: ConsumerSettings) -> bool:
+    """Return whether an option can be among the `discarding_options`, whatever its old value."""
+    if classifies_responses(unsafe_key):
+        return may_widen_success(unsafe_key, table)
     return unsafe_key in _DISCARDING | _OMITTING or sets_pace(unsafe_key)
 
 
@@ -101,14 +103,13 @@ def discarding_options(current: ConsumerDefinition, table: ConsumerDefinition) -
     """Return the options by which `table` may end a message, or omit a part of it, without a copy."""
     if current == table:
         return []
-    keys = {*filter(may_discard, altering_options(current, table))}
-    if decode_consumer(table).when_full != "skip":
+    old, new = decode_consumer(current), decode_consumer(table)
+    keys = {x for x in altering_options(current, table) if x in _DISCARDING or sets_pace(x)}
+    if new.when_full != "skip":
         keys.discard("when_full")
-    keys -= _OMITTING
-    if not is_void(decode_consumer(current)):
-        keys.update(
-            ["url"] if is_void(decode_consumer(table)) else _omitting_options(current, table)
-        )
+    if not is_void(old):
+        keys.update(["url"] if is_void(new) else _omitting_options(current, table))
+        keys.update(options_widening_success(old, new))
     return sorted(keys)
 
 
@@ -129,7 +130,7 @@ def _omitting_options(current: ConsumerDefinition, table: ConsumerDefinition) ->
 def options_discarding_backlog(
     current: ConsumerDefinition, table: ConsumerDefinition, *, is_rollback: bool
 ) -> list[str]:
-    """Return those by which a pending message, or a part of it, may never be sent.
+    """Return those by which a pending message, or a part of it, may never be processed.
 
     A rollback may omit a part, because it must be able to end an exposure at once.
     ``when_full`` and the backlog's limits affect only later messages.
@@ -137,7 +138,12 @@ def options_discarding_backlog(
     expires_soon = decode_consumer(table).dead_letter.max_age_us < EXPIRY_NOTICE_US
     keys = {"url", "dead_letter.max_age"} if expires_soon else {"url"}
     keys.update(() if is_rollback else _OMITTING)
-    return [key for key in discarding_options(current, table) if key in keys]
+    return [x for x in discarding_options(current, table) if x in keys or classifies_responses(x)]
+
+
+def discards_at_delivery(keys: Iterable[str]) -> bool:
+    """Return whether discarding options act on every message that is sent, even a replayed one."""
+    return any(x == "url" or x in _OMITTING or classifies_responses(x) for x in keys)
 
 
 def omits_parts(keys: Iterable[str]) -> bool:

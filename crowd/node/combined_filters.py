@@ -55,9 +55,7 @@ def selection_outdated_by_file(
     # The ledger takes a table for unedited if only a file that was never logged had another one.
     labels = edited_tables([since_logged[0], since_logged[-1]])
     # If the record has lost the logged file, every table looks edited, but the ledger knows better.
-    logged = ledger.revisions.digests_of(config.node.name).items()
-    own = {consumer_label(each.name): digest_consumer(each) for each in config.consumers}
-    labels -= {label for label, _ in own.items() & logged}
+    labels &= ledger.revisions.labels_changed_since_logged(config.node.name, config.consumers)
     edited = [x for x in config.consumer_settings if consumer_label(x.name) in labels]
     return find_outdated_selection(config, _in_force(ledger), edited, config.consumer_settings)
 

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.codec import decode_consumer
 from crowd.config.destinations import is_void
-from crowd.ledger.revisions import consumer_label, digest_consumer
+from crowd.ledger.revisions import consumer_label
 from crowd.ledger.table_changes import (
     discarding_options,
+    discards_at_delivery,
     may_discard,
-    omits_parts,
     options_discarding_backlog,
     skips_new_messages,
     unsafe_among,
@@ -71,9 +71,7 @@ def proposal_discards_messages(proposal: ProposeRevision, ledger: Ledger, now: M
         return False  # a file may be meant for a restored backlog
     edited = {*proposal.edited}
     if (logged := revisions.files.get(node)) and logged.journal_id == proposal.journal_id:
-        digests = revisions.digests_of(node)
-        own = ((consumer_label(x.name), digest_consumer(x)) for x in proposal.consumers)
-        edited = {label for label, digest in own if digests.get(label) != digest}
+        edited = revisions.labels_changed_since_logged(node, proposal.consumers)
     tables = (x for x in proposal.consumers if consumer_label(x.name) in edited)
     return any(_discards_by(tables, node, ledger, now))
 
@@ -90,7 +88,7 @@ def _discards_by(
         keys = options_discarding_backlog(consumer.definition, table, is_rollback=is_rollback)
         if keys and (end := _end_of_backlog(consumer, keys, ledger, now)):
             yield Discard(table.name, keys, position=end)
-        if omits_parts(keys) or "url" in keys:
+        if discards_at_delivery(keys):
             yield from _redeliveries(consumer, keys, ledger)
         yield from _past_lower_age(consumer, decode_consumer(table), ledger, now.log_time_us)
         yield from _past_lower_size(consumer, decode_consumer(table), ledger)
@@ -180,7 +178,7 @@ def discarding_edit_notes(previous: FileDigests, config: Configuration) -> Itera
                     f"this file changes {_MAX_BYTES} of consumer {table.name}. A node refuses a lower value that would "
                     "delete unconfirmed copies: purge them first, or run `crowd consumer apply` with the table"
                 )
-            keys = list(filter(may_discard, unsafe_among(changed, table)))
+            keys = [key for key in unsafe_among(changed, table) if may_discard(key, table)]
             if keys := ["url"] if "url" in changed and is_void(table) else keys:
                 yield (
                     f"this file changes {', '.join(keys)} of consumer {table.name}, for {_affected(keys)}. "

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from crowd.ledger.table_changes import omits_parts
+from crowd.ledger.table_changes import discards_at_delivery, omits_parts
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
 from crowd.node.combined_filters import OutdatedSelection, selection_outdated_by_file
@@ -246,10 +246,14 @@ def _discard_objection(discard: Discard) -> Objection:
     if discard.letter:
         state = "pending" if discard.letter.target else discard.letter.state
         kind = "unconfirmed copies" if state == "unconfirmed" else "dead letters"
-        effect = "send incomplete" if omits_parts(discard.options) else "delete within a day"
-        effect = "discard" if "url" in discard.options else effect
+        effect = (
+            "could discard"
+            if discards_at_delivery(discard.options)
+            else "would delete within a day"
+        )
+        effect = "would send incomplete" if omits_parts(discard.options) else effect
         return Objection(
-            f"consumer {name} has {kind} that its new {keys} would {effect}",
+            f"consumer {name} has {kind} that its new {keys} {effect}",
             f"deliver or purge them first; `crowd dlq` selects them with --state {state}. {command}",
             awaited_letter=discard.letter,
         )

@@ -447,6 +447,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_destination_edits.py::test_file_sends_no_backlog_to_void",
     ),
     Mutation(
+        "revision: a new status settles a backlog", "no file discards a backlog",
+        "crowd/ledger/table_changes.py", "x in keys or classifies_responses(x)", "x in keys",
+        test="tests/unit/node/test_discarded_backlogs.py::test_edit_waits_for_the_backlog",
+    ),
+    Mutation(
         "revision: an outdated directory starts", "no node returns to the original of its copied directory",
         "crowd/storage/copied_directory.py", "continued_in=bytes(own)", 'continued_in=b""',
         test="tests/unit/storage/test_copied_directory.py::test_original_is_refused_once_the_copy_has_run",

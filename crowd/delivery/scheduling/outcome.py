@@ -156,6 +156,12 @@ replicas rejects everything, one message in 256 reaches this by chance.
 """
 
 _NO_OVERRIDES: Final = StatusRules()
+_OUTCOMES_BY_LIST: Final = {
+    "success": Outcome.DELIVERED,
+    "retry": Outcome.RETRY,
+    "open_breaker": Outcome.HOLD,
+    "dead_letter": Outcome.DEAD,
+}
 
 
 def http_status_or_equivalent(result: AttemptResult) -> int:
@@ -187,20 +193,8 @@ def outcome_of(result: AttemptResult, overrides: StatusRules = _NO_OVERRIDES) ->
 
 
 def _outcome_override_for_status(status: int, overrides: StatusRules) -> Outcome | None:
-    """Return the outcome configured for an HTTP status, if any; "404" overrides "4xx"."""
-    if overrides is _NO_OVERRIDES:
-        return None
-    exact = str(status)
-    for text in (exact, exact[0] + "xx"):
-        if text in overrides.success:
-            return Outcome.DELIVERED
-        if text in overrides.retry:
-            return Outcome.RETRY
-        if text in overrides.open_breaker:
-            return Outcome.HOLD
-        if text in overrides.dead_letter:
-            return Outcome.DEAD
-    return None
+    name = None if overrides is _NO_OVERRIDES else overrides.list_with(status)
+    return None if name is None else _OUTCOMES_BY_LIST[name]
 
 
 def redirect_meaning(result: AttemptResult) -> RedirectMeaning | None:

@@ -158,10 +158,10 @@ class RedirectClassifier:
 
     def __init__(self, rules: RedirectRules, forward_headers: Sequence[str] | None = None) -> None:
         listed = [(each, RedirectMeaning.FAILURE) for each in rules.failure]
-        listed += [(each, RedirectMeaning.SUCCESS) for each in rules.success if each != NO_LOCATION]
+        listed += [(each, RedirectMeaning.SUCCESS) for each in rules.success_patterns]
         listed.sort(key=lambda each: each[0].count("*"))  # the most specific wins, then a failure
         self._patterns = [(parse_pattern(text), meaning) for text, meaning in listed]
-        self._has_success_patterns = any(each != NO_LOCATION for each in rules.success)
+        self._has_success_patterns = bool(rules.success_patterns)
         self._accepts_pages = NO_LOCATION in rules.success
         self._sends_cookies = forward_headers is None or "cookie" in map(str.lower, forward_headers)
 

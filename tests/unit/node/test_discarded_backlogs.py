@@ -30,6 +30,7 @@ from tests.unit.node.test_revisions import RESTART, post, roll_out, start
 
 SKIP, NARROW = 'when_full = "skip"\n', 'transform.a = "json:/a"\n'
 WIDE = NARROW + 'transform.b = "json:/b"\n'
+CLIENT_ERRORS, THANKS = 'on_status.success = ["4xx"]\n', 'on_redirect.success = ["/thanks/*"]\n'
 
 
 def file(options=""):
@@ -55,6 +56,11 @@ def deliver(cluster):
         ("", NARROW),
         ("", 'forward_headers = ["A"]'),
         ("", "batch.format = 'ndjson'"),
+        ("", "on_status.success = [409]"),
+        (CLIENT_ERRORS + "on_status.retry = [429]", CLIENT_ERRORS),
+        ("on_status.success = [409]", CLIENT_ERRORS),
+        ("", THANKS),
+        (THANKS + 'on_redirect.failure = ["/thanks/not"]', THANKS),
     ],
 )
 def test_edit_waits_for_the_backlog(old, new, log_format):
@@ -70,7 +76,11 @@ def test_edit_waits_for_the_backlog(old, new, log_format):
         (NARROW, WIDE),
         (SKIP + "backlog_messages = 5", SKIP),
         ("", "backlog_messages = 5"),
-        ("", "on_status.success = [409]"),
+        (CLIENT_ERRORS, "on_status.success = [409]"),
+        (CLIENT_ERRORS, CLIENT_ERRORS + "on_status.retry = [429]"),
+        ("on_status.retry = [429]", ""),
+        (THANKS, ""),
+        ('on_redirect.failure = ["/login"]', ""),
     ],
 )
 def test_edit_that_sends_the_whole_backlog_applies(old, new):
@@ -111,7 +121,8 @@ def test_void_waits_even_for_the_messages_in_flight():
 
 
 @pytest.mark.parametrize(
-    ("first", "is_refused"), [(NARROW, False), ('dead_letter.max_age = "1 h"', True)]
+    ("first", "is_refused"),
+    [(NARROW, False), ('dead_letter.max_age = "1 h"', True), (CLIENT_ERRORS, True)],
 )
 def test_rollback_may_omit_fields_but_no_message(first, is_refused):
     cluster = with_backlog(roll_out(start(file(first)), file()))
@@ -146,6 +157,29 @@ def test_replay_keeps_its_fields(source):
     from_log = ApplyConfig("a", NO_FILE_HASH, (), (replay,))
     cluster._command(from_log if source == "log" else ReplayDeadLetters(1, (1,)))
     assert "its new transform" in objection(cluster, file(NARROW))
+
+
+def test_replayed_dead_letters_are_not_settled_by_a_new_status():
+    cluster = with_backlog(start(file()))._command(CreateDeadLetters(1, (dead_letter_payload(1),)))
+    assert not objection(cluster, file(CLIENT_ERRORS))
+    cluster._command(ReplayDeadLetters(1, (1,)))
+    assert "on_status.success could discard" in objection(cluster, file(CLIENT_ERRORS))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_announced"),
+    [
+        ("", CLIENT_ERRORS, True),
+        (CLIENT_ERRORS + "on_status.retry = [429]", CLIENT_ERRORS, True),
+        (THANKS + 'on_redirect.failure = ["/thanks/not"]', THANKS, True),
+        (CLIENT_ERRORS, "", False),
+        ("on_status.retry = [429]", "", False),
+        ("", 'on_redirect.failure = ["/login"]', False),
+    ],
+)
+def test_check_announces_that_a_wider_success_may_be_refused(old, new, is_announced):
+    notes = discarding_edit_notes(digest_tables(parse(file(old))), parse(file(new)))
+    assert ("may refuse it" in "".join(notes)) == is_announced
 
 
 def test_dead_letters_of_a_finished_replay_are_protected_like_the_consumers():

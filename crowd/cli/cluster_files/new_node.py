@@ -37,8 +37,15 @@ from crowd.storage.atomic_file import OWNER_ONLY, Durability, staged_file
 if TYPE_CHECKING:
     from pathlib import Path
 
-_LISTENER_KEYS: Final = ("tls", "balancers", "trusted_proxies", "client_ip_header", "allowed_hosts")
-"""The keys of ``[node]`` that describe how producers reach a node, apart from ``listen``."""
+_INHERITED_KEYS: Final = (
+    "initial_state",
+    "tls",
+    "balancers",
+    "trusted_proxies",
+    "client_ip_header",
+    "allowed_hosts",
+)
+"""The keys of ``[node]`` that describe how a node starts, and how producers reach it, apart from ``listen``."""
 
 _PORT: Final = re.compile(r"(?:^|(?<=:))\d+(?=$|:[a-z]+=)")
 """The port of a listener, as in ``tls:0.0.0.0:2443`` or ``tcp:2104:interface=10.0.0.1``."""
@@ -79,7 +86,7 @@ def write_new_node_files(
             return path
     content = build_node_config(settings, node, ())
     first = with_new_names(read_toml_file(paths[0])).get("node", {})
-    content["node"] |= _inherited_listeners(first, first_address, node)
+    content["node"] |= _inherited_keys(first, first_address, node)
     content["cluster"]["peers"] = peers | {name: node.peer_address}
     path = directory / f"{name}.toml"
     _, marker = split_end_marker(decode_text_file(paths[0].read_bytes()))
@@ -101,7 +108,7 @@ def _add_node_to_shared_file(
         )
     common = content.get("node", {})
     first = with_new_names(next(iter(content["nodes"].values())), "node")
-    own = node_table(node) | _inherited_listeners(common | first, first_address, node)
+    own = node_table(node) | _inherited_keys(common | first, first_address, node)
     own = {key: value for key, value in own.items() if common.get(key) != value}
     table = format_toml({"nodes": {node.name: own}})
     # Validates the new node without routes and consumers, whose variables only the nodes may have.
@@ -117,15 +124,15 @@ def _add_node_to_shared_file(
         create_files(path.parent, files)
 
 
-def _inherited_listeners(
+def _inherited_keys(
     table: dict[str, Any], peer_address: str, node: NewNodeAddress
 ) -> dict[str, Any]:
-    """Return the keys with which `node` serves producers as an existing node does.
+    """Return the keys with which `node` starts and serves producers as an existing node does.
 
     `table` and `peer_address` are the existing node's. If it has a TLS or PROXY protocol listener,
     its listeners are copied, with their ports shifted as the peer port is.
     """
-    inherited: dict[str, Any] = {key: table[key] for key in _LISTENER_KEYS if key in table}
+    inherited: dict[str, Any] = {key: table[key] for key in _INHERITED_KEYS if key in table}
     written = table.get("listen", [])
     listeners = [str(each) for each in (written if isinstance(written, list) else [written])]
     if any(each.is_tls or each.is_proxied for each in map(parse_listener, listeners)):

@@ -357,6 +357,18 @@ def test_added_node_trusts_the_same_proxy(tmp_path, layout):
 
 @pytest.mark.parametrize(
     ("layout", "table"),
+    [([], "[node]"), (["--single-file"], "[node]"), (["--single-file"], "[nodes.a]")],
+)
+def test_added_node_forms_no_new_cluster_if_the_first_does_not(tmp_path, layout, table):
+    assert main(["init", str(tmp_path), *HOSTS, *layout]) == 0
+    first = min(tmp_path.glob("*.toml"))
+    first.write_text(first.read_text().replace(table, f'{table}\ninitial_state = "existing"'))
+    path = write_new_node_files(tmp_path, "d", "10.0.0.14", None)
+    assert not load_file(path, NodeSelection("d")).node.may_bootstrap
+
+
+@pytest.mark.parametrize(
+    ("layout", "table"),
     [("a.toml", "node"), ("cluster.toml", "node"), ("cluster.toml", "nodes")],
 )
 @pytest.mark.parametrize(

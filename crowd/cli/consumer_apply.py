@@ -161,7 +161,8 @@ def _post_tables(
     """With `is_checked`, the node compares the tables with its file, and with simultaneous commands."""
     token = endpoint.read_token()
     if len(tables) == 1 and not is_checked:
-        return {"consumers": [endpoint.request("POST", "/api/consumers", tables[0], token=token)]}
+        response = endpoint.request("POST", "/api/consumers", tables[0], token=token)
+        return {"consumers": [response], "request": response.get("request")}
     path = "/api/apply/consumers" + ("" if is_checked else "?force=true")
     return endpoint.request("POST", path, tables, token=token)
 
@@ -275,7 +276,7 @@ def _are_applied(
     consumers = fetch_consumers_from_node(endpoint)
     in_force = [each["definition"] for each in consumers]
     missing = [each["name"] for each in definitions if each not in in_force]
-    if missing and request and any(each.get("ended_request") == request for each in consumers):
+    if missing and any(request in each.get("ended_requests", ()) for each in consumers):
         raise CrowdError(
             f"the table of {', '.join(missing)} is not in force: another command or a reload changed the consumers "
             "meanwhile, or the cluster has no leader. Run this command again, which checks it against that change"

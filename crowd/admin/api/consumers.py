@@ -64,7 +64,7 @@ class ConsumerApi:
     @route("POST", "/api/consumers", BAD_CHANGE)
     def create_or_update(self, request: Any) -> Reply:
         table = self.auth.read_json_body(request, dict[str, Any], _EXAMPLE)
-        return json_response(202, {"asked": "apply", **self.consumers.propose_definition(table)})
+        return self._proposed(self.consumers.propose_definition(table))
 
     @route("POST", "/api/apply/consumers", BAD_CHANGE)
     def apply_together(self, request: Any) -> Reply:
@@ -72,9 +72,14 @@ class ConsumerApi:
         query = QueryParams(request.args)
         force = query.get_choice("force", ("true", "false")) == "true"
         query.reject_unknown_keys()
-        changes = self.consumers.propose_definitions(tables, force=force)
-        request_id = self.consumers.last_request(changes[0]["name"])
-        return json_response(202, {"asked": "apply", "consumers": changes, "request": request_id})
+        return self._proposed(
+            {"consumers": self.consumers.propose_definitions(tables, force=force)}
+        )
+
+    def _proposed(self, fields: dict[str, Any]) -> Reply:
+        return json_response(
+            202, {"asked": "apply", **fields, "request": self.consumers.last_request()}
+        )
 
     @route("POST", "/api/check/consumer", BAD_CHANGE)
     def check_table(self, request: Any) -> Reply:

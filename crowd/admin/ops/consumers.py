@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -48,6 +49,14 @@ if TYPE_CHECKING:
     from crowd.node.config_record import RouteShape
     from crowd.node.renamed_fields import Misfit
 
+_REQUESTS_MAX: Final = 32
+
+
+class _Request(NamedTuple):
+    id: str
+    proposal: str
+    consumers: Sequence[str]
+
 
 @dataclass(frozen=True)
 class ConsumerAdmin:
@@ -70,8 +79,9 @@ class ConsumerAdmin:
         [ConsumerSettings, ConsumerSettings], tuple[list[Misfit], list[Misfit]]
     ] = lambda *_: ([], [])
     own_file: Callable[[], Configuration | None] = lambda: None
-    _requests: dict[str, tuple[str, str]] = field(default_factory=dict, init=False)
-    """By consumer, the name and the ID of the last proposal that defines it."""
+    _requests: deque[_Request] = field(
+        default_factory=lambda: deque(maxlen=_REQUESTS_MAX), init=False
+    )
 
     def describe_consumers(self) -> list[dict[str, Any]]:
         delivering = {progress.consumer: progress for progress in self.delivery_progress()}
@@ -80,7 +90,7 @@ class ConsumerAdmin:
             describe_consumer(ledger, consumer, delivering.get(consumer.id))
             | {
                 "definition": definition_to_json(consumer.definition),
-                "ended_request": self._ended_request(consumer.settings.name),
+                "ended_requests": self._ended_requests(consumer.settings.name),
                 "in_files": members_with_table(consumer.settings.name, ledger),
                 "removing": self.commands.is_proposing(_removal_of(consumer.settings.name)),
             }
@@ -135,21 +145,16 @@ class ConsumerAdmin:
         request = self.commands.propose(
             proposal, command, lambda: find_obstacle() is not None, is_checked=not force
         )
-        self._remember_request(names, proposal, request.hex())
+        self._requests.append(_Request(request.hex(), proposal, names))
         return changes
 
-    def last_request(self, name: str) -> str:
-        """Return the ID of the last definition of a consumer that this node proposed."""
-        return self._requests[name][1]
+    def last_request(self) -> str:
+        """Return the ID of the last definitions that this node proposed."""
+        return self._requests[-1].id
 
-    def _ended_request(self, name: str) -> str | None:
-        proposal, request = self._requests.get(name, ("", None))
-        return None if self.commands.is_proposing(proposal) else request
-
-    def _remember_request(self, names: Sequence[str], proposal: str, request: str) -> None:
-        for name in [x for x in self._requests if self.commands.ledger.consumer_id(x) is None]:
-            del self._requests[name]
-        self._requests.update(dict.fromkeys(names, (proposal, request)))
+    def _ended_requests(self, name: str) -> list[str]:
+        own = (each for each in self._requests if name in each.consumers)
+        return [each.id for each in own if not self.commands.is_proposing(each.proposal)]
 
     def _outdated_selection_finder(
         self, command: ApplyConfig

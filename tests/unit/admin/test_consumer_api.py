@@ -39,6 +39,9 @@ class Consumers:
         self.calls.append(("apply", table))
         return {"name": table["name"], "left_behind": 12}
 
+    def last_request(self):
+        return "7"
+
     def pause_or_resume(self, name, action):
         self.known(name)
         self.calls.append((action, name))
@@ -112,7 +115,7 @@ def test_url_paths_users_and_header_values_are_redacted_without_a_token(send, co
 def test_consumer_definition_is_applied(send, consumers):
     status, _, body = post(send, "/api/consumers", b'{"name": "audit", "url": "http://h"}')
     assert (status, json.loads(body)) == (
-        202, {"asked": "apply", "name": "audit", "left_behind": 12},
+        202, {"asked": "apply", "name": "audit", "left_behind": 12, "request": "7"},
     )  # fmt: skip
     assert consumers.calls == [("apply", {"name": "audit", "url": "http://h"})]
 
@@ -129,7 +132,6 @@ def test_consumer_definition_is_applied(send, consumers):
 def test_tables_are_forced_only_on_request(send, consumers, query, status, expected):
     forced = []
     consumers.propose_definitions = lambda tables, force: forced.append(force) or tables
-    consumers.last_request = str
     assert post(send, f"/api/apply/consumers{query}", b'[{"name": "b"}]')[0] == status
     assert forced == expected
 

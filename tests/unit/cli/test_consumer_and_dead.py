@@ -386,11 +386,12 @@ def test_apply_says_that_it_could_not_check_the_routes(run, port, tmp_path):
     assert "cannot check that every route" in run("consumer", "apply", str(file), errors=True)
 
 
-def test_apply_fails_at_once_if_its_request_has_ended(run, port, tmp_path):
+@pytest.mark.parametrize("effects", [{}, {"narrows_filter": True}])
+def test_apply_fails_at_once_if_its_request_has_ended(run, port, tmp_path, effects):
     file = tmp_path / "file.toml"
     file.write_text('[[consumer]]\nname = "audit"\nurl = "http://other"\n')
-    port.consumers = [consumer("audit") | {"ended_request": "7"}]
-    port.responses = [(200, {"narrows_filter": True}), (202, {"consumers": [{}], "request": "7"})]
+    port.consumers = [consumer("audit") | {"ended_requests": ["7", "8"]}]
+    port.responses = [(200, effects), (202, {"consumers": [{}], "request": "7"})]
     assert "audit is not in force" in run("consumer", "apply", str(file), status=1)
 
 

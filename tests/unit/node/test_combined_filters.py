@@ -187,7 +187,18 @@ def test_simultaneous_commands_are_checked_together(first, second):
     assert len(in_force & {*parse(tables(ACME, ACME)).consumers}) == 1
     for name, admin in admins.items():
         (own,) = (each for each in admin.describe_consumers() if each["name"] == name)
-        assert own["ended_request"] == admin.last_request(name)
+        assert own["ended_requests"] == [admin.last_request()]
+
+
+def test_overwritten_request_ends_with_the_one_that_replaced_it():
+    cluster, requests = start(table(BOTH, "one")), []
+    admin = admin_of(cluster, "b")
+    for options in ("\nconcurrency = 2", "\nconcurrency = 3"):
+        apply(admin, table(BOTH + options, "one"))
+        requests.append(admin.last_request())
+    assert admin.describe_consumers()[0]["ended_requests"] == []
+    cluster.run(3)
+    assert admin.describe_consumers()[0]["ended_requests"] == requests
 
 
 def test_simultaneous_commands_that_are_safe_together_both_apply():

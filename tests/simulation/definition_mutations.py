@@ -479,7 +479,7 @@ DEFINITIONS = (
     Mutation(
         "conflict: a lost edit keeps discarding", "no node accepts what only a lost file discards",
         "crowd/node/lasting_conflicts.py", "if is_discarding and not (", "if False and not (",
-        test="tests/unit/node/test_table_terms.py::test_discarding_edit_that_no_file_has_any_more_is_refused_everywhere",
+        profile="file-canaries", seeds=30,
     ),
     Mutation(
         "command: the leader trusts an overtaken check", "simultaneous commands rely on no table that the other replaces",

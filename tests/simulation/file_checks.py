@@ -73,6 +73,10 @@ class FilePromises:
         """The paths and keys that a file took from their last consumer, although it selects them."""
         self._retaining = {}
         """By process and consumer name: a table with a longer ``max_age``, by a new disk or an edit."""
+        self._orphaned = {}
+        """By a definition that is from no member's file and no command: the log index at which that began."""
+        self._known_orphans = {}
+        """By attempt token: the items of `_orphaned` that its process had applied when it arrived."""
         self._known_tables = set()
         self.tables = {}
         """By position and consumer name: the accepting node's table, unless it was overridden."""
@@ -101,9 +105,13 @@ class FilePromises:
         self._first_edition[attempt.token] = len(process.editions) - 1
         consumers = process.engine.ledger.non_replay_consumers()
         self._applied[attempt.token] = [each.definition for each in consumers]
+        applied_index = process.engine.ledger.applied_index
+        self._known_orphans[attempt.token] = {
+            x for x in self._orphaned.items() if x[1] <= applied_index
+        }
         if self._forced:
             name, index, members = self._forced
-            if process.name in members and process.engine.ledger.applied_index >= index:
+            if process.name in members and applied_index >= index:
                 self._unchecked[attempt.token] = name
 
     def accepted(self, token, position):
@@ -137,6 +145,11 @@ class FilePromises:
             and table
             in attempt.process.config.configuration.consumers  # a later file may be withheld
         ]
+        for orphan, _ in self._known_orphans[attempt.token] & self._orphaned.items():
+            served = {*self.served_tables(position, orphan.name)}
+            is_promised = served and served.isdisjoint(self._overridden)
+            if is_promised and min(map(_max_age_us, served)) > _max_age_us(orphan):
+                self.shortened.append(orphan.name)
 
     def _serves_a_later_filter(self, position, name):
         """The process may withhold that file. A request that overlaps its reload gets the 200 under it."""
@@ -182,6 +195,12 @@ class FilePromises:
             self._definitions_applied(command, ledger)
             self._track_refusals()
             self._track_forced_url(command, ledger)
+            self._track_orphans(ledger)
+
+    def _track_orphans(self, ledger):
+        files = [x.consumers for node, x in self._logged.items() if node in ledger.members]
+        orphans = {*self._in_force.values()}.difference(self._commanded, *files)
+        self._orphaned = {x: self._orphaned.get(x, ledger.applied_index) for x in orphans}
 
     def _track_forced_url(self, command, ledger):
         self._forced, self._unchecked = None, {}

@@ -385,6 +385,21 @@ class Files:
         world.after(0.3, self._load_on, nodes, shorter)
         world.after(0.6, self._load_on, [node], longer, "restart")
 
+    def _lose_shorter_retention(self, fault, node, rng):
+        """Try a shorter retention on one machine. Then replace that with one that has the earlier file."""
+        world, last = self._cluster.world, self.editions[-1]
+        name, days = rng.choice(list(last.consumers)), 30 + len(self.editions)
+        longer, shorter = (last.with_table(name, max_age_days=x) for x in (100 + days, days))
+
+        def replace_machine():
+            if world.now < START_S + FAULTS_S:
+                self._load_on([node], longer, "copy")
+                self._restart_or_replace(msgspec.structs.replace(fault, power=True), node)
+
+        self._load_on(self._cluster.present(), longer)
+        world.after(0.3, self._load_on, [node], shorter)
+        world.after(0.6, replace_machine)
+
     def _narrow_two_filters(self, fault, node, rng):
         """Narrow one consumer's filter on one machine, and another's on the next, which missed that."""
         world, wide, nodes = self._cluster.world, self.editions[-1], self._cluster.present()
@@ -798,6 +813,7 @@ FAULTS = {
     "file-command-filter": Files._edit_after_commanded_filter,
     "file-new-terms": Files._retain_longer_on_new_disk,
     "file-shorter-terms": Files._undo_shorter_retention,
+    "file-lost-terms": Files._lose_shorter_retention,
     "file-two-filters": Files._narrow_two_filters,
     "file-kept-route": Files._take_route_and_filter,
     "file-renamed-route": Files._rename_route_and_widen,

@@ -145,6 +145,7 @@ TARGETED_KINDS = (
     "file-tenant",
     "file-new-variable",
     "file-shorter-terms",
+    "file-lost-terms",
     "file-two-filters",
     *FILES,
 )
@@ -277,6 +278,13 @@ FAMILIES["file-discards"] = (
     "file-shorter-terms", "file-shorter-terms", "file-two-filters", "file-two-filters", "restart",
     "cut-off", "slow-link",
 )  # fmt: skip
+FAMILIES["file-canaries"] = (
+    "file-lost-terms",
+    "file-lost-terms",
+    "restart",
+    "cut-off",
+    "slow-link",
+)
 FAMILIES["file-renames"] = (
     "file-consumer-rename", "file-consumer-rename", "file-consumer-rename", "kill", "restart", "cut-off",
     "slow-link", "consumer-gone", "consumer-pause",
@@ -310,6 +318,7 @@ TARGETED_PROFILES = (
     "clocks",
     "destinations",
     "files",
+    "file-canaries",
     "file-discards",
     "file-renames",
     "file-tenants",

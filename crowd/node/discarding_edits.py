@@ -183,5 +183,7 @@ def discarding_edit_notes(previous: FileDigests, config: Configuration) -> Itera
                 yield (
                     f"this file changes {', '.join(keys)} of consumer {table.name}, for {_affected(keys)}. "
                     "If that could discard accepted messages or their fields, a node may refuse it: deliver them first, "
-                    "or add a new consumer instead. If it is meant for them, first run `crowd consumer apply` with the table"
+                    "or add a new consumer instead. If it is meant for them, first run `crowd consumer apply` with the table. "
+                    "Undo such an edit by a reload: after a restart with the earlier file, or the loss of the only node with the edit, "
+                    "the consumer's routes can get 503 until you run that command"
                 )

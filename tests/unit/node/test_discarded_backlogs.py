@@ -214,6 +214,12 @@ def test_lower_limit_waits_for_the_unconfirmed_copies_that_it_would_delete(limit
     assert not objection(cluster._command(PurgeDeadLetters("operator", (1, 2))), lower)
 
 
+def test_check_announces_the_503s_of_a_rollback_by_restart():
+    (note,) = discarding_edit_notes(digest_tables(parse(file())), parse(file(SKIP)))
+    assert "by a reload" in note
+    assert "503" in note
+
+
 def test_check_announces_that_a_lower_size_may_be_refused():
     before, after = parse(file()), parse(file('dead_letter.max_bytes = "1 MiB"'))
     assert "unconfirmed copies" in "".join(discarding_edit_notes(digest_tables(before), after))

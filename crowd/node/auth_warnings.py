@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from crowd.config.configuration import Configuration
     from crowd.config.policy import AdmissionPolicy
     from crowd.config.settings import ConsumerSettings
-    from crowd.node.config_record import FileDigests
 
 RequiredAuth: TypeAlias = dict[str, tuple[str, ...]]
 """For the path of each restricted route, the credentials that every request must have."""
@@ -75,17 +74,6 @@ def _successors(path: str, paths: set[str], table: MethodTable) -> set[str]:
         x for x, each in rivals if each.specificity < own.specificity and may_share_path(path, x)
     }
     return inner.union(*(table.serving(path, each) for each in ALL_METHODS))
-
-
-def revocation_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
-    """Cover every edit that might revoke access, because the record does not show which ones do."""
-    is_guarded = previous.required_auth or required_auth(config)
-    has_peers = config.cluster is not None and len(config.cluster.peers) > 1
-    if is_guarded and has_peers and previous.file_hash != config.file_hash:
-        yield (
-            "if this file removes a credential or network, puts such a check before any request, or changes the path or methods of a route with one, give it to every member: one that starts without "
-            "the edit may respond 503 on that route. To keep the access on one member, load this file there too, and then its previous one"
-        )
 
 
 def _renamed(path: str, candidates: set[str]) -> str:

@@ -16,6 +16,7 @@ from crowd.config.codec import decode_consumer
 from crowd.delivery.replaced_consumers import shares_order
 from crowd.ledger.renames import Fingerprint, Resemblance, possible_new_names
 from crowd.ledger.revisions import consumer_label
+from crowd.ledger.table_changes import sets_pace
 from crowd.node.config_edits import consumers_in_force, digest_options, digest_table
 
 if TYPE_CHECKING:
@@ -128,12 +129,14 @@ def renamed_consumer_notes(previous: FileDigests, config: Configuration) -> Iter
 
 
 def _reused_name_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
-    had = {
-        x.name: previous.options.get(consumer_label(x.name), {}).get("url")
-        for x in config.consumers
-    }
-    has = {each.name: digest_options(each)["url"] for each in config.consumers}
-    gained_by = {url: name for name, url in has.items() if url != had[name]}
-    for name, url in had.items():
-        if url is not None and url != has[name] and url in gained_by:
-            yield f"a node may refuse this file, because consumer {gained_by[url]} takes the former `url` of {name}; {REUSED_NAME_REMEDY}"
+    """Name each table that has another's former ``url``, and newly has a value which that gave up."""
+    has = {each.name: digest_options(each) for each in config.consumers}
+    had = {name: previous.options.get(consumer_label(name), {}) for name in has}
+    edited = [name for name in has if has[name] != had[name]]
+    for name in edited:
+        given_up = had[name].items() - has[name].items()
+        for other in (x for x in edited if has[x]["url"] == had[name].get("url")):
+            taken = dict(given_up & (has[other].items() - had[other].items()))
+            if not all(map(sets_pace, taken)):
+                yield f"a node may refuse this file if consumer {other} takes the former destination of {name}; {REUSED_NAME_REMEDY}"
+                break

@@ -24,13 +24,12 @@ from crowd.config.value_types import split_address
 from crowd.model.errors import ConfigurationError, UsageError
 from crowd.model.units import format_count
 from crowd.model.work_budget import WORK_MAX, WORK_PER_SECOND
+from crowd.node.file_notes import refusal_notes, upgrade_notes
 from crowd.node.file_warnings import (
     access_log_warnings,
     all_warnings,
-    refusal_notes,
     secret_warning,
     unreadable_secret_warning,
-    upgrade_notes,
 )
 from crowd.node.guard_notes import script_name_warnings
 from crowd.node.short_secrets import short_secret_warnings

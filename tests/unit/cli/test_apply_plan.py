@@ -15,7 +15,7 @@ from crowd.cli.consumer_apply import routes_digest_of
 from crowd.config.loader import load_file
 from crowd.model.command import PREVIOUS_FORMAT
 from crowd.model.errors import CrowdError
-from crowd.node.file_warnings import upgrade_notes
+from crowd.node.file_notes import upgrade_notes
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_conflicts import NARROW, WIDE
 from tests.unit.node.test_exposed_routes import moved

@@ -17,7 +17,7 @@ from crowd.model.command import (
     ReplayDeadLetters,
 )
 from crowd.model.message import PRODUCER_HEADER
-from crowd.node.file_warnings import upgrade_notes
+from crowd.node.file_notes import upgrade_notes
 from tests.unit.delivery.rig import stored
 from tests.unit.delivery.test_filters import Stage, consumer, crm
 from tests.unit.node.configured_cluster import parse

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.config.loader import load_with_defaults_and_warnings
-from crowd.node.file_warnings import upgrade_notes
+from crowd.node.file_notes import upgrade_notes
 from tests.unit.node.test_kept_keys import check
 from tests.unit.producers.test_guarded_paths import (
     CATCH_ALL,

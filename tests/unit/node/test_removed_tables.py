@@ -8,7 +8,7 @@ from crowd.config.loader import load_file
 from crowd.model.units import format_utc_time
 from crowd.model.warning import WarningKind
 from crowd.node.config_warnings import ConfigMonitor
-from crowd.node.file_warnings import upgrade_notes
+from crowd.node.file_notes import upgrade_notes
 from crowd.node.removed_tables import WARNINGS_MAX, members_with_table, removed_table_warnings
 from tests.unit.node.test_kept_keys import check
 from tests.unit.node.test_revisions import post, roll_out, start

@@ -408,7 +408,7 @@ def test_backlog_does_not_follow_a_reused_name(old, new, log_format):
 
 def test_check_announces_the_refusal_of_a_reused_name():
     reused = parse(ROUTE + at("shop", AT_VENDOR) + UNFILTERED_COPY)
-    assert "store takes the former `url` of shop" in next(
+    assert "store takes the former destination of shop" in next(
         renamed_consumer_notes(digest_tables(parse(UNFILTERED)), reused)
     )
 

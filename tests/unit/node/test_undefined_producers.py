@@ -13,7 +13,7 @@ from crowd.model.similar_names import nearly_matches, resembles
 from crowd.model.warning import WarningKind
 from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.config_edits import digest_tables
-from crowd.node.file_warnings import upgrade_notes
+from crowd.node.file_notes import upgrade_notes
 from crowd.node.producer_warnings import ProducerWarnings
 from crowd.node.route_edits import route_shapes
 from crowd.node.undefined_producers import misspelling_warnings

@@ -11,7 +11,7 @@ from crowd.ledger.abandoned_producers import may_receive_from
 from crowd.model.errors import ConfigurationError
 from crowd.model.warning import WarningKind
 from crowd.node.config_warnings import ConfigMonitor
-from crowd.node.file_warnings import upgrade_notes
+from crowd.node.file_notes import upgrade_notes
 from crowd.node.producer_warnings import ProducerWarnings
 from crowd.node.route_edits import route_shapes
 from crowd.node.unreceived_producers import find_unreceived

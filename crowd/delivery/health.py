@@ -14,6 +14,7 @@ from crowd.delivery.formats.elasticsearch import NEEDS_CREATE, is_index_unwritab
 from crowd.delivery.scheduling.outcome import ConsumerResponse, is_auth_or_routing_error
 from crowd.http.client.failure import FailureKind
 from crowd.model.log_throttle import LogThrottle
+from crowd.model.redirect_location import SUCCESS_REDIRECTS
 
 if TYPE_CHECKING:
     from crowd.delivery.scheduling.outcome import AttemptResult
@@ -52,8 +53,15 @@ _UNWRITABLE_INDEX: Final = (
 )
 _REJECTED: Final = (
     "refused",
-    "Check the response from {name}. A message that it keeps rejecting becomes a dead letter, which you can replay",
+    "Check the response from {name}. A message that it keeps rejecting while it accepts others becomes a dead letter, which you can replay",
 )
+_IF_PROCESSED: Final = {
+    409: ". If 409 means that it already has the message, list that status in `on_status.success`",
+    **dict.fromkeys(
+        SUCCESS_REDIRECTS,
+        ". If the redirect means success, list its location in `on_redirect.success`",
+    ),
+}
 FAILING: Final = "fails", "Check the logs of {name} for that time" + _AUTO_RETRY
 REPORT_BUG: Final = "This is a bug in crowd: report it with the traceback in the leader's log"
 _FAILURE_CAUSES: Final = {
@@ -112,6 +120,8 @@ def failure_cause_and_advice(result: AttemptResult, consumer_name: str) -> tuple
         cause, advice = _REJECTED
     else:
         cause, advice = FAILING
+    if isinstance(result, ConsumerResponse):
+        advice += _IF_PROCESSED.get(result.status, "")
     return cause, advice.format(name=consumer_name)
 
 

@@ -20,7 +20,6 @@ from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.filter_rollouts import takes_route
 from crowd.ledger.success_changes import (
     classifies_responses,
-    may_widen_success,
     options_widening_success,
 )
 from crowd.model.definition import CONSUMERS_MAX
@@ -92,11 +91,10 @@ def altering_options(current: ConsumerDefinition, table: ConsumerDefinition) -> 
     return [key for key in keys if key != "dead_letter.max_age" or new < old]
 
 
-def may_discard(unsafe_key: str, table: ConsumerSettings) -> bool:
-    """Return whether an option can be among the `discarding_options`, whatever its old value."""
-    if classifies_responses(unsafe_key):
-        return may_widen_success(unsafe_key, table)
-    return unsafe_key in _DISCARDING | _OMITTING or sets_pace(unsafe_key)
+def may_discard(unsafe_key: str) -> bool:
+    """Return whether an option can be among the `discarding_options`, whatever its values."""
+    is_listed = unsafe_key in _DISCARDING | _OMITTING
+    return is_listed or classifies_responses(unsafe_key) or sets_pace(unsafe_key)
 
 
 def discarding_options(current: ConsumerDefinition, table: ConsumerDefinition) -> list[str]:

@@ -30,6 +30,9 @@ LENGTH_MAX: Final = 200
 NO_LOCATION: Final = "none"
 """The label of a response without exactly one valid HTTP location."""
 
+SUCCESS_REDIRECTS: Final = frozenset({302, 303})
+"""The only redirects whose location can mean that a request was processed."""
+
 LABELED_STATUSES: Final = frozenset({200, *range(300, 400)})
 """Statuses that can have a label: redirects, and a page where a redirect was expected."""
 

@@ -178,7 +178,7 @@ def discarding_edit_notes(previous: FileDigests, config: Configuration) -> Itera
                     f"this file changes {_MAX_BYTES} of consumer {table.name}. A node refuses a lower value that would "
                     "delete unconfirmed copies: purge them first, or run `crowd consumer apply` with the table"
                 )
-            keys = [key for key in unsafe_among(changed, table) if may_discard(key, table)]
+            keys = list(filter(may_discard, unsafe_among(changed, table)))
             if keys := ["url"] if "url" in changed and is_void(table) else keys:
                 yield (
                     f"this file changes {', '.join(keys)} of consumer {table.name}, for {_affected(keys)}. "

@@ -105,11 +105,9 @@ def exposure_notes(previous: FileDigests, config: Configuration) -> Iterator[str
         after = own.options[consumer_label(table.name)]
         before = previous.options.get(consumer_label(table.name), after)
         changed = {key for key in before | after if before.get(key) != after.get(key)}
-        settings = decode_consumer(table)
-        keys = unsafe_among(changed - SELECTION_KEYS, settings)
-        discards = any(may_discard(key, settings) for key in keys)
+        keys = unsafe_among(changed - SELECTION_KEYS, decode_consumer(table))
         taken = (
-            history.taken_from(table, previous.routes, discards=discards)
+            history.taken_from(table, previous.routes, discards=any(map(may_discard, keys)))
             if "routes" in changed or not table.routes
             else ()
         )

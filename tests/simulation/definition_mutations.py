@@ -452,6 +452,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_discarded_backlogs.py::test_edit_waits_for_the_backlog",
     ),
     Mutation(
+        "revision: a removed status rule settles a backlog", "no file discards a backlog",
+        "crowd/ledger/success_changes.py", "has is None and status in SUCCESS_REDIRECTS", "False",
+        test="tests/unit/delivery/scheduling/test_success_changes.py::test_every_edit_that_ends_more_messages_waits_for_the_backlog",
+    ),
+    Mutation(
         "revision: an outdated directory starts", "no node returns to the original of its copied directory",
         "crowd/storage/copied_directory.py", "continued_in=bytes(own)", 'continued_in=b""',
         test="tests/unit/storage/test_copied_directory.py::test_original_is_refused_once_the_copy_has_run",

@@ -22,7 +22,14 @@ from urllib.parse import SplitResult, parse_qsl, quote, unquote, urljoin, urlspl
 from crowd.http.client.proxy_headers import has_header
 from crowd.http.client.request import to_origin_form
 from crowd.model.message_view import MessageView
-from crowd.model.redirect_location import NO_LOCATION, Location, label_of, matches, parse_pattern
+from crowd.model.redirect_location import (
+    NO_LOCATION,
+    SUCCESS_REDIRECTS,
+    Location,
+    label_of,
+    matches,
+    parse_pattern,
+)
 from crowd.model.selector import UnreadableBodyError
 
 if TYPE_CHECKING:
@@ -64,7 +71,6 @@ _VALUES_MAX: Final = 1_000
 _SHORT_LENGTHS: Final = frozenset(b"%d" % length for length in range(32))
 """Content-Length of a body such as ``{"status": "ok"}``. A script that loads /login needs more."""
 
-_DONE: Final = frozenset({302, 303})
 _PORTS: Final = {"http": 80, "https": 443}
 _FORMS: Final = (b"application/x-www-form-urlencoded", b"multipart/form-data")
 _PAGES: Final = (b"text/html", b"application/xhtml+xml")
@@ -242,7 +248,7 @@ class RedirectClassifier:
     def _without_guess(
         self, status: int, listed: RedirectMeaning | None, message: Message | None
     ) -> tuple[RedirectMeaning, str] | None:
-        if status not in _DONE:
+        if status not in SUCCESS_REDIRECTS:
             return RedirectMeaning.FAILURE, "only a 302 or 303 indicates success"
         if listed is RedirectMeaning.FAILURE:
             return listed, "its location is in `on_redirect.failure`"

@@ -60,6 +60,10 @@ def deliver(cluster):
         (CLIENT_ERRORS + "on_status.retry = [429]", CLIENT_ERRORS),
         ("on_status.success = [409]", CLIENT_ERRORS),
         ("", THANKS),
+        (THANKS, ""),
+        (THANKS + 'on_status.retry = ["3xx"]', THANKS),
+        ("on_status.open_breaker = [302]", ""),
+        ('on_redirect.failure = ["/busy"]', ""),
         (THANKS + 'on_redirect.failure = ["/thanks/not"]', THANKS),
     ],
 )
@@ -79,8 +83,11 @@ def test_edit_waits_for_the_backlog(old, new, log_format):
         (CLIENT_ERRORS, "on_status.success = [409]"),
         (CLIENT_ERRORS, CLIENT_ERRORS + "on_status.retry = [429]"),
         ("on_status.retry = [429]", ""),
-        (THANKS, ""),
-        ('on_redirect.failure = ["/login"]', ""),
+        ("on_status.retry = [307]", ""),
+        ("on_status.success = [302]", ""),
+        ("on_status.retry = [302]", "on_status.open_breaker = [302]"),
+        ('on_redirect.success = ["/thanks/*", "/ok"]', THANKS),
+        ("", 'on_redirect.failure = ["/login"]'),
     ],
 )
 def test_edit_that_sends_the_whole_backlog_applies(old, new):
@@ -167,19 +174,12 @@ def test_replayed_dead_letters_are_not_settled_by_a_new_status():
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "is_announced"),
-    [
-        ("", CLIENT_ERRORS, True),
-        (CLIENT_ERRORS + "on_status.retry = [429]", CLIENT_ERRORS, True),
-        (THANKS + 'on_redirect.failure = ["/thanks/not"]', THANKS, True),
-        (CLIENT_ERRORS, "", False),
-        ("on_status.retry = [429]", "", False),
-        ("", 'on_redirect.failure = ["/login"]', False),
-    ],
+    ("old", "new"),
+    [("", CLIENT_ERRORS), ("on_status.retry = [302]", ""), ('on_redirect.failure = ["/busy"]', "")],
 )
-def test_check_announces_that_a_wider_success_may_be_refused(old, new, is_announced):
+def test_check_announces_that_a_wider_success_may_be_refused(old, new):
     notes = discarding_edit_notes(digest_tables(parse(file(old))), parse(file(new)))
-    assert ("may refuse it" in "".join(notes)) == is_announced
+    assert "may refuse it" in "".join(notes)
 
 
 def test_dead_letters_of_a_finished_replay_are_protected_like_the_consumers():

@@ -25,6 +25,7 @@ from crowd.ledger.filter_rollouts import FilterRollouts
 from crowd.ledger.former_filters import FORGOTTEN
 from crowd.ledger.producer_names import ProducerNames
 from crowd.ledger.promises import FilePromises, PromiseTable
+from crowd.ledger.replaced_tables import ReplacedTables
 from crowd.ledger.replay_updates import follow_consumer
 from crowd.ledger.retired_files import RetiredFiles
 from crowd.ledger.revisions import RevisionTable, consumer_label
@@ -101,6 +102,7 @@ class RoutesAndConsumers:
         self.access_history = AccessHistory()
         self.retired_files = RetiredFiles()
         self.conflicts = ConflictTable(self.revisions)
+        self.replaced_tables = ReplacedTables(self.revisions)
         self._served_routes: dict[str, frozenset[RouteId]] = {}  # cache, by member
         self.subscriptions_token = object()
         self._last_route = 0  # highest route id assigned
@@ -149,7 +151,9 @@ class RoutesAndConsumers:
         for definition in config.consumers:
             consumer_id = self.consumer_ids.get(definition.name)
             old = None if consumer_id is None else self.consumers[consumer_id].definition
-            if config.file_hash == NO_FILE_HASH:
+            is_command = config.file_hash == NO_FILE_HASH
+            self.replaced_tables.on_defined(definition, log_format, is_command=is_command)
+            if is_command:
                 self.conflicts.on_command(definition.name)
                 self.revisions.record_command(old, definition)
             elif old is None or changes_filter(old, definition):
@@ -375,6 +379,7 @@ class RoutesAndConsumers:
                 target = self.consumers[self.consumer_ids[consumer.replay_of]]
                 follow_consumer(consumer, target, log_format)
         self.conflicts.forget_uncontradicted_commands()
+        self.replaced_tables.forget_unused()
         if are_all_known:
             self.promises.forget_uncontradicted_commands()
 
@@ -502,6 +507,7 @@ class RoutesAndConsumers:
         details += [self.retired_files.snapshot_state(), *self.end_markers.snapshot_state()]
         details += self.access_history.snapshot_state()
         details += [self.producer_names.abandoned.snapshot_state()]
+        details += self.replaced_tables.snapshot_state()
         revisions += [*(rollouts or [[]]), *details] if any(details) else rollouts
         if self._route_mask_by_node or self._last_route != len(self.routes) or any(revisions):
             masks = [[node, f"{mask:x}"] for node, mask in sorted(self._route_mask_by_node.items())]
@@ -563,6 +569,7 @@ class RoutesAndConsumers:
             self.revisions.restore(revisions, set(self.file_hashes))
             self.promises.restore(revisions)
             self.conflicts.restore(revisions)
+            self.replaced_tables.restore(revisions)
             self.producer_names.restore(revisions, header.format)
             self.unstored_routes.restore(revisions)
             self.route_layouts.restore(revisions)

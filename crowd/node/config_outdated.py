@@ -20,6 +20,7 @@ from crowd.ledger.revisions import consumer_label
 from crowd.ledger.table_changes import may_lose_messages
 from crowd.model.definition import LIST_ITEMS_MAX
 from crowd.node.config_edits import consumers_in_force, digest_table, reconstruct_baseline
+from crowd.node.lost_edits import unsafe_rollbacks
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator, Sequence
@@ -73,11 +74,13 @@ def abandoned_tables(config: Configuration, ledger: Ledger) -> set[str]:
     hashes, own = ledger.config_hash_by_node, config.node.name
     if any(hashes.get(each) != config.file_hash for each in ledger.members if each != own):
         return set()
-    in_force = consumers_in_force(ledger)
+    in_force, unsafe = consumers_in_force(ledger), unsafe_rollbacks(config.consumers, ledger)
     narrowed = {
         consumer_label(each.name): digest_table(in_force[each.name])
         for each in config.consumers
-        if each.name in in_force and may_exclude_more(each, in_force[each.name])
+        if each.name in in_force
+        and each.name not in unsafe
+        and may_exclude_more(each, in_force[each.name])
     }
     if not narrowed or (lost := reconstruct_baseline(config, ledger)) is None:
         return set()

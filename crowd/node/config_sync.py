@@ -49,7 +49,7 @@ from crowd.node.route_gate import (
 from crowd.node.undefined_producers import first_file_warnings
 from crowd.node.unset_variables import new_default_warnings, proxies_with_new_default
 from crowd.node.value_warnings import changed_value_warnings
-from crowd.node.withheld_file import Objection, find_objections
+from crowd.node.withheld_file import Objection, find_objections, lost_edit_objection
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -229,7 +229,11 @@ class ConfigFileProposer:
         found = find_objections(
             configuration, ledger, self._record, files, now, is_meant_for_backlog=is_meant
         )
-        return [x._replace(remedy=x.remedy + _DELIVERY_WAITS) if is_first else x for x in found]
+        lost = map(lost_edit_objection, self._revisions.withheld_rollbacks(configuration))
+        return [
+            x._replace(remedy=x.remedy + _DELIVERY_WAITS) if is_first else x
+            for x in (*found, *lost)
+        ]
 
     def require_log_format_supports_config(self, configuration: Configuration) -> None:
         """Raise ConfigurationError if `configuration` needs a newer Raft log format than the cluster's.

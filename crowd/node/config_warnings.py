@@ -17,6 +17,7 @@ from crowd.node.consumer_warnings import ConsumerWarningTracker
 from crowd.node.definition_diff import changed_options
 from crowd.node.foreign_selections import routes_with_foreign_selections
 from crowd.node.key_warnings import cluster_key_warnings
+from crowd.node.lost_edits import is_lost_edit, lost_edit_cause, lost_edit_remedy, unsafe_rollbacks
 from crowd.node.producer_warnings import ProducerWarnings
 from crowd.node.recreated_consumers import recreated_consumer_warnings
 from crowd.node.removed_tables import removed_table_warnings
@@ -247,7 +248,15 @@ def overridden_table_warnings(
             "set the variable and restart the node; to use the default instead, "
             "write it in place of the variable and reload",
         )
-    if differing := [each for each in differing if each.name not in defaulted]:
+    orphaned = (x for x in differing if is_lost_edit(x, in_force[x.name], ledger))
+    for name in (stuck := unsafe_rollbacks(orphaned, ledger))[:1]:
+        yield ConfigWarning(
+            WarningKind.CONSUMER_OVERRIDDEN,
+            "A consumer has the filter of a lost member",
+            f"on node {local_config.node.name}, {lost_edit_cause(name)}",
+            lost_edit_remedy(name),
+        )
+    if differing := [each for each in differing if each.name not in {*defaulted, *stuck}]:
         first = differing[0]
         changes = changed_options(CONSUMER, first, in_force[first.name])
         names = [f"{first.name} ({', '.join(each.name for each in changes)})"]

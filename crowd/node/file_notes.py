@@ -151,6 +151,7 @@ def _consumer_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
             "drop messages that a reload would keep. A route that the edit takes from the consumer keeps its "
             "old filter; `crowd replay --filtered --route` delivers what only the new one passes. Dead letters of a "
             "taken route need `crowd dlq replay --force` once the destination or the forwarded values change, and so do those that an `exclude` or a removed condition excludes during the rollout. "
+            "If you lose the only node with a narrower filter, and the others' table would undo a command, they respond 503 until you run `crowd consumer apply`. "
             "Rename a producer in another edit than one that selects it differently. If members have different routes or producers, "
             "reload the one with the revision in force first. To change a `path:` selector, add any new route first, and then run `crowd consumer apply`"
         )

@@ -26,6 +26,7 @@ from crowd.ledger.conflicts import drops_promised_messages
 from crowd.ledger.revisions import consumer_label
 from crowd.ledger.table_changes import discarding_options
 from crowd.node.config_edits import consumers_in_force, digest_table
+from crowd.node.lost_edits import is_lost_edit
 from crowd.node.table_terms import paths_by_broken_term
 
 if TYPE_CHECKING:
@@ -82,8 +83,8 @@ def _is_binding_term(
     if earlier is None or not revisions.files or ledger.conflicts.is_overridden(table):
         return False
     is_discarding = bool(discarding_options(table, current))
-    if is_discarding and not (revisions.files_with(current) or revisions.is_from_command(current)):
-        return True  # the edit was lost with its member or disk, so nobody is rolling it out
+    if is_discarding and is_lost_edit(table, current, ledger):
+        return True
     if term in earlier:
         was_conflict, _ = earlier[term]
         return was_conflict

@@ -36,6 +36,7 @@ from crowd.model.command import (
     SessionId,
 )
 from crowd.model.units import format_utc_time
+from crowd.node.lost_edits import lost_edit_cause, lost_edit_remedy, unsafe_rollbacks
 from crowd.node.revoked_access import RevokedAccess
 from crowd.node.startup_refusals import RefusedConfigurationError, refusals_from_ledger
 from crowd.node.truncated_files import cuts_on_new_disk
@@ -269,11 +270,25 @@ class RevisionProposer:
             return self.build_command(self._configuration)
 
         def is_done(ledger: Ledger) -> bool:
-            return not (self._is_logged and ledger.plan_revision(build()).applied_labels)
+            is_due = self._is_logged and ledger.plan_revision(build()).applied_labels
+            return not is_due or bool(self.withheld_rollbacks(self._configuration))
 
+        for name in self.withheld_rollbacks(self._configuration):
+            self._log.error(
+                "{cause}; {remedy}", cause=lost_edit_cause(name), remedy=lost_edit_remedy(name)
+            )
         if not is_done(self._engine.ledger):
             self._warn_of_undone_edits(build())
             self._engine.housekeeper.propose_until(_ROLLBACK, is_done, build)
+
+    def withheld_rollbacks(self, configuration: Configuration) -> list[str]:
+        """Return the consumers for which logging this file would undo more than a lost member's edit."""
+        ledger = self._engine.ledger
+        if ledger.format < REVISIONS_SINCE or not unsafe_rollbacks(configuration.consumers, ledger):
+            return []
+        return unsafe_rollbacks(
+            ledger.plan_revision(self.build_command(configuration)).unrequested, ledger
+        )
 
     def _warn_of_undone_edits(self, command: ProposeRevision) -> None:
         for table in self._engine.ledger.plan_revision(command).unrequested:

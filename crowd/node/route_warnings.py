@@ -74,7 +74,7 @@ def refusal_warnings(
             f"node {node} responds 503 on {abbreviate_names(refused)}, because the cluster would "
             f"not deliver those messages as its file promises{_differing_consumers(ledger, node, refused)}",
             "if the file is outdated, give the node the current one and reload; "
-            "otherwise, reload it on the other members, and if that is not enough, run `crowd consumer apply` with it, "
+            "otherwise, reload it on the other members, and if that is not enough, compare it with `crowd consumer show` and run `crowd consumer apply` with it, "
             "adding --force to replace the edit of a member that is down. If the file lacks a consumer of those routes, "
             "copy its table if it fits this node's requests, or remove the consumer if it is obsolete",
         )

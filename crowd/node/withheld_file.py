@@ -15,6 +15,7 @@ from crowd.node.combined_filters import OutdatedSelection, selection_outdated_by
 from crowd.node.compared_routes import ComparedRoutes, compared_routes
 from crowd.node.discarding_edits import Discard, Moment, find_discards
 from crowd.node.exposed_routes import Exposure, find_exposures
+from crowd.node.lost_edits import lost_edit_cause, lost_edit_remedy
 from crowd.node.missed_routes import (
     OtherName,
     find_early_exclusions,
@@ -227,6 +228,10 @@ def stale_value_objections(
             f"if this file is outdated, load the current one. Otherwise {TRANSFORM_REMEDY}",
             frozenset({path}),
         )
+
+
+def lost_edit_objection(name: str) -> Objection:
+    return Objection(lost_edit_cause(name), lost_edit_remedy(name))
 
 
 def _outdated_selection_objection(selection: OutdatedSelection) -> Objection:

@@ -457,6 +457,11 @@ DEFINITIONS = (
         test="tests/unit/delivery/scheduling/test_success_changes.py::test_every_edit_that_ends_more_messages_waits_for_the_backlog",
     ),
     Mutation(
+        "revision: a lost filter takes a command with it", "a table that a command replaced returns only by an edit",
+        "crowd/node/lost_edits.py", "return ledger.replaced_tables.has(table)", "return False",
+        profile="file-canaries", seeds=30,
+    ),
+    Mutation(
         "revision: an outdated directory starts", "no node returns to the original of its copied directory",
         "crowd/storage/copied_directory.py", "continued_in=bytes(own)", 'continued_in=b""',
         test="tests/unit/storage/test_copied_directory.py::test_original_is_refused_once_the_copy_has_run",
@@ -483,7 +488,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "conflict: a lost edit keeps discarding", "no node accepts what only a lost file discards",
-        "crowd/node/lasting_conflicts.py", "if is_discarding and not (", "if False and not (",
+        "crowd/node/lasting_conflicts.py", "if is_discarding and is_lost", "if False and is_lost",
         profile="file-canaries", seeds=30,
     ),
     Mutation(

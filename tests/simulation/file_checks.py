@@ -7,7 +7,13 @@ import math
 from msgspec.structs import replace
 
 from crowd.config.codec import decode_consumer
-from crowd.model.command import NO_FILE_HASH, PRODUCER_NAMES_SINCE, ApplyConfig, ProposeRevision
+from crowd.model.command import (
+    NO_FILE_HASH,
+    PRODUCER_NAMES_SINCE,
+    REPLACED_TABLES_SINCE,
+    ApplyConfig,
+    ProposeRevision,
+)
 from crowd.node.config_edits import digest_table
 from tests.simulation.files import COMMANDED_AGE_US, COMMANDED_KEYS
 
@@ -91,6 +97,8 @@ class FilePromises:
         """By consumer name: the log index of the command whose definition is in force."""
         self._commanded = set()
         """Every definition that a command has put in force."""
+        self._replaced = set()
+        """The members' tables that a command replaced in the newest log format, and that have not applied since."""
         self._unsubscribed = set()
         """The consumer names and paths of the promises that a command has ended."""
         self._served_through = {}
@@ -188,7 +196,10 @@ class FilePromises:
         self._unsubscribed |= {(table.name, path) for path in lacking}
         for node, file in self._logged.items():
             self._binding_tables.pop((node, table.name), None)
-            self._overridden |= {each for each in file.consumers if each.name == table.name}
+            own = {each for each in file.consumers if each.name == table.name}
+            self._overridden |= own
+            self._replaced |= own if ledger.format >= REPLACED_TABLES_SINCE else set()
+        self._replaced.discard(table)
 
     def command_applied(self, command, ledger):
         if isinstance(command, ApplyConfig):
@@ -196,6 +207,7 @@ class FilePromises:
             self._track_refusals()
             self._track_forced_url(command, ledger)
             self._track_orphans(ledger)
+            self._replaced &= {x for file in self._logged.values() for x in file.consumers}
 
     def _track_orphans(self, ledger):
         files = [x.consumers for node, x in self._logged.items() if node in ledger.members]
@@ -272,6 +284,9 @@ class FilePromises:
                 self.reverted[new] = old
             elif is_same_disk and self._reverts_missed_option(old, new, previous, command, ledger):
                 self.reverted_options.append(new.name)
+            if new in self._replaced and not (is_same_disk and new not in previous.consumers):
+                self.reverted_options.append(new.name)  # although nobody edited the table
+            self._replaced.discard(new)
             self._commands.pop(new.name, None)
             has_new_url = is_edit_of_old and old.url != new.url
             if has_new_url and self._is_premature(new.name, previous, command, ledger):

@@ -390,15 +390,24 @@ class Files:
         world, last = self._cluster.world, self.editions[-1]
         name, days = rng.choice(list(last.consumers)), 30 + len(self.editions)
         longer, shorter = (last.with_table(name, max_age_days=x) for x in (100 + days, days))
-
-        def replace_machine():
-            if world.now < START_S + FAULTS_S:
-                self._load_on([node], longer, "copy")
-                self._restart_or_replace(msgspec.structs.replace(fault, power=True), node)
-
         self._load_on(self._cluster.present(), longer)
         world.after(0.3, self._load_on, [node], shorter)
-        world.after(0.6, replace_machine)
+        world.after(0.6, self._replace_machine, fault, node, longer)
+
+    def _lose_filter_after_command(self, fault, node, rng):
+        """Correct a URL by a command, and add a filter to that table on one machine. Then replace the machine."""
+        world, name = self._cluster.world, rng.choice(list(self.editions[-1].consumers))
+        old = self.editions[-1].with_table(name, keys=None)
+        corrected = old.with_table(name, url_path=f"corrected{len(self.editions)}")
+        self._load_on(self._cluster.present(), old)
+        world.after(0.2, self._apply_table, corrected, name)
+        world.after(0.4, self._load_on, [node], corrected.with_table(name, keys=FILTERS[4]))
+        world.after(0.7, self._replace_machine, fault, node, old)
+
+    def _replace_machine(self, fault, node, edition):
+        if self._cluster.world.now < START_S + FAULTS_S:
+            self._load_on([node], edition, "copy")
+            self._restart_or_replace(msgspec.structs.replace(fault, power=True), node)
 
     def _narrow_two_filters(self, fault, node, rng):
         """Narrow one consumer's filter on one machine, and another's on the next, which missed that."""
@@ -814,6 +823,7 @@ FAULTS = {
     "file-new-terms": Files._retain_longer_on_new_disk,
     "file-shorter-terms": Files._undo_shorter_retention,
     "file-lost-terms": Files._lose_shorter_retention,
+    "file-lost-filter": Files._lose_filter_after_command,
     "file-two-filters": Files._narrow_two_filters,
     "file-kept-route": Files._take_route_and_filter,
     "file-renamed-route": Files._rename_route_and_widen,

@@ -146,6 +146,7 @@ TARGETED_KINDS = (
     "file-new-variable",
     "file-shorter-terms",
     "file-lost-terms",
+    "file-lost-filter",
     "file-two-filters",
     *FILES,
 )
@@ -280,7 +281,7 @@ FAMILIES["file-discards"] = (
 )  # fmt: skip
 FAMILIES["file-canaries"] = (
     "file-lost-terms",
-    "file-lost-terms",
+    "file-lost-filter",
     "restart",
     "cut-off",
     "slow-link",

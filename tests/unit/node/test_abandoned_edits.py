@@ -5,11 +5,20 @@ from __future__ import annotations
 import pytest
 from twisted.logger import capturedLogs, formatEvent
 
-from crowd.model.command import PREVIOUS_FORMAT, REVISIONS_SINCE, RemoveMember, UpgradeLogFormat
+from crowd.model.command import (
+    FORMAT,
+    PREVIOUS_FORMAT,
+    REVISIONS_SINCE,
+    RemoveMember,
+    UpgradeLogFormat,
+)
 from crowd.node.config_edits import consumers_in_force
+from crowd.node.config_warnings import overridden_table_warnings
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_conflicts import FORMATS, NARROW, WIDE, keys, refused
-from tests.unit.node.test_revisions import numbers, replace_disk, roll_out, start
+from tests.unit.node.test_exposed_routes import objection
+from tests.unit.node.test_former_filters import restored
+from tests.unit.node.test_revisions import RESTART, numbers, replace_disk, roll_out, start
 
 
 def is_in_force(cluster, text):
@@ -119,3 +128,84 @@ def test_rollback_of_a_lost_members_edit_warns(loss):
     assert is_in_force(cluster, WIDE)
     warnings = [each for each in map(formatEvent, events) if "no remaining member" in each]
     assert bool(warnings) == (loss != "none")
+
+
+OLD = '[[route]]\npath = "/a"\n[[route]]\npath = "/b"\n[[consumer]]\nname = "shop"\n'
+AT_SHOP, CANARY = 'url = "http://shop"\n', 'filter."json:/k" = "x"\n'
+COMMANDS = {
+    "void": ('url = "void:"\n', AT_SHOP),
+    "url": ('url = "http://old"\n', AT_SHOP),
+    "new route": (AT_SHOP + 'routes = ["/a"]\n', AT_SHOP),
+    "taken route": (AT_SHOP, AT_SHOP + 'routes = ["/a"]\n'),
+    "lifted exclusion": (AT_SHOP + 'exclude."json:/t" = "hr"\n', AT_SHOP),
+    "new exclusion": (AT_SHOP, AT_SHOP + 'exclude."json:/t" = "hr"\n'),
+}
+
+
+def lose(cluster, loss, text):
+    if loss == "disk":
+        return replace_disk(cluster, "c", text).run(5)
+    cluster.crash("c")
+    cluster.run(5)._command(RemoveMember("c", cluster.ledger.last_membership_change_index))
+    return cluster.run(5)
+
+
+def with_canary(command, log_format=FORMAT):
+    old, corrected = (OLD + each for each in COMMANDS[command])
+    cluster = start(old, first_format=log_format).apply(corrected)
+    roll_out(roll_out(cluster, corrected, "c"), corrected + CANARY, "c")
+    assert is_in_force(cluster, corrected + CANARY)
+    return cluster, old, corrected
+
+
+@pytest.mark.parametrize("loss", ["disk", "member"])
+@pytest.mark.parametrize(
+    ("command", "log_format"),
+    [(x, FORMAT) for x in COMMANDS] + [(x, REVISIONS_SINCE) for x in COMMANDS],
+)
+def test_loss_of_a_canary_undoes_no_earlier_command(command, log_format, loss):
+    cluster, old, corrected = with_canary(command, log_format)
+    assert is_in_force(lose(cluster, loss, old), corrected + CANARY)
+    if loss == "disk":
+        assert "lost member" in str(*cluster.proposers["c"].objections())
+    assert "/a" in refused(cluster, "c" if loss == "disk" else "a")
+    assert is_in_force(cluster.apply(corrected).run(3), corrected)
+    assert [refused(cluster, x) for x in cluster.ledger.members] == [[]] * len(
+        cluster.ledger.members
+    )
+
+
+def test_warning_does_not_advise_applying_the_outdated_table():
+    cluster, old, _ = with_canary("void")
+    (warning,) = overridden_table_warnings(parse(old), lose(cluster, "member", old).ledger)
+    assert "lost member" in warning.why
+    assert "take the table from `crowd consumer show shop`" in warning.do
+
+
+def test_later_edit_of_a_route_does_not_complete_that_rollback():
+    cluster, old, corrected = with_canary("url")
+    edited = '[[route]]\npath = "/c"\n' + old
+    assert "lost member" in objection(lose(cluster, "member", old), edited)
+    assert is_in_force(RESTART(cluster, "a", edited).run(5), corrected + CANARY)
+
+
+def test_checkpoint_keeps_the_tables_that_a_command_replaced():
+    cluster, old, _ = with_canary("url")
+    assert restored(cluster.ledger).replaced_tables.has(parse(old).consumers[0])
+
+
+def test_table_that_is_in_force_again_can_undo_a_lost_filter():
+    cluster = start(WIDE).apply(keys(3)).apply(WIDE)
+    assert is_in_force(lose(roll_out(cluster, NARROW, "c"), "member", WIDE), WIDE)
+
+
+@pytest.mark.parametrize("loss", ["disk", "member"])
+@pytest.mark.parametrize(("old", "is_undone"), [("void", False), ("url", True)])
+def test_lost_members_own_edit_is_undone_unless_that_discards_messages(old, is_undone, loss):
+    old, edit = OLD + COMMANDS[old][0], OLD + AT_SHOP + CANARY
+    assert is_in_force(lose(roll_out(start(old), edit, "c"), loss, old), old if is_undone else edit)
+
+
+def test_loss_of_a_canary_undoes_no_earlier_command_without_revisions():
+    cluster, old, corrected = with_canary("url", PREVIOUS_FORMAT)
+    assert is_in_force(lose(cluster.run(15), "disk", old), corrected + CANARY)

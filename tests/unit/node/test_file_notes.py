@@ -57,6 +57,7 @@ def notes(directory, old, new, recorded_fields=None):
         (route() + consumer(), route() + consumer(name="new"), "apply it first"),
         (route() + consumer(), route() + consumer('exclude.producer = "x"'), "revision in force"),
         (route() + consumer(), route() + consumer('exclude.producer = "x"'), "any new route first"),
+        (route() + consumer(), route() + consumer('exclude.producer = "x"'), "lose the only node"),
     ],
 )  # fmt: skip
 def test_edit_has_a_note(tmp_path, old, new, expected):

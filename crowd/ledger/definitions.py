@@ -25,7 +25,6 @@ from crowd.ledger.filter_rollouts import FilterRollouts
 from crowd.ledger.former_filters import FORGOTTEN
 from crowd.ledger.producer_names import ProducerNames
 from crowd.ledger.promises import FilePromises, PromiseTable
-from crowd.ledger.replaced_tables import ReplacedTables
 from crowd.ledger.replay_updates import follow_consumer
 from crowd.ledger.retired_files import RetiredFiles
 from crowd.ledger.revisions import RevisionTable, consumer_label
@@ -102,7 +101,6 @@ class RoutesAndConsumers:
         self.access_history = AccessHistory()
         self.retired_files = RetiredFiles()
         self.conflicts = ConflictTable(self.revisions)
-        self.replaced_tables = ReplacedTables(self.revisions)
         self._served_routes: dict[str, frozenset[RouteId]] = {}  # cache, by member
         self.subscriptions_token = object()
         self._last_route = 0  # highest route id assigned
@@ -152,7 +150,7 @@ class RoutesAndConsumers:
             consumer_id = self.consumer_ids.get(definition.name)
             old = None if consumer_id is None else self.consumers[consumer_id].definition
             is_command = config.file_hash == NO_FILE_HASH
-            self.replaced_tables.on_defined(definition, log_format, is_command=is_command)
+            self.revisions.record_source(definition, log_format, is_command=is_command)
             if is_command:
                 self.conflicts.on_command(definition.name)
                 self.revisions.record_command(old, definition)
@@ -297,7 +295,7 @@ class RoutesAndConsumers:
             self.promises.on_defined_by_operator(each.name, old, current, new)
 
     def tables_served_by_all(self, nodes: Iterable[str]) -> set[bytes]:
-        return self.conflicts.tables_served_by_all(nodes)
+        return self.conflicts.tables_served_by_all(nodes) - self.revisions.commands.replaced
 
     def served_routes(self, node: str) -> frozenset[RouteId] | None:
         """Return the routes on which a member may accept messages; None if it has no revision."""
@@ -379,7 +377,7 @@ class RoutesAndConsumers:
                 target = self.consumers[self.consumer_ids[consumer.replay_of]]
                 follow_consumer(consumer, target, log_format)
         self.conflicts.forget_uncontradicted_commands()
-        self.replaced_tables.forget_unused()
+        self.revisions.forget_obsolete_commands(self.consumer_ids)
         if are_all_known:
             self.promises.forget_uncontradicted_commands()
 
@@ -507,7 +505,7 @@ class RoutesAndConsumers:
         details += [self.retired_files.snapshot_state(), *self.end_markers.snapshot_state()]
         details += self.access_history.snapshot_state()
         details += [self.producer_names.abandoned.snapshot_state()]
-        details += self.replaced_tables.snapshot_state()
+        details += self.revisions.commands.snapshot_state()
         revisions += [*(rollouts or [[]]), *details] if any(details) else rollouts
         if self._route_mask_by_node or self._last_route != len(self.routes) or any(revisions):
             masks = [[node, f"{mask:x}"] for node, mask in sorted(self._route_mask_by_node.items())]
@@ -569,7 +567,6 @@ class RoutesAndConsumers:
             self.revisions.restore(revisions, set(self.file_hashes))
             self.promises.restore(revisions)
             self.conflicts.restore(revisions)
-            self.replaced_tables.restore(revisions)
             self.producer_names.restore(revisions, header.format)
             self.unstored_routes.restore(revisions)
             self.route_layouts.restore(revisions)

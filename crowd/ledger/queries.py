@@ -91,7 +91,6 @@ class LedgerQueries:
         self.access_history = self._definitions.access_history
         self.withheld_files = self._definitions.withheld_files
         self.retired_files = self._definitions.retired_files
-        self.replaced_tables = self._definitions.replaced_tables
         self.route_layouts = self._definitions.route_layouts
         self.relocations = self.position_index.relocations
         self.dead_letters = DeadLetterTable()

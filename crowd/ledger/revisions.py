@@ -24,7 +24,8 @@ A table that returns to a file, as after a truncation, is ignored if a member ha
 A member on a new disk has no previous file, so it only adds what the cluster never had. The exception
 is a narrower filter that only its lost disk had. If it returns with the table that all others still
 serve, that is a rollback: no file is left that could undo the edit. The same holds for any member's
-file once the members that had the filter are removed.
+file once the members that had the filter are removed. From log format 6 on, it does not hold for a
+table that a command has replaced.
 A member's first revision counts as having missed every table that another revision has applied.
 The leader corrects some results (`crowd.replica.revision_guard`).
 See docs/internals/decisions/0023-configuration-revisions.md.
@@ -38,6 +39,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from crowd.config.codec import decode_consumer
+from crowd.ledger.command_history import CommandHistory
 from crowd.ledger.filter_history import (
     lifts_condition,
     may_exclude_more,
@@ -53,7 +55,12 @@ from crowd.ledger.snapshot_header import (
     require_consistent_snapshot,
 )
 from crowd.model.codec import pack
-from crowd.model.command import VARIABLES_MAX, ApplyConfig, ProposeDetailedRevision
+from crowd.model.command import (
+    COMMAND_HISTORY_SINCE,
+    VARIABLES_MAX,
+    ApplyConfig,
+    ProposeDetailedRevision,
+)
 from crowd.model.definition import definition_as_cbor_values
 
 if TYPE_CHECKING:
@@ -116,7 +123,7 @@ class RevisionTable:
     """The cluster's recent revisions, and the file that each member last loaded."""
 
     def __init__(self, rollouts: FilterRollouts) -> None:
-        self.rollouts = rollouts
+        self.rollouts, self.commands = rollouts, CommandHistory()
         self.history: dict[bytes, Revision] = {}
         """Revisions by file hash, oldest first. A rollback gives a file a new number."""
         self.in_force: Revision | None = None
@@ -268,6 +275,25 @@ class RevisionTable:
     def _covers_members(self, routes: StoredRoutes) -> bool:
         return all(routes.covers(_stored_routes(each)) for each in self.files.values())
 
+    def record_source(
+        self, table: ConsumerDefinition, log_format: int, *, is_command: bool
+    ) -> None:
+        """Note whether a command or a file defines a consumer. A replay has no table."""
+        if log_format < COMMAND_HISTORY_SINCE or decode_consumer(table).replay.of:
+            return
+        label, digest = consumer_label(table.name), digest_consumer(table)
+        if is_command:
+            tables = (each[label] for each in self._digests.values() if label in each)
+            self.commands.on_command(table.name, digest, tables)
+        else:
+            self.commands.on_file_applied(table.name, digest)
+
+    def forget_obsolete_commands(self, consumers: Iterable[str]) -> None:
+        self.commands.keep_only(consumers, self._digests.values())
+
+    def is_replaced_by_command(self, table: ConsumerDefinition) -> bool:
+        return digest_consumer(table) in self.commands.replaced
+
     def record_command(self, old: ConsumerDefinition | None, new: ConsumerDefinition) -> None:
         """Update the rollouts for a command that defines a consumer."""
         self.rollouts.on_command(new.name)
@@ -365,7 +391,9 @@ class RevisionTable:
         return self._versions.get(digest or b"", 0)
 
     def is_from_command(self, in_force: ConsumerDefinition) -> bool:
-        """Return whether a definition has no number, or a lower one than a member's table."""
+        """Before log format 6, that shows only if it has no number, or a lower one than a member's table."""
+        if in_force.name in self.commands.defined:
+            return True
         label = consumer_label(in_force.name)
         numbers = [self.version_number(x.get(label)) for x in self._digests.values()]
         return self.version_number(digest_consumer(in_force)) < max([1, *numbers])
@@ -410,6 +438,7 @@ class RevisionTable:
         self._versions = dict(snapshot.versions)
         self.applied_labels = set(snapshot.applied_labels)
         self.rollouts.restore(snapshot)
+        self.commands.restore(snapshot)
         numbers = [each.number for each in snapshot.history]
         require_consistent_snapshot(
             numbers == sorted(set(numbers)),

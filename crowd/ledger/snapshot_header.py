@@ -396,7 +396,7 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     """Snapshot of `RevisionTable`, `PromiseTable` and `ConflictTable` (log format 5).
 
     The fields after ``rollouts`` are the state of `ProducerNames`, `UnstoredRoutes`, `RouteLayouts`, `WithheldFiles`, `RetiredFiles`, `EndMarkers`, `AccessHistory`,
-    `AbandonedProducers` and `ReplacedTables`, absent while all are empty (log format 6).
+    `AbandonedProducers` and `CommandHistory`, absent while all are empty (log format 6).
     """
 
     history: Annotated[tuple[Revision, ...], Meta(max_length=REVISIONS_MAX)]
@@ -436,6 +436,7 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     abandoned_producers: Annotated[
         tuple[tuple[str, _SignedMask], ...], Meta(max_length=MEMBERS_MAX * CREDENTIALS_MAX)
     ] = ()
+    commanded: _ConsumerNames = ()
     replaced_tables: Annotated[tuple[Bytes16, ...], Meta(max_length=MEMBERS_MAX * TABLES_MAX)] = ()
 
 

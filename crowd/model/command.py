@@ -119,8 +119,8 @@ KEPT_REDELIVERIES_SINCE: Final = 6
 WITHHELD_FILES_SINCE: Final = 6
 """The format that introduced `AnnounceWithheldFile`."""
 
-REPLACED_TABLES_SINCE: Final = 6
-"""The format from which the ledger remembers the tables that a command replaced."""
+COMMAND_HISTORY_SINCE: Final = 6
+"""The format from which the ledger has a `CommandHistory`."""
 
 END_MARKERS_SINCE: Final = 6
 """The format that introduced `RecordEndMarker`."""

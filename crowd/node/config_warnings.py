@@ -249,12 +249,12 @@ def overridden_table_warnings(
             "write it in place of the variable and reload",
         )
     orphaned = (x for x in differing if is_lost_edit(x, in_force[x.name], ledger))
-    for name in (stuck := unsafe_rollbacks(orphaned, ledger))[:1]:
+    if stuck := unsafe_rollbacks(orphaned, ledger):
         yield ConfigWarning(
             WarningKind.CONSUMER_OVERRIDDEN,
             "A consumer has the filter of a lost member",
-            f"on node {local_config.node.name}, {lost_edit_cause(name)}",
-            lost_edit_remedy(name),
+            f"on node {local_config.node.name}, {lost_edit_cause(abbreviate_names(stuck))}",
+            lost_edit_remedy(stuck[0]),
         )
     if differing := [each for each in differing if each.name not in {*defaulted, *stuck}]:
         first = differing[0]

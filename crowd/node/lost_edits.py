@@ -6,8 +6,9 @@ The ledger then applies the other members' whole table, although nobody has edit
     2. c gets the corrected table, and a filter. Then c is removed, or loses its disk.
     3. The table of a and b would undo the filter, and the correction too.
 
-Invariant: that rollback undoes no command, and discards no backlog. Otherwise no node logs such a file,
-and the members respond 503 once no file has the filter (`crowd.node.foreign_selections`).
+Invariant: that rollback undoes no command, and discards no backlog. From log format 6 on, the ledger
+omits a table that a command replaced. In the other cases, no node logs such a file. The members respond 503
+once no logged file has the filter (`crowd.node.foreign_selections`).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from crowd.ledger.table_changes import (
     options_discarding_backlog,
     unsafe_options,
 )
-from crowd.model.command import REPLACED_TABLES_SINCE
+from crowd.model.command import COMMAND_HISTORY_SINCE
 from crowd.node.config_edits import consumers_in_force
 
 if TYPE_CHECKING:
@@ -56,8 +57,8 @@ def unsafe_rollbacks(tables: Iterable[ConsumerDefinition], ledger: Ledger) -> li
 def _may_undo_command(
     current: ConsumerDefinition, table: ConsumerDefinition, ledger: Ledger
 ) -> bool:
-    if ledger.format >= REPLACED_TABLES_SINCE:
-        return ledger.replaced_tables.has(table)
+    if ledger.format >= COMMAND_HISTORY_SINCE:
+        return ledger.revisions.is_replaced_by_command(table)
     # Any difference may be a command's. One within `filter` must pass, because it is the reason for the rollback.
     old, new = decode_consumer(current), decode_consumer(table)
     return ({*old.routes}, old.exclude) != ({*new.routes}, new.exclude) or bool(
@@ -73,4 +74,4 @@ def lost_edit_cause(name: str) -> str:
 
 
 def lost_edit_remedy(name: str) -> str:
-    return f"take the table from `crowd consumer show {name}`, correct its filter, and run `crowd consumer apply` with it"
+    return f"take the table from `crowd consumer show {name}`, correct its filter, and run `crowd consumer apply` with it and any other consumer that has a lost filter. Then copy it into every file"

@@ -141,6 +141,14 @@ def _from_commands(
             old, new = logged.get(consumer_label(table.name)), digest_consumer(table)
             if old == new or number(old) < number(new):
                 names.discard(table.name)  # the member only catches up, which changes nothing
-        return {x.name: x for x in found if x.name in names and revisions.is_from_command(x)}
+        return {x.name: x for x in found if x.name in names and _may_be_command(x, node, ledger)}
     has_missed_file = node not in hashes or has_missed_a_file(node, ledger, since_logged)
     return {} if has_missed_file else {each.name: each for each in found}
+
+
+def _may_be_command(current: ConsumerDefinition, node: str, ledger: Ledger) -> bool:
+    """Without a history of commands, one that only a lost member had copied looks like that member's edit."""
+    revisions = ledger.revisions
+    logged = revisions.digests_of(node)[consumer_label(current.name)]
+    is_lost = revisions.was_digest_in_force(logged) and not revisions.files_with(current)
+    return is_lost or revisions.is_from_command(current)

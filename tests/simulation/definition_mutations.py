@@ -458,8 +458,13 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a lost filter takes a command with it", "a table that a command replaced returns only by an edit",
-        "crowd/node/lost_edits.py", "return ledger.replaced_tables.has(table)", "return False",
+        REVISIONS, "table.name, digest, tables)", "table.name, digest, ())",
         profile="file-canaries", seeds=30,
+    ),
+    Mutation(
+        "revision: a copied command is an edit", "a command stays one after a member has copied it",
+        REVISIONS, "if in_force.name in self.commands.defined:", "if False:",
+        test="tests/unit/node/test_abandoned_edits.py::test_new_table_undoes_no_command_that_a_lost_member_had_copied",
     ),
     Mutation(
         "revision: an outdated directory starts", "no node returns to the original of its copied directory",

@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from crowd.config.codec import decode_consumer
 from crowd.model.command import (
+    COMMAND_HISTORY_SINCE,
     NO_FILE_HASH,
     PRODUCER_NAMES_SINCE,
-    REPLACED_TABLES_SINCE,
     ApplyConfig,
     ProposeRevision,
 )
@@ -198,7 +198,7 @@ class FilePromises:
             self._binding_tables.pop((node, table.name), None)
             own = {each for each in file.consumers if each.name == table.name}
             self._overridden |= own
-            self._replaced |= own if ledger.format >= REPLACED_TABLES_SINCE else set()
+            self._replaced |= own if ledger.format >= COMMAND_HISTORY_SINCE else set()
         self._replaced.discard(table)
 
     def command_applied(self, command, ledger):

@@ -166,13 +166,12 @@ def with_canary(command, log_format=FORMAT):
 def test_loss_of_a_canary_undoes_no_earlier_command(command, log_format, loss):
     cluster, old, corrected = with_canary(command, log_format)
     assert is_in_force(lose(cluster, loss, old), corrected + CANARY)
-    if loss == "disk":
-        assert "lost member" in str(*cluster.proposers["c"].objections())
-    assert "/a" in refused(cluster, "c" if loss == "disk" else "a")
+    is_withheld = loss == "disk" and log_format < FORMAT
+    assert not is_withheld or "lost member" in str(*cluster.proposers["c"].objections())
+    assert "/a" in refused(cluster, "c" if is_withheld else "a")
     assert is_in_force(cluster.apply(corrected).run(3), corrected)
-    assert [refused(cluster, x) for x in cluster.ledger.members] == [[]] * len(
-        cluster.ledger.members
-    )
+    assert refused(cluster, "a") == refused(cluster, "b") == []
+    assert loss == "member" or refused(roll_out(cluster, corrected, "c"), "c") == []
 
 
 def test_warning_does_not_advise_applying_the_outdated_table():
@@ -182,16 +181,54 @@ def test_warning_does_not_advise_applying_the_outdated_table():
     assert "take the table from `crowd consumer show shop`" in warning.do
 
 
-def test_later_edit_of_a_route_does_not_complete_that_rollback():
-    cluster, old, corrected = with_canary("url")
-    edited = '[[route]]\npath = "/c"\n' + old
-    assert "lost member" in objection(lose(cluster, "member", old), edited)
-    assert is_in_force(RESTART(cluster, "a", edited).run(5), corrected + CANARY)
+@pytest.mark.parametrize("log_format", [REVISIONS_SINCE, FORMAT])
+def test_later_edit_of_a_route_does_not_complete_that_rollback(log_format):
+    cluster, old, corrected = with_canary("url", log_format)
+    RESTART(lose(cluster, "member", old), "a", '[[route]]\npath = "/c"\n' + old)
+    assert is_in_force(cluster.run(5), corrected + CANARY)
 
 
-def test_checkpoint_keeps_the_tables_that_a_command_replaced():
-    cluster, old, _ = with_canary("url")
-    assert restored(cluster.ledger).replaced_tables.has(parse(old).consumers[0])
+@pytest.mark.parametrize("loss", ["disk", "member", "none"])
+@pytest.mark.parametrize("command", COMMANDS)
+def test_unrelated_edit_undoes_no_command_that_one_file_has_copied(command, loss):
+    old, corrected = (OLD + each for each in COMMANDS[command])
+    cluster = roll_out(start(old).apply(corrected), corrected, "c")
+    cluster = cluster if loss == "none" else lose(cluster, loss, old)
+    assert "would also undo" in objection(cluster, old + "concurrency = 7")
+    assert not objection(cluster, corrected + "concurrency = 7")
+
+
+@pytest.mark.parametrize("log_format", [REVISIONS_SINCE, FORMAT])
+@pytest.mark.parametrize("is_repaired", [False, True])
+def test_unrelated_edit_undoes_no_command_after_the_loss_of_a_canary(is_repaired, log_format):
+    cluster, old, corrected = with_canary("new exclusion", log_format)
+    lose(cluster, "member", old)
+    if is_repaired:
+        cluster.apply(corrected)
+    assert "would also undo" in objection(cluster, old + "concurrency = 7")
+
+
+def test_new_table_undoes_no_command_that_a_lost_member_had_copied():
+    routes, (old, corrected) = OLD.partition("[[consumer]]")[0], COMMANDS["new exclusion"]
+    cluster = roll_out(start(routes).apply(OLD + corrected), OLD + corrected, "c")
+    assert "would also undo" in objection(lose(cluster, "member", routes), OLD + old)
+
+
+@pytest.mark.parametrize("loss", ["disk", "member"])
+def test_other_consumers_filter_is_still_undone(loss):
+    old, corrected = (OLD + each for each in COMMANDS["url"])
+    other = '[[consumer]]\nname = "other"\nurl = "http://other"\n'
+    cluster = start(old + other).apply(corrected)
+    lose(roll_out(cluster, corrected + CANARY + other + CANARY, "c"), loss, old + other)
+    expected = parse(corrected + CANARY + other).consumers
+    assert {*consumers_in_force(cluster.ledger).values()} == {*expected}
+
+
+def test_checkpoint_keeps_the_history_of_commands():
+    old, corrected = (OLD + each for each in COMMANDS["url"])
+    revisions = restored(roll_out(start(old).apply(corrected), corrected, "c").ledger).revisions
+    assert revisions.is_replaced_by_command(parse(old).consumers[0])
+    assert revisions.is_from_command(parse(corrected).consumers[0])
 
 
 def test_table_that_is_in_force_again_can_undo_a_lost_filter():

@@ -194,7 +194,7 @@ class NodeStatusReporter:
         if not reasons:
             return ReadinessCheck("accepting", True, "yes")
         detail = "; ".join(sorted(reasons))
-        where = "" if refusals else "on some routes only: "
+        where = "" if refusals else "not on every route: "
         detail = f"{where}{detail}; Retry-After is at least {proposer.retry_after_s} s"
         return ReadinessCheck("accepting", True, detail, WarningKind.REJECTING_MESSAGES)
 

@@ -149,6 +149,7 @@ class _Contents(msgspec.Struct, frozen=True):
     config_path: bytes = b""
     restored_hash: bytes = b""
     restored_node: RestoredNodeCandidates = RestoredNodeCandidates()
+    is_new_disk: bool = False
 
 
 def _read(filesystem: FileSystem, directory: str) -> _Contents:
@@ -303,6 +304,18 @@ class ConfigRecord:
 
     def on_first_check_passed(self) -> None:
         self._save(msgspec.structs.replace(self._contents, awaits_first_check=False))
+
+    @property
+    def is_new_disk(self) -> bool:
+        """Whether this node started without data, and has refused a route ever since."""
+        return self._contents.is_new_disk
+
+    def mark_new_disk(self) -> None:
+        """Call before a file is added, which saves this too."""
+        self._contents = msgspec.structs.replace(self._contents, is_new_disk=True)
+
+    def on_all_routes_served(self) -> None:
+        self._save(msgspec.structs.replace(self._contents, is_new_disk=False))
 
     def on_file_logged(self, conflicts: Conflicts) -> None:
         self._save(msgspec.structs.replace(self._contents, conflicts=conflicts, predecessor=None))

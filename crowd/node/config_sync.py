@@ -7,13 +7,12 @@ than those edits deliver, waits until the format is raised: only revisions keep 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal
 
 from twisted.logger import Logger
 
 from crowd.config.placeholders import placeholders_for
 from crowd.ledger.conflicts import drops_promised_messages
-from crowd.ledger.table_changes import discarding_options
 from crowd.model.command import NO_FILE_HASH, REVISIONS_SINCE, ApplyConfig, UpgradeLogFormat
 from crowd.model.errors import ConfigurationError, UpgradeRequiredError
 from crowd.node.api_warnings import replaced_api_warnings
@@ -128,6 +127,7 @@ class ConfigFileProposer:
             self._may_be_upgrade = engine.journal.last_index > 1
             if not self._may_be_upgrade:
                 record.require_first_check()
+                record.mark_new_disk()
         for warning in warnings:
             self._log.warn("configuration warning: {warning}", warning=warning)
         record.on_saved = self._propose_edits
@@ -277,23 +277,24 @@ class ConfigFileProposer:
     def is_file_applied(self) -> bool:
         return is_file_applied(self.configuration, self._engine.ledger)
 
-    def is_edit_on_new_disk(self) -> bool:
-        """Return whether this disk's only file is an edit of the one in force, which a member has.
-
-        An older file counts if it undoes a discarding edit, because new disks would never complete that rollback.
-        """
+    def new_disk_mismatch(self) -> Literal["edited", "outdated"] | None:
+        """Compare a new disk's only file with the one in force, as long as a member has that."""
         revisions = self._engine.ledger.revisions
         own, in_force = revisions.of_member(self.configuration.node.name), revisions.in_force
         if own is None or in_force is None or len(self._record.files) > 1:
-            return False
-        current, tables = consumers_in_force(self._engine.ledger), self.configuration.consumers
-        pairs = ((each, current.get(each.name, each)) for each in tables)
-        # If no member has the edit, all of them respond 503, and a founder would pass for a new disk.
-        undoes = any(
-            discarding_options(x, edit) and revisions.files_with(edit) for x, edit in pairs
-        )
-        is_edit = own.number > in_force.number or (undoes and own.number < in_force.number)
-        return is_edit and in_force in map(revisions.of_member, revisions.files)
+            return None
+        if own == in_force or in_force not in map(revisions.of_member, revisions.files):
+            return None
+        if own.number > in_force.number:
+            return "edited"
+        # A founder's only file is outdated too, during the first rollout.
+        return "outdated" if self._record.is_new_disk else None
+
+    def _check_new_disk(self) -> None:
+        gate = self.route_gate
+        is_settled = self._is_caught_up and self.is_file_applied() and gate.is_open
+        if is_settled and not gate.refused_paths():
+            self._record.on_all_routes_served()
 
     def route_paths_in_file(self) -> list[str]:
         """Return the paths of the routes in this node's configuration file."""
@@ -453,6 +454,8 @@ class ConfigFileProposer:
             self._forget_broken_promises()
         if self._in_conflict is None and self._is_caught_up:
             self._track_conflicts()
+        if self._record.is_new_disk:
+            self._check_new_disk()
         if self._engine.ledger.config_hash_by_node.get(own.node.name) == own.file_hash:
             if self._is_caught_up:
                 self._edits.last_applied_hash = own.file_hash

@@ -5,7 +5,7 @@ The nodes' files can differ from each other, and a file from the cluster's defin
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from msgspec.structs import replace
 
@@ -133,8 +133,10 @@ class ConfigMonitor:
         node = self._file.configuration.node.name
         if objections := self._file.objections():
             return [withheld_file_warning(node, objections[0])]
-        is_refused = self._file.is_edit_on_new_disk() and self._undelivered_routes()
-        return [_new_disk_warning(node)] if is_refused else []
+        mismatch = self._file.new_disk_mismatch()
+        if mismatch is None or not self._undelivered_routes():
+            return []
+        return [_new_disk_warning(node, mismatch)]
 
     def warnings_including_drift(self) -> list[ConfigWarning]:
         """Return the warnings of all members, and first one if their configurations differ."""
@@ -276,12 +278,15 @@ def overridden_table_warnings(
         )
 
 
-def _new_disk_warning(node: str) -> ConfigWarning:
+def _new_disk_warning(node: str, mismatch: Literal["edited", "outdated"]) -> ConfigWarning:
+    remedy = "reload the same file on another member, or give this node the previous one"
+    if mismatch == "outdated":
+        remedy = "give this node the current file, and reload. To roll back instead, reload the earlier file on a member that has the current one"
     return ConfigWarning(
         WarningKind.EDIT_ON_NEW_DISK,
-        "A node started with an edited file on a new disk",
+        f"A node started with an {mismatch} file on a new disk",
         f"node {node} is not ready, because a file on a new disk changes no existing consumer",
-        "reload the same file on another member, or give this node the previous one",
+        remedy,
     )
 
 

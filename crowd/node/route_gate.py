@@ -111,15 +111,19 @@ class FileRouteGate:
         kept = {each.id for path, each in self._engine.ledger.routes.items() if path not in refused}
         return {each for each in kept if served is None or each in served}
 
+    def refused_paths(self) -> set[str]:
+        served, ledger = self.served_routes(), self._engine.ledger
+        if served is None:
+            return set()
+        paths = {each.path for each in self._configuration().routes}
+        return paths - {path for path, each in ledger.routes.items() if each.id in served}
+
     def undecided_tables(self) -> Sequence[ConsumerSettings]:
-        own, ledger = self._configuration(), self._engine.ledger
-        if not is_file_applied(own, ledger):
+        own = self._configuration()
+        if not is_file_applied(own, self._engine.ledger):
             return own.consumer_settings
-        if (served := self.served_routes()) is None:
+        if not (refused := self.refused_paths()):
             return ()
-        refused = {x.path for x in own.routes} - {
-            p for p, x in ledger.routes.items() if x.id in served
-        }
         return [
             each for each in own.consumer_settings if refused.intersection(each.routes or refused)
         ]

@@ -19,6 +19,7 @@ from tests.unit.node.test_revisions import (
     shop,
     start,
 )
+from tests.unit.node.test_route_edits import keys, table
 
 MOVED = UNSUBSCRIBED.replace("//shop", "//store")
 EDITS = {
@@ -131,6 +132,42 @@ def test_new_disk_that_undoes_a_discarding_edit_stops_the_replacement(new):
     cluster = replace_disk(roll_out(start(UNSUBSCRIBED), new), "c", UNSUBSCRIBED).sync()
     assert [is_ready(cluster, name) for name in "abc"] == [True, True, False]
     assert is_ready(roll_out(cluster, UNSUBSCRIBED, "a"), "c")
+
+
+EXCLUDING = UNSUBSCRIBED + 'exclude."json:/a" = 1\n'
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "path"),
+    [(UNSUBSCRIBED, EXCLUDING, "/a"), (WIDE, NARROW, "/a"), (BOTH, UNSUBSCRIBED, "/b")],
+    ids=["exclude", "filter", "routes"],
+)
+@pytest.mark.parametrize("is_command", [False, True])
+def test_old_image_that_is_refused_stops_the_replacement(old, new, path, is_command):
+    cluster = roll_out(start(old).apply(new) if is_command else start(old), new)
+    replace_disk(cluster, "c", old).sync()
+    for _ in range(2):
+        assert refused(cluster, "c") == [path]
+        assert [is_ready(cluster, name) for name in "abc"] == [True, True, False]
+        cluster.restart("c").sync()
+    (reason,) = ConfigMonitor(cluster.engines["c"], cluster.proposers["c"]).reasons_not_ready()
+    assert reason.do.startswith("give this node the current file")
+    assert is_ready(roll_out(cluster, new, "c"), "c")
+
+
+def test_old_image_that_refuses_nothing_is_ready():
+    cluster = replace_disk(roll_out(start(UNSUBSCRIBED), MOVED), "c", UNSUBSCRIBED).sync()
+    assert is_ready(cluster, "c")
+
+
+def test_new_disk_that_has_served_stays_ready_during_a_rollout():
+    old = keys(shop=1, hr=2) + table('exclude.producer = "hr"')
+    cluster = replace_disk(start(old), "c", old).sync().run(1)
+    roll_out(cluster, keys(shop=1) + table(), "a")
+    for _ in range(2):
+        assert refused(cluster, "c") == ["/k"]
+        assert is_ready(cluster, "c")
+        cluster.restart("c").sync()
 
 
 def test_founders_stay_ready_if_the_only_file_with_a_discarding_edit_deletes_its_table():

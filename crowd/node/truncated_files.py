@@ -86,7 +86,8 @@ def cuts_on_new_disk(config: Configuration, ledger: Ledger) -> Iterator[str]:
     member, marked = replaced_member(node, ledger), ledger.end_markers.members
     # Even with the same hash, which omits most of the node's own settings.
     if node in marked or (marked and node not in hashes):
-        yield _describe_cut(f"no final `{END_MARKER}`, which the previous file had")
+        owner = node if node in marked else min(marked)
+        yield _describe_cut(f"no final `{END_MARKER}`, which the last file of member {owner} had")
     elif config.last_table and config.file_hash not in {
         *hashes.values(),
         hashes.get(node, in_force.file_hash),

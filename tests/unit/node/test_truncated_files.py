@@ -150,7 +150,9 @@ def set_last_line(cluster, last):
 def test_new_disk_requires_the_marker_until_it_is_removed():
     cluster = set_last_line(start(CRM), END_MARKER)
     cut, ledger = parse(CRM + AUDIT), restored(cluster.ledger)
-    assert "no final `# end`" in next(cuts_on_new_disk(cut, ledger))
+    assert "no final `# end`, which the last file of member a had" in next(
+        cuts_on_new_disk(cut, ledger)
+    )
     assert not any(cuts_on_new_disk(replace(cut, last_table=END_MARKER), ledger))
     assert any(cuts_on_new_disk(parse(CRM), ledger)), "it may have lost its [node] table"
     assert not any(cuts_on_new_disk(cut, set_last_line(cluster, "").ledger))

@@ -39,6 +39,7 @@ from crowd.node.reload_result import (
     REPLACING_API,
     STILL_REFUSED,
     STILL_WITHHELD,
+    UNDOING_COMMAND,
     USING_SHORT_SECRET,
     WITH_DETAILS,
     WITH_REASONS,
@@ -85,6 +86,7 @@ _WARNINGS: Final = {
         "a consumer's new table can discard messages or fields; "
         "once that table applies, the node's log names the option and the remedy"
     ),
+    UNDOING_COMMAND: "this file undoes a change that `crowd consumer apply` or the admin API made; the node's log names it",
     NEEDING_RESTART: "some changes apply only after a restart; the node's log names them",
     RAISING_FORMAT: "this change raises the log format, which rules out a downgrade",
     CHANGING_KEYS: (

@@ -964,6 +964,16 @@ DEFINITIONS = (
         test="tests/unit/node/test_revoked_access.py::test_old_images_do_not_revoke_a_later_key",
     ),
     Mutation(
+        "revision: an old image is ready", "a new disk that refuses a route stops a rolling replacement",
+        SYNC, "record.mark_new_disk()", "pass",
+        test="tests/unit/node/test_table_terms.py::test_old_image_that_is_refused_stops_the_replacement",
+    ),
+    Mutation(
+        "revision: a disk stays new", "a node that has served all its routes stays ready during a rollout",
+        SYNC, "self._record.on_all_routes_served()", "pass",
+        test="tests/unit/node/test_table_terms.py::test_new_disk_that_has_served_stays_ready_during_a_rollout",
+    ),
+    Mutation(
         "revision: a reload skips the first check", "a new disk compares whichever file it runs by then",
         PROPOSER, "if self._is_due and self._exit_if_refused():", "if False:",
         test="tests/unit/node/test_truncated_files.py::test_reload_does_not_skip_the_first_check",

@@ -410,7 +410,9 @@ class ConfigFileProposer:
         if self._in_conflict is None:
             own, record, ledger = self.configuration, self._record, self._engine.ledger
             is_logged = self.is_file_applied()
-            conflicts, paths = find_conflicts(own, ledger, record.conflicts, is_logged=is_logged)
+            conflicts, paths = find_conflicts(
+                own, ledger, record.conflicts, is_logged=is_logged, is_new_disk=record.is_new_disk
+            )
             if is_logged:
                 record.on_file_logged(conflicts)
             self._in_conflict = paths | routes_with_foreign_selections(

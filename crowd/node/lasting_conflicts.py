@@ -12,7 +12,9 @@ is removed and created again is another consumer.
 
 On a new disk, after a restore or on an outdated member, a table that does not apply may be newer than the
 definition. So each of its terms (`crowd.node.table_terms`) that this disk has not served before is in
-conflict too, until the definition keeps it or a command names the consumer.
+conflict too, until the definition keeps it or a command names the consumer. A table that another member's
+file has superseded is exempt, so that a rollback by restarts can reach a majority. On a new disk it is not,
+because new disks never complete a rollback.
 
 If the definition discards what a table would keep, two more tables are in conflict: an earlier one that is
 loaded again, which may begin a rollback, and any table once the definition is from no current file or command.
@@ -37,7 +39,12 @@ if TYPE_CHECKING:
 
 
 def find_conflicts(
-    config: Configuration, ledger: Ledger, earlier: Conflicts | None, *, is_logged: bool = True
+    config: Configuration,
+    ledger: Ledger,
+    earlier: Conflicts | None,
+    *,
+    is_logged: bool,
+    is_new_disk: bool,
 ) -> tuple[Conflicts, set[str]]:
     """Judge a file's tables and terms; return the results, and the paths to refuse.
 
@@ -59,7 +66,9 @@ def find_conflicts(
         if is_conflict:
             refused |= stored.intersection(table.routes or stored)
         for term, paths in paths_by_broken_term(table, current, stored).items():
-            is_conflict = bool(paths) and _is_binding_term(term, table, current, ledger, earlier)
+            is_conflict = bool(paths) and _is_binding_term(
+                term, table, current, ledger, earlier, is_new_disk=is_new_disk
+            )
             found[term] = is_conflict, consumer
             refused.update(paths if is_conflict else ())
     return found, refused
@@ -78,6 +87,8 @@ def _is_binding_term(
     current: ConsumerDefinition,
     ledger: Ledger,
     earlier: Conflicts | None,
+    *,
+    is_new_disk: bool,
 ) -> bool:
     revisions = ledger.revisions
     if earlier is None or not revisions.files or ledger.conflicts.is_overridden(table):
@@ -89,4 +100,4 @@ def _is_binding_term(
         was_conflict, _ = earlier[term]
         return was_conflict
     is_superseded = revisions.was_in_force(table) and revisions.files_with(current)
-    return not is_superseded or is_discarding
+    return not is_superseded or is_discarding or is_new_disk

@@ -969,6 +969,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_table_terms.py::test_old_image_that_is_refused_stops_the_replacement",
     ),
     Mutation(
+        "revision: an old image serves", "a superseded table binds on a new disk",
+        "crowd/node/lasting_conflicts.py", " or is_new_disk", "",
+        test="tests/unit/node/test_table_terms.py::test_old_image_with_superseded_terms_stops_the_replacement",
+    ),
+    Mutation(
         "revision: a disk stays new", "a node that has served all its routes stays ready during a rollout",
         SYNC, "self._record.on_all_routes_served()", "pass",
         test="tests/unit/node/test_table_terms.py::test_new_disk_that_has_served_stays_ready_during_a_rollout",

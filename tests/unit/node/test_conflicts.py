@@ -114,7 +114,10 @@ def test_table_that_a_command_put_in_force_can_be_overridden(decide):
 def test_upgrade_does_not_renew_a_conflict_that_the_older_release_ended():
     ledger = replace_disk(start(NARROW), "c", WIDE).sync().apply(NARROW).ledger
     file = parse(WIDE, "c")
-    results = [find_conflicts(file, ledger, each)[1] for each in (None, {})]
+    results = [
+        find_conflicts(file, ledger, each, is_logged=True, is_new_disk=False)[1]
+        for each in (None, {})
+    ]
     assert results == [set(), {"/a"}]
 
 

@@ -87,10 +87,27 @@ def test_outdated_members_edit_is_refused_until_it_applies(old, new, path):
 @pytest.mark.parametrize(("old", "new"), [(UNSUBSCRIBED, MOVED), (NARROW, WIDE)])
 def test_terms_that_an_edit_or_a_command_superseded_are_served(old, new):
     assert refused(roll_out(roll_out(start(old), new, "ab"), old + SLOWER, "c"), "c") == []
-    for supersede in (roll_out, lambda cluster, text: cluster.apply(text)):
-        cluster = supersede(start(old), new)
-        name = cluster.followers[0]
-        assert refused(replace_disk(cluster, name, old).sync(), name) == []
+    cluster = start(old).apply(new)
+    name = cluster.followers[0]
+    assert refused(replace_disk(cluster, name, old).sync(), name) == []
+
+
+@each_edit
+@pytest.mark.parametrize("remedy", ["load current", "roll back", "apply old", "apply current"])
+def test_old_image_with_superseded_terms_stops_the_replacement(old, new, path, remedy):
+    """The new disk would otherwise serve, and so would each later one, under a table that no file has."""
+    image, current = new, old
+    cluster = replace_disk(roll_out(start(image), current), "c", image).sync()
+    assert refused(cluster.restart("c").sync(), "c") == [path]
+    assert [is_ready(cluster, name) for name in "abc"] == [True, True, False]
+    if remedy.startswith("apply"):
+        cluster.apply(image if remedy == "apply old" else current)
+    else:
+        shop, last = cluster.ledger.consumer_id("shop"), cluster.ledger.last_position
+        cluster._command(MarkMessagesDelivered(shop, ((1, last),)))
+        roll_out(cluster, *((current, "c") if remedy == "load current" else (image, "a")))
+    assert refused(cluster, "c") == []
+    assert is_ready(cluster, "c")
 
 
 DISCARDING = {
@@ -156,7 +173,9 @@ def test_old_image_that_is_refused_stops_the_replacement(old, new, path, is_comm
 
 
 def test_old_image_that_refuses_nothing_is_ready():
-    cluster = replace_disk(roll_out(start(UNSUBSCRIBED), MOVED), "c", UNSUBSCRIBED).sync()
+    cluster = replace_disk(
+        roll_out(start(UNSUBSCRIBED), UNSUBSCRIBED + SLOWER), "c", UNSUBSCRIBED
+    ).sync()
     assert is_ready(cluster, "c")
 
 

@@ -68,6 +68,7 @@ from crowd.node.plugin_options import PluginOptions
 from crowd.node.readiness import ReadinessReporter
 from crowd.node.reload import ConfigReloader, EarlySighup
 from crowd.node.reopen_signal import install_reopen_handler
+from crowd.node.rollback_warnings import rollback_warnings
 from crowd.node.short_secrets import short_secret_warnings
 from crowd.node.stale_files import PidFile, remove_stale_socket
 from crowd.node.startup_refusals import require_safe_start
@@ -75,7 +76,6 @@ from crowd.node.startup_signals import signals_ignored
 from crowd.node.systemd import SystemdNotifier
 from crowd.node.traffic_monitor import TrafficMonitor
 from crowd.node.truncated_files import removed_marker_warnings, require_complete_since_last_load
-from crowd.node.undone_commands import rolled_back_command_warnings
 from crowd.peers.dialer import client_endpoint
 from crowd.peers.transport import PeerTransport
 from crowd.producers.handshakes import challenge_responders_by_route
@@ -549,7 +549,7 @@ class Node(Service):
             recorded_files=lambda: self._record.files, record_keys=self._record.set_written_keys,
             record_problems=self._record.set_reload_problems, is_record_saved=lambda: not self._record.is_saving,
             rebuild_routes=self._rebuild_routes, member_refusals=self._config_monitor.refusals_of_members_with,
-            undone_commands=lambda file: rolled_back_command_warnings(file, self.engine.ledger),
+            rollbacks=lambda file: rollback_warnings(file, self.engine.ledger),
             allow_bootstrap=self.engine.peers.allow_bootstrap,
         )  # fmt: skip
 

@@ -54,9 +54,9 @@ from crowd.node.reload_result import (
     RELOADED,
     REMOVING_AUTH,
     REPLACING_API,
+    ROLLING_BACK,
     STILL_REFUSED,
     STILL_WITHHELD,
-    UNDOING_COMMAND,
     USING_SHORT_SECRET,
     WITH_DETAILS,
     WITH_REASONS,
@@ -166,8 +166,8 @@ class ConfigReloader:
     """Makes the routes of the configuration in use reread their secrets, as `apply` also does."""
     member_refusals: Callable[[Configuration], Iterable[ConfigWarning]] = lambda _: ()
     """Warns of the 503s that the committed file causes on the members which have the given one."""
-    undone_commands: Callable[[Configuration], Iterable[str]] = lambda _: ()
-    """Warns of the commands that a file would undo, before it is applied."""
+    rollbacks: Callable[[Configuration], Iterable[str]] = lambda _: ()
+    """Warns of the earlier tables that a file returns to, before it is applied."""
     allow_bootstrap: Callable[..., None] = lambda **_: None
     """Applies ``node.initial_state``, the only key of its section that needs no restart."""
 
@@ -249,7 +249,7 @@ class ConfigReloader:
             )
             effective = inherit_kept_keys(old, effective)
             raises_format = self.prevents_downgrade(effective)
-            undone = list(self.undone_commands(effective))
+            rollbacks = list(self.rollbacks(effective))
             is_edited = (read.file_hash, read.has_end_marker) != (old.file_hash, old.has_end_marker)
             is_edited |= read.variables != old.variables  # even with the same values
             # Secrets are in separate files, which can change while the configuration does not.
@@ -273,7 +273,7 @@ class ConfigReloader:
             *found.bypasses,
             *found.selectors,
             *replaced_apis,
-            *undone,
+            *rollbacks,
             *found.credentials,
             *found.short_secrets,
             *found.defaults,
@@ -290,7 +290,7 @@ class ConfigReloader:
             CHANGING_SELECTOR: found.selectors,
             REPLACING_API: replaced_apis,
             DISCARDING: discards,
-            UNDOING_COMMAND: undone,
+            ROLLING_BACK: rollbacks,
             LACKING_CREDENTIAL: found.credentials,
             USING_SHORT_SECRET: found.short_secrets,
         }

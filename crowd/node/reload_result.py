@@ -39,7 +39,7 @@ DELIVERING_TWICE: Final = b", delivering twice"
 DISCARDING: Final = b", discarding"
 DIVERTING_ROUTE: Final = b", diverting a route"
 RECREATING_CONSUMER: Final = b", recreating a consumer"
-UNDOING_COMMAND: Final = b", undoing a command"
+ROLLING_BACK: Final = b", rolling back"
 REMOVING_AUTH: Final = b", removing authentication"
 """Warnings, which may follow `RELOADED`."""
 

@@ -78,26 +78,6 @@ def undone_keys(
     ]
 
 
-def rolled_back_command_warnings(config: Configuration, ledger: Ledger) -> Iterator[str]:
-    """Warn of each earlier table that replaces the member's copy of a command. Call before `config` is logged.
-
-    Such a file is not withheld, because a deliberate rollback looks the same.
-    """
-    revisions, in_force = ledger.revisions, consumers_in_force(ledger)
-    logged = revisions.digests_of(config.node.name)
-    for table in config.consumers:
-        current = in_force.get(table.name, table)
-        if current == table or logged.get(consumer_label(table.name)) != digest_consumer(current):
-            continue
-        keys = {*unsafe_options(current, table), *unsafe_selections(current, table)}
-        keys |= unsafe_selections(table, current)
-        if keys and revisions.is_from_command(current) and revisions.was_in_force(table):
-            yield (
-                f"consumer {table.name} returns to an earlier table, which undoes a command's change of "
-                f"{', '.join(sorted(keys))}. If this file is outdated, reload the current one now"
-            )
-
-
 def extended_subscriptions(config: Configuration, ledger: Ledger) -> Iterator[tuple[str, str]]:
     """Yield each consumer and new route that a table would subscribe, although a command overrode it.
 

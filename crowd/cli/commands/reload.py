@@ -37,9 +37,9 @@ from crowd.node.reload_result import (
     RELOADED,
     REMOVING_AUTH,
     REPLACING_API,
+    ROLLING_BACK,
     STILL_REFUSED,
     STILL_WITHHELD,
-    UNDOING_COMMAND,
     USING_SHORT_SECRET,
     WITH_DETAILS,
     WITH_REASONS,
@@ -86,7 +86,7 @@ _WARNINGS: Final = {
         "a consumer's new table can discard messages or fields; "
         "once that table applies, the node's log names the option and the remedy"
     ),
-    UNDOING_COMMAND: "this file undoes a change that `crowd consumer apply` or the admin API made; the node's log names it",
+    ROLLING_BACK: "a consumer returns to an earlier table, which undoes later edits and commands; the node's log names the options",
     NEEDING_RESTART: "some changes apply only after a restart; the node's log names them",
     RAISING_FORMAT: "this change raises the log format, which rules out a downgrade",
     CHANGING_KEYS: (

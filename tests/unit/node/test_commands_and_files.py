@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from msgspec.structs import replace
 
 from crowd.model.command import REVISIONS_SINCE, ProposeRevision
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.config_record import FILES_MAX
-from crowd.node.undone_commands import rolled_back_command_warnings
 from tests.unit.cli.test_apply_plan import filtered
-from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_bypassed_consumers import is_refused
 from tests.unit.node.test_conflicts import NARROW, WIDE, refused
 from tests.unit.node.test_filter_rollouts import promised
@@ -200,26 +197,3 @@ def test_delayed_rollback_does_not_apply_after_losing_its_majority():
     roll_out(roll_out(cluster, BOTH + SLOWER, [cluster.leader, outdated]), newest, [cluster.leader])
     reload_with_delay(cluster, outdated, BOTH, lambda: cluster.reload(other, newest))
     assert is_in_force(cluster.sync(), newest)
-
-
-def rollback_warnings(cluster, name, text):
-    own = cluster.proposers[name].configuration
-    return list(rolled_back_command_warnings(replace(parse(text), node=own.node), cluster.ledger))
-
-
-@pytest.mark.parametrize(("old", "new"), RESTRICTIONS.values(), ids=RESTRICTIONS)
-@pytest.mark.parametrize("copied", ["a", "abc"])
-def test_return_from_a_copied_command_is_announced(old, new, copied):
-    cluster = roll_out(start(old).apply(new), new, copied)
-    (warning,) = rollback_warnings(cluster, "a", old)
-    assert "undoes a command's change" in warning
-    assert not rollback_warnings(cluster, "a", new + SLOWER)
-    assert is_in_force(roll_out(cluster, old, "a"), old)
-
-
-def test_other_rollbacks_are_not_announced():
-    assert not rollback_warnings(roll_out(start(WIDE), NARROW), "a", WIDE)
-    assert not rollback_warnings(start(WIDE).apply(NARROW), "a", WIDE)  # which changes nothing
-    assert not rollback_warnings(
-        roll_out(start(WIDE).apply(WIDE + SLOWER), WIDE + SLOWER), "a", WIDE
-    )

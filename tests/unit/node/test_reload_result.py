@@ -54,10 +54,10 @@ def test_503_of_another_member_is_reported(node, capsys):
     assert "other members respond 503" in capsys.readouterr().err
 
 
-def test_undone_command_is_reported(node, capsys):
-    node.reload.undone_commands = lambda _: ["consumer crm returns to an earlier table"]
+def test_rollback_is_reported(node, capsys):
+    node.reload.rollbacks = lambda _: ["consumer crm returns to its table of revision 1"]
     assert main(["reload", str(os.getpid())]) == 0
-    assert "undoes a change that `crowd consumer apply`" in capsys.readouterr().err
+    assert "returns to an earlier table" in capsys.readouterr().err
 
 
 SHARED = table('exclude.producer = "hr"')

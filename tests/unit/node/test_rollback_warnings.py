@@ -1,0 +1,43 @@
+"""A reload says when it returns a consumer to an earlier table."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from crowd.node.rollback_warnings import rollback_warnings
+from tests.unit.node.configured_cluster import parse
+from tests.unit.node.test_commands_and_files import RESTRICTIONS
+from tests.unit.node.test_conflicts import NARROW, WIDE
+from tests.unit.node.test_outdated_tables import SLOWER, is_in_force
+from tests.unit.node.test_revisions import roll_out, start
+
+HISTORIES = {
+    "edit": roll_out,
+    "command that one node copied": lambda cluster, new: roll_out(cluster.apply(new), new, "a"),
+    "command that all copied": lambda cluster, new: roll_out(cluster.apply(new), new),
+    "command and a later edit": lambda cluster, new: roll_out(
+        roll_out(cluster.apply(new), new), new + SLOWER
+    ),
+}
+
+
+def warnings(cluster, text):
+    node = cluster.proposers["a"].configuration.node
+    return list(rollback_warnings(replace(parse(text), node=node), cluster.ledger))
+
+
+@pytest.mark.parametrize(("old", "new"), RESTRICTIONS.values(), ids=RESTRICTIONS)
+@pytest.mark.parametrize("history", HISTORIES.values(), ids=HISTORIES)
+def test_return_to_an_earlier_table_is_announced_once(old, new, history):
+    cluster = history(start(old), new)
+    (warning,) = warnings(cluster, old)
+    assert "returns to its table of revision 1" in warning
+    assert is_in_force(roll_out(cluster, old, "a"), old)
+    assert not warnings(cluster, old)
+
+
+def test_other_reloads_are_not_announced():
+    assert not warnings(start(WIDE), NARROW)
+    assert not warnings(start(WIDE).apply(NARROW), WIDE)  # which changes nothing
+    assert not warnings(roll_out(start(WIDE), WIDE + SLOWER), WIDE)

@@ -186,7 +186,8 @@ def test_queued_replay_confirms_no_later_destination():
 def test_outdated_file_brings_no_removed_route_to_a_new_destination(old, routes):
     new = shop(["/a"], routes)
     cluster = roll_out(roll_out(start(old), new), moved(new))
-    assert refused(replace_disk(cluster, "c", old).run(5), "c") == ["/b"]
+    assert refused(roll_out(cluster, old, "c", RESTART).run(5), "c") == ["/b"]
+    assert refused(replace_disk(cluster, "c", old).run(5), "c") == ["/a", "/b"]  # its URL binds too
     assert refused(roll_out(cluster, old, "ab", RESTART), "c") == []
 
 

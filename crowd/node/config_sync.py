@@ -278,17 +278,15 @@ class ConfigFileProposer:
         return is_file_applied(self.configuration, self._engine.ledger)
 
     def new_disk_mismatch(self) -> Literal["edited", "outdated"] | None:
-        """Compare a new disk's only file with the one in force, as long as a member has that."""
+        """Compare a new disk's file with the one in force."""
         revisions = self._engine.ledger.revisions
         own, in_force = revisions.of_member(self.configuration.node.name), revisions.in_force
-        if own is None or in_force is None or len(self._record.files) > 1:
+        if own is None or in_force is None or not self._record.is_new_disk:
             return None
-        if own == in_force or in_force not in map(revisions.of_member, revisions.files):
-            return None
-        if own.number > in_force.number:
-            return "edited"
-        # A founder's only file is outdated too, during the first rollout.
-        return "outdated" if self._record.is_new_disk else None
+        if own.number < in_force.number:
+            return "outdated"
+        # If all members have this edit, as after a restore, there is no rollout to stop.
+        return "edited" if any(revisions.of_member(x) != own for x in revisions.files) else None
 
     def _check_new_disk(self) -> None:
         gate = self.route_gate

@@ -279,9 +279,9 @@ def overridden_table_warnings(
 
 
 def _new_disk_warning(node: str, mismatch: Literal["edited", "outdated"]) -> ConfigWarning:
-    remedy = "reload the same file on another member, or give this node the previous one"
+    remedy = "reload the same file on another member, run `crowd consumer apply` with it, or give this node the previous one"
     if mismatch == "outdated":
-        remedy = "give this node the current file, and reload. To roll back instead, reload the earlier file on a member that has the current one"
+        remedy = "give this node the current file, and reload. To roll back instead, reload this file on a member that has the current one, or run `crowd consumer apply` with it"
     return ConfigWarning(
         WarningKind.EDIT_ON_NEW_DISK,
         f"A node started with an {mismatch} file on a new disk",

@@ -172,6 +172,25 @@ def test_old_image_that_is_refused_stops_the_replacement(old, new, path, is_comm
     assert is_ready(roll_out(cluster, new, "c"), "c")
 
 
+OWN_ROUTE = '[[route]]\npath = "/own"\n'
+LAST_EDITS = {
+    "pace on the replaced node": lambda x: roll_out(roll_out(x, MOVED), MOVED + SLOWER, "c"),
+    "route on the replaced node": lambda x: roll_out(roll_out(x, MOVED), MOVED + OWN_ROUTE, "c"),
+    "only on the replaced node": lambda x: roll_out(x, MOVED, "c"),
+}
+
+
+@pytest.mark.parametrize("edit", LAST_EDITS.values(), ids=LAST_EDITS)
+@pytest.mark.parametrize(
+    "image", [UNSUBSCRIBED, UNSUBSCRIBED + 'path = "/v2"\n'], ids=["old", "new"]
+)
+def test_replacement_stops_although_the_file_in_force_was_on_the_lost_disk(edit, image):
+    cluster = replace_disk(edit(start(UNSUBSCRIBED)), "c", image).sync()
+    assert refused(cluster, "c") == ["/a"]
+    assert [is_ready(cluster, name) for name in "abc"] == [True, True, False]
+    assert is_ready(cluster.apply(image).run(1), "c")
+
+
 def test_old_image_that_refuses_nothing_is_ready():
     cluster = replace_disk(
         roll_out(start(UNSUBSCRIBED), UNSUBSCRIBED + SLOWER), "c", UNSUBSCRIBED

@@ -549,7 +549,7 @@ class Node(Service):
             recorded_files=lambda: self._record.files, record_keys=self._record.set_written_keys,
             record_problems=self._record.set_reload_problems, is_record_saved=lambda: not self._record.is_saving,
             rebuild_routes=self._rebuild_routes, member_refusals=self._config_monitor.refusals_of_members_with,
-            rollbacks=lambda file: rollback_warnings(file, self.engine.ledger),
+            rollbacks=lambda file: rollback_warnings(file, self.engine.ledger, self._record.files),
             allow_bootstrap=self.engine.peers.allow_bootstrap,
         )  # fmt: skip
 

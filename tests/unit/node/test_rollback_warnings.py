@@ -23,8 +23,9 @@ HISTORIES = {
 
 
 def warnings(cluster, text):
-    node = cluster.proposers["a"].configuration.node
-    return list(rollback_warnings(replace(parse(text), node=node), cluster.ledger))
+    own = cluster.proposers["a"]
+    file = replace(parse(text), node=own.configuration.node)
+    return list(rollback_warnings(file, cluster.ledger, own._record.files))
 
 
 @pytest.mark.parametrize(("old", "new"), RESTRICTIONS.values(), ids=RESTRICTIONS)
@@ -37,7 +38,15 @@ def test_return_to_an_earlier_table_is_announced_once(old, new, history):
     assert not warnings(cluster, old)
 
 
+@pytest.mark.parametrize(("old", "new"), RESTRICTIONS.values(), ids=RESTRICTIONS)
+def test_earlier_table_with_another_pace_is_announced(old, new):
+    (warning,) = warnings(roll_out(start(old), new), old + SLOWER)
+    assert "revision 1" in warning
+
+
 def test_other_reloads_are_not_announced():
     assert not warnings(start(WIDE), NARROW)
     assert not warnings(start(WIDE).apply(NARROW), WIDE)  # which changes nothing
     assert not warnings(roll_out(start(WIDE), WIDE + SLOWER), WIDE)
+    skipping = WIDE + 'when_full = "skip"\n'
+    assert not warnings(start(skipping), skipping + SLOWER)

@@ -307,14 +307,14 @@ class ConfigRecord:
 
     @property
     def is_new_disk(self) -> bool:
-        """Whether this node started without data, and has refused a route ever since."""
+        """Whether this node started without data, and its file has not let it become ready yet."""
         return self._contents.is_new_disk
 
     def mark_new_disk(self) -> None:
         """Call before a file is added, which saves this too."""
         self._contents = msgspec.structs.replace(self._contents, is_new_disk=True)
 
-    def on_all_routes_served(self) -> None:
+    def on_new_disk_accepted(self) -> None:
         self._save(msgspec.structs.replace(self._contents, is_new_disk=False))
 
     def on_file_logged(self, conflicts: Conflicts) -> None:

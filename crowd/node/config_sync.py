@@ -278,21 +278,25 @@ class ConfigFileProposer:
         return is_file_applied(self.configuration, self._engine.ledger)
 
     def new_disk_mismatch(self) -> Literal["edited", "outdated"] | None:
-        """Compare a new disk's file with the one in force."""
+        """Compare a new disk's file with the one in force. Return None if there is no rollout to stop."""
         revisions = self._engine.ledger.revisions
         own, in_force = revisions.of_member(self.configuration.node.name), revisions.in_force
         if own is None or in_force is None or not self._record.is_new_disk:
             return None
-        if own.number < in_force.number:
-            return "outdated"
-        # If all members have this edit, as after a restore, there is no rollout to stop.
-        return "edited" if any(revisions.of_member(x) != own for x in revisions.files) else None
+        is_outdated = own.number < in_force.number
+        # The others still serve an outdated file after a lost member's edit, but not after a restore.
+        if all(revisions.of_member(x) == own for x in revisions.files) and not (
+            is_outdated and revisions.applied_labels
+        ):
+            return None
+        return "outdated" if is_outdated else "edited"
 
     def _check_new_disk(self) -> None:
+        """End the check once it passes, so that no later edit takes a ready node from the load balancer."""
         gate = self.route_gate
         is_settled = self._is_caught_up and self.is_file_applied() and gate.is_open
-        if is_settled and not gate.refused_paths():
-            self._record.on_all_routes_served()
+        if is_settled and not (self.new_disk_mismatch() and gate.refused_paths()):
+            self._record.on_new_disk_accepted()
 
     def route_paths_in_file(self) -> list[str]:
         """Return the paths of the routes in this node's configuration file."""

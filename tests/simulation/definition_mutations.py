@@ -975,7 +975,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a disk stays new", "a node that has served all its routes stays ready during a rollout",
-        SYNC, "self._record.on_all_routes_served()", "pass",
+        SYNC, "self._record.on_new_disk_accepted()", "pass",
         test="tests/unit/node/test_table_terms.py::test_new_disk_that_has_served_stays_ready_during_a_rollout",
     ),
     Mutation(

@@ -67,6 +67,18 @@ def test_edit_after_the_backup_is_refused_until_it_is_applied(old, new, path, lo
     assert refused(cluster.apply(new), "b") == []
 
 
+@pytest.mark.parametrize(
+    "file", [UNSUBSCRIBED, UNSUBSCRIBED + 'path = "/v2"\n'], ids=["older", "newer"]
+)
+def test_restored_members_that_all_refuse_a_route_stay_ready(file):
+    cluster = rebuild(roll_out(start(UNSUBSCRIBED), MOVED), file, has_record=False).sync()
+    assert [refused(cluster, name) for name in "abc"] == [["/a"]] * 3
+    assert all(is_ready(cluster, name) for name in "abc")
+    assert is_ready(replace_disk(cluster, "c", file).sync().run(1), "c")
+    roll_out(cluster, file + '[[route]]\npath = "/new"\n', "a")
+    assert all(is_ready(cluster, name) for name in "abc")
+
+
 @each_edit
 @pytest.mark.parametrize("load", [RELOAD, RESTART])
 def test_ordinary_rollout_refuses_nothing(old, new, path, load):

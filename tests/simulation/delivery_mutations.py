@@ -396,11 +396,16 @@ DELIVERY = (
     ),
     Mutation(
         "ignore further blocking letters", "every dead letter of a key blocks that key",
-        "crowd/delivery/scheduling/pending_queue.py",
-        "if head is not None and head not in self.blocking:", "if head is not None:",
+        "crowd/delivery/scheduling/order.py", "if count > 1:", "if False:",
         profile="ordering", seeds=300,
         test="tests/unit/delivery/scheduling/test_scheduler.py"
         "::test_key_stays_blocked_until_its_last_letter_is_removed",
+    ),
+    Mutation(
+        "queue blocking letters as messages", "only pending messages wait behind an ordering key",
+        "crowd/delivery/scheduling/pending_queue.py",
+        "self.key_queues.add_head(", "self.key_queues.enqueue_and_check_if_first(",
+        test=OF_DISPATCHER + "test_dead_letters_of_one_key_do_not_count_as_blocked_messages",
     ),
     # --- Retry limits, backoff and rates ----------------------------------------------------------
     Mutation(

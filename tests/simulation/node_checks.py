@@ -44,9 +44,9 @@ class Bounded(Check):
         for pipeline in process.dispatcher._pipelines.values():
             plan = pipeline.scheduler
             in_flight = sum(offset > 0 for offset in plan._in_flight)  # excludes letters
-            window = pending_queue.WINDOW + len(plan.queue.blocking)  # dead messages are queued too
             stored[f"positions of {pipeline.settings.name}"] = (
-                in_flight + plan.queue.retrying_count + plan.queue.blocked_by_ordering_count + len(plan.uncommitted.delivered), window,
+                in_flight + plan.queue.retrying_count + plan.queue.blocked_by_ordering_count + len(plan.uncommitted.delivered),
+                pending_queue.WINDOW,
             )  # fmt: skip
         for consumer in engine.ledger.consumers.values():
             # Any two settled ranges are separated by an unsettled message.

@@ -22,7 +22,7 @@ from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
 from crowd.model.work_budget import WorkBudget, WorkLimitError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Container, Iterator
+    from collections.abc import Collection, Iterator
 
     from crowd.config.settings import ConsumerSettings
     from crowd.delivery.scheduling.retry_state import PendingMessage
@@ -203,13 +203,15 @@ def _select_from_undecoded_body(
 class OrderingKeyQueues:
     """One FIFO queue of messages per ordering key. Only a queue's head may be attempted.
 
-    Invariant: a position is either the head of its key's queue or waits in that queue.
+    Invariant: a position is either a head of its key's queue or waits in that queue. Only dead
+    letters that block a key share its head, because they can be removed in any order.
     """
 
     def __init__(self) -> None:
         # Positions behind the head. None until needed, because most keys have one message.
         self._queues: dict[bytes, deque[Position] | None] = {}
         self._key_of: dict[Position, bytes] = {}  # heads only
+        self._extra_heads: dict[bytes, int] = {}
         self.queued_count = 0
         """The number of positions queued behind a head."""
 
@@ -234,6 +236,13 @@ class OrderingKeyQueues:
         self.queued_count += 1
         return False
 
+    def add_head(self, position: Position, key: bytes) -> None:
+        """Make the messages of `key` wait for `position`, besides any other head."""
+        if key in self._queues:
+            self._extra_heads[key] = self._extra_heads.get(key, 0) + 1
+        self._queues.setdefault(key, None)
+        self._key_of[position] = key
+
     def ordering_key_of(self, position: Position) -> bytes | None:
         """Return the ordering key of a message that is first in its key's queue, or else None."""
         return self._key_of.get(position)
@@ -252,13 +261,11 @@ class OrderingKeyQueues:
     def is_head(self, position: Position) -> bool:
         return position in self._key_of
 
-    def drop_skipped_messages(
-        self, skipped: SkippedOrErasedMessages, keep: Container[Position]
-    ) -> None:
-        """Remove the waiting messages that an operator skipped, except those in `keep`."""
+    def drop_skipped_messages(self, skipped: SkippedOrErasedMessages) -> None:
+        """Remove the waiting messages that an operator skipped."""
         for key, queue in self._queues.items():
             if queue:
-                kept = deque(p for p in queue if p not in skipped or p in keep)
+                kept = deque(p for p in queue if p not in skipped)
                 self.queued_count -= len(queue) - len(kept)
                 self._queues[key] = kept
 
@@ -266,6 +273,10 @@ class OrderingKeyQueues:
         """Remove the first message of an ordering key's queue; return the next one, if any."""
         key = self._key_of.pop(position, None)
         if key is None:
+            return None
+        if self._extra_heads and (count := self._extra_heads.pop(key, 0)):
+            if count > 1:
+                self._extra_heads[key] = count - 1
             return None
         queue = self._queues[key]
         if not queue:

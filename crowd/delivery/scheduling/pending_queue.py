@@ -148,7 +148,7 @@ class PendingMessageQueue:
         self.loaded_dead_letters: set[int] = set()
         self.dead_letter_order = DeadLetterQueuesByOrderingKey() if order.is_ordered else None
         self.blocking: set[Position] = set()
-        """Dead-lettered messages that block their keys, anywhere in a key queue."""
+        """Dead-lettered messages that block their keys. Each is a head of its key's queue."""
         self.replay_blocking_key: Callable[[bytes], object] | None = None
         """Returns a true value for an ordering key whose messages must wait for a replay."""
         self.replay_blocked: dict[Position, PendingMessage] = {}  # least recently examined first
@@ -292,7 +292,7 @@ class PendingMessageQueue:
                     self._unblock_next_dead_letter(position)
                     continue
                 head = self.key_queues.remove_head_and_get_next(position)
-                if head is not None and head not in self.blocking:
+                if head is not None:
                     self._enqueue(head)
 
     def _unblock_next_dead_letter(self, position: Position) -> None:
@@ -311,8 +311,8 @@ class PendingMessageQueue:
         Call it before any message is loaded, so that it is first in its key's queue.
         """
         assert self.key_queues is not None
-        if ordering_key is not None:
-            self.key_queues.enqueue_and_check_if_first(dead_letter_position, ordering_key)
+        if ordering_key is not None and dead_letter_position not in self.blocking:
+            self.key_queues.add_head(dead_letter_position, ordering_key)
             self.blocking.add(dead_letter_position)
 
     def unblock_ordering_key(self, position: Position) -> None:
@@ -339,7 +339,7 @@ class PendingMessageQueue:
         """Drop the messages, but not the dead letters, that an operator skipped. Takes a few ms."""
         self.skipped = skipped
         if self.key_queues is not None:
-            self.key_queues.drop_skipped_messages(skipped, self.blocking)
+            self.key_queues.drop_skipped_messages(skipped)
         queued = (*self.probe_skipped, *self.fresh, *(message.position for message in self.retries))
         removed = [position for position in queued if position in skipped]
         self.fresh = deque(each for each in self.fresh if each not in skipped)

@@ -1020,6 +1020,26 @@ def test_existing_letters_block_their_keys_once_on_dead_is_hold():
     assert node.bodies("c") == [b"1", b"3", b"2"]
 
 
+@pytest.mark.parametrize("numbers", [(1, 2, 3), (3, 2, 1), (2, 3, 1)], ids=str)
+def test_dead_letters_of_one_key_do_not_count_as_blocked_messages(numbers):
+    cluster = Cluster(consumer("c", order="path"))
+    node = Node(cluster, respond=lambda *_: BAD)
+    node.dispatcher.start_delivering()
+    cluster.accept(*(stored(b"%d" % n, b"/a") for n in numbers))
+    node.pass_s(TAKEOVER_DELAY_S + 30)
+    node.respond = lambda *_: OK
+    cluster.define(consumer("c", order="path", on_dead="hold"))
+    node.pass_s(TAKEOVER_DELAY_S + 1)
+    assert node.dispatcher.progress_of_consumers()[0].in_line == 0
+    cluster.accept(stored(b"next", b"/a"))
+    for number in numbers:
+        node.pass_s(1)
+        assert node.dispatcher.progress_of_consumers()[0].in_line == 1
+        cluster.append(PurgeDeadLetters("operator", (number,)))
+    node.pass_s(1)
+    assert node.bodies("c")[3:] == [b"next"]
+
+
 def test_on_dead_hold_without_an_order_has_no_effect():
     cluster = Cluster(consumer("c"))
     node = Node(cluster)

@@ -749,8 +749,6 @@ def test_key_stays_blocked_until_its_last_letter_is_removed():
     scheduler.queue.unblock_ordering_key(Position(3))
     assert started(scheduler) == []
     scheduler.queue.unblock_ordering_key(Position(2))
-    assert started(scheduler) == [3], "which is settled, and dropped when it is to be attempted"
-    scheduler.cancel_attempt(Position(3))
     assert started(scheduler) == [4]
 
 

@@ -203,8 +203,8 @@ class FilterScanner:
             view = MessageView.from_message(message)
             try:
                 passes = self._filter.excluding_conditions(view) is None
-                former = self._former_filter(position, message) if passes else None
-                if passes and not (former and self._parsed(former).excluding_conditions(view)):
+                former = self._excluding_former_filter(position, message, view) if passes else None
+                if passes and former is None:
                     if self._old_messages.stays_filtered(position, message):
                         return message
                     if not self._has_old_exclusion(position, message, view):
@@ -237,27 +237,32 @@ class FilterScanner:
         void_through = self._ledger.consumers[self._consumer].diverted_after_letter
         return letter.number > void_through and is_restricted(letter, TAKEN_ROUTE)
 
-    def _former_filter(self, position: Position, message: Message) -> FilterText | None:
+    def _former_filters(self, position: Position, message: Message) -> list[FilterText]:
         if not (filters := self._ledger.consumers[self._consumer].former_filters):
-            return None
+            return []
         route = self._route_of(position, message)
-        former = FORGOTTEN if route is None else filters.of_route(route)
-        if former != FORGOTTEN and self._parsed(former) == self._filter:
-            return None  # as after a plain rename: evaluate it only once
-        return None if former == NO_FILTER else former
+        former = [FORGOTTEN] if route is None else filters.of_route(route)
+        # After a plain rename it equals the current filter, which is evaluated only once.
+        return [x for x in former if x == FORGOTTEN or self._parsed(x) != self._filter]
+
+    def _excluding_former_filter(
+        self, position: Position, message: Message, view: MessageView
+    ) -> FilterText | None:
+        filters = self._former_filters(position, message)
+        return next((x for x in filters if self._parsed(x).excluding_conditions(view)), None)
 
     def _require_former_filter(
         self, position: Position, message: Message, view: MessageView
     ) -> None:
-        former = self._former_filter(position, message)
-        if former == FORGOTTEN:
-            raise UndeliverableByFilterError(f"{_FORMER_FILTER} is no longer known")
-        try:
-            reason = former and self._parsed(former).describe_exclusion(view)
-        except UnreadableBodyError as error:
-            raise UndeliverableByFilterError(f"{_FORMER_FILTER} {error}"[:1_000]) from None
-        if reason:
-            raise UndeliverableByFilterError(f"{_FORMER_FILTER} excludes it: {reason}"[:1_000])
+        for former in self._former_filters(position, message):
+            if former == FORGOTTEN:
+                raise UndeliverableByFilterError(f"{_FORMER_FILTER} is no longer known")
+            try:
+                reason = self._parsed(former).describe_exclusion(view)
+            except UnreadableBodyError as error:
+                raise UndeliverableByFilterError(f"{_FORMER_FILTER} {error}"[:1_000]) from None
+            if reason:
+                raise UndeliverableByFilterError(f"{_FORMER_FILTER} excludes it: {reason}"[:1_000])
 
     def _old_filters(self, position: Position, message: Message) -> list[FilterText]:
         name = self._ledger.consumers[self._consumer].settings.name

@@ -226,6 +226,9 @@ class Consumer:
         in_use = self.route_mask_with_backlog
         self.former_filters.assign(route_mask, text, in_use)
 
+    def add_former_filter(self, route_mask: int, text: FilterText) -> None:
+        self.former_filters.narrow(route_mask, text, self.route_mask_with_backlog)
+
     @property
     def has_restricted_routes(self) -> bool:
         """Whether delivery must check the route of each message."""

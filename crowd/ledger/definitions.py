@@ -22,7 +22,6 @@ from crowd.ledger.diverted_routes import adds_destination, diverts, routes_taken
 from crowd.ledger.end_markers import EndMarkers
 from crowd.ledger.filter_history import NO_FILTER, FilterText, changes_filter, may_exclude_more
 from crowd.ledger.filter_rollouts import FilterRollouts
-from crowd.ledger.former_filters import FORGOTTEN
 from crowd.ledger.producer_names import ProducerNames
 from crowd.ledger.promises import FilePromises, PromiseTable
 from crowd.ledger.replay_updates import follow_consumer
@@ -176,14 +175,9 @@ class RoutesAndConsumers:
                 before &= self.promises.promised(new.name) if may_exclude_more(new, old) else 0
             # A table without routes also subscribed to those with a former filter. Its narrower one
             # excluded their messages, and must still do so, unless a member promises more.
-            text, former = FilterText.of(old), consumer.former_filters
             kept = consumer.former_filters.routes & self.promises.promised(new.name)
-            lost = before & ~after & ~kept & ~former.routes_within(text)
-            # Both filters apply there, and no single one expresses that.
-            crossing = lost & former.routes_excluding(text)
             consumer.set_former_filter(after, NO_FILTER)
-            consumer.set_former_filter(lost & ~crossing, text)
-            consumer.set_former_filter(crossing, FORGOTTEN)
+            consumer.add_former_filter(before & ~after & ~kept, FilterText.of(old))
         node = None if source.file_hash == NO_FILE_HASH else source.node
         if taken := routes_taken_by(self, consumer, new, log_format, node, source.routes):
             consumer.taken_routes |= taken

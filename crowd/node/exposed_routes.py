@@ -258,7 +258,7 @@ def _evaded_exclusions(
     """Yield the `paths` on which this node would store another value than their ``exclude`` names."""
     for path in paths:
         former = consumer.former_filters.of_route(ledger.routes[path].id)
-        filters = sorted({former, FilterText.of(consumer.definition)} - {FORGOTTEN})
+        filters = sorted({*former, FilterText.of(consumer.definition)} - {FORGOTTEN})
         exclude = tuple(table for each in filters for table in each.parse().unless)
         settings = replace(consumer.settings, routes=(path,), filter=None, exclude=exclude)
         for each in route_edit.bypasses(settings):

@@ -284,8 +284,13 @@ DEFINITIONS = (
     ),
     Mutation(
         "former: one of two filters goes", "a route that is taken twice passes nothing that either filter excludes",
-        "crowd/ledger/definitions.py", "crossing = lost & former.routes_excluding(text)", "crossing = 0",
+        "crowd/ledger/former_filters.py", "self._replace(wider,", "self._replace(self._masks,",
         test="tests/unit/node/test_former_filters.py::test_route_that_is_taken_twice_keeps_the_narrower_filter",
+    ),
+    Mutation(
+        "former: only one filter is read", "a message must pass every former filter of its route",
+        "crowd/delivery/filter_scanner.py", "else filters.of_route(route)", "else filters.of_route(route)[:1]",
+        test=FORMER_TESTS + "route_with_two_former_filters_delivers_what_both_pass",
     ),
     Mutation(
         "former: the first filter stays", "a route that is taken twice keeps the narrower filter",
@@ -434,7 +439,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "former: the filter is not applied", "a kept route gets no wider filter",
-        "crowd/delivery/filter_scanner.py", "None if former == NO_FILTER else former", "None", profile="files", seeds=100,
+        "crowd/delivery/filter_scanner.py", "if x == FORGOTTEN or self._parsed(x) != self._filter]", "if x == FORGOTTEN]", profile="files", seeds=100,
     ),
     Mutation(
         "revision: a new default is proxied", "no proxied route uses a default that the cluster may refuse",

@@ -121,6 +121,11 @@ def test_exclusion_is_kept_if_a_member_without_the_key_is_the_first_to_lift_it()
 
 
 @pytest.mark.long
+def test_backlog_on_a_route_with_two_former_filters_is_delivered():
+    assert run_plan(make_plan(1_213_109, profile="file-discards"))[0].violation is None
+
+
+@pytest.mark.long
 def test_log_time_does_not_lag_if_a_voter_fails_before_the_first_entry():
     assert run_plan(make_plan(167, profile="file-discards"))[0].violation is None
 

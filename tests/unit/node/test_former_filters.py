@@ -41,9 +41,14 @@ def restored(ledger):
     return copy
 
 
-def former(ledger, path="/b"):
+def all_former(ledger, path="/b"):
     consumer = ledger.consumers[ledger.consumer_id("shop")]
     return consumer.former_filters.of_route(ledger.routes[path].id)
+
+
+def former(ledger, path="/b"):
+    [text] = all_former(ledger, path) or [NO_FILTER]
+    return text
 
 
 @pytest.mark.parametrize("load", [RELOAD, RESTART])
@@ -88,13 +93,13 @@ def test_member_refuses_a_route_whose_excluded_part_is_split_off(routes, expecte
     assert {name for name in "abc" if refused(cluster, name)} == set(expected)
 
 
-@pytest.mark.parametrize(("in_use", "oldest"), [(-1, FORGOTTEN), (0, NO_FILTER)])
+@pytest.mark.parametrize(("in_use", "oldest"), [(-1, [FORGOTTEN]), (0, [])])
 def test_limit_never_opens_a_route_in_use(in_use, oldest):
     filters = FormerFilters()
     for route in range(1, 20):
         filters.assign(1 << route, FilterText(str(route)), in_use)
         assert len(filters.snapshot_state()) <= EARLIER_FILTERS_MAX
-    assert (filters.of_route(1), filters.of_route(19)) == (oldest, FilterText("19"))
+    assert (filters.of_route(1), filters.of_route(19)) == (oldest, [FilterText("19")])
 
 
 def backlog_on_former_route(*bodies, **options):
@@ -130,6 +135,17 @@ def test_former_filter_reads_a_path_variable_although_the_table_has_no_selector(
     stage.cluster.accept(*messages, route=add_route(stage, "/s/<shop>"))
     stage.cluster.define(crm(None, routes=("/other",)))
     assert deliver(stage) == ["delivered", "filtered"]
+
+
+@SINGLE_AND_BATCH
+def test_route_with_two_former_filters_delivers_what_both_pass(batch):
+    stage = Stage(crm({"query:kind": ["a", "b"]}, batch=batch))
+    stage.node.dispatcher.stop_delivering()
+    stage.cluster.append(UpgradeLogFormat(FORMAT))
+    stage.cluster.accept(*(stored(b"{}", f"/?kind={x}".encode()) for x in "abcd"))
+    stage.cluster.define(crm(None, routes=("/other",), batch=batch))
+    stage.crm.add_former_filter(-1, FilterText.of(crm({"query:kind": ["b", "c"]})))
+    assert deliver(stage) == ["dead", "delivered", "filtered", "filtered"]
 
 
 def test_forgotten_filter_passes_nothing():
@@ -222,13 +238,14 @@ def test_command_that_sets_the_pace_keeps_the_former_filter():
 
 @pytest.mark.parametrize(
     ("first", "second", "expected"),
-    [('["a", "b"]', '"a"', '"a"'), ('"a"', '["a", "b"]', '"a"'), ('"a"', '"b"', None)],
+    [('["a", "b"]', '"a"', "a"), ('"a"', '["a", "b"]', "a"), ('"a"', '"b"', "ab")],
     ids=["narrower", "wider", "neither"],
 )
 def test_route_that_is_taken_twice_keeps_the_narrower_filter(first, second, expected):
     """A table without routes subscribes to a route that its file lacks, and is then rolled back."""
-    first, second, kept = (f'filter."query:kind" = {x}\n' for x in (first, second, expected))
+    first, second = (f'filter."query:kind" = {x}\n' for x in (first, second))
     cluster = start(BOTH + first)
     for text in (shop(["/a"], ["/a"]) + first, shop(["/a"], []) + second, UNSUBSCRIBED + first):
         roll_out(cluster, text)
-    assert former(cluster.ledger) == (filter_of(BOTH + kept) if expected else FORGOTTEN)
+    kept = [filter_of(f'{BOTH}filter."query:kind" = "{x}"\n') for x in expected]
+    assert all_former(restored(cluster.ledger)) == kept

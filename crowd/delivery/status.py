@@ -10,10 +10,10 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from crowd.delivery.scheduling.outcome import (
-    CONFIRMED,
     ConsumerResponse,
     describe_result,
     describe_result_in_full,
+    is_confirmation,
 )
 from crowd.delivery.stats import DeliveryCounters
 from crowd.model.instance_status import InstanceStatus  # noqa: TC001  as below
@@ -89,7 +89,7 @@ class DeliveryProgress(msgspec.Struct, frozen=True):
 
 def result_code(result: AttemptResult) -> int | str:
     """Return an HTTP response's status, "confirmed" for a queue or table, or a failure's kind."""
-    if result is CONFIRMED:
+    if is_confirmation(result):
         return "confirmed"
     return result.status if isinstance(result, ConsumerResponse) else result.kind.value
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from crowd.config.destinations import VOID, destination_of
 from crowd.delivery.restricted_letters import is_restricted
 from crowd.delivery.scheduling.outcome import (
+    DISCARDED,
     ConsumerResponse,
     dead_letter_error_text,
     describe_result,
@@ -40,6 +41,9 @@ def explain_settlement(
 ) -> WaitReason | None:
     """Return None if the message is still pending."""
     name = _other_recipient(attempts, None) or consumer_name
+    if state == "delivered" and attempts and attempts[-1].result is DISCARDED:
+        do = f"If {name} needs this message, correct its `url`, then run `crowd replay {name} --since ID` while it is in the log"
+        return WaitReason("delivered", f"discarded, because the `url` of {name} was `void:`", do)
     if state == "delivered":
         answer = f": {describe_result(attempts[-1].result)[:DETAIL_LENGTH_MAX]}" if attempts else ""
         do = _search_advice(name, settings_of(name))

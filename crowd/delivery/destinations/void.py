@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from twisted.internet.defer import succeed
 
-from crowd.delivery.scheduling.outcome import CONFIRMED
+from crowd.delivery.scheduling.outcome import DISCARDED
 
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
@@ -22,10 +22,10 @@ class DiscardingSender:
 
     def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[AttemptResult]:
         del message, metadata
-        return succeed(CONFIRMED)
+        return succeed(DISCARDED)
 
     def attempt_batch(self, items: BatchItems) -> Deferred[list[AttemptResult]]:
-        return succeed([CONFIRMED] * len(items))
+        return succeed([DISCARDED] * len(items))
 
     def close(self) -> None:
         """Do nothing, since no attempt is ever in flight."""

@@ -111,6 +111,9 @@ AttemptResult: TypeAlias = ConsumerResponse | AttemptFailure
 CONFIRMED: Final = ConsumerResponse(200)
 """The response that stands for an acknowledgement by a queue or a database table."""
 
+DISCARDED: Final = ConsumerResponse(200)
+"""The acknowledgement by ``void:``. The attempt history outlives a change of the destination."""
+
 _MAY_HAVE_ARRIVED: Final = frozenset(
     {FailureKind.TIMEOUT, FailureKind.BROKEN, FailureKind.MALFORMED, FailureKind.STOPPED,
      FailureKind.INTERNAL}
@@ -347,12 +350,17 @@ def is_auth_or_routing_error(result: AttemptResult) -> bool:
     return status in AUTH_OR_ROUTING_ERRORS or 300 <= status <= 399
 
 
+def is_confirmation(result: AttemptResult) -> bool:
+    """Return whether `result` only stands for a response, because the destination has no statuses."""
+    return result is CONFIRMED or result is DISCARDED
+
+
 def describe_result(result: AttemptResult) -> str:
     """Return a result's public description, for the log and for clients without the admin token.
 
     Members with release 0.4 or older parse its ``answered NNN`` or ``KIND:`` prefix.
     """
-    if result is CONFIRMED:
+    if is_confirmation(result):
         return "confirmed"
     if isinstance(result, ConsumerResponse):
         cause = ", and crowd cannot get an access token" if result.token_error else ""

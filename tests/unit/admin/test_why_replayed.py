@@ -7,6 +7,7 @@ import pytest
 from crowd.admin.ops.final_outcomes import explain_settlement
 from crowd.admin.ops.why import MessageDeliveryExplainer
 from crowd.config.loader import from_text
+from crowd.delivery.destinations.void import DiscardingSender
 from crowd.delivery.scheduling.attempt_history import AttemptHistory, AttemptRecord, count_attempts
 from crowd.model.command import PauseOrResumeConsumer, RemoveConsumer, ReplayDeadLetters
 from tests.unit.waiting.test_results_table import AUDIT, Site, response
@@ -64,3 +65,14 @@ def test_count_includes_the_attempts_whose_records_were_evicted():
 def test_advice_names_the_place_that_received_the_message(table, advice, state):
     (consumer,) = from_text(f'[[consumer]]\nname = "crm"\n{table}', "f").consumer_settings
     assert advice in explain_settlement("crm", state, (), {"crm": consumer}.get).do
+
+
+def test_message_that_void_discarded_is_not_called_delivered_after_a_rollback():
+    (consumer,) = from_text('[[consumer]]\nname = "crm"\nurl = "http://crm"', "f").consumer_settings
+    attempts = []
+    DiscardingSender().attempt(None, None).addCallback(
+        lambda result: attempts.append(AttemptRecord(0.0, result, is_delivered=True))
+    )
+    reason = explain_settlement("crm", "delivered", attempts, {"crm": consumer}.get)
+    assert reason.why == "discarded, because the `url` of crm was `void:`"
+    assert "`crowd replay crm --since ID`" in reason.do

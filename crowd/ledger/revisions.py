@@ -138,6 +138,14 @@ class RevisionTable:
     def last_number(self) -> int:
         return next(reversed(self.history.values())).number if self.history else 0
 
+    @property
+    def has_only_restored_tables(self) -> bool:
+        """Whether no member's table has come into force since a restore or recovery.
+
+        Those forget all members, and so all labels. In any other cluster, the first file applies its tables.
+        """
+        return not self.applied_labels
+
     def of_member(self, node: str) -> Revision | None:
         file = self.files.get(node)
         return None if file is None else self.history[file.file_hash]

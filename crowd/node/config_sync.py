@@ -285,9 +285,8 @@ class ConfigFileProposer:
             return None
         is_outdated = own.number < in_force.number
         # The others still serve an outdated file after a lost member's edit, but not after a restore.
-        if all(revisions.of_member(x) == own for x in revisions.files) and not (
-            is_outdated and revisions.applied_labels
-        ):
+        is_uniform = all(revisions.of_member(x) == own for x in revisions.files)
+        if is_uniform and (not is_outdated or revisions.has_only_restored_tables):
             return None
         return "outdated" if is_outdated else "edited"
 

@@ -79,6 +79,14 @@ def test_restored_members_that_all_refuse_a_route_stay_ready(file):
     assert all(is_ready(cluster, name) for name in "abc")
 
 
+def test_restored_cluster_stops_a_replacement_once_it_has_lost_an_edit():
+    cluster = rebuild(start(UNSUBSCRIBED), UNSUBSCRIBED, has_record=False).sync()
+    assert cluster.ledger.revisions.has_only_restored_tables
+    replace_disk(roll_out(cluster, MOVED, "c"), "c", UNSUBSCRIBED).sync()
+    assert not cluster.ledger.revisions.has_only_restored_tables
+    assert [is_ready(cluster, name) for name in "abc"] == [True, True, False]
+
+
 @each_edit
 @pytest.mark.parametrize("load", [RELOAD, RESTART])
 def test_ordinary_rollout_refuses_nothing(old, new, path, load):

@@ -489,7 +489,7 @@ DEFINITIONS = (
     Mutation(
         "bootstrap: an existing cluster is founded again", "nodes without their data form no empty cluster",
         "crowd/raft/membership.py", "not (self._newest.members or self.may_bootstrap)", "False",
-        test="tests/unit/raft/test_membership.py::test_member_of_an_existing_cluster_neither_founds_one_nor_is_made_a_founder",
+        profile="volumes", seeds=30,
     ),
     Mutation(
         "revision: two edits drop a producer", "an edit relies on no table that is not in force",

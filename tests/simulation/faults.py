@@ -7,7 +7,7 @@ scheduled time is skipped. The failure model enforced here:
 - Any message may be delayed or lost, any link half-open, and any direction blocked.
 - Any write or fsync may fail, after which the process exits.
 - At most a minority of disks is lost or corrupt at a time, and a node counts as such until it has
-  fully recovered. No disk falsely reports a write as durable.
+  fully recovered. Any number may be missing for a while. No disk falsely reports a write as durable.
 """
 
 from __future__ import annotations
@@ -483,6 +483,24 @@ class Injector:
         node.start_in(fault.for_s / 2)
         return None
 
+    def _miss_volumes(self, fault, node):
+        """Restart all nodes with ``initial_state = "existing"``, and a majority without their data for a while."""
+        nodes, for_s = self._cluster.present(), 1.0 + fault.for_s / 2
+        is_late = self._world.now + for_s >= START_S + FAULTS_S
+        if is_late or self._cluster.leader is None or any(x.is_volume_missing for x in nodes):
+            return False
+        if len(nodes) < 3 or not self._cluster.is_bootstrapped:
+            return False
+        rng = random.Random(fault.draw)
+        empty = rng.sample(nodes, len(nodes) if fault.power else len(nodes) // 2 + 1)
+        for each in nodes:
+            each.kill(power=False)
+            each.may_bootstrap = False
+            each.start_in(0.2 * rng.random())
+        for each in empty:
+            each.unmount(for_s)
+        return None
+
     def _old_copy(self, fault, node):
         """Copy a node's disk, and later restart the node from that stale copy.
 
@@ -608,6 +626,7 @@ _ACTIONS = {
     "replace-member": Injector._replace_member,
     "replace-disk": Injector._replace_disk,
     "old-copy": Injector._old_copy,
+    "missing-volumes": Injector._miss_volumes,
     "consumer-slow": _consumer_mode_action("slow"),
     "consumer-failing": _consumer_mode_action("failing"),
     "consumer-mute": _consumer_mode_action("mute"),

@@ -56,6 +56,9 @@ class Node:
         """The error that prevents startup until an operator replaces the data directory."""
         self.is_impaired = False
         """Whether the disk was replaced or damaged and the node has not fully recovered."""
+        self.is_volume_missing = False
+        self.may_bootstrap = True
+        """False stands for ``node.initial_state = "existing"``."""
         self.flipped = None
         """The unrepaired bit flip, as (path, offset, original byte)."""
         self.spoiled = None
@@ -189,6 +192,22 @@ class Node:
             self.peers = self.cluster.addresses()
         self.is_impaired = True
         self.world.trace(f"{self.name} has an empty directory")
+
+    def unmount(self, for_s):
+        """Hide the data directory behind an empty one. The process must be down."""
+        assert self.process is None
+        self.world.after(for_s, self._mount, self.system, self.durable, self.journal_id)
+        self.retired.append((self.journal_id, self.durable))
+        self.system, self.durable, self.journal_id = SimulatedFileSystem(), DurableLog(), None
+        self.is_volume_missing = True
+        self.world.trace(f"{self.name} lacks its volume")
+
+    def _mount(self, system, durable, journal_id):
+        self.kill(power=False)
+        self.system, self.durable, self.journal_id = system, durable, journal_id
+        self.is_volume_missing = False
+        self.world.trace(f"{self.name} has its volume again")
+        self.start_in(0.2 * self.rng.random())
 
     def begin_from(self, system, durable):
         """Replace the disk with an earlier copy. The process must be down."""

@@ -134,6 +134,7 @@ FILES = (
 TARGETED_KINDS = (
     "split-change",
     "old-copy",
+    "missing-volumes",
     "truncated-log",
     "zeroed-log",
     "consumer-replay",
@@ -251,6 +252,7 @@ FAMILIES = {
         "half-open", "replace-disk", "add-member", "slow-disk",
     ),
     "copies": ("old-copy", "old-copy", "old-copy", "slow-link", "slow-disk", "cut-off", "one-way"),
+    "volumes": ("missing-volumes", "missing-volumes", "restart", "slow-link", "cut-off"),
     "truncated": ("truncated-log", "zeroed-log", "no-space", "slow-link"),
     "clocks": (
         "clock-jump", "clock-jump", "kill-all", "power-all", "restart-all", "kill", "restart", "cut-off",
@@ -316,6 +318,7 @@ TARGETED_PROFILES = (
     "bulk",
     "copies",
     "truncated",
+    "volumes",
     "clocks",
     "destinations",
     "files",

@@ -126,6 +126,13 @@ def test_backlog_on_a_route_with_two_former_filters_is_delivered():
 
 
 @pytest.mark.long
+def test_cluster_continues_once_its_volumes_return():
+    found = summary(list(run_seeds(range(4), profile="volumes")), 0.0)
+    assert found["violations"] == 0
+    assert found["faults_by_kind"]["missing-volumes"] > 0
+
+
+@pytest.mark.long
 def test_log_time_does_not_lag_if_a_voter_fails_before_the_first_entry():
     assert run_plan(make_plan(167, profile="file-discards"))[0].violation is None
 

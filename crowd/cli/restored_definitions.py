@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 from crowd.config.codec import decode_consumer
 from crowd.config.options import CONSUMER
 from crowd.config.replays import original_name
-from crowd.model.command import REVISIONS_SINCE
+from crowd.ledger.conflicts import undelivered_paths
+from crowd.model.command import COMMAND_HISTORY_SINCE, REVISIONS_SINCE
 from crowd.model.units import format_count
 from crowd.node.bypassed_consumers import bypassed_tables, bypasses_after_restore
 from crowd.node.compared_routes import compared_after_restore
@@ -34,7 +35,6 @@ from crowd.node.config_record import (
 from crowd.node.definition_diff import changed_options
 from crowd.node.previous_file import keeps_message_shape, predecessor_of
 from crowd.node.revoked_access import revocations_after_restore
-from crowd.node.route_gate import routes_with_broken_promises
 from crowd.node.route_warnings import abbreviate_names
 from crowd.node.stale_filters import unchecked_filters
 from crowd.node.startup_refusals import refusals_from_ledger
@@ -141,18 +141,21 @@ def _selector_warnings(configuration: Configuration, ledger: Ledger) -> Iterator
 
 def required_log_format(configuration: Configuration, ledger: Ledger) -> int:
     """Return the oldest format in which the new cluster drops nothing that the file promises."""
-    return REVISIONS_SINCE if _has_broken_promises(configuration, ledger) else 1
-
-
-def _has_broken_promises(configuration: Configuration, ledger: Ledger) -> bool:
     if is_served_file(configuration, ledger):
-        return False  # the old cluster had overridden it
+        return 1  # it was overridden below format 5, and no later format can tell by what
     at_startup = _definitions_at_startup(configuration, ledger)
     stored = {each.path for each in configuration.routes}
-    return bool(routes_with_broken_promises(configuration, at_startup)) or any(
-        any(paths_by_broken_term(each, at_startup.get(each.name, each), stored).values())
-        for each in configuration.consumers
-    )
+    broken = [x for x in configuration.consumers if _is_broken(x, at_startup.get(x.name), stored)]
+    if any(map(ledger.conflicts.is_overridden, broken)):
+        return COMMAND_HISTORY_SINCE
+    return REVISIONS_SINCE if broken else 1
+
+
+def _is_broken(
+    table: ConsumerDefinition, current: ConsumerDefinition | None, stored: set[str]
+) -> bool:
+    terms = paths_by_broken_term(table, current or table, stored)
+    return bool(undelivered_paths(table, current, stored)) or any(terms.values())
 
 
 def report_definitions(
@@ -177,8 +180,14 @@ def report_definitions(
             "The new cluster does not use these tables. If they are current, start the nodes and run "
             "`crowd consumer apply FILE` BEFORE traffic returns. Until then, a node may respond 503 "
             "on the routes of a consumer that was removed, or whose table differs in more than the pace. "
+            "If the data's definitions are current, copy them from `crowd consumer show NAME` into the file, or apply them again. "
             "To apply a table before the first delivery, edit it before you start the node; "
             "one that takes a route and changes the destination still needs that command."
+        )
+    if differences and is_served_file(configuration, ledger):
+        report(
+            f"WARNING: in log format {ledger.format}, a node with this file may respond 200 meanwhile, and lose "
+            "the messages that only these tables would deliver."
         )
     if (log_format := required_log_format(configuration, ledger)) > ledger.format:
         report(

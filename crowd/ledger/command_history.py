@@ -3,6 +3,9 @@
 Without this, a command looks like a member's edit once that member has copied it. If the member is then
 lost, an outdated table undoes the command: by an unrelated edit (`crowd.node.undone_commands`), or to
 undo a lost filter (`crowd.node.lost_edits`).
+
+A backup or survivor may lack the rollback of a command. So after a restore or recovery, the tables that
+a command overrode are *unconfirmed*: they stay out of force, but their promises hold (`crowd.node.lasting_conflicts`).
 """
 
 from __future__ import annotations
@@ -21,6 +24,8 @@ class CommandHistory:
         """The consumers whose definition in force is from a command."""
         self.replaced: set[bytes] = set()
         """The digests of the members' tables that a command replaced, and that have not been in force since."""
+        self.unconfirmed: set[bytes] = set()
+        """The digests of the overridden tables whose consumer has not been defined or removed since a restore."""
 
     def on_command(self, name: str, digest: bytes, members_tables: Iterable[bytes]) -> None:
         self.defined.add(name)
@@ -34,12 +39,15 @@ class CommandHistory:
     def keep_only(self, consumers: Iterable[str], files: Collection[Mapping[str, bytes]]) -> None:
         """Forget the tables that no member has. After a restore, no file is known yet."""
         self.defined.intersection_update(consumers)
-        if self.replaced and files:
-            self.replaced &= {digest for each in files for digest in each.values()}
+        if (self.replaced or self.unconfirmed) and files:
+            logged = {digest for each in files for digest in each.values()}
+            self.replaced &= logged
+            self.unconfirmed &= logged
 
     def snapshot_state(self) -> SnapshotFields:
-        is_empty = not (self.defined or self.replaced)
-        return [] if is_empty else [sorted(self.defined), sorted(self.replaced)]
+        state = [sorted(self.defined), sorted(self.replaced), sorted(self.unconfirmed)]
+        return [*state] if any(state) else []
 
     def restore(self, snapshot: RevisionsSnapshot) -> None:
         self.defined, self.replaced = set(snapshot.commanded), set(snapshot.replaced_tables)
+        self.unconfirmed = set(snapshot.unconfirmed_tables)

@@ -62,6 +62,20 @@ class ConflictTable:
         """Return whether a command overrode this table, so that its filter promises nothing."""
         return self.is_digest_overridden(digest_consumer(table))
 
+    def is_unconfirmed(self, table: ConsumerDefinition) -> bool:
+        """Return whether only a command from before a restore or recovery overrode this table."""
+        unconfirmed = self._revisions.commands.unconfirmed
+        return bool(unconfirmed) and digest_consumer(table) in unconfirmed
+
+    def on_restored(self) -> None:
+        self._revisions.commands.unconfirmed = {*self._overridden}
+
+    def on_decided(self, consumer: str) -> None:
+        """Confirm the overrides of a consumer that a command or file defines, or a command removes."""
+        revisions, label = self._revisions, consumer_label(consumer)
+        for node in revisions.files if revisions.commands.unconfirmed else ():
+            revisions.commands.unconfirmed.discard(revisions.digests_of(node).get(label, b""))
+
     def is_digest_overridden(self, table_digest: bytes) -> bool:
         return table_digest in self._overridden
 

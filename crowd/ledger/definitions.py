@@ -150,6 +150,7 @@ class RoutesAndConsumers:
             old = None if consumer_id is None else self.consumers[consumer_id].definition
             is_command = config.file_hash == NO_FILE_HASH
             self.revisions.record_source(definition, log_format, is_command=is_command)
+            self.conflicts.on_decided(definition.name)
             if is_command:
                 self.conflicts.on_command(definition.name)
                 self.revisions.record_command(old, definition)
@@ -471,6 +472,7 @@ class RoutesAndConsumers:
         self.promises.forget_consumer(definition.name)
         self.revisions.rollouts.forget_consumer(definition.name)
         self.conflicts.on_command(definition.name)
+        self.conflicts.on_decided(definition.name)
         self._invalidate_caches()
         keeps_count = consumer.replay_of is not None and log_format >= REPLAYED_FILTERED_SINCE
         self.removed[consumer.id] = RemovedConsumer(

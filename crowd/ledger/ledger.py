@@ -53,6 +53,7 @@ from crowd.ledger.snapshot_header import (
 from crowd.model.access import AccessChange
 from crowd.model.codec import pack
 from crowd.model.command import (
+    COMMAND_HISTORY_SINCE,
     DIVERTED_ROUTES_SINCE,
     DROPPED_MESSAGES_SINCE,
     END_MARKERS_SINCE,
@@ -635,6 +636,8 @@ class Ledger(LedgerQueries):
         """Replace the cluster's name, message id prefix and members after a restore or recovery."""
         for name in self.members:
             self._forget_member(name)
+        if self.format >= COMMAND_HISTORY_SINCE:
+            self.conflicts.on_restored()
         assert self.tag is not None
         through = self.last_position
         if isinstance(command, BootstrapFromUncommittedLog):

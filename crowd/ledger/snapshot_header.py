@@ -389,6 +389,7 @@ _Unstored = Annotated[tuple[tuple[PathAndMethods, _Index], ...], Meta(max_length
 _Rollouts = Annotated[tuple[FilterRollout, ...], Meta(max_length=EARLIER_FILTERS_MAX)]
 _MaskByConsumer = Annotated[tuple[tuple[Name, _SignedMask], ...], Meta(max_length=CONSUMERS_MAX)]
 _ConsumerNames = Annotated[tuple[Name, ...], Meta(max_length=CONSUMERS_MAX)]
+_TableDigests = Annotated[tuple[Bytes16, ...], Meta(max_length=MEMBERS_MAX * TABLES_MAX)]
 _MemberNames = Annotated[tuple[Name, ...], Meta(max_length=MEMBERS_MAX)]
 
 
@@ -409,7 +410,7 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     ]
     ended: _MaskByConsumer
     conflicts: Annotated[tuple[tuple[Name, _ConsumerNames], ...], Meta(max_length=MEMBERS_MAX)]
-    overridden: Annotated[tuple[Bytes16, ...], Meta(max_length=MEMBERS_MAX * TABLES_MAX)]
+    overridden: _TableDigests
     rollouts: Annotated[tuple[tuple[Name, _Rollouts], ...], Meta(max_length=CONSUMERS_MAX)] = ()
     credentials: Annotated[tuple[tuple[str, Credentials], ...], Meta(max_length=MEMBERS_MAX)] = ()
     former_names: Annotated[
@@ -437,7 +438,8 @@ class RevisionsSnapshot(CborStruct, frozen=True):
         tuple[tuple[str, _SignedMask], ...], Meta(max_length=MEMBERS_MAX * CREDENTIALS_MAX)
     ] = ()
     commanded: _ConsumerNames = ()
-    replaced_tables: Annotated[tuple[Bytes16, ...], Meta(max_length=MEMBERS_MAX * TABLES_MAX)] = ()
+    replaced_tables: _TableDigests = ()
+    unconfirmed_tables: _TableDigests = ()
 
 
 class RemovedConsumersSnapshot(CborStruct, frozen=True):

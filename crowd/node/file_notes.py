@@ -89,7 +89,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     if is_upgrade or read_predecessor(DiskFileSystem(), configuration.node.directory):
         yield (
             "on a new disk or with restored data, a node responds 503 while a consumer's "
-            "definition differs from its table in more than the pace; "
+            "definition differs from its table in more than the pace, even if a command before the restore defined or removed it; "
             "`crowd consumer apply` with either one ends that. It refuses a copy of the definition that was "
             "written for other producers, claims or `bulk`, until you apply that with --force, and a renamed table that is outdated, until you apply that"
         )

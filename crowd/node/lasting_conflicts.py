@@ -18,13 +18,16 @@ because new disks never complete a rollback.
 
 If the definition discards what a table would keep, two more tables are in conflict: an earlier one that is
 loaded again, which may begin a rollback, and any table once the definition is from no current file or command.
+
+A command from before a restore or recovery overrides nothing, even on a disk that has served under it
+(`crowd.ledger.command_history`).
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from crowd.ledger.conflicts import drops_promised_messages
+from crowd.ledger.conflicts import drops_promised_messages, undelivered_paths
 from crowd.ledger.revisions import consumer_label
 from crowd.ledger.table_changes import discarding_options
 from crowd.node.config_edits import consumers_in_force, digest_table
@@ -65,6 +68,8 @@ def find_conflicts(
         found[digest] = is_conflict, consumer
         if is_conflict:
             refused |= stored.intersection(table.routes or stored)
+        if ledger.conflicts.is_unconfirmed(table):
+            refused |= undelivered_paths(table, in_force.get(table.name), stored)
         for term, paths in paths_by_broken_term(table, current, stored).items():
             is_conflict = bool(paths) and _is_binding_term(
                 term, table, current, ledger, earlier, is_new_disk=is_new_disk
@@ -91,6 +96,8 @@ def _is_binding_term(
     is_new_disk: bool,
 ) -> bool:
     revisions = ledger.revisions
+    if ledger.conflicts.is_unconfirmed(table):
+        return True
     if earlier is None or not revisions.files or ledger.conflicts.is_overridden(table):
         return False
     is_discarding = bool(discarding_options(table, current))

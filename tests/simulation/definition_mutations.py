@@ -492,6 +492,16 @@ DEFINITIONS = (
         profile="volumes", seeds=30,
     ),
     Mutation(
+        "restore: a command still overrides", "a command that may have been rolled back drops no new message",
+        "crowd/ledger/ledger.py", "self.conflicts.on_restored()", "pass",
+        test="tests/unit/node/test_restored_commands.py::test_file_that_a_command_overrode_is_refused",
+    ),
+    Mutation(
+        "restore: a command stays unconfirmed", "a rollout after a restore causes no 503",
+        "crowd/ledger/conflicts.py", "revisions.files if revisions.commands.unconfirmed else ()", "()",
+        test="tests/unit/node/test_restored_commands.py::test_harmless_command_affects_neither_the_format_nor_a_later_rollout",
+    ),
+    Mutation(
         "revision: two edits drop a producer", "an edit relies on no table that is not in force",
         "crowd/node/combined_filters.py", "if replaced and outdated else {}", "if False else {}",
         profile="file-discards", seeds=30,

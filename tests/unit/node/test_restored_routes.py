@@ -154,11 +154,6 @@ def test_newer_table_is_refused_if_the_backups_would_lose_messages(
     assert all(serves(cluster, each, "/other") for each in "abc")
 
 
-def test_destination_of_a_command_is_served_after_a_restore():
-    cluster = start(OLD + table()).apply(table('path = "/v2"'))
-    assert serves(rebuild(cluster, OLD + table(), has_record=False), "a", "/other")
-
-
 def test_new_route_with_a_key_is_served():
     text = KEY_A + keys(b=2).replace('"/k"', '"/more"')
     assert serves(rebuild(commanded(KEY_A, FROM_A), text, has_record=False), "a", "/k")

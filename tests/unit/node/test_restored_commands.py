@@ -1,0 +1,81 @@
+"""A backup or survivor may lack the rollback of a command, so that command overrides no file."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.cli.restored_definitions import report_definitions
+from crowd.model.command import FORMAT, PREVIOUS_FORMAT, REVISIONS_SINCE
+from tests.unit.node.configured_cluster import parse
+from tests.unit.node.test_conflicts import refused
+from tests.unit.node.test_restored_routes import SOURCES, rebuild
+from tests.unit.node.test_revisions import BOTH, UNSUBSCRIBED, roll_out, start
+from tests.unit.node.test_table_terms import is_ready
+
+COMMANDS = {
+    "filter": (BOTH + 'filter."json:/a" = 1\n', ["/a", "/b"]),
+    "void": (BOTH.replace("http://shop", "void:"), ["/a", "/b"]),
+    "url": (BOTH.replace("//shop", "//store"), ["/a", "/b"]),
+    "route": (UNSUBSCRIBED, ["/b"]),
+}
+each_command = pytest.mark.parametrize(("command", "paths"), COMMANDS.values(), ids=COMMANDS)
+each_format = pytest.mark.parametrize("log_format", [REVISIONS_SINCE, FORMAT])
+
+
+def refusals(cluster):
+    return [list(refused(cluster, name)) for name in "abc"]
+
+
+@each_command
+@each_format
+@SOURCES
+def test_file_that_a_command_overrode_is_refused(command, paths, log_format, has_record):
+    cluster = start(BOTH, first_format=log_format).apply(command)
+    assert refusals(cluster) == [[]] * 3
+    cluster = rebuild(cluster, BOTH, has_record).sync()
+    assert refusals(cluster) == [paths] * 3
+    assert all(is_ready(cluster, name) for name in "abc")
+    assert list(refused(cluster.restart("a").sync(), "a")) == paths
+    assert refusals(cluster.apply(BOTH)) == [[]] * 3
+
+
+@each_command
+@SOURCES
+@pytest.mark.parametrize("remedy", ["repeat", "copy"])
+def test_command_can_be_confirmed(command, paths, has_record, remedy):
+    cluster = rebuild(start(BOTH).apply(command), BOTH, has_record).sync()
+    assert list(refused(cluster, "b")) == paths
+    cluster = cluster.apply(command) if remedy == "repeat" else roll_out(cluster, command)
+    assert refusals(cluster) == [[]] * 3
+    assert refused(cluster.restart("a").sync(), "a") == []
+
+
+@each_format
+@SOURCES
+@pytest.mark.parametrize("remedy", ["apply", "delete"])
+def test_table_of_a_removed_consumer_is_refused(log_format, has_record, remedy):
+    cluster = start(UNSUBSCRIBED, first_format=log_format).remove("shop")
+    cluster = rebuild(cluster, UNSUBSCRIBED, has_record).sync()
+    assert refusals(cluster) == [["/a"]] * 3
+    without = UNSUBSCRIBED.rpartition("[[consumer]]")[0]
+    cluster = cluster.apply(UNSUBSCRIBED) if remedy == "apply" else roll_out(cluster, without)
+    assert refusals(cluster) == [[]] * 3
+
+
+@SOURCES
+@pytest.mark.parametrize("command", [BOTH, BOTH + "concurrency = 2\n"], ids=["same", "pace"])
+def test_harmless_command_affects_neither_the_format_nor_a_later_rollout(command, has_record):
+    cluster = start(BOTH, first_format=REVISIONS_SINCE).apply(command)
+    assert rebuild(cluster, BOTH, has_record).ledger.format == REVISIONS_SINCE
+    cluster = rebuild(start(BOTH).apply(command), BOTH, has_record).sync()
+    assert refusals(cluster) == [[]] * 3
+    assert refusals(roll_out(cluster, command + 'path = "/v2"\n', "a")) == [[]] * 3
+
+
+@pytest.mark.parametrize("log_format", [PREVIOUS_FORMAT, REVISIONS_SINCE])
+def test_restore_warns_if_the_format_cannot_refuse(log_format):
+    ledger = start(BOTH, first_format=log_format).apply(COMMANDS["void"][0]).ledger
+    lines = []
+    report_definitions(parse(BOTH), ledger, lines.append)
+    assert any("may respond 200" in x for x in lines) == (log_format == PREVIOUS_FORMAT)
+    assert any("has log format 6" in x for x in lines) == (log_format == REVISIONS_SINCE)

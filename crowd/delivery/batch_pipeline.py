@@ -14,7 +14,7 @@ from twisted.internet.defer import fail, maybeDeferred
 from crowd.delivery.formats.cloudevents_parser import estimate_event_work
 from crowd.delivery.message_reader import READ_BYTES_MAX, REPAIR_WAIT_S, WORK_PER_READ_BYTE
 from crowd.delivery.pipeline import DeliveryPipeline
-from crowd.delivery.restricted_letters import UndeliverableByFilterError
+from crowd.delivery.restricted_letters import UndeliverableError
 from crowd.delivery.scheduling.batch_scheduler import BatchScheduler
 from crowd.delivery.scheduling.outcome import Outcome
 from crowd.http.client.request import DeliveryMetadata
@@ -96,7 +96,7 @@ class BatchPipeline(DeliveryPipeline):
                 continue
             try:
                 message = self._decode_for_sending(position, stored)
-            except (MalformedMessageError, UndeliverableByFilterError) as error:
+            except (MalformedMessageError, UndeliverableError) as error:
                 self.stats.counts.attempts += 1
                 scheduler.mark_in_flight_without_batch(retry, now_s)
                 self._fail_as_undeliverable(position, error)

@@ -25,7 +25,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from crowd.delivery.health import REPORT_BUG
-from crowd.delivery.restricted_letters import UndeliverableByFilterError
+from crowd.delivery.restricted_letters import UndeliverableError
 from crowd.delivery.scheduling.outcome import AttemptFailure
 from crowd.http.client.failure import FailureKind
 from crowd.model.backoff import exponential_delay_s
@@ -75,7 +75,7 @@ class AttemptErrorTranslator:
             error = error.cause  # an encoder refused the message, which is no bug
         if isinstance(error, MessageProcessingError):
             self._log_once("a message becomes a dead letter", error.cause)
-        if isinstance(error, MalformedMessageError | UndeliverableByFilterError):
+        if isinstance(error, MalformedMessageError | UndeliverableError):
             return AttemptFailure(FailureKind.UNDELIVERABLE, str(error))
         self._log_once("an attempt failed", error)
         return AttemptFailure(

@@ -15,6 +15,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from crowd.delivery.message_reader import LONG_WORK_S, READ_BYTES_MAX, work_s_of
+from crowd.delivery.restricted_letters import UndeliverableError
 from crowd.delivery.scheduling.order import ALL
 from crowd.delivery.scheduling.pending_queue import DEAD_LETTERS_MAX, READ_MAX
 from crowd.delivery.scheduling.retry_state import dead_letter_number, dead_letter_pseudo_position
@@ -177,6 +178,23 @@ class DeadLetterLoader:
                 del self.missing_payloads[position]
             self._scheduler.queue.move_dead_letters_to_front(positions, now_s)
         self._recheck_count = 0
+
+    def raise_if_overtaking(self, letter: DeadLetterEntry) -> None:
+        """Raise UndeliverableError if an earlier message of a blocked key has failed since `letter` did.
+
+        That shows in their numbers, so it holds across leaders. The refusal renumbers `letter`, which
+        lets an operator replay it alone.
+        """
+        queues, letters = self._scheduler.queue.key_queues, self._ledger.dead_letters
+        if queues is None or letter.consumer != self._consumer or letter.state != "replay":
+            return
+        for position in islice(queues.heads_before(letter.position), KEYS_PER_PASS):
+            number = letters.find_dead_letter_number(self._consumer, position) or 0
+            if number > letter.number and letters[number].state == "dead":
+                raise UndeliverableError(
+                    f"not sent, because the earlier message with the same ordering key is now dead letter {number}. "
+                    "Fix its cause and replay both, or replay this one alone to send it first"
+                )
 
     def read_dead_letter_for_attempt(
         self, position: Position

@@ -43,7 +43,7 @@ from crowd.delivery.progress_reporter import SETTLE_AT, SETTLE_EVERY_S, SETTLE_P
 from crowd.delivery.restricted_letters import (
     RESTRICTED,
     TAKEN_ROUTE,
-    UndeliverableByFilterError,
+    UndeliverableError,
     is_restricted,
 )
 from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
@@ -256,13 +256,13 @@ class FilterScanner:
     ) -> None:
         for former in self._former_filters(position, message):
             if former == FORGOTTEN:
-                raise UndeliverableByFilterError(f"{_FORMER_FILTER} is no longer known")
+                raise UndeliverableError(f"{_FORMER_FILTER} is no longer known")
             try:
                 reason = self._parsed(former).describe_exclusion(view)
             except UnreadableBodyError as error:
-                raise UndeliverableByFilterError(f"{_FORMER_FILTER} {error}"[:1_000]) from None
+                raise UndeliverableError(f"{_FORMER_FILTER} {error}"[:1_000]) from None
             if reason:
-                raise UndeliverableByFilterError(f"{_FORMER_FILTER} excludes it: {reason}"[:1_000])
+                raise UndeliverableError(f"{_FORMER_FILTER} excludes it: {reason}"[:1_000])
 
     def _old_filters(self, position: Position, message: Message) -> list[FilterText]:
         name = self._ledger.consumers[self._consumer].settings.name
@@ -386,7 +386,7 @@ class FilterScanner:
         letter: DeadLetterEntry | None,
         always: bool = False,
     ) -> None:
-        """Raise UndeliverableByFilterError unless a message passes the consumer's filter.
+        """Raise UndeliverableError unless a message passes the consumer's filter.
 
         This catches what filtering the backlog lets through: unreadable bodies, messages that
         passed an earlier filter, and dead letters. An excluded dead letter is kept, because it may
@@ -403,19 +403,17 @@ class FilterScanner:
                 if not (reason or is_dead_letter) and self._has_old_exclusion(
                     position, message, view
                 ):
-                    raise UndeliverableByFilterError(_OLD_EXCLUSION)
+                    raise UndeliverableError(_OLD_EXCLUSION)
                 if reason and (
                     is_restricted(letter)
                     if letter
                     else self._is_kept_despite_exclusion(position, message, view)
                 ):
-                    raise UndeliverableByFilterError(f"{_KEPT_EXCLUSION}: {reason}"[:1_000])
+                    raise UndeliverableError(f"{_KEPT_EXCLUSION}: {reason}"[:1_000])
             except UnreadableBodyError as error:
-                raise UndeliverableByFilterError(f"the filter {error}") from None
+                raise UndeliverableError(f"the filter {error}") from None
             if reason:
                 changed = "" if is_dead_letter else "changed after the message was accepted, and "
-                raise UndeliverableByFilterError(
-                    f"the filter {changed}excludes it: {reason}"[:1_000]
-                )
+                raise UndeliverableError(f"the filter {changed}excludes it: {reason}"[:1_000])
         if not is_confirmed and self._is_diverted(position, message):
-            raise UndeliverableByFilterError(_DIVERTED)
+            raise UndeliverableError(_DIVERTED)

@@ -26,7 +26,7 @@ from crowd.delivery.old_layouts import LayoutGuard, may_match, possible_routes
 from crowd.delivery.restricted_letters import (
     RESTRICTED,
     TAKEN_ROUTE,
-    UndeliverableByFilterError,
+    UndeliverableError,
     is_restricted,
 )
 from crowd.ledger.producer_names import ANY_NAME, REVOKED, producer_exclusions
@@ -81,13 +81,13 @@ class OldMessageGuard:
     def raise_if_restricted(
         self, position: Position, message: Message, letter: DeadLetterEntry | None
     ) -> None:
-        """Raise UndeliverableByFilterError. Only a forced replay offers a restricted `letter`."""
+        """Raise UndeliverableError. Only a forced replay offers a restricted `letter`."""
         owner = self._ledger.consumers[self._owner]
         is_forced = letter is not None and is_restricted(letter)
         if position <= owner.destination.position or self._may_lack_route(position, message, owner):
             is_confirmed = letter and is_forced and letter.number > owner.destination.letter
             if not is_confirmed and (route := self._route_that_took(position, message, owner)):
-                raise UndeliverableByFilterError(_SPLIT.format(owner.settings.name, route)[:1_000])
+                raise UndeliverableError(_SPLIT.format(owner.settings.name, route)[:1_000])
         known = self._ledger.producer_names
         if is_forced or self._ledger.format < PRODUCER_NAMES_SINCE:
             return
@@ -100,7 +100,7 @@ class OldMessageGuard:
             and letter.consumer == owner.id
             and self._precedes_checks(owner, position, message)
         ):
-            raise UndeliverableByFilterError(_UNCHECKED.format(owner.settings.name))
+            raise UndeliverableError(_UNCHECKED.format(owner.settings.name))
 
     def _precedes_checks(self, owner: Consumer, position: Position, message: Message) -> bool:
         """Do for a dead letter what `crowd.node.restricting_edits` does for a backlog."""
@@ -124,11 +124,11 @@ class OldMessageGuard:
         name = producer_name(message)
         names = known.successors(name, position, message.received_us)
         if names and self._excludes_any(names, message):
-            raise UndeliverableByFilterError(_RENAMED.format(name, owner.settings.name))
+            raise UndeliverableError(_RENAMED.format(name, owner.settings.name))
         if (aliases := known.aliases(name)) and self._excludes_any(aliases, message):
-            raise UndeliverableByFilterError(_ALIASED.format(name, owner.settings.name))
+            raise UndeliverableError(_ALIASED.format(name, owner.settings.name))
         if REVOKED in names and any(known.has_kept_exclusion(owner, x) for x in (name, *names)):
-            raise UndeliverableByFilterError(_REVOKED.format(name, owner.settings.name))
+            raise UndeliverableError(_REVOKED.format(name, owner.settings.name))
 
     def _check_layout(
         self, owner: Consumer, position: Position, message: Message, *, is_dead_letter: bool
@@ -137,9 +137,9 @@ class OldMessageGuard:
             return
         guard, name = self._layout_guard(), owner.settings.name
         if found := guard.misread_selector(owner, position, message, is_dead_letter=is_dead_letter):
-            raise UndeliverableByFilterError(_MISREAD.format(name, found)[:1_000])
+            raise UndeliverableError(_MISREAD.format(name, found)[:1_000])
         if guard.has_foreign_transform(owner, position, message):
-            raise UndeliverableByFilterError(_FOREIGN_TRANSFORM.format(name))
+            raise UndeliverableError(_FOREIGN_TRANSFORM.format(name))
 
     def stays_filtered(self, position: Position, message: Message) -> bool:
         """Return whether a replay can omit a message, because its exclusion has only been renamed."""

@@ -22,8 +22,8 @@ _SEPARATOR: Final = ":  "
 """No consumer can write this: `dead_letter_error_text` never has two spaces in a row."""
 
 
-class UndeliverableByFilterError(Exception):
-    """A message may not be sent, because it does not verifiably pass the consumer's filter."""
+class UndeliverableError(Exception):
+    """A message may not be sent: it does not verifiably pass the filter, is restricted, or is out of order."""
 
 
 def is_restricted(letter: DeadLetterEntry, cause: str = RESTRICTED) -> bool:

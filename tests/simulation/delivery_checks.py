@@ -281,10 +281,27 @@ class OrderKept(Check):
 
     def attempted(self, request):
         order = request.definition.order
-        if order == "none" or request.letter:
+        if order == "none":
             return
         for position in request.positions:
-            self._check_position(request, order, position)
+            (self._check_letter if request.letter else self._check_position)(
+                request, order, position
+            )
+
+    def _check_letter(self, request, order, position):
+        """With ``hold``, a replayed letter overtakes no letter of its key that has failed after it."""
+        letters = request.process.engine.ledger.dead_letters
+        letter = letters[request.letter]
+        is_own = letter.consumer == request.consumer and letter.state == "replay"
+        key = key_of(order, decode_message(self.truth.positions[position][1]))
+        if request.definition.on_dead != "hold" or not is_own or key is None:
+            return
+        for each in letters.values():
+            is_earlier = each.consumer == letter.consumer and each.position < position
+            has_failed = is_earlier and each.number > letter.number and each.state == "dead"
+            stored = self.truth.positions[each.position][1]
+            if has_failed and key_of(order, decode_message(stored)) == key:
+                self.fail(f"letter {letter.number} overtakes letter {each.number} of its key")
 
     def _check_position(self, request, order, position):
         consumer = self.truth.model.consumers[request.consumer]

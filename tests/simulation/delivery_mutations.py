@@ -396,10 +396,15 @@ DELIVERY = (
     ),
     Mutation(
         "ignore further blocking letters", "every dead letter of a key blocks that key",
-        "crowd/delivery/scheduling/order.py", "if count > 1:", "if False:",
+        "crowd/delivery/scheduling/order.py", "            if heads:\n", "            if False:\n",
         profile="ordering", seeds=300,
         test="tests/unit/delivery/scheduling/test_scheduler.py"
         "::test_key_stays_blocked_until_its_last_letter_is_removed",
+    ),
+    Mutation(
+        "a replayed letter overtakes", "a letter that fails again still blocks the later letters of its key",
+        "crowd/delivery/pipeline.py", "self.dead_letters.raise_if_overtaking(letter)", "pass",
+        profile="blocked", seeds=200,
     ),
     Mutation(
         "queue blocking letters as messages", "only pending messages wait behind an ordering key",

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import random
 
+import msgspec
 from msgspec.structs import replace
 
 from crowd.admin.ops.dead_letters import DeadLetterFilter
@@ -165,6 +166,11 @@ class Operators:
 
     def _order(self, process, name, fault, rng):
         self._redefine(process, name, lambda known: consumer_settings.with_new_order(known, rng))
+
+    def _block(self, process, name, fault, rng):
+        self._redefine(
+            process, name, lambda x: msgspec.structs.replace(x, order="all", on_dead="hold")
+        )
 
     def _change_limits(self, process, name, fault, rng):
         self._redefine(process, name, lambda known: consumer_settings.with_new_limits(known, rng))
@@ -368,6 +374,7 @@ COMMANDS = {
     "consumer-add": Operators._add,
     "consumer-rename": Operators._rename,
     "consumer-order": Operators._order,
+    "consumer-block": Operators._block,
     "consumer-pace": Operators._change_limits,
     "consumer-filter": Operators._filter,
     "consumer-target": Operators._target,

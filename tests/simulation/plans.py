@@ -135,6 +135,7 @@ TARGETED_KINDS = (
     "split-change",
     "old-copy",
     "missing-volumes",
+    "consumer-block",
     "truncated-log",
     "zeroed-log",
     "consumer-replay",
@@ -208,6 +209,10 @@ FAMILIES = {
         "consumer-failing", "consumer-poison", "consumer-mute", "consumer-far", "consumer-far",
         "consumer-refusing", "consumer-order", "consumer-skip", "letters-replay", "letters-purge",
         "kill", "cut-off", "restart",
+    ),
+    "blocked": (
+        "consumer-poison", "consumer-refusing", "consumer-block", "consumer-order", "letters-replay",
+        "letter-replay", "kill", "restart",
     ),
     "retries": (
         "consumer-failing", "consumer-gone", "consumer-barring", "consumer-poison", "consumer-alike",
@@ -314,6 +319,7 @@ COMBINED_SHARE = 0.15
 BIASED_PROFILES = ("letters", "ordering", "retries", "retry-now", "poison", "renames")
 """Targeted profiles that also bias the consumers' settings."""
 TARGETED_PROFILES = (
+    "blocked",
     "bugs",
     "bulk",
     "copies",
@@ -391,6 +397,8 @@ def make_plan(seed, *, profile=None, size=None):
         faults += [
             _draw(rng, "consumer-retry", names, rng.uniform(1.0, FAULTS_S)) for _ in range(40)
         ]
+    if profile == "blocked":
+        faults += _replays_after_blocking(rng, names)
     if profile == "rejections":
         faults = [*faults[:3], *_rejections_during_faults(rng, names)]
     if profile == "filters":
@@ -419,12 +427,12 @@ def make_plan(seed, *, profile=None, size=None):
         else rng.choice((20, 60, 60, 10_000)),
         window=_window(profile, rng),
         customized_share=1.0
-        if profile in BIASED_PROFILES or profile == "waiting"
+        if profile in BIASED_PROFILES or profile in {"waiting", "blocked"}
         else CUSTOMIZED_SHARE,
         settings_profile=profile
         if profile in BIASED_PROFILES
         else "letters"
-        if profile == "waiting"
+        if profile in {"waiting", "blocked"}
         else "",
         waits=_waits(seed, profile) or _relays(seed, profile),
         relays=_relays(seed, profile),
@@ -483,6 +491,16 @@ def _with_frequent_compaction(plan, rng):
         segment_bytes=rng.choice((4096, 1 << 18, 1 << 18)), customized_share=1.0, settings_profile="letters",
         body_bytes=40,
     )  # fmt: skip
+
+
+def _replays_after_blocking(rng, names):
+    """Return faults that give one key several dead letters, let those block it, and replay them."""
+    draw, steps = rng.random(), ("consumer-poison", "consumer-block", "letters-replay")
+    times = 1.0, FAULTS_S / 2, FAULTS_S / 2 + 2
+    return [
+        msgspec.structs.replace(_draw(rng, kind, names, at_s), draw=draw, power=False)
+        for kind, at_s in zip(steps, times, strict=True)
+    ]
 
 
 def _erasures_before_catching_up(rng, names):

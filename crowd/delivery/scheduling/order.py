@@ -6,6 +6,7 @@ dead-lettered. Messages with different keys, or without a key, are unordered.
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections import deque
 from hashlib import blake2b
 from heapq import heapify, heappop, heappush
@@ -211,7 +212,7 @@ class OrderingKeyQueues:
         # Positions behind the head. None until needed, because most keys have one message.
         self._queues: dict[bytes, deque[Position] | None] = {}
         self._key_of: dict[Position, bytes] = {}  # heads only
-        self._extra_heads: dict[bytes, int] = {}
+        self._heads: dict[bytes, list[Position]] = {}  # those from `add_head`, ascending
         self.queued_count = 0
         """The number of positions queued behind a head."""
 
@@ -237,11 +238,16 @@ class OrderingKeyQueues:
         return False
 
     def add_head(self, position: Position, key: bytes) -> None:
-        """Make the messages of `key` wait for `position`, besides any other head."""
-        if key in self._queues:
-            self._extra_heads[key] = self._extra_heads.get(key, 0) + 1
+        """Make the messages of `key` wait for `position`, besides any other head. None may be queued yet."""
+        insort(self._heads.setdefault(key, []), position)
         self._queues.setdefault(key, None)
         self._key_of[position] = key
+
+    def heads_before(self, position: Position) -> Iterator[Position]:
+        """Yield the earlier heads of the same key, nearest first."""
+        key = self._key_of.get(position)
+        heads = [] if key is None else self._heads.get(key, [])
+        return (heads[each] for each in reversed(range(bisect_left(heads, position))))
 
     def ordering_key_of(self, position: Position) -> bytes | None:
         """Return the ordering key of a message that is first in its key's queue, or else None."""
@@ -274,10 +280,11 @@ class OrderingKeyQueues:
         key = self._key_of.pop(position, None)
         if key is None:
             return None
-        if self._extra_heads and (count := self._extra_heads.pop(key, 0)):
-            if count > 1:
-                self._extra_heads[key] = count - 1
-            return None
+        if heads := self._heads.get(key):
+            del heads[bisect_left(heads, position)]
+            if heads:
+                return None
+            del self._heads[key]
         queue = self._queues[key]
         if not queue:
             del self._queues[key]

@@ -1040,6 +1040,34 @@ def test_dead_letters_of_one_key_do_not_count_as_blocked_messages(numbers):
     assert node.bodies("c")[3:] == [b"next"]
 
 
+def replay_letters(node, *positions):
+    """Replay the dead letters of these messages, and return the bodies that the consumer gets."""
+    ledger, before = node.cluster.ledger, len(node.bodies("c"))
+    numbers = tuple(ledger.dead_letters.find_dead_letter_number(1, each) for each in positions)
+    node.cluster.append(ReplayDeadLetters(1, numbers))
+    node.pass_s(TAKEOVER_DELAY_S + 5)
+    return node.bodies("c")[before:]
+
+
+@pytest.mark.parametrize("on_dead", ["hold", "release"])
+@pytest.mark.parametrize("replayed", [(1, 2, 3, 4), (1, 3, 4)], ids=str)
+def test_replayed_letter_does_not_overtake_one_that_fails_again(on_dead, replayed):
+    cluster = Cluster(consumer("c", order="path"))
+    node = Node(cluster, respond=lambda *_: BAD)
+    node.dispatcher.start_delivering()
+    cluster.accept(*(stored(b"%d" % n, b"/a" if n < 4 else b"/b") for n in (1, 2, 3, 4)))
+    node.pass_s(TAKEOVER_DELAY_S + 30)
+    cluster.define(consumer("c", order="path", on_dead=on_dead))
+    node.respond = lambda _, message, __: BAD if message.body == b"1" else OK
+    sent = (1, 4) if on_dead == "hold" else replayed
+    assert sorted(replay_letters(node, *replayed)) == [b"%d" % each for each in sent]
+    assert {each.state for each in cluster.ledger.dead_letters.values()} == {"dead"}
+    if on_dead == "hold":
+        assert replay_letters(node, 3) == [b"3"], "the operator has now chosen to skip the others"
+        node.respond = lambda *_: OK
+        assert replay_letters(node, 1, 2) == [b"1", b"2"]
+
+
 def test_on_dead_hold_without_an_order_has_no_effect():
     cluster = Cluster(consumer("c"))
     node = Node(cluster)

@@ -285,8 +285,12 @@ class ConfigFileProposer:
             return None
         is_outdated = own.number < in_force.number
         # The others still serve an outdated file after a lost member's edit, but not after a restore.
-        is_uniform = all(revisions.of_member(x) == own for x in revisions.files)
-        if is_uniform and (not is_outdated or revisions.has_only_restored_tables):
+        same, logged = (
+            sum(revisions.of_member(x) == own for x in revisions.files),
+            len(revisions.files),
+        )
+        is_restored_file = revisions.has_only_restored_tables and 2 * same > logged
+        if is_restored_file or (same == logged and not is_outdated):
             return None
         return "outdated" if is_outdated else "edited"
 

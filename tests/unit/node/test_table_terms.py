@@ -79,6 +79,15 @@ def test_restored_members_that_all_refuse_a_route_stay_ready(file):
     assert all(is_ready(cluster, name) for name in "abc")
 
 
+def test_one_other_file_leaves_the_restored_majority_ready():
+    cluster = rebuild(
+        start(UNSUBSCRIBED), MOVED, has_record=False, others=MOVED + "concurrency = 5\n"
+    )
+    assert [is_ready(cluster.sync(), name) for name in "abc"] == [True] * 3
+    replace_disk(cluster, "c", MOVED + "concurrency = 6\n").sync()
+    assert [is_ready(cluster, name) for name in "abc"] == [True, True, False]
+
+
 def test_restored_cluster_stops_a_replacement_once_it_has_lost_an_edit():
     cluster = rebuild(start(UNSUBSCRIBED), UNSUBSCRIBED, has_record=False).sync()
     assert cluster.ledger.revisions.has_only_restored_tables

@@ -281,7 +281,6 @@ class ClusterOverview:
                 progress,
                 dead_letter_count=letters["dead"],
                 backlog_age_s=oldest_s or 0.0,
-                dead_letters_block=consumer.settings.on_dead_letter == "block",
             )
             alerts += new_redirect_alerts(ledger, consumer, ledger.log_time_us)
             in_per_s, out_per_s = in_and_out_per_s.get(consumer.id, (0.0, 0.0))

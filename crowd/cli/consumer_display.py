@@ -95,8 +95,10 @@ def describe_state(consumer: JsonObject) -> str:
         return str(delivery["held"])
     if delivery.get("silent"):
         return "not responding"
-    problem = last_failure(consumer)
-    return f"retrying; the last attempt failed: {problem}" if problem else "healthy"
+    if problem := last_failure(consumer):
+        problem = f"; the last attempt failed: {problem}"
+    state = "retrying" if problem else "healthy"
+    return ("blocked by a dead letter" if delivery.get("blocked") else state) + (problem or "")
 
 
 def _state_label(consumer: JsonObject) -> str:

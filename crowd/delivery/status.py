@@ -37,6 +37,7 @@ class DeliveryProgress(msgspec.Struct, frozen=True):
       ``since_s``: the time since it opened or closed.
     - ``cause``: a keyword for why the breaker is open; ``do``: what the operator should do.
     - ``alarm``: dead letters are at their limit, and an operator must act.
+    - ``blocked``: a message waits for a dead letter with its ordering key.
     - ``limit``: the current concurrency limit.
     - ``troubles``: for each health condition, its description, duration and advice.
     - ``last_answer``: the result of the last attempt, ``last_answer_s`` ago.
@@ -85,6 +86,7 @@ class DeliveryProgress(msgspec.Struct, frozen=True):
     addresses: tuple[InstanceStatus, ...] = ()
     result_codes: tuple[int | str, ...] = ()
     last_error_id: str = ""
+    blocked: bool = False
 
 
 def result_code(result: AttemptResult) -> int | str:
@@ -173,6 +175,7 @@ def _add_pipeline_stats_to_progress(
         in_flight=scheduler.in_flight_count,
         waiting=scheduler.queue.retrying_count,
         in_line=scheduler.queue.blocked_by_ordering_count,
+        blocked=scheduler.queue.is_blocked_by_dead_letter,
         last_problem=stats.last_problem,
         troubles=pipeline.health.describe_health_problems(now_s),
         last_answer=recent[-1][0] if recent else "",

@@ -283,7 +283,6 @@ def consumer_alerts(
     *,
     dead_letter_count: int,
     backlog_age_s: float,
-    dead_letters_block: bool = False,
 ) -> list[Alert]:
     """Return a consumer's alerts. `backlog_age_s` is the age of its oldest undelivered message."""
     name, found = report.name, []
@@ -313,12 +312,11 @@ def consumer_alerts(
         found.append(
             Alert("CrowdConsumerFull", name, title, why, do, f"crowd consumer pending {name}")
         )
-    is_blocked = dead_letters_block and bool(dead_letter_count and report.in_line)
     if not (found or report.paused) and backlog_age_s > OLD_BACKLOG_S:
-        found.append(_old_backlog_alert(report, backlog_age_s, is_blocked=is_blocked))
+        found.append(_old_backlog_alert(report, backlog_age_s))
     if dead_letter_count:
         title = f"{name} has {format_count(dead_letter_count, 'dead letter')}"
-        title += ', and on_dead_letter = "block" stops later messages' if is_blocked else ""
+        title += ', and on_dead_letter = "block" stops later messages' if report.blocked else ""
         why = report.troubles.get("refuses") or (
             "Delivery is no longer retried. The following command lists the reason for each"
         )
@@ -328,14 +326,22 @@ def consumer_alerts(
         )
         do += (
             '. To deliver the later messages first, set on_dead_letter = "continue"'
-            if is_blocked
+            if report.blocked
             else ""
         )
         found.append(Alert("CrowdDeadLetters", name, title, why, do, dead_list))
+    elif report.blocked and report.last_problem and not report.paused:
+        title = f'{name} waits for a replayed dead letter, because on_dead_letter is "block"'
+        why = (
+            f"Later messages with its ordering key are not sent. Last error: {report.last_problem}"
+        )
+        do = "If it keeps failing, run `crowd why ID` for a pending message, and fix that cause"
+        show = f"crowd consumer pending {name}"
+        found.append(Alert("CrowdDeadLetters", name, title, why, do, show))
     return found
 
 
-def _old_backlog_alert(report: DeliveryProgress, age_s: float, *, is_blocked: bool) -> Alert:
+def _old_backlog_alert(report: DeliveryProgress, age_s: float) -> Alert:
     name = report.name
     title = f"{name} is falling behind: its oldest pending message is {format_duration(age_s, coarse=True)} old"
     why = f"The consumer has {format_count(report.backlog, 'pending message')}, and is receiving {report.per_s:,g} per second"
@@ -352,7 +358,7 @@ def _old_backlog_alert(report: DeliveryProgress, age_s: float, *, is_blocked: bo
         why = f"Retrying {format_count(report.waiting, 'message')} after failed deliveries"
         do = "List these messages with the following command, then run `crowd why ID` to see the errors"
         show = f"crowd consumer pending {name}"
-    elif is_blocked:
+    elif report.blocked:
         do, show = f"Replay or purge its dead letters. {do}", f"crowd dlq list --consumer {name}"
     return Alert("CrowdMessagesWait", name, title, why, do, show)
 

@@ -276,7 +276,7 @@ class WebhookNotifier:
         return not self._engine.formats.peer_supports_format(leader, ROUTE_REPORTS_SINCE)
 
     def _dead_letter_alerts(self) -> dict[AlertCondition, str]:
-        """Return an alert for each consumer with a new dead letter. The ledger has all the state."""
+        """Return an alert for each consumer with a new dead letter, or with one that blocks a message."""
         ledger, found = self._engine.ledger, {}
         new_since_us = self._wall_us() - NEW_DEAD_LETTER_S * 1e6
         for consumer in ledger.consumers.values():
@@ -289,7 +289,26 @@ class WebhookNotifier:
                     f"new dead letters{status}; it now has {format_count(count, 'dead letter')}. "
                     f"Run `crowd dlq list --consumer {name}`, fix the cause, then replay or purge them"
                 )
+        for pipeline in self._dispatcher.pipelines():
+            if pipeline.scheduler.queue.is_blocked_by_dead_letter:
+                name = pipeline.settings.name
+                found[AlertCondition(DEAD_LETTERS, name)] = (
+                    'messages wait for a dead letter, because on_dead_letter is "block". '
+                    f"Run `crowd dlq list --consumer {name}`, fix the cause, then replay or purge it"
+                )
         return found
+
+    def _may_be_blocked(self, name: str) -> bool:
+        """Judge by the ledger, because a new pipeline has yet to load its messages."""
+        ledger = self._engine.ledger
+        return any(
+            each.settings.name == name
+            and each.settings.on_dead_letter == "block"
+            and each.settings.order != "none"
+            and ledger.pending_message_count(each.id)
+            and any(ledger.dead_letters.counts_by_state(each.id).values())
+            for each in ledger.consumers.values()
+        )
 
     def _open_breaker_alerts(self, now_s: float) -> dict[AlertCondition, str]:
         return {
@@ -317,7 +336,7 @@ class WebhookNotifier:
     def _is_alert_resolved(self, condition: AlertCondition) -> bool:
         """Return whether an alert has really ended, and is not merely undetected by a new leader."""
         if condition.kind != BREAKER_OPEN:
-            return True
+            return condition.kind != DEAD_LETTERS or not self._may_be_blocked(condition.name)
         ledger = self._engine.ledger
         for pipeline in self._dispatcher.pipelines():
             if pipeline.settings.name == condition.name:
@@ -416,7 +435,7 @@ _RESOLVED_TEXTS: Final = {
     OUTAGE: "requests no longer fail on every address",
     FAILING_ADDRESS: "no longer reported as down",
     PAUSED: "resumed, or its backlog has stopped growing",
-    DEAD_LETTERS: "no dead letters from the last 15 minutes remain",
+    DEAD_LETTERS: "no dead letters from the last 15 minutes remain, and none blocks a message",
     DIVERGED: "its state hash is no longer different or missing",
     PINNED: "pending messages no longer prevent log compaction",
 }

@@ -20,6 +20,7 @@ function consumerState({name, paused, letters, replay_of: replayOf, all_filtered
   if (troubles.held || breaker === "open" || breaker === "probing") return ["critical", "Circuit breaker open", suspension && `Last error: ${suspension}`];
   if (troubles.no_room) return ["critical", "Dead-letter queue full", troubles.no_room];
   if (troubles.stuck) return ["critical", "Queue full", troubles.stuck];
+  if (delivery.blocked) return ["warning", "Blocked", "Messages wait for a dead letter with their ordering key"];
   if (suspension) return ["warning", "Delivery suspended", suspension];
   if (alerts.some((each) => ["CrowdMessagesWait", "CrowdRedeliveryPending"].includes(each.name) && each.who === name)) return ["warning", "Falling behind", ""];
   const staleness = ageS > STALE_S ? `Last updated ${formatDuration(ageS)} ago.` : "";

@@ -221,6 +221,14 @@ class PendingMessageQueue:
         return 0 if self.key_queues is None else self.key_queues.queued_count
 
     @property
+    def is_blocked_by_dead_letter(self) -> bool:
+        """Whether a message waits for a dead letter with its key, even for one that is being replayed."""
+        queues = self.key_queues
+        if queues is None or not queues.queued_count:
+            return False
+        return any(map(queues.has_message_queued_behind, self.blocking))
+
+    @property
     def is_head_of_line_blocked(self) -> bool:
         """Whether all unattempted messages wait for earlier ones with the same ordering key."""
         return self.blocked_by_ordering_count > 0 and not (

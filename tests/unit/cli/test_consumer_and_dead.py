@@ -649,3 +649,10 @@ def test_released_abbreviation_of_reason_is_unambiguous(command):
 def test_retry_from_a_previous_leader_is_not_healthy(attempts, state):
     delivery = {"waiting": 1, "attempts": attempts, "last_problem": ""}
     assert describe_state({"paused": False, "backlog": 9, "delivery": delivery}).startswith(state)
+
+
+@pytest.mark.parametrize("problem", ["", "answered 422"])
+def test_consumer_behind_a_dead_letter_is_neither_healthy_nor_retrying(problem):
+    delivery = {"waiting": 0, "attempts": 3, "last_problem": problem, "blocked": True}
+    state = describe_state({"paused": False, "backlog": 9, "delivery": delivery})
+    assert state.partition(";")[0] == "blocked by a dead letter"

@@ -1030,11 +1030,13 @@ def test_dead_letters_of_one_key_do_not_count_as_blocked_messages(numbers):
     node.respond = lambda *_: OK
     cluster.define(consumer("c", order="path", on_dead="hold"))
     node.pass_s(TAKEOVER_DELAY_S + 1)
-    assert node.dispatcher.progress_of_consumers()[0].in_line == 0
+    report = node.dispatcher.progress_of_consumers()[0]
+    assert (report.in_line, report.blocked) == (0, False)
     cluster.accept(stored(b"next", b"/a"))
     for number in numbers:
         node.pass_s(1)
-        assert node.dispatcher.progress_of_consumers()[0].in_line == 1
+        report = node.dispatcher.progress_of_consumers()[0]
+        assert (report.in_line, report.blocked) == (1, True)
         cluster.append(PurgeDeadLetters("operator", (number,)))
     node.pass_s(1)
     assert node.bodies("c")[3:] == [b"next"]

@@ -31,10 +31,10 @@ def test_alert_title_is_specific_to_the_destination_type(answer, title):
     assert answer in alert.why
 
 
-def progress(backlog, waiting, in_line, held=""):
+def progress(backlog, waiting, in_line, held="", *, blocked=False):
     return SimpleNamespace(
         name="shop", paused=False, troubles={}, per_s=5.0, backlog=backlog, waiting=waiting, in_line=in_line,
-        held=held, breaker="closed",
+        held=held, breaker="closed", blocked=blocked, last_problem="answered 503",
     )  # fmt: skip
 
 
@@ -66,6 +66,14 @@ def test_alert_names_the_cause_of_a_suspension():
 @pytest.mark.parametrize("blocks", [False, True])
 def test_alerts_name_a_dead_letter_that_blocks(blocks):
     behind, dead = consumer_alerts(
-        progress(9, 0, 9), dead_letter_count=1, backlog_age_s=3600.0, dead_letters_block=blocks
+        progress(9, 0, 9, blocked=blocks), dead_letter_count=1, backlog_age_s=3600.0
     )
     assert ("dead letters" in behind.do, "on_dead_letter" in dead.title) == (blocks, blocks)
+
+
+def test_replayed_dead_letter_that_blocks_raises_an_alert():
+    (alert,) = consumer_alerts(
+        progress(9, 0, 9, blocked=True), dead_letter_count=0, backlog_age_s=1.0
+    )
+    assert "waits for a replayed dead letter" in alert.title
+    assert "answered 503" in alert.why

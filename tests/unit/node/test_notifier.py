@@ -41,8 +41,10 @@ class Pipeline:
     """Fake consumer pipeline with only the attributes that the notifier reads."""
 
     def __init__(self, name):
-        self.consumer, self.settings, self.is_replay = 1, SimpleNamespace(name=name), False
+        self.consumer, self.is_replay = 1, False
+        self.settings = SimpleNamespace(name=name, order="all", on_dead_letter="continue")
         self.scheduler = SimpleNamespace(
+            queue=SimpleNamespace(is_blocked_by_dead_letter=False),
             breaker=SimpleNamespace(is_open=False, since_s=0.0),
             suspension_reason_and_end_s=lambda _: ("answered 503", None),
         )
@@ -214,6 +216,21 @@ def test_new_dead_letters_are_notified_once_until_they_stop():
     assert "HTTP 422" in began["text"]
     assert "crowd dlq list --consumer api" in began["text"]
     node.pass_s(NEW_DEAD_LETTER_S)
+    assert [call[0]["state"] for call in node.calls] == ["began", "over"]
+
+
+def test_blocking_dead_letter_is_not_over_while_messages_wait():
+    """It is old or is being replayed, so it is not a new one."""
+    node = Node()
+    queue, node.pipeline.settings.on_dead_letter = node.pipeline.scheduler.queue, "block"
+    queue.is_blocked_by_dead_letter = True
+    node.pass_s(DEBOUNCE_S + 2)
+    assert "messages wait for a dead letter" in node.answer()[0]["text"]
+    queue.is_blocked_by_dead_letter = False  # a new pipeline
+    node.pass_s(DEBOUNCE_S + 2)
+    assert [call[0]["state"] for call in node.calls] == ["began"]
+    node.ledger.dead_letters.counts_by_state = lambda _: {"dead": 0, "replay": 0}
+    node.pass_s(2)
     assert [call[0]["state"] for call in node.calls] == ["began", "over"]
 
 

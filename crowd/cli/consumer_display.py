@@ -95,10 +95,11 @@ def describe_state(consumer: JsonObject) -> str:
         return str(delivery["held"])
     if delivery.get("silent"):
         return "not responding"
-    if problem := last_failure(consumer):
-        problem = f"; the last attempt failed: {problem}"
+    problem = last_failure(consumer)
     state = "retrying" if problem else "healthy"
-    return ("blocked by a dead letter" if delivery.get("blocked") else state) + (problem or "")
+    if delivery.get("blocked"):
+        state = "blocked by a dead letter"
+    return f"{state}; the last attempt failed: {problem}" if problem else state
 
 
 def _state_label(consumer: JsonObject) -> str:

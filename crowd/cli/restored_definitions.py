@@ -14,6 +14,7 @@ from crowd.config.codec import decode_consumer
 from crowd.config.options import CONSUMER
 from crowd.config.replays import original_name
 from crowd.ledger.conflicts import undelivered_paths
+from crowd.ledger.revisions import consumer_label
 from crowd.model.command import COMMAND_HISTORY_SINCE, REVISIONS_SINCE
 from crowd.model.units import format_count
 from crowd.node.bypassed_consumers import bypassed_tables, bypasses_after_restore
@@ -146,7 +147,7 @@ def required_log_format(configuration: Configuration, ledger: Ledger) -> int:
     at_startup = _definitions_at_startup(configuration, ledger)
     stored = {each.path for each in configuration.routes}
     broken = [x for x in configuration.consumers if _is_broken(x, at_startup.get(x.name), stored)]
-    if any(map(ledger.conflicts.is_overridden, broken)):
+    if ledger.conflicts.overridden_labels() & {consumer_label(each.name) for each in broken}:
         return COMMAND_HISTORY_SINCE
     return REVISIONS_SINCE if broken else 1
 

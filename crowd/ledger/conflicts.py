@@ -62,19 +62,23 @@ class ConflictTable:
         """Return whether a command overrode this table, so that its filter promises nothing."""
         return self.is_digest_overridden(digest_consumer(table))
 
-    def is_unconfirmed(self, table: ConsumerDefinition) -> bool:
-        """Return whether only a command from before a restore or recovery overrode this table."""
-        unconfirmed = self._revisions.commands.unconfirmed
-        return bool(unconfirmed) and digest_consumer(table) in unconfirmed
+    def is_unconfirmed(self, consumer: str) -> bool:
+        """Return whether a command from before a restore or recovery had the last word on a consumer."""
+        return consumer_label(consumer) in self._revisions.commands.unconfirmed
+
+    def overridden_labels(self) -> set[str]:
+        """Return the labels that a restore or recovery would leave unconfirmed."""
+        files = self._revisions.files.values()
+        labels = {x for each in files for x, digest in each.tables if digest in self._overridden}
+        return labels | self._revisions.commands.unconfirmed
 
     def on_restored(self) -> None:
-        self._revisions.commands.unconfirmed = {*self._overridden}
+        """Call while the old members' files are known."""
+        self._revisions.commands.unconfirmed = self.overridden_labels()
 
     def on_decided(self, consumer: str) -> None:
-        """Confirm the overrides of a consumer that a command or file defines, or a command removes."""
-        revisions, label = self._revisions, consumer_label(consumer)
-        for node in revisions.files if revisions.commands.unconfirmed else ():
-            revisions.commands.unconfirmed.discard(revisions.digests_of(node).get(label, b""))
+        """Confirm a consumer that a command or file defines, or a command removes."""
+        self._revisions.commands.unconfirmed.discard(consumer_label(consumer))
 
     def is_digest_overridden(self, table_digest: bytes) -> bool:
         return table_digest in self._overridden

@@ -634,10 +634,10 @@ class Ledger(LedgerQueries):
 
     def _replace_cluster_id_and_members(self, command: BootstrapFromExistingLog) -> None:
         """Replace the cluster's name, message id prefix and members after a restore or recovery."""
-        for name in self.members:
-            self._forget_member(name)
         if self.format >= COMMAND_HISTORY_SINCE:
             self.conflicts.on_restored()
+        for name in self.members:
+            self._forget_member(name)
         assert self.tag is not None
         through = self.last_position
         if isinstance(command, BootstrapFromUncommittedLog):

@@ -389,6 +389,7 @@ _Unstored = Annotated[tuple[tuple[PathAndMethods, _Index], ...], Meta(max_length
 _Rollouts = Annotated[tuple[FilterRollout, ...], Meta(max_length=EARLIER_FILTERS_MAX)]
 _MaskByConsumer = Annotated[tuple[tuple[Name, _SignedMask], ...], Meta(max_length=CONSUMERS_MAX)]
 _ConsumerNames = Annotated[tuple[Name, ...], Meta(max_length=CONSUMERS_MAX)]
+_Labels = Annotated[tuple[str, ...], Meta(max_length=MEMBERS_MAX * TABLES_MAX)]
 _TableDigests = Annotated[tuple[Bytes16, ...], Meta(max_length=MEMBERS_MAX * TABLES_MAX)]
 _MemberNames = Annotated[tuple[Name, ...], Meta(max_length=MEMBERS_MAX)]
 
@@ -404,7 +405,7 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     in_force: Revision | None
     files: Annotated[tuple[tuple[Name, MemberFile], ...], Meta(max_length=MEMBERS_MAX)]
     versions: Annotated[tuple[tuple[Bytes16, Counted], ...], Meta(max_length=TABLE_VERSIONS_MAX)]
-    applied_labels: Annotated[tuple[str, ...], Meta(max_length=MEMBERS_MAX * TABLES_MAX)]
+    applied_labels: _Labels
     promises: Annotated[
         tuple[tuple[Name, _Mask, _MaskByConsumer], ...], Meta(max_length=MEMBERS_MAX)
     ]
@@ -439,7 +440,7 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     ] = ()
     commanded: _ConsumerNames = ()
     replaced_tables: _TableDigests = ()
-    unconfirmed_tables: _TableDigests = ()
+    unconfirmed_labels: _Labels = ()
 
 
 class RemovedConsumersSnapshot(CborStruct, frozen=True):

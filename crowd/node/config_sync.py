@@ -285,12 +285,9 @@ class ConfigFileProposer:
             return None
         is_outdated = own.number < in_force.number
         # The others still serve an outdated file after a lost member's edit, but not after a restore.
-        same, logged = (
-            sum(revisions.of_member(x) == own for x in revisions.files),
-            len(revisions.files),
-        )
-        is_restored_file = revisions.has_only_restored_tables and 2 * same > logged
-        if is_restored_file or (same == logged and not is_outdated):
+        same = [revisions.of_member(each) == own for each in revisions.files]
+        is_restored_file = revisions.has_only_restored_tables and 2 * sum(same) > len(same)
+        if is_restored_file or (all(same) and not is_outdated):
             return None
         return "outdated" if is_outdated else "edited"
 

@@ -68,7 +68,7 @@ def find_conflicts(
         found[digest] = is_conflict, consumer
         if is_conflict:
             refused |= stored.intersection(table.routes or stored)
-        if ledger.conflicts.is_unconfirmed(table):
+        if ledger.conflicts.is_unconfirmed(table.name):
             refused |= undelivered_paths(table, in_force.get(table.name), stored)
         for term, paths in paths_by_broken_term(table, current, stored).items():
             is_conflict = bool(paths) and _is_binding_term(
@@ -96,7 +96,7 @@ def _is_binding_term(
     is_new_disk: bool,
 ) -> bool:
     revisions = ledger.revisions
-    if ledger.conflicts.is_unconfirmed(table):
+    if ledger.conflicts.is_unconfirmed(table.name):
         return True
     if earlier is None or not revisions.files or ledger.conflicts.is_overridden(table):
         return False

@@ -498,7 +498,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "restore: a command stays unconfirmed", "a rollout after a restore causes no 503",
-        "crowd/ledger/conflicts.py", "revisions.files if revisions.commands.unconfirmed else ()", "()",
+        "crowd/ledger/conflicts.py", "self._revisions.commands.unconfirmed.discard(consumer_label(consumer))", "pass",
         test="tests/unit/node/test_restored_commands.py::test_harmless_command_affects_neither_the_format_nor_a_later_rollout",
     ),
     Mutation(

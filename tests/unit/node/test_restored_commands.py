@@ -40,6 +40,16 @@ def test_file_that_a_command_overrode_is_refused(command, paths, log_format, has
 
 
 @each_command
+@each_format
+def test_file_that_was_edited_after_the_backup_is_refused(command, paths, log_format):
+    cluster, edited = (
+        start(BOTH, first_format=log_format).apply(command),
+        BOTH + "concurrency = 2\n",
+    )
+    assert refusals(rebuild(cluster, edited, has_record=False).sync()) == [paths] * 3
+
+
+@each_command
 @SOURCES
 @pytest.mark.parametrize("remedy", ["repeat", "copy"])
 def test_command_can_be_confirmed(command, paths, has_record, remedy):

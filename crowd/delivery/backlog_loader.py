@@ -185,8 +185,6 @@ class BacklogLoader:
         delay_s = REPAIR_WAIT_S if text_filter.hit_corrupt_entry else SCAN_EVERY_S
         self.load_from_s = now_s + delay_s
         self._queue_messages_in_scheduler(scanned, now_s, unmatched)
-        if unmatched:
-            self._reporter.schedule_proposal(now_s)
         self.has_more = bool(pending)
 
     def _queue_messages_in_scheduler(
@@ -202,4 +200,16 @@ class BacklogLoader:
             if is_corrupt:
                 self.load_from_s = now_s + REPAIR_WAIT_S
             pending = pending[: len(keys)]
+        if left := self._left_to_original(pending):
+            filtered_out = sorted({*filtered_out, *left})
         self._scheduler.enqueue_messages(pending, keys, filtered_out, now_s)
+        if filtered_out:
+            self._reporter.schedule_proposal(now_s)
+
+    def _left_to_original(self, positions: Sequence[Position]) -> list[Position]:
+        """Return a replay's messages that its consumer has yet to send. They could overtake their key."""
+        ledger = self._ledger
+        name = ledger.consumers[self._consumer].replay_of
+        if name is None or (original := ledger.consumer_id(name)) is None:
+            return []
+        return [each for each in positions if not ledger.is_settled(original, each)]

@@ -15,12 +15,13 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from crowd.delivery.message_reader import LONG_WORK_S, READ_BYTES_MAX, work_s_of
-from crowd.delivery.restricted_letters import UndeliverableError
 from crowd.delivery.scheduling.order import ALL
 from crowd.delivery.scheduling.pending_queue import DEAD_LETTERS_MAX, READ_MAX
 from crowd.delivery.scheduling.retry_state import dead_letter_number, dead_letter_pseudo_position
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from crowd.delivery.interfaces import RaftLeaderOperations
     from crowd.delivery.message_reader import MessageReader
     from crowd.delivery.scheduling.scheduler import DeliveryScheduler
@@ -63,6 +64,8 @@ class DeadLetterLoader:
         """Whether some existing dead letters have yet to be read, to block their ordering keys."""
         self._keys_read_through = 0  # a dead letter number
         self._keys_read: set[int] = set()  # higher numbers
+        self.held_behind: dict[int, int] = {}
+        """By number: the replayed dead letters that are not loaded, and the one that each waits for."""
         self._scan_s = -math.inf
         self.scan_due_s: float | None = None
         """When to repeat a scan of the ledger that was throttled or incomplete."""
@@ -109,6 +112,8 @@ class DeadLetterLoader:
         return self._reader.bytes_processed_to_decode(position, stored)
 
     def poll(self, now_s: float) -> None:
+        if self.has_unread_keys:
+            return  # it is not known yet which dead letters must wait
         if now_s < self._scan_s:
             self.scan_due_s = self._scan_s
         else:
@@ -120,7 +125,10 @@ class DeadLetterLoader:
     def _sync_dead_letters_from_ledger(self, now_s: float) -> None:
         """Queue the dead letters to redeliver, and resume messages held behind removed ones."""
         ledger, scheduler, queue = self._ledger, self._scheduler, self._scheduler.queue
-        numbers = ledger.dead_letters.dead_letters_to_redeliver(self._consumer, 0, DEAD_LETTERS_MAX)
+        held = self.held_behind = dict(self._find_held_letters())
+        limit = DEAD_LETTERS_MAX + len(held)
+        queued = ledger.dead_letters.dead_letters_to_redeliver(self._consumer, 0, limit)
+        numbers = [each for each in queued if each not in held]
         is_complete = True
         if numbers or queue.loaded_dead_letters:
             is_complete = scheduler.set_dead_letters_to_redeliver(
@@ -138,6 +146,25 @@ class DeadLetterLoader:
         if numbers or queue.blocking:
             self._scan_s = now_s + SCAN_EVERY_S * max(1, len(queue.blocking) / KEYS_PER_PASS)
         self.scan_due_s = None if is_complete else self._scan_s
+
+    def _find_held_letters(self) -> Iterator[tuple[int, int]]:
+        """Yield each replayed letter of a blocked key with an earlier message's letter that it waits for.
+
+        That one has failed since, as its higher number shows. An operator may skip an older failure.
+        """
+        queues, letters = self._scheduler.queue.key_queues, self._ledger.dead_letters
+        if queues is None or not self._scheduler.settings.dead_letters_block:
+            return
+        for positions in queues.shared_heads():
+            newest_dead = 0
+            for position in positions:
+                number = letters.find_dead_letter_number(self._consumer, position)
+                if number is None:
+                    continue
+                if letters[number].state == "dead":
+                    newest_dead = max(newest_dead, number)
+                elif number < newest_dead and letters[number].target == self._consumer:
+                    yield number, newest_dead
 
     def _read_keys_of_queued_dead_letters(self, now_s: float) -> None:
         """Read the ordering keys of queued dead letters in log order, until a payload is missing.
@@ -178,23 +205,6 @@ class DeadLetterLoader:
                 del self.missing_payloads[position]
             self._scheduler.queue.move_dead_letters_to_front(positions, now_s)
         self._recheck_count = 0
-
-    def raise_if_overtaking(self, letter: DeadLetterEntry) -> None:
-        """Raise UndeliverableError if an earlier message of a blocked key has failed since `letter` did.
-
-        That shows in their numbers, so it holds across leaders. The refusal renumbers `letter`, which
-        lets an operator replay it alone.
-        """
-        queues, letters = self._scheduler.queue.key_queues, self._ledger.dead_letters
-        if queues is None or letter.consumer != self._consumer or letter.state != "replay":
-            return
-        for position in islice(queues.heads_before(letter.position), KEYS_PER_PASS):
-            number = letters.find_dead_letter_number(self._consumer, position) or 0
-            if number > letter.number and letters[number].state == "dead":
-                raise UndeliverableError(
-                    f"not sent, because the earlier message with the same ordering key is now dead letter {number}. "
-                    "Fix its cause and replay both, or replay this one alone to send it first"
-                )
 
     def read_dead_letter_for_attempt(
         self, position: Position

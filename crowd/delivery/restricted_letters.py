@@ -23,7 +23,7 @@ _SEPARATOR: Final = ":  "
 
 
 class UndeliverableError(Exception):
-    """A message may not be sent: it does not verifiably pass the filter, is restricted, or is out of order."""
+    """A message may not be sent, because it is restricted or does not verifiably pass the consumer's filter."""
 
 
 def is_restricted(letter: DeadLetterEntry, cause: str = RESTRICTED) -> bool:

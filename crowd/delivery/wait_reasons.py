@@ -11,7 +11,7 @@ import msgspec
 
 from crowd.delivery.health import FAILING, failure_cause_and_advice
 from crowd.delivery.scheduling.outcome import ConsumerResponse, describe_result
-from crowd.delivery.scheduling.retry_state import is_pseudo_position
+from crowd.delivery.scheduling.retry_state import dead_letter_number, is_pseudo_position
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -97,6 +97,8 @@ def _message_specific_wait_reason(
     if message.queue_position in scheduler.queue.replay_blocked:
         why = f"a replay to {name} must first deliver earlier messages with the same ordering key"
         return WaitReason("key", why, "Wait for the replay, or cancel it: see `crowd replay list`")
+    if reason := _blocked_key_wait_reason(pipeline, message.queue_position, ids):
+        return reason
     retry = scheduler.retry_state_of(message.queue_position)
     if retry is not None and retry.attempts:
         return _retry_wait_reason(name, message, max(0.0, retry.due_s - now_s))
@@ -104,12 +106,24 @@ def _message_specific_wait_reason(
         return WaitReason(
             "letter", f"this dead letter is queued for redelivery to {name}", NO_ACTION
         )
-    head = pipeline.earlier_message_with_same_key(message.position)
+    return None
+
+
+def _blocked_key_wait_reason(
+    pipeline: DeliveryPipeline, queue_position: Position, ids: MessageIdCodec
+) -> WaitReason | None:
+    if is_pseudo_position(queue_position):
+        earlier = pipeline.dead_letters.held_behind.get(dead_letter_number(queue_position))
+        if earlier is None:
+            return None
+        why = f"it waits for dead letter {earlier}, an earlier message with the same ordering key"
+        return WaitReason("key", why, f"Replay or purge that first: see `crowd dlq show {earlier}`")
+    head = pipeline.earlier_message_with_same_key(queue_position)
     if head is None:
         return None
     head_id, order = ids.id_for_position(head), pipeline.settings.order
     why = f"it is queued behind message {head_id}, which has the same ordering key ({order})"
-    if head in scheduler.queue.blocking:
+    if head in pipeline.scheduler.queue.blocking:
         why += " and is a dead letter"
     return WaitReason("key", why, f"Resolve the blocking message first: see `crowd why {head_id}`")
 

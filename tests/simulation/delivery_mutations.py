@@ -403,8 +403,13 @@ DELIVERY = (
     ),
     Mutation(
         "a replayed letter overtakes", "a letter that fails again still blocks the later letters of its key",
-        "crowd/delivery/pipeline.py", "self.dead_letters.raise_if_overtaking(letter)", "pass",
+        "crowd/delivery/dead_letter_loader.py", "if each not in held]", "]",
         profile="blocked", seeds=200,
+    ),
+    Mutation(
+        "a replay sends pending messages", "a replay overtakes no failing or blocked key",
+        "crowd/delivery/backlog_loader.py", "if left := self._left_to_original(pending):", "if left := ():",
+        profile="replays", seeds=100,
     ),
     Mutation(
         "queue blocking letters as messages", "only pending messages wait behind an ordering key",

@@ -82,10 +82,12 @@ class ConsumerModel:
         """For a replay, its consumer's name and last position; otherwise "" and 0."""
         self.text = dict(definition.options).get("replay.text", '""').strip('"').encode()
         """A replay's body filter; empty matches every message."""
+        self.pending_at_start = set()
+        """For a replay, the messages that it may leave to its consumer."""
         self.epochs = [(after, definition.routes)]
         self.results = {}
         """Result by position: ``delivered``, ``letter``, ``skipped`` (by an operator), ``full``,
-        ``rejected``, ``filtered``, or ``not meant`` (by a replay's text filter).
+        ``rejected``, ``filtered``, or ``not meant`` (by a replay's text filter, or left to its consumer).
         """
         self.own = 0
         self.skipped = 0
@@ -243,7 +245,9 @@ class ReferenceModel:
         consumer.through = min(max(consumer.through, after), self.last_position)
         self.names[definition.name] = number
         if consumer.replay_of:
-            consumer.paused = self.consumers[self.names[consumer.replay_of]].paused
+            original = self.consumers[self.names[consumer.replay_of]]
+            consumer.paused = original.paused
+            consumer.pending_at_start = {*self.own(original)} - original.results.keys()
         for position in self.own(consumer):
             consumer.own += 1
             consumer.backlog_bytes += self.messages[position - 1][1]
@@ -337,7 +341,9 @@ class ReferenceModel:
         consumer = self._current(value.consumer)
         for first, last in value.ranges if consumer is not None else ():
             for position in range(first, last + 1):
-                if position <= self.last_position and not self.matches_filter(consumer, position):
+                if position in consumer.pending_at_start or (
+                    position <= self.last_position and not self.matches_filter(consumer, position)
+                ):
                     self._settle_as(consumer, position, "not meant")
                 elif self._settle_as(consumer, position, "delivered"):
                     self._listener.settled(consumer, position)

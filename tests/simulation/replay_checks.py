@@ -11,7 +11,7 @@ from tests.simulation.delivery_checks import key_of
 
 
 class PeriodsAreReplayed(Check):
-    """A replay sends only matching messages in its range, to its consumer's current URL."""
+    """A replay sends only matching messages in its range that are not pending, to its consumer's current URL."""
 
     _has_relocated = False
 
@@ -36,6 +36,10 @@ class PeriodsAreReplayed(Check):
             self.fail(f"{process.name} attempts {name}, whose consumer was removed")
         elif of.definition.url != request.definition.url:
             self.fail(f"{process.name} attempts {name} at its consumer's previous URL")
+        elif not (request.letter or all(map(of.is_settled, request.positions))):
+            self.fail(
+                f"{process.name} attempts {request.positions} of {name}, which its consumer has yet to send"
+            )
 
     def polled(self, process):
         """Check that the log has each replay's pending messages.

@@ -18,7 +18,6 @@ from crowd.model.message import decode_message, producer_name
 from tests.simulation import bugs
 from tests.simulation.check import Check
 from tests.simulation.consumer_settings import counts_every_response
-from tests.simulation.delivery_checks import key_of
 from tests.simulation.destinations import LOGIN_FAILURES, status_of
 from tests.simulation.filters import (
     TENANT,
@@ -121,8 +120,6 @@ class RetriesBounded(Check):
         """Each logged file, after the last position before it, and with the consumers and paths that
         only it subscribes, to another URL than the one in force.
         """
-        self._letters = {}
-        """By consumer: the number and position of each letter that it has had."""
         self._appends = {}
         self._replicated_until_s = {}
         """By term: the time up to which the leader's observations are replicated."""
@@ -149,7 +146,6 @@ class RetriesBounded(Check):
 
     def letter_created(self, letter, letter_payload, older):
         """Check that dead-lettering was justified, and reset the message's retry state."""
-        self._letters.setdefault(letter.consumer, []).append((letter.number, letter.position))
         if older is None:
             key = letter.consumer, 0, letter.position
         else:
@@ -186,10 +182,7 @@ class RetriesBounded(Check):
         if self._is_diverted(consumer, letter.position):
             return True
         message = decode_message(self.truth.positions[letter.position][1])
-        if older is not None and (
-            self._would_overtake(consumer, older, message)
-            or self._precedes_keys_and_url(consumer, letter.position)
-        ):
+        if older is not None and self._precedes_keys_and_url(consumer, letter.position):
             return True
         if any(exceeds_work_limit_for_key(each, message) for _, each in consumer.defined):
             return True
@@ -208,20 +201,6 @@ class RetriesBounded(Check):
         found |= {verdict(without_charset(each), message) for each in earlier}
         return "unreadable" in found or (
             "excluded" in found and (older is not None or "passes" in found)
-        )
-
-    def _would_overtake(self, consumer, letter, message):
-        """Return whether an earlier message of a blocked key was dead-lettered after `letter`."""
-        orders = {x.order for _, x in consumer.defined if x.on_dead == "hold"} - {"none"}
-        failed = (
-            decode_message(self.truth.positions[position][1])
-            for number, position in self._letters.get(consumer.id, ())
-            if number > letter.number and position < letter.position
-        )
-        return letter.consumer == consumer.id and any(
-            key_of(order, each) == key_of(order, message) is not None
-            for each in failed
-            for order in orders
         )
 
     def _precedes_keys_and_url(self, consumer, position):

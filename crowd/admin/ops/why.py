@@ -226,7 +226,7 @@ class MessageDeliveryExplainer:
         if letter is not None and (
             letter.state == "unconfirmed" or letter.state == state == "dead"
         ):
-            reason: WaitReason | None = explain_letter(ledger, status.name, letter, attempts)
+            reason: WaitReason | None = self._explain_letter(status.name, letter, attempts)
         else:
             reason = explain_filtering(ledger, consumer, position, state, message)
             reason = reason or explain_settlement(status.name, state, attempts, self._settings_of)
@@ -256,6 +256,17 @@ class MessageDeliveryExplainer:
             "letter": number,
             "last": last or ([] if letter is None else [_describe_last_attempt(letter)]),
         }
+
+    def _explain_letter(
+        self, name: str, letter: DeadLetterEntry, attempts: Sequence[AttemptRecord]
+    ) -> WaitReason:
+        ledger, pipeline = self.engine.ledger, self.dispatcher.pipeline(letter.consumer)
+        reason = explain_letter(ledger, name, letter, attempts)
+        queues = None if pipeline is None else pipeline.scheduler.queue.key_queues
+        if queues is None or (first := queues.first_head_with(letter.position)) == letter.position:
+            return reason
+        earlier = f"To keep the order of its key, begin with the earlier dead letter of message {ledger.ids.id_for_position(first)}"
+        return WaitReason(reason.kind, reason.why, f"{reason.do}. {earlier}")
 
     def _explain_why_pending(
         self, consumer: ConsumerId, queried: MessageWithAttempts

@@ -23,7 +23,7 @@ from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
 from crowd.model.work_budget import WorkBudget, WorkLimitError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Collection, Iterator, Sequence
 
     from crowd.config.settings import ConsumerSettings
     from crowd.delivery.scheduling.retry_state import PendingMessage
@@ -243,11 +243,14 @@ class OrderingKeyQueues:
         self._queues.setdefault(key, None)
         self._key_of[position] = key
 
-    def heads_before(self, position: Position) -> Iterator[Position]:
-        """Yield the earlier heads of the same key, nearest first."""
+    def shared_heads(self) -> Iterator[Sequence[Position]]:
+        """Yield the ascending heads of each key that has several."""
+        return (each for each in self._heads.values() if len(each) > 1)
+
+    def first_head_with(self, position: Position) -> Position:
+        """Return the earliest head with the same key as the head `position`, which may be itself."""
         key = self._key_of.get(position)
-        heads = [] if key is None else self._heads.get(key, [])
-        return (heads[each] for each in reversed(range(bisect_left(heads, position))))
+        return position if key is None else self._heads.get(key, [position])[0]
 
     def ordering_key_of(self, position: Position) -> bytes | None:
         """Return the ordering key of a message that is first in its key's queue, or else None."""

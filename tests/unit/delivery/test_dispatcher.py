@@ -1063,11 +1063,24 @@ def test_replayed_letter_does_not_overtake_one_that_fails_again(on_dead, replaye
     node.respond = lambda _, message, __: BAD if message.body == b"1" else OK
     sent = (1, 4) if on_dead == "hold" else replayed
     assert sorted(replay_letters(node, *replayed)) == [b"%d" % each for each in sent]
-    assert {each.state for each in cluster.ledger.dead_letters.values()} == {"dead"}
     if on_dead == "hold":
-        assert replay_letters(node, 3) == [b"3"], "the operator has now chosen to skip the others"
-        node.respond = lambda *_: OK
-        assert replay_letters(node, 1, 2) == [b"1", b"2"]
+        node.dispatcher.stop_delivering()
+        node = Node(cluster, respond=lambda *_: OK)
+        node.dispatcher.start_delivering()
+        node.pass_s(TAKEOVER_DELAY_S + 5)
+        assert node.bodies("c") == []
+        assert replay_letters(node, 1) == [b"%d" % each for each in replayed[:-1]]
+
+
+def test_operator_can_replay_a_later_letter_of_a_blocked_key_alone():
+    cluster = Cluster(consumer("c", order="all"))
+    node = Node(cluster, respond=lambda *_: BAD)
+    node.dispatcher.start_delivering()
+    cluster.accept(b"1", b"2")
+    node.pass_s(TAKEOVER_DELAY_S + 30)
+    cluster.define(consumer("c", order="all", on_dead="hold"))
+    node.respond = lambda *_: OK
+    assert replay_letters(node, 2) == [b"2"]
 
 
 def test_on_dead_hold_without_an_order_has_no_effect():

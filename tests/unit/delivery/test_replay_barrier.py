@@ -6,6 +6,7 @@ import pytest
 
 from crowd.config.replays import build_replay_consumer
 from crowd.delivery import replay_barrier
+from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.model.command import (
     EraseMessages,
     PauseOrResumeConsumer,
@@ -97,3 +98,19 @@ def test_replay_with_more_messages_than_the_barrier_keeps(monkeypatch):
     state.write(b"/b", 10)
     state.node.pass_s(10)
     assert state.versions(b"/b") == list(range(11))
+
+
+@pytest.mark.parametrize("text", [None, "v"])
+def test_replay_leaves_pending_messages_to_their_consumer(text):
+    definition = consumer("c", order="path")
+    cluster = Cluster(definition)
+    node = Node(cluster, respond=lambda _, x, __: ConsumerResponse(503) if x.body == b"v1" else OK)
+    node.dispatcher.start_delivering()
+    cluster.accept(*(stored(b"v%d" % n, b"/a" if n % 2 else b"/b") for n in range(1, 7)))
+    node.pass_s(5)
+    cluster.define(build_replay_consumer(definition, "c-replay", (), "5/s", 2, 6, text))
+    node.pass_s(10)
+    assert node.bodies("c-replay") == [b"v2", b"v4", b"v6"]
+    node.respond = lambda *_: OK
+    node.pass_s(120)
+    assert node.bodies("c")[-3:] == [b"v1", b"v3", b"v5"]

@@ -11,6 +11,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
 from crowd.config.codec import decode_consumer
+from crowd.config.destinations import is_void
 from crowd.config.options import CONSUMER
 from crowd.config.replays import original_name
 from crowd.ledger.conflicts import undelivered_paths
@@ -108,10 +109,13 @@ def _report_bypasses(
 def _undone_restrictions(configuration: Configuration, ledger: Ledger) -> Iterator[str]:
     """Warn of who may get access again: a consumer that was removed, or a producer."""
     listed = {each.name for each in configuration.consumers}
-    for name in sorted(consumers_in_force(ledger).keys() - listed):
+    in_force = consumers_in_force(ledger)
+    for name in sorted(in_force.keys() - listed):
+        discards = is_void(decode_consumer(in_force[name]))
+        effect = "discards its messages, by the url `void:`" if discards else "delivers to it"
         yield (
-            f"consumer {name} is not in the file, but the new cluster delivers to it. If it was "
-            f"removed since, run `crowd consumer remove {name}` BEFORE traffic returns"
+            f"consumer {name} is not in the file, but the new cluster {effect}. If it was changed or removed "
+            f"since, repeat that `crowd consumer apply`, or run `crowd consumer remove {name}`, BEFORE traffic returns"
         )
     yield from revocations_after_restore(configuration, ledger)
     file = _predecessor(configuration, ledger)
@@ -183,7 +187,7 @@ def report_definitions(
             "on the routes of a consumer that was removed, or whose table differs in more than the pace. "
             "If the data's definitions are current, copy them from `crowd consumer show NAME` into the file, or apply them again. "
             "To apply a table before the first delivery, edit it before you start the node; "
-            "one that takes a route and changes the destination still needs that command."
+            "one that undoes a command, or takes a route and changes the destination, still needs that command."
         )
     if differences and is_served_file(configuration, ledger):
         report(
@@ -211,6 +215,7 @@ def report_definitions(
         if table not in at_startup:
             remedy += ", which creates that consumer again; add the table if the file lacks it"
         if table in differences:
+            remedy += ". That applies the whole table, so first correct its other differences"
             remedy += ". The file's present value keeps them only while the node responds 503 on that table's routes"
         report(
             f"WARNING: the node will purge {format_count(count, 'dead letter')} of {name} at startup "

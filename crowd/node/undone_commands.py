@@ -142,8 +142,9 @@ def _from_commands(
             if old == new or number(old) < number(new):
                 names.discard(table.name)  # the member only catches up, which changes nothing
         return {x.name: x for x in found if x.name in names and _may_be_command(x, node, ledger)}
-    has_missed_file = node not in hashes or has_missed_a_file(node, ledger, since_logged)
-    return {} if has_missed_file else {each.name: each for each in found}
+    if node not in hashes:  # after a restore, an edit applies without a logged file
+        return {x.name: x for x in found if ledger.conflicts.is_unconfirmed(x.name)}
+    return {} if has_missed_a_file(node, ledger, since_logged) else {x.name: x for x in found}
 
 
 def _may_be_command(current: ConsumerDefinition, node: str, ledger: Ledger) -> bool:

@@ -502,6 +502,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_restored_commands.py::test_harmless_command_affects_neither_the_format_nor_a_later_rollout",
     ),
     Mutation(
+        "restore: an edit undoes a command", "an edit before the start resets no option of a command",
+        "crowd/node/undone_commands.py", "if ledger.conflicts.is_unconfirmed(x.name)}", "if False}",
+        test="tests/unit/node/test_restored_commands.py::test_edit_before_the_start_does_not_undo_a_command",
+    ),
+    Mutation(
         "revision: two edits drop a producer", "an edit relies on no table that is not in force",
         "crowd/node/combined_filters.py", "if replaced and outdated else {}", "if False else {}",
         profile="file-discards", seeds=30,

@@ -6,6 +6,7 @@ import pytest
 
 from crowd.cli.restored_definitions import report_definitions
 from crowd.model.command import FORMAT, PREVIOUS_FORMAT, REVISIONS_SINCE
+from crowd.node.config_edits import consumers_in_force
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_restored_routes import SOURCES, rebuild
@@ -89,3 +90,27 @@ def test_restore_warns_if_the_format_cannot_refuse(log_format):
     report_definitions(parse(BOTH), ledger, lines.append)
     assert any("may respond 200" in x for x in lines) == (log_format == PREVIOUS_FORMAT)
     assert any("has log format 6" in x for x in lines) == (log_format == REVISIONS_SINCE)
+
+
+@each_command
+@SOURCES
+@pytest.mark.parametrize("remedy", ["copy", "apply"])
+def test_edit_before_the_start_does_not_undo_a_command(command, paths, has_record, remedy):
+    longer = 'dead_letter.max_age = "90 d"\n'
+    cluster = start(BOTH).apply(command)
+    commanded = consumers_in_force(cluster.ledger)["shop"]
+    cluster = rebuild(cluster, BOTH, has_record, edited=BOTH + longer)
+    assert consumers_in_force(cluster.ledger)["shop"] == commanded
+    assert "would also undo a change" in str(cluster.proposers["a"].objections()[0])
+    assert cluster.proposers["a"].holds_delivery()
+    assert set(refused(cluster, "a")) >= set(paths)
+    meant = (command if remedy == "copy" else BOTH) + longer
+    cluster = roll_out(cluster if remedy == "copy" else cluster.apply(meant), meant).sync()
+    assert consumers_in_force(cluster.ledger)["shop"] == parse(meant).consumers[-1]
+    assert refusals(cluster) == [[]] * 3
+
+
+def test_restore_says_that_a_consumer_without_a_table_discards():
+    ledger, lines = start(BOTH).apply(COMMANDS["void"][0]).ledger, []
+    report_definitions(parse(BOTH.rpartition("[[consumer]]")[0]), ledger, lines.append)
+    assert any("shop is not in the file, but the new cluster discards" in x for x in lines)

@@ -110,6 +110,18 @@ def test_key_blocked_by_a_dead_letter():
     assert reason(node, 2).why.endswith("and is a dead letter")
 
 
+def test_retry_and_replayed_letter_behind_a_dead_letter():
+    statuses = {b"1": 400, b"2": 400, b"3": 503}
+    node = lead(*statuses, order="all", respond=lambda _, x, __: ConsumerResponse(statuses[x.body]))
+    node.pass_s(TAKEOVER_DELAY_S + 2)
+    assert reason(node, 3).kind != "key"
+    node.cluster.define(consumer("c", order="all", on_dead="hold"))
+    node.cluster.append(ReplayDeadLetters(consumer=1, letters=(1, 2)))
+    node.pass_s(120)
+    assert reason(node, 3).why.endswith("and is a dead letter")
+    assert reason(node, 2, letter=2).why.startswith("it waits for dead letter 3")
+
+
 def test_message_behind_a_backlog():
     node = lead(*[b"x"] * 50, respond=lambda *_: OK, rate="1/s")
     found = reason(node, 50)

@@ -114,4 +114,6 @@ class EditSelector:
             # An older release or another disk applied a later file than any in the record.
             since_hash = self.startup_hash
         newest = digest_tables(configuration, self._record.files)
+        if configuration.file_hash == self._record.restored_hash:
+            return (newest,)  # it withdraws the edits since the restore
         return (*self._record.files_since(since_hash), newest)

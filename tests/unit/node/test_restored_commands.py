@@ -114,3 +114,15 @@ def test_restore_says_that_a_consumer_without_a_table_discards():
     ledger, lines = start(BOTH).apply(COMMANDS["void"][0]).ledger, []
     report_definitions(parse(BOTH.rpartition("[[consumer]]")[0]), ledger, lines.append)
     assert any("shop is not in the file, but the new cluster discards" in x for x in lines)
+
+
+@SOURCES
+def test_withheld_edit_can_be_withdrawn_by_a_reload(has_record):
+    command, paths = COMMANDS["url"]
+    edited = BOTH + 'dead_letter.max_age = "90 d"\n'
+    cluster = rebuild(start(BOTH).apply(command), BOTH, has_record, edited=edited)
+    cluster.proposers["a"].require_no_objection(parse(BOTH, "a"))
+    cluster.reload("a", BOTH).sync()
+    assert not cluster.proposers["a"].holds_delivery()
+    assert consumers_in_force(cluster.ledger)["shop"] == parse(command).consumers[-1]
+    assert refusals(cluster) == [paths] * 3

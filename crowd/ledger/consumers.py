@@ -32,7 +32,7 @@ from crowd.model.message import Position, SkippedOrErasedMessages
 from crowd.model.struct import INTEGER_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
     from crowd.ledger.position_index import PositionIndex
     from crowd.ledger.snapshot_header import ConsumerSnapshot, SnapshotHeader
@@ -462,8 +462,15 @@ class Consumer:
     def end_of_backlog_on(self, route_mask: int, through: int | None = None) -> int:
         """Return the position of its last message on those routes above the watermark, or 0."""
         last = self._index.last if through is None else min(through, self._index.last)
+        return self._last_above_watermark(last, lambda own: route_mask & own)
+
+    def last_unsubscribed_on(self, route_mask: int) -> int:
+        """Return the last position on those routes above the watermark that is not for it, or 0."""
+        return self._last_above_watermark(self._index.last, lambda own: route_mask & ~own)
+
+    def _last_above_watermark(self, last: int, select_routes: Callable[[int], int]) -> int:
         for each, end in reversed(self._routes_and_end_positions(self.watermark + 1, last)):
-            first, mask = max(self.watermark, each.after) + 1, each.route_mask & route_mask
+            first, mask = max(self.watermark, each.after) + 1, select_routes(each.route_mask)
             if mask and (found := self._index.last_position_on_routes(first, end, mask)):
                 return found
         return 0

@@ -74,6 +74,9 @@ class ReplayCounter:
             is_ordered=consumer.settings.order != "none",
             keeps_first_copy=keeps_first_copy(consumer.settings),
             discards=is_void(consumer.settings),
+            follows_pending=any(
+                x <= self._last for x in consumer.pending_positions(consumer.watermark, 1)
+            ),
             is_truncated=is_truncated,
             has_filter=replay.message_filter is not None,
             only_filtered=self._only_filtered,

@@ -97,6 +97,8 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
     """Whether the destination is a table, in which a replay changes no row."""
     discards: bool = False
     """Whether the destination is ``void:``."""
+    follows_pending: bool = False
+    """Whether a message that is pending for the consumer precedes the last replayed one."""
 
     def format_warnings(self, consumer_name: str) -> list[str]:
         if self.discards:
@@ -144,6 +146,13 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
             found.append(
                 f"This can overwrite newer state or recreate deleted resources: the replay leaves out {left_out} "
                 f"that {consumer_name} has already received. To avoid that, replay all of its messages up to now."
+            )
+        # Only a message that the consumer did not get can be settled behind a pending one of its key.
+        fills_gaps = self.only_filtered or self.once_filtered or self.maybe_new or self.new
+        if self.is_ordered and self.follows_pending and fills_gaps and not self.keeps_first_copy:
+            found.append(
+                f"{consumer_name} has pending messages, which it gets after the replay, so they can overwrite newer "
+                "replayed ones. To avoid that, wait until they are delivered."
             )
         if self.keeps_first_copy:
             found.append(

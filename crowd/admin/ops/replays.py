@@ -228,16 +228,17 @@ class ReplayAdmin:
         first = ledger.last_position_too_old_to_replay + 1
         if request.since is not None:
             first = self._position_for_id_or_time(request.since)
-        # Stop before the pending messages, which are delivered anyway, unless the routes are ones
-        # that the consumer does not subscribe to.
-        last = int(
-            ledger.last_position if is_subscribed == {0} else consumer.highest_settled_position
-        )
+        # Stop once only pending messages follow, which are delivered anyway. That never holds on a
+        # route that the consumer lacks, nor before it got one.
+        routes = tuple(request.routes) or consumer.settings.routes
+        missed = consumer.last_unsubscribed_on(ledger.route_bitmask_for_paths(routes))
+        last = max(consumer.highest_settled_position, missed)
+        if is_subscribed == {0}:
+            last = ledger.last_position
         if request.until is not None:
             last = min(last, self._position_for_id_or_time(request.until) - 1)
         if last < 1:
             first, last = 2, 1  # an empty range
-        routes = tuple(request.routes) or consumer.settings.routes
         if request.rate:
             rate = normalize_rate_unit(request.rate)
         else:

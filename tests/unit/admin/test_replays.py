@@ -221,6 +221,19 @@ def test_messages_of_unsubscribed_or_later_added_routes_count_as_new(replays, cl
     assert "may receive up to 13 messages for the first time" in warnings[0]
 
 
+@pytest.mark.parametrize("order", ["none", "all"])
+def test_pending_message_hides_no_later_one_of_an_added_route(replays, cluster, order):
+    own = msgspec.structs.replace(REST_API, name="other", routes=("/other",), order=order)
+    define(cluster, own, routes=(OTHER,))
+    for route in (2, 1, 1):
+        cluster.post("a", route=route)
+        cluster.run(0.1)
+    define(cluster, msgspec.structs.replace(own, routes=("/leads", "/other")))
+    figures, warnings = risks(replays, "other", routes=("/leads",))
+    assert figures[0] == 15
+    assert any("has pending messages" in each for each in warnings) == (order == "all")
+
+
 def test_later_messages_are_counted_on_a_route_that_a_members_file_keeps(replays, cluster):
     define(cluster, msgspec.structs.replace(REST_API, routes=("/other",)), routes=(OTHER,))
     ledger = replays.engine.ledger

@@ -112,7 +112,7 @@ def _undone_restrictions(configuration: Configuration, ledger: Ledger) -> Iterat
     in_force = consumers_in_force(ledger)
     for name in sorted(in_force.keys() - listed):
         discards = is_void(decode_consumer(in_force[name]))
-        effect = "discards its messages, by the url `void:`" if discards else "delivers to it"
+        effect = "discards its messages (`void:`)" if discards else "delivers to it"
         yield (
             f"consumer {name} is not in the file, but the new cluster {effect}. If it was changed or removed "
             f"since, repeat that `crowd consumer apply`, or run `crowd consumer remove {name}`, BEFORE traffic returns"
@@ -187,7 +187,7 @@ def report_definitions(
             "on the routes of a consumer that was removed, or whose table differs in more than the pace. "
             "If the data's definitions are current, copy them from `crowd consumer show NAME` into the file, or apply them again. "
             "To apply a table before the first delivery, edit it before you start the node; "
-            "one that undoes a command, or takes a route and changes the destination, still needs that command."
+            "one that undoes a command, or takes a route and changes the destination, still needs `crowd consumer apply`."
         )
     if differences and is_served_file(configuration, ledger):
         report(

@@ -200,13 +200,13 @@ class BacklogLoader:
             if is_corrupt:
                 self.load_from_s = now_s + REPAIR_WAIT_S
             pending = pending[: len(keys)]
-        if left := self._left_to_original(pending):
+        if left := self._still_pending_for_original(pending):
             filtered_out = sorted({*filtered_out, *left})
         self._scheduler.enqueue_messages(pending, keys, filtered_out, now_s)
         if filtered_out:
             self._reporter.schedule_proposal(now_s)
 
-    def _left_to_original(self, positions: Sequence[Position]) -> list[Position]:
+    def _still_pending_for_original(self, positions: Sequence[Position]) -> list[Position]:
         """Return a replay's messages that its consumer has yet to send. They could overtake their key."""
         ledger = self._ledger
         name = ledger.consumers[self._consumer].replay_of

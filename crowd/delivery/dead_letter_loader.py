@@ -148,9 +148,10 @@ class DeadLetterLoader:
         self.scan_due_s = None if is_complete else self._scan_s
 
     def _find_held_letters(self) -> Iterator[tuple[int, int]]:
-        """Yield each replayed letter of a blocked key with an earlier message's letter that it waits for.
+        """Yield (replayed dead letter, the dead letter that it must wait for), by number.
 
-        That one has failed since, as its higher number shows. An operator may skip an older failure.
+        It waits for an earlier message of its key that has a higher number, and so failed after it.
+        A lower number does not hold it, so that an operator can replay a later message alone.
         """
         queues, letters = self._scheduler.queue.key_queues, self._ledger.dead_letters
         if queues is None or not self._scheduler.settings.dead_letters_block:

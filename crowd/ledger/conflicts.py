@@ -63,7 +63,7 @@ class ConflictTable:
         return self.is_digest_overridden(digest_consumer(table))
 
     def is_unconfirmed(self, consumer: str) -> bool:
-        """Return whether a command from before a restore or recovery had the last word on a consumer."""
+        """Return whether a command from before a restore or recovery overrode a consumer's table, and nothing has defined it since."""
         return consumer_label(consumer) in self._revisions.commands.unconfirmed
 
     def overridden_labels(self) -> set[str]:
@@ -73,7 +73,7 @@ class ConflictTable:
         return labels | self._revisions.commands.unconfirmed
 
     def on_restored(self) -> None:
-        """Call while the old members' files are known."""
+        """Mark the overridden consumers as unconfirmed. Call it before the old members are forgotten."""
         self._revisions.commands.unconfirmed = self.overridden_labels()
 
     def on_decided(self, consumer: str) -> None:

@@ -408,7 +408,7 @@ DELIVERY = (
     ),
     Mutation(
         "a replay sends pending messages", "a replay overtakes no failing or blocked key",
-        "crowd/delivery/backlog_loader.py", "if left := self._left_to_original(pending):", "if left := ():",
+        "crowd/delivery/backlog_loader.py", "if left := self._still_pending_for_original(pending):", "if left := ():",
         profile="replays", seeds=100,
     ),
     Mutation(

@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from crowd.admin.ops.final_outcomes import explain_settlement
 from crowd.admin.ops.why import MessageDeliveryExplainer
 from crowd.config.loader import from_text
 from crowd.delivery.destinations.void import DiscardingSender
 from crowd.delivery.scheduling.attempt_history import AttemptHistory, AttemptRecord, count_attempts
-from crowd.model.command import PauseOrResumeConsumer, RemoveConsumer, ReplayDeadLetters
+from crowd.model.command import (
+    NO_FILE_HASH,
+    ApplyConfig,
+    PauseOrResumeConsumer,
+    RemoveConsumer,
+    ReplayDeadLetters,
+)
+from tests.unit.delivery.rig import stored
 from tests.unit.waiting.test_results_table import AUDIT, Site, response
 
 
@@ -20,13 +28,13 @@ def site():
     )
 
 
-def explain_after(site, *commands):
+def explain_after(site, *commands, position=1):
     for each in commands:
         assert site.leader.try_propose(each)
     site.cluster.run(3)
     dispatcher, found = site.dispatchers[site.cluster.leader], []
     explainer = MessageDeliveryExplainer(site.cluster.clock, site.leader, dispatcher, None)
-    explainer.explain_delivery_locally(1).addBoth(found.append)
+    explainer.explain_delivery_locally(position).addBoth(found.append)
     return next(each for each in found[0]["consumers"] if each["name"] == "api")
 
 
@@ -44,6 +52,19 @@ def test_removed_consumers_message_is_not_dead_during_its_replay(site):
         site, PauseOrResumeConsumer(audit, "pause"), ReplayDeadLetters(audit, (1,))
     )
     assert (found["state"], found["why"]) == ("retrying", "an operator paused audit")
+
+
+def test_dead_letter_of_a_blocked_key_names_the_first_one(site):
+    ledger = site.leader.ledger
+    site.cluster.post(site.cluster.leader, stored(b"ink", b"/orders"), ledger.route_id("/orders"))
+    api = ledger.consumers[ledger.consumer_id("api")].definition
+    blocking = ApplyConfig("a", NO_FILE_HASH, (), (replace(api, order="all", on_dead="hold"),))
+    hint = f"begin with the earlier dead letter of message {ledger.ids.id_for_position(1)}"
+    assert hint not in explain_after(site, position=2)["do"]
+    assert site.leader.try_propose(blocking)
+    site.cluster.run(5)  # the new pipeline reads the keys after its delay
+    assert hint in explain_after(site, position=2)["do"]
+    assert hint not in explain_after(site)["do"]
 
 
 def test_count_includes_the_attempts_whose_records_were_evicted():

@@ -298,6 +298,11 @@ class ConsumerSettings(ServiceSettings, frozen=True, kw_only=True):
         """Whether this is a temporary consumer that redelivers another's messages."""
         return self.replay.of is not None
 
+    @property
+    def dead_letters_block(self) -> bool:
+        """Whether a dead letter holds back the later messages of its ordering key."""
+        return self.on_dead_letter == "block" and self.order != "none"
+
     def require_supported(self) -> None:
         """Raise ValueError if a newer version wrote an option that this one cannot apply.
 

@@ -42,7 +42,7 @@ def reason_to_delay_start(new: Consumer, ledger: LedgerQueries) -> str:
 def would_deadlock_replay(owner: Consumer, recipient: Consumer, ledger: LedgerQueries) -> bool:
     """Return whether `recipient` would wait for a dead letter of `owner` that only it can deliver."""
     return (
-        owner.settings.on_dead_letter == "block"
+        owner.settings.dead_letters_block
         and shares_order(owner.settings, recipient.settings)
         and _may_wait(recipient, owner)
         and replaces(recipient, owner, ledger)
@@ -63,12 +63,10 @@ def _unfinished(old: Consumer, new: Consumer, ledger: LedgerQueries) -> str:
         return ""
     # `would_deadlock_replay` prevents this, but an older member does not.
     queued = (x for x in ledger.dead_letters.oldest_entries(new.id) if x.consumer == old.id)
-    if old.settings.on_dead_letter == "block" and (letter := next(queued, None)):
+    if old.settings.dead_letters_block and (letter := next(queued, None)):
         return f"is blocked by a dead letter that was replayed to {new.settings.name}; run `crowd dlq replay {letter.number}` without --to"
     if old.watermark < new.from_position:
         return f"must first deliver its earlier messages; if those fail, correct the table from `crowd consumer show {name}` with `crowd consumer apply`"
-    if old.settings.on_dead_letter == "block" and ledger.dead_letters.dead_letter_numbers_of(
-        old.id, 0, 1
-    ):
+    if old.settings.dead_letters_block and ledger.dead_letters.dead_letter_numbers_of(old.id, 0, 1):
         return f"dead letters that block a key; replay or purge those of {name}"
     return ""

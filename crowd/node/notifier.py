@@ -303,8 +303,7 @@ class WebhookNotifier:
         ledger = self._engine.ledger
         return any(
             each.settings.name == name
-            and each.settings.on_dead_letter == "block"
-            and each.settings.order != "none"
+            and each.settings.dead_letters_block
             and ledger.pending_message_count(each.id)
             and any(ledger.dead_letters.counts_by_state(each.id).values())
             for each in ledger.consumers.values()

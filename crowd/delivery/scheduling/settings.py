@@ -49,7 +49,7 @@ class SchedulerSettings(msgspec.Struct, frozen=True):
             settings.breaker,
             settings.on_status,
             order,
-            settings.on_dead_letter == "block",
+            settings.dead_letters_block,
             batch,
             settings.idempotent,
             settings.burst_concurrency,

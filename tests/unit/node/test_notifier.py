@@ -42,7 +42,7 @@ class Pipeline:
 
     def __init__(self, name):
         self.consumer, self.is_replay = 1, False
-        self.settings = SimpleNamespace(name=name, order="all", on_dead_letter="continue")
+        self.settings = SimpleNamespace(name=name, dead_letters_block=False)
         self.scheduler = SimpleNamespace(
             queue=SimpleNamespace(is_blocked_by_dead_letter=False),
             breaker=SimpleNamespace(is_open=False, since_s=0.0),
@@ -222,7 +222,7 @@ def test_new_dead_letters_are_notified_once_until_they_stop():
 def test_blocking_dead_letter_is_not_over_while_messages_wait():
     """It is old or is being replayed, so it is not a new one."""
     node = Node()
-    queue, node.pipeline.settings.on_dead_letter = node.pipeline.scheduler.queue, "block"
+    queue, node.pipeline.settings.dead_letters_block = node.pipeline.scheduler.queue, True
     queue.is_blocked_by_dead_letter = True
     node.pass_s(DEBOUNCE_S + 2)
     assert "messages wait for a dead letter" in node.answer()[0]["text"]

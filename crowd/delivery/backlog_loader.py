@@ -14,7 +14,7 @@ from twisted.logger import Logger
 
 from crowd.delivery.message_reader import LONG_WORK_S, REPAIR_WAIT_S
 from crowd.delivery.replaced_consumers import reason_to_delay_start
-from crowd.delivery.replay_barrier import BARRIER_POLL_S, SameKeyReplayBarrier
+from crowd.delivery.replay_barrier import BARRIER_POLL_S, SameKeyReplayBarrier, awaited_original
 from crowd.delivery.replay_filter import SCAN_EVERY_S, SCAN_MESSAGES_MAX
 
 if TYPE_CHECKING:
@@ -67,11 +67,11 @@ class BacklogLoader:
         self._may_start = False  # once true, that consumer no longer matters
         self._earlier_results_index = 0
         self._barrier: SameKeyReplayBarrier | None = None
-        settings, order = parts.settings(), parts.scheduler.settings.order
-        if order.is_ordered and not settings.is_replay:
+        order = parts.scheduler.settings.order
+        if order.is_ordered:
             key_reader = parts.reader if order.key_depends_on_content else None
-            self._barrier = SameKeyReplayBarrier(settings.name, parts.ledger, key_reader)
-            parts.scheduler.queue.replay_blocking_key = self._barrier.find_replay_with_pending_key
+            self._barrier = SameKeyReplayBarrier(parts.consumer, parts.ledger, key_reader)
+            parts.scheduler.queue.replay_barrier = self._barrier.must_wait
 
     # --- Delays ---
 
@@ -126,7 +126,7 @@ class BacklogLoader:
         reader, letters, self.had_long_poll = self._reader, self._dead_letters, False
         had_long_key_read, reader.key_work = reader.has_read_keys_for_long, 0
         if self._barrier is not None:
-            self._barrier.read_ordering_keys_of_replays()
+            self._barrier.read_ordering_keys()
             self._scheduler.queue.requeue_messages_blocked_by_replay()
         if letters.has_unread_keys and now_s >= self.load_from_s:
             was_cut_short = letters.hold_messages_behind_dead_letters()
@@ -208,8 +208,5 @@ class BacklogLoader:
 
     def _still_pending_for_original(self, positions: Sequence[Position]) -> list[Position]:
         """Return a replay's messages that its consumer has yet to send. They could overtake their key."""
-        ledger = self._ledger
-        name = ledger.consumers[self._consumer].replay_of
-        if name is None or (original := ledger.consumer_id(name)) is None:
-            return []
-        return [each for each in positions if not ledger.is_settled(original, each)]
+        original = awaited_original(self._ledger.consumers[self._consumer], self._ledger)
+        return [] if original is None else [x for x in positions if not original.is_settled(x)]

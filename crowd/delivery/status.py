@@ -25,6 +25,11 @@ if TYPE_CHECKING:
     from crowd.delivery.scheduling.outcome import AttemptResult
     from crowd.ledger.queries import LedgerQueries
 
+AWAITS_BACKLOG: Final = (
+    "waiting for its consumer's earlier pending messages with the same ordering keys"
+)
+"""The `DeliveryProgress.held` of a replay whose next messages all wait for those."""
+
 _OLD_RESPONSE: Final = re.compile(r"answered ([0-9]{1,3})")
 
 
@@ -159,6 +164,9 @@ def _add_pipeline_stats_to_progress(
     scheduler, stats, activity = pipeline.scheduler, pipeline.stats, pipeline.stats.activity
     reason, until_s = scheduler.suspension_reason_and_end_s(now_s)
     next_s = scheduler.next_due_s()
+    is_idle = next_s is None and not (reason or scheduler.in_flight_count)
+    if is_idle and pipeline.is_replay and scheduler.queue.replay_blocked:
+        reason = AWAITS_BACKLOG
     recent = tuple((describe_result(each.result), now_s - each.at_s) for each in activity.attempts)
     failures = [each.result for each in activity.attempts if not each.is_delivered]
     cause, advice = (

@@ -95,8 +95,7 @@ def _message_specific_wait_reason(
         why = f"delivery to {name} failed, and {scheduler.overflow.reason}"
         return WaitReason("no_room", why, scheduler.overflow.advice)
     if message.queue_position in scheduler.queue.replay_blocked:
-        why = f"a replay to {name} must first deliver earlier messages with the same ordering key"
-        return WaitReason("key", why, "Wait for the replay, or cancel it: see `crowd replay list`")
+        return _replay_barrier_wait_reason(name, pipeline.settings.replay.of)
     if reason := _blocked_key_wait_reason(pipeline, message.queue_position, ids):
         return reason
     retry = scheduler.retry_state_of(message.queue_position)
@@ -107,6 +106,14 @@ def _message_specific_wait_reason(
             "letter", f"this dead letter is queued for redelivery to {name}", NO_ACTION
         )
     return None
+
+
+def _replay_barrier_wait_reason(name: str, replay_of: str | None) -> WaitReason:
+    if replay_of is not None:
+        why = f"{replay_of} must first deliver earlier messages with the same ordering key"
+        return WaitReason("key", why, f"See `crowd consumer show {replay_of}`")
+    why = f"a replay to {name} must first deliver earlier messages with the same ordering key"
+    return WaitReason("key", why, "Wait for the replay, or cancel it: see `crowd replay list`")
 
 
 def _blocked_key_wait_reason(

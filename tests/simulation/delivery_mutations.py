@@ -378,7 +378,7 @@ DELIVERY = (
         "enable hold without loading keys",
         "existing dead letters block their keys once on_dead = hold is set",
         "crowd/delivery/pipeline.py",
-        " and not (starts_blocking and self.scheduler.settings.order.is_ordered)\n", "\n",
+        " and not starts_blocking\n", "\n",
         profile="ordering", seeds=300,
     ),
     Mutation(
@@ -410,6 +410,16 @@ DELIVERY = (
         "a replay sends pending messages", "a replay overtakes no failing or blocked key",
         "crowd/delivery/backlog_loader.py", "if left := self._still_pending_for_original(pending):", "if left := ():",
         profile="replays", seeds=100,
+    ),
+    Mutation(
+        "a replay overtakes the backlog", "a replay waits for earlier pending messages of its key",
+        "crowd/delivery/replay_barrier.py", " or other.settings.name == self._replay.of", "",
+        profile="replay-gaps", seeds=100,
+    ),
+    Mutation(
+        "the backlog waits for a whole replay", "a replay and a backlog do not deadlock",
+        "crowd/delivery/replay_barrier.py", "ledger.last_position if position is None else position", "ledger.last_position",
+        profile="replay-gaps", seeds=100,
     ),
     Mutation(
         "queue blocking letters as messages", "only pending messages wait behind an ordering key",

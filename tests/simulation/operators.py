@@ -344,6 +344,7 @@ class Operators:
         if action == "replay" and self._cluster.plan.profile in {
             "bugs",
             "filters",
+            "replay-gaps",
             "resends",
             COMBINED,
         }:

@@ -214,6 +214,10 @@ FAMILIES = {
         "consumer-poison", "consumer-refusing", "consumer-block", "consumer-order", "letters-replay",
         "letter-replay", "kill", "restart",
     ),
+    "replay-gaps": (
+        "consumer-poison", "consumer-failing", "consumer-pause", "consumer-filter", "letters-replay",
+        "messages-erase", "kill", "restart",
+    ),
     "retries": (
         "consumer-failing", "consumer-gone", "consumer-barring", "consumer-poison", "consumer-alike",
         "consumer-halved", "consumer-slow", "consumer-degraded", "kill", "cut-off", "restart",
@@ -320,6 +324,7 @@ BIASED_PROFILES = ("letters", "ordering", "retries", "retry-now", "poison", "ren
 """Targeted profiles that also bias the consumers' settings."""
 TARGETED_PROFILES = (
     "blocked",
+    "replay-gaps",
     "bugs",
     "bulk",
     "copies",
@@ -354,6 +359,8 @@ IMPATIENT = {
     "customized_share": 0.0,
 }
 """Many producers that soon retry on another node, and several consumers without restrictions."""
+GAPS = {"consumers": 1, "customized_share": 0.0, "retention_us": 20_000_000}
+"""One consumer without restrictions, whose messages can all be replayed."""
 BOOTSTRAP_S = 1.5
 DAY_US = 86_400 * 10**6
 
@@ -399,6 +406,8 @@ def make_plan(seed, *, profile=None, size=None):
         ]
     if profile == "blocked":
         faults += _replays_after_blocking(rng, names)
+    if profile == "replay-gaps":
+        faults += _replays_into_a_filtered_backlog(rng, names)
     if profile == "rejections":
         faults = [*faults[:3], *_rejections_during_faults(rng, names)]
     if profile == "filters":
@@ -445,7 +454,9 @@ def make_plan(seed, *, profile=None, size=None):
         return _with_files(plan, rng)
     if profile == "bulk":
         return _with_large_bulk_requests(plan, rng)
-    overrides = {"low-bandwidth": THIN, "rejections": IMPATIENT}.get(profile, {})
+    overrides = {"low-bandwidth": THIN, "rejections": IMPATIENT, "replay-gaps": GAPS}.get(
+        profile, {}
+    )
     return msgspec.structs.replace(plan, **overrides)
 
 
@@ -500,6 +511,20 @@ def _replays_after_blocking(rng, names):
     return [
         msgspec.structs.replace(_draw(rng, kind, names, at_s), draw=draw, power=False)
         for kind, at_s in zip(steps, times, strict=True)
+    ]
+
+
+def _replays_into_a_filtered_backlog(rng, names):
+    """Return faults that leave an ordered consumer's backlog with gaps, and replay it with another filter."""
+    steps = (
+        ("consumer-order", 1.5), ("consumer-filter", 2.0), ("consumer-gone", 2.5), ("consumer-filter", 6.0),
+        ("consumer-replay", 6.3), ("consumer-replay", 8.0),
+    )  # fmt: skip
+    return [
+        msgspec.structs.replace(
+            _draw(rng, kind, names, at_s), for_s=5.0, power=kind == "consumer-gone"
+        )
+        for kind, at_s in steps
     ]
 
 

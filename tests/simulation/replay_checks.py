@@ -61,7 +61,7 @@ class PeriodsAreReplayed(Check):
 
 
 class ReplaysKeepOrder(Check):
-    """An ordered consumer gets no message while a replay still has to send one with the same key."""
+    """Neither an ordered consumer nor its replay sends a message before the other's earlier ones of its key."""
 
     def __init__(self, checks):
         super().__init__(checks)
@@ -78,11 +78,15 @@ class ReplaysKeepOrder(Check):
         if order == "none" or request.letter:
             return
         ledger = request.process.engine.ledger
-        keys = {key_of(order, message) for message, _ in request.items} - {None}
-        for number, known in ledger.consumers.items():
-            for position in (
-                ledger.pending_positions(number, 0, 1_000) if known.replay_of == name else ()
-            ):
-                if self._key(order, position) in keys:
-                    self.fail(f"{name} gets {request.positions} before the replay of {position}")
+        of = ledger.consumers[request.consumer].replay_of
+        position_of = {self._key(order, position): position for position in request.positions}
+        position_of.pop(None, None)
+        for number, other in ledger.consumers.items():
+            if other.replay_of != name and other.definition.name != of:
+                continue
+            for position in ledger.pending_positions(number, 0, 1_000):
+                if position <= position_of.get(self._key(order, position), 0):
+                    self.fail(
+                        f"{name} sends {request.positions} before {other.definition.name} has settled {position}"
+                    )
                     return

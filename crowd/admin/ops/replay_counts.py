@@ -74,9 +74,7 @@ class ReplayCounter:
             is_ordered=consumer.settings.order != "none",
             keeps_first_copy=keeps_first_copy(consumer.settings),
             discards=is_void(consumer.settings),
-            follows_pending=any(
-                x <= self._last for x in consumer.pending_positions(consumer.watermark, 1)
-            ),
+            omits_blocking_letter=self._omits_blocking_letter(),
             is_truncated=is_truncated,
             has_filter=replay.message_filter is not None,
             only_filtered=self._only_filtered,
@@ -93,6 +91,17 @@ class ReplayCounter:
     @property
     def _requested_start(self) -> int:
         return self._ledger.resolve_start_position(self._replay.from_) + 1
+
+    def _omits_blocking_letter(self) -> bool:
+        consumer, letters = self._consumer, self._ledger.dead_letters
+        if not consumer.settings.dead_letters_block:
+            return False
+        replay = self._ledger.build_unregistered_consumer(encode_consumer(self._replay))
+        has_text = self._replay.replay.text is not None
+        return any(
+            position < self._last and (has_text or replay.is_settled(position))
+            for position in letters.undelivered_positions(consumer.id)
+        )
 
     def _count_by_novelty(self, *, is_foreign: bool) -> tuple[int, int, int]:
         """Return how many messages are new to the consumer, may be new, and were its own."""

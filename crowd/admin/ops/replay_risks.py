@@ -97,8 +97,8 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
     """Whether the destination is a table, in which a replay changes no row."""
     discards: bool = False
     """Whether the destination is ``void:``."""
-    follows_pending: bool = False
-    """Whether a message that is pending for the consumer precedes the last replayed one."""
+    omits_blocking_letter: bool = False
+    """Whether it leaves out a dead letter that blocks its key, and precedes the last replayed message."""
 
     def format_warnings(self, consumer_name: str) -> list[str]:
         if self.discards:
@@ -147,12 +147,12 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
                 f"This can overwrite newer state or recreate deleted resources: the replay leaves out {left_out} "
                 f"that {consumer_name} has already received. To avoid that, replay all of its messages up to now."
             )
-        # Only a message that the consumer did not get can be settled behind a pending one of its key.
+        # Only a message that the consumer did not get can be settled behind a dead letter that blocks its key.
         fills_gaps = self.only_filtered or self.once_filtered or self.maybe_new or self.new
-        if self.is_ordered and self.follows_pending and fills_gaps and not self.keeps_first_copy:
+        if self.omits_blocking_letter and fills_gaps and not self.keeps_first_copy:
             found.append(
-                f"{consumer_name} has pending messages, which it gets after the replay, so they can overwrite newer "
-                "replayed ones. To avoid that, wait until they are delivered."
+                f"The replay can overtake earlier dead letters of {consumer_name} that block their keys. To keep "
+                f"the order, first replay or purge those: see `crowd dlq list --consumer {consumer_name}`."
             )
         if self.keeps_first_copy:
             found.append(

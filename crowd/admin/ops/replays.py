@@ -24,6 +24,7 @@ from crowd.config import options
 from crowd.config.codec import decode_consumer, encode_consumer
 from crowd.config.replays import NAME_INFIX, build_replay_consumer
 from crowd.config.schema import TEXT_MAX
+from crowd.delivery.status import AWAITS_BACKLOG, DeliveryProgress
 from crowd.model.command import (
     NO_FILE_HASH,
     ApplyConfig,
@@ -43,7 +44,6 @@ if TYPE_CHECKING:
     from crowd.admin.ops.proposals import OperatorCommandProposer
     from crowd.admin.ops.search_manager import SearchManager
     from crowd.config.settings import ConsumerSettings
-    from crowd.delivery.status import DeliveryProgress
     from crowd.ledger import Consumer
     from crowd.replica.engine import RaftEngine
 
@@ -382,7 +382,9 @@ class ReplayAdmin:
         self, replay: Consumer, progress: DeliveryProgress | None
     ) -> dict[str, Any]:
         troubles = list(progress.troubles.values()) if progress is not None else []
-        if progress is not None and progress.breaker != "closed":
+        if progress is not None and (
+            progress.breaker != "closed" or progress.held == AWAITS_BACKLOG
+        ):
             troubles.append(progress.held)
         state = "done" if not replay.backlog else "paused" if replay.paused else "replaying"
         messages, per_s = replay.total_count - replay.skipped, progress.per_s if progress else 0.0

@@ -350,8 +350,12 @@ def pause_resume_or_cancel_replay(
 def _warn_if_consumer_is_paused(endpoint: AdminEndpoint, replay: str) -> None:
     name = original_name(replay)
     with suppress(AdminClientError):  # this must not make a finished change fail
-        if any(x["name"] == name and x["paused"] for x in fetch_consumers_from_node(endpoint)):
-            print_error(f"warning: consumer {name} is paused, but its replay now delivers to it")
+        for each in fetch_consumers_from_node(endpoint):
+            if each["name"] == name and each["paused"]:
+                order = ", regardless of earlier pending messages" if each["backlog"] else ""
+                print_error(
+                    f"warning: consumer {name} is paused, but its replay now delivers to it{order}"
+                )
 
 
 def _report_cancellation(name: str, response: JsonObject) -> None:

@@ -267,6 +267,10 @@ class OrderingKeyQueues:
         key = self._key_of.get(position)
         return key is not None and bool(self._queues[key])
 
+    def first_behind_head(self, key: bytes) -> Position | None:
+        queue = self._queues.get(key)
+        return queue[0] if queue else None
+
     def is_head(self, position: Position) -> bool:
         return position in self._key_of
 

@@ -149,8 +149,8 @@ class PendingMessageQueue:
         self.dead_letter_order = DeadLetterQueuesByOrderingKey() if order.is_ordered else None
         self.blocking: set[Position] = set()
         """Dead-lettered messages that block their keys. Each is a head of its key's queue."""
-        self.replay_blocking_key: Callable[[bytes], object] | None = None
-        """Returns a true value for an ordering key whose messages must wait for a replay."""
+        self.replay_barrier: Callable[[bytes, Position | None], bool] | None = None
+        """`crowd.delivery.replay_barrier.SameKeyReplayBarrier.must_wait`, if the consumer is ordered."""
         self.replay_blocked: dict[Position, PendingMessage] = {}  # least recently examined first
         # Load in full portions: a single free slot is not worth a query.
         self._load_size = READ_MAX if order.key_depends_on_content else FRESH_MAX
@@ -328,11 +328,17 @@ class PendingMessageQueue:
         self.unblock_ordered_successors((position,))
 
     def must_wait_for_replay_of_key(self, position: Position) -> bool:
-        key, blocking_replay = self.ordering_key_of(position), self.replay_blocking_key
-        return key is not None and blocking_replay is not None and bool(blocking_replay(key))
+        """Return whether a message must follow one of a replay or, in a replay, one of its consumer.
+
+        A dead letter takes the place of the message that it may block, for which a replay can wait.
+        """
+        key, queues = self.ordering_key_of(position), self.key_queues
+        if key is None or queues is None or self.replay_barrier is None:
+            return False
+        return self.replay_barrier(key, position if position > 0 else queues.first_behind_head(key))
 
     def requeue_messages_blocked_by_replay(self) -> None:
-        """Requeue messages that no longer wait for a replay to send their ordering key first.
+        """Requeue the messages that no longer wait at the replay barrier.
 
         One call examines at most `UNBLOCK_MAX` messages.
         """

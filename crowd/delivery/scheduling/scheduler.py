@@ -431,12 +431,10 @@ class DeliveryScheduler:
     def _defer_if_ordering_key_busy(self, message: PendingMessage) -> bool:
         """Set a message aside, and return True, if another with its ordering key must go first.
 
-        The other message is either in flight or still to be sent by a replay.
+        The other message is in flight, or still to be sent by a replay or by this replay's consumer.
         """
         queue = self.queue
-        if queue.replay_blocking_key is not None and queue.must_wait_for_replay_of_key(
-            message.position
-        ):
+        if queue.replay_barrier is not None and queue.must_wait_for_replay_of_key(message.position):
             queue.replay_blocked[message.position] = message
             return True
         key = queue.ordering_key_of(message.position) if queue.loaded_dead_letters else None

@@ -221,17 +221,23 @@ def test_messages_of_unsubscribed_or_later_added_routes_count_as_new(replays, cl
     assert "may receive up to 13 messages for the first time" in warnings[0]
 
 
-@pytest.mark.parametrize("order", ["none", "all"])
-def test_pending_message_hides_no_later_one_of_an_added_route(replays, cluster, order):
-    own = msgspec.structs.replace(REST_API, name="other", routes=("/other",), order=order)
+@pytest.mark.parametrize("on_dead", [None, "release", "hold"])
+def test_undelivered_message_hides_no_later_one_of_an_added_route(replays, cluster, on_dead):
+    own = msgspec.structs.replace(REST_API, name="other", routes=("/other",), order="all")
+    own = msgspec.structs.replace(own, on_dead=on_dead or "hold")
     define(cluster, own, routes=(OTHER,))
     for route in (2, 1, 1):
         cluster.post("a", route=route)
         cluster.run(0.1)
     define(cluster, msgspec.structs.replace(own, routes=("/leads", "/other")))
+    if on_dead:
+        other = replays.engine.ledger.consumer_id("other")
+        first = replays.engine.ledger.pending_positions(other, 0, 1)[0]
+        replays.engine.try_propose(CreateDeadLetters(other, (dead_letter_payload(first),)))
+        cluster.run(1)
     figures, warnings = risks(replays, "other", routes=("/leads",))
     assert figures[0] == 15
-    assert any("has pending messages" in each for each in warnings) == (order == "all")
+    assert any("block their keys" in each for each in warnings) == (on_dead == "hold")
 
 
 def test_later_messages_are_counted_on_a_route_that_a_members_file_keeps(replays, cluster):

@@ -1,16 +1,21 @@
-"""While a period is replayed to an ordered consumer, each key's new messages wait for its old ones."""
+"""While a period is replayed to an ordered consumer, each key's messages go in log order."""
 
 from __future__ import annotations
+
+from itertools import groupby
 
 import pytest
 
 from crowd.config.replays import build_replay_consumer
 from crowd.delivery import replay_barrier
 from crowd.delivery.scheduling.outcome import ConsumerResponse
+from crowd.delivery.status import AWAITS_BACKLOG
 from crowd.model.command import (
     EraseMessages,
+    MarkMessagesDelivered,
     PauseOrResumeConsumer,
     RemoveConsumer,
+    ReplayDeadLetters,
     UpgradeLogFormat,
 )
 from crowd.model.definition import BatchLimits
@@ -114,3 +119,85 @@ def test_replay_leaves_pending_messages_to_their_consumer(text):
     node.respond = lambda *_: OK
     node.pass_s(120)
     assert node.bodies("c")[-3:] == [b"v1", b"v3", b"v5"]
+
+
+class Gaps:
+    """Versions 1 to 6 of one key. The odd ones were skipped, and the even ones are pending."""
+
+    def __init__(self, **more):
+        self.definition = consumer("c", **{"order": "path", **more})
+        self.cluster = Cluster(self.definition)
+        self.cluster.accept(*(stored(b"%d" % n, b"/a") for n in range(1, 7)))
+        self.cluster.append(MarkMessagesDelivered(1, ((1, 1), (3, 3), (5, 5))))
+        self.result = OK
+        self.lead()
+
+    def lead(self):
+        self.node = Node(self.cluster, respond=self.respond)
+        self.node.dispatcher.start_delivering()
+
+    def respond(self, _, message, __):
+        return OK if self.result is OK or message.body != b"2" else self.result
+
+    def replay(self, first=1):
+        self.cluster.define(build_replay_consumer(self.definition, "c-replay", (), "5/s", first, 5))
+
+    @property
+    def versions(self):
+        """The attempted versions, without immediate repetitions."""
+        return [key for key, _ in groupby(int(x.body) for _, x, _ in self.node.attempts)]
+
+    @property
+    def held(self):
+        return next(
+            x.held for x in self.node.dispatcher.progress_of_consumers() if x.consumer == REPLAY
+        )
+
+
+@pytest.mark.parametrize(
+    "more", [{}, {"order": "all"}, {"batch": BatchLimits("ndjson", 4, linger_us=0)}]
+)
+@pytest.mark.parametrize("positions_max", [1, 100])
+def test_replay_and_backlog_are_merged_by_position(monkeypatch, more, positions_max):
+    monkeypatch.setattr(replay_barrier, "POSITIONS_MAX", positions_max)
+    monkeypatch.setattr(replay_barrier, "READ_MAX", positions_max)
+    state = Gaps(**more)
+    state.replay()
+    state.node.pass_s(10)
+    assert state.versions == [1, 2, 3, 4, 5, 6]
+    assert state.node.bodies("c-replay") == [b"1", b"3", b"5"]
+
+
+def test_replay_waits_for_a_failing_message_before_its_range_and_says_so():
+    state = Gaps()
+    state.result = ConsumerResponse(503)
+    state.replay(first=3)
+    state.node.pass_s(10)
+    assert (state.versions, state.held) == ([2], AWAITS_BACKLOG)
+    state.node.dispatcher.stop_delivering()
+    state.result = OK
+    state.lead()
+    state.node.pass_s(120)
+    assert state.versions == [2, 3, 4, 5, 6]
+
+
+def test_blocking_dead_letter_does_not_wait_for_the_replay_that_waits_behind_it():
+    state = Gaps(on_dead="hold")
+    state.result = ConsumerResponse(400)
+    state.node.pass_s(5)
+    state.replay(first=5)
+    state.node.pass_s(5)
+    assert (state.versions, state.held) == ([2], AWAITS_BACKLOG)
+    state.result = OK
+    state.cluster.append(ReplayDeadLetters(1, (1,)))
+    state.node.pass_s(10)
+    assert state.versions == [2, 4, 5, 6]
+
+
+def test_replay_to_a_paused_consumer_sends_its_whole_range():
+    state = Gaps()
+    state.cluster.append(PauseOrResumeConsumer(1, "pause"))
+    state.replay()
+    state.cluster.append(PauseOrResumeConsumer(REPLAY, "resume"))
+    state.node.pass_s(10)
+    assert state.versions == [1, 2, 3, 4, 5]

@@ -47,7 +47,7 @@ def disturb(scheduler, rng, now_s):
     elif event == 4:
         scheduler.rate = AttemptRateLimiter.from_text("3/s", now_s)
     elif event == 5 and queue.key_queues is not None:
-        queue.replay_blocking_key = lambda key: key == b"0"
+        queue.replay_barrier = lambda key, _: key == b"0"
     elif event == 6 and queue.key_queues is None:
         scheduler.drop_skipped_messages(
             SkippedOrErasedMessages(queue.cursor)
@@ -74,7 +74,7 @@ def run_scheduler(seed, method):
             disturb(scheduler, rng, now_s)
         elif rng.random() < 0.1:
             scheduler.set_paused(now_s, paused=False)
-            scheduler.rate = queue.replay_blocking_key = None
+            scheduler.rate = queue.replay_barrier = None
             queue.requeue_messages_blocked_by_replay()
         if not queue.fresh:
             new = positions(queue.cursor + 1, queue.cursor + rng.randrange(9))

@@ -146,12 +146,11 @@ def _selector_warnings(configuration: Configuration, ledger: Ledger) -> Iterator
 
 def required_log_format(configuration: Configuration, ledger: Ledger) -> int:
     """Return the oldest format in which the new cluster drops nothing that the file promises."""
-    if is_served_file(configuration, ledger):
-        return 1  # it was overridden below format 5, and no later format can tell by what
     at_startup = _definitions_at_startup(configuration, ledger)
     stored = {each.path for each in configuration.routes}
     broken = [x for x in configuration.consumers if _is_broken(x, at_startup.get(x.name), stored)]
-    if ledger.conflicts.overridden_labels() & {consumer_label(each.name) for each in broken}:
+    overridden = ledger.conflicts.overridden_labels() & {consumer_label(x.name) for x in broken}
+    if overridden or (broken and is_served_file(configuration, ledger)):
         return COMMAND_HISTORY_SINCE
     return REVISIONS_SINCE if broken else 1
 
@@ -181,18 +180,14 @@ def report_definitions(
                 "If the nodes lack that too, applying the table sends the backlog to its default."
             )
     if differences:
+        again = ", or apply them again" if ledger.conflicts.overridden_labels() else ""
         report(
             "The new cluster does not use these tables. If they are current, start the nodes and run "
             "`crowd consumer apply FILE` BEFORE traffic returns. Until then, a node may respond 503 "
             "on the routes of a consumer that was removed, or whose table differs in more than the pace. "
-            "If the data's definitions are current, copy them from `crowd consumer show NAME` into the file, or apply them again. "
+            f"If the data's definitions are current, copy them from `crowd consumer show NAME` into the file{again}. "
             "To apply a table before the first delivery, edit it before you start the node; "
             "one that undoes a command, or takes a route and changes the destination, still needs `crowd consumer apply`."
-        )
-    if differences and is_served_file(configuration, ledger):
-        report(
-            f"WARNING: in log format {ledger.format}, a node with this file may respond 200 meanwhile, and lose "
-            "the messages that only these tables would deliver."
         )
     if (log_format := required_log_format(configuration, ledger)) > ledger.format:
         report(

@@ -72,9 +72,15 @@ class ConflictTable:
         labels = {x for each in files for x, digest in each.tables if digest in self._overridden}
         return labels | self._revisions.commands.unconfirmed
 
-    def on_restored(self) -> None:
-        """Mark the overridden consumers as unconfirmed. Call it before the old members are forgotten."""
-        self._revisions.commands.unconfirmed = self.overridden_labels()
+    def on_restored(self, members: Iterable[str], consumers: Iterable[str]) -> None:
+        """Mark the overridden consumers as unconfirmed. Call it before the old members are forgotten.
+
+        `members` have logged a file. If that was below format 5, any of `consumers` may be overridden.
+        """
+        labels = self.overridden_labels()
+        if not self._revisions.files.keys() >= {*members}:
+            labels.update(map(consumer_label, consumers))
+        self._revisions.commands.unconfirmed = labels
 
     def on_decided(self, consumer: str) -> None:
         """Confirm a consumer that a command or file defines, or a command removes."""

@@ -635,7 +635,9 @@ class Ledger(LedgerQueries):
     def _replace_cluster_id_and_members(self, command: BootstrapFromExistingLog) -> None:
         """Replace the cluster's name, message id prefix and members after a restore or recovery."""
         if self.format >= COMMAND_HISTORY_SINCE:
-            self.conflicts.on_restored()
+            removed = (each.name for each in self.removed_consumers.values())
+            current = (each.definition.name for each in self.non_replay_consumers())
+            self.conflicts.on_restored(self.config_hash_by_node, (*current, *removed))
         for name in self.members:
             self._forget_member(name)
         assert self.tag is not None

@@ -78,7 +78,7 @@ class EditSelector:
         is_served = (
             self._record.has_file(own_hash)
             or (is_unchanged and is_served_file(configuration, ledger))
-            # A restore forgets the hashes, but raises the format unless the file had been served.
+            # A restore forgets the hashes, but raises the format if the file promises more. Up to 0.5.0, it did not for a served file.
             or (not hashes and ledger.format < REVISIONS_SINCE)
         )
         labels = {consumer_label(each.name) for each in configuration.consumers if is_served}

@@ -266,19 +266,19 @@ def test_only_a_conflicting_filter_raises_the_format(tmp_path, capsys, kind, log
 
 
 @pytest.mark.parametrize(
-    ("text", "commands", "is_raised"),
+    ("text", "commands", "log_format"),
     [
-        (shop('routes = ["/orders", "/old"]'), (), True),
-        (shop(""), (), True),
-        (shop().replace("//shop", "//moved"), (), True),
-        (shop('routes = ["/orders"]\nconcurrency = 3'), (RemoveConsumer(1, "drop"),), True),
-        (shop(), (RemoveConsumer(1, "drop"),), False),  # the command overrode this very file
+        (shop('routes = ["/orders", "/old"]'), (), 5),
+        (shop(""), (), 5),
+        (shop().replace("//shop", "//moved"), (), 5),
+        (shop('routes = ["/orders"]\nconcurrency = 3'), (RemoveConsumer(1, "drop"),), 5),
+        (shop(), (RemoveConsumer(1, "drop"),), 6),  # the command overrode this very file
     ],
 )
-def test_file_that_promises_more_raises_the_format(tmp_path, capsys, text, commands, is_raised):
+def test_file_that_promises_more_raises_the_format(tmp_path, capsys, text, commands, log_format):
     restore_shop(tmp_path, capsys, text, *commands)
     with OfflineNode(str(tmp_path / "a"), cluster="crowd", node="crowd") as node:
-        assert (node.replay_log().ledger.format == 5) == is_raised
+        assert node.replay_log().ledger.format == log_format
 
 
 @pytest.mark.parametrize(("path", "names"), [("/old", []), ("/new", ["audit"])])

@@ -20,11 +20,18 @@ COMMANDS = {
     "route": (UNSUBSCRIBED, ["/b"]),
 }
 each_command = pytest.mark.parametrize(("command", "paths"), COMMANDS.values(), ids=COMMANDS)
-each_format = pytest.mark.parametrize("log_format", [REVISIONS_SINCE, FORMAT])
+each_format = pytest.mark.parametrize("log_format", [PREVIOUS_FORMAT, REVISIONS_SINCE, FORMAT])
 
 
 def refusals(cluster):
     return [list(refused(cluster, name)) for name in "abc"]
+
+
+def receives_b(cluster):
+    ledger = cluster.ledger
+    return bool(
+        ledger.consumers[ledger.consumer_id("shop")].route_mask >> ledger.route_id("/b") & 1
+    )
 
 
 @each_command
@@ -47,18 +54,25 @@ def test_file_that_was_edited_after_the_backup_is_refused(command, paths, log_fo
         start(BOTH, first_format=log_format).apply(command),
         BOTH + "concurrency = 2\n",
     )
-    assert refusals(rebuild(cluster, edited, has_record=False).sync()) == [paths] * 3
+    cluster = rebuild(cluster, edited, has_record=False).sync()
+    is_subscribed_again = (command, log_format) == (UNSUBSCRIBED, PREVIOUS_FORMAT)
+    assert refusals(cluster) == [[] if is_subscribed_again else paths] * 3
+    assert receives_b(cluster) or not is_subscribed_again
 
 
 @each_command
+@each_format
 @SOURCES
 @pytest.mark.parametrize("remedy", ["repeat", "copy"])
-def test_command_can_be_confirmed(command, paths, has_record, remedy):
-    cluster = rebuild(start(BOTH).apply(command), BOTH, has_record).sync()
+def test_command_can_be_confirmed(command, paths, log_format, has_record, remedy):
+    cluster = rebuild(start(BOTH, first_format=log_format).apply(command), BOTH, has_record).sync()
     assert list(refused(cluster, "b")) == paths
     cluster = cluster.apply(command) if remedy == "repeat" else roll_out(cluster, command)
+    if log_format == PREVIOUS_FORMAT and "filter" in command:  # only the files can confirm it
+        cluster = roll_out(cluster, command)
     assert refusals(cluster) == [[]] * 3
     assert refused(cluster.restart("a").sync(), "a") == []
+    assert receives_b(cluster) == (command != UNSUBSCRIBED)
 
 
 @each_format
@@ -73,31 +87,36 @@ def test_table_of_a_removed_consumer_is_refused(log_format, has_record, remedy):
     assert refusals(cluster) == [[]] * 3
 
 
+@each_format
 @SOURCES
 @pytest.mark.parametrize("command", [BOTH, BOTH + "concurrency = 2\n"], ids=["same", "pace"])
-def test_harmless_command_affects_neither_the_format_nor_a_later_rollout(command, has_record):
-    cluster = start(BOTH, first_format=REVISIONS_SINCE).apply(command)
-    assert rebuild(cluster, BOTH, has_record).ledger.format == REVISIONS_SINCE
+def test_harmless_command_affects_neither_the_format_nor_a_later_rollout(
+    command, log_format, has_record
+):
+    cluster = start(BOTH, first_format=log_format).apply(command)
+    assert rebuild(cluster, BOTH, has_record).ledger.format == log_format
     cluster = rebuild(start(BOTH).apply(command), BOTH, has_record).sync()
     assert refusals(cluster) == [[]] * 3
     assert refusals(roll_out(cluster, command + 'path = "/v2"\n', "a")) == [[]] * 3
 
 
 @pytest.mark.parametrize("log_format", [PREVIOUS_FORMAT, REVISIONS_SINCE])
-def test_restore_warns_if_the_format_cannot_refuse(log_format):
+def test_restore_says_that_it_raises_the_format(log_format):
     ledger = start(BOTH, first_format=log_format).apply(COMMANDS["void"][0]).ledger
     lines = []
     report_definitions(parse(BOTH), ledger, lines.append)
-    assert any("may respond 200" in x for x in lines) == (log_format == PREVIOUS_FORMAT)
-    assert any("has log format 6" in x for x in lines) == (log_format == REVISIONS_SINCE)
+    assert any("has log format 6" in x for x in lines)
 
 
 @each_command
+@each_format
 @SOURCES
 @pytest.mark.parametrize("remedy", ["copy", "apply"])
-def test_edit_before_the_start_does_not_undo_a_command(command, paths, has_record, remedy):
+def test_edit_before_the_start_does_not_undo_a_command(
+    command, paths, log_format, has_record, remedy
+):
     longer = 'dead_letter.max_age = "90 d"\n'
-    cluster = start(BOTH).apply(command)
+    cluster = start(BOTH, first_format=log_format).apply(command)
     commanded = consumers_in_force(cluster.ledger)["shop"]
     cluster = rebuild(cluster, BOTH, has_record, edited=BOTH + longer)
     assert consumers_in_force(cluster.ledger)["shop"] == commanded

@@ -127,8 +127,8 @@ def _report_routes_without_consumer(endpoint: AdminEndpoint, taken: set[str]) ->
             taken = taken.difference(settings_of(each).routes or taken)
     if taken:
         print_error(
-            f"WARNING: no consumer subscribes to {abbreviate_names(sorted(taken))} any more. A node that stores such a route "
-            "responds 200, and delivers nothing. Remove the route from every node, or subscribe a consumer again and use `crowd replay --route`"
+            f"WARNING: no consumer subscribes to {abbreviate_names(sorted(taken))} any more. A node whose file has a consumer "
+            "there responds 503; any other responds 200, and delivers nothing. Remove the route from every node, or subscribe a consumer again and use `crowd replay --route`"
         )
 
 

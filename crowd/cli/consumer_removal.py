@@ -40,8 +40,8 @@ def confirm_removal_from_files(consumer: JsonObject) -> None:
         return
     print_line(
         f"the loaded file of {'nodes' if nodes[1:] else 'node'} {', '.join(nodes)} still defines {consumer['name']}, "
-        "so producers can get 200 for messages that it will never receive. First delete its table, and any route "
-        "or key that only it serves, and reload every node"
+        "so producers can get 200 for messages that it will never receive, or 503 on a route without another consumer. "
+        "First delete its table, and any route or key that only it serves, and reload every node"
     )
     require_confirmation("Remove it now anyway? Type yes: ")
 

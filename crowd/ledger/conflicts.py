@@ -6,7 +6,7 @@ neither be applied nor ignored. Invariant: a member accepts no message for a con
 table is in *conflict*, which means that it promises messages that the cluster would drop.
 
 Only loading a table starts a conflict. A later decision overrides the tables that members already
-have, so neither a command nor a rollout causes 503s:
+have, so neither a command nor a rollout causes 503s while the route has a consumer:
 
     1. Member a reloads a narrower filter. It applies to b and c too, which keep serving.
     2. c gets that file. Later, it starts on a new disk with the wider filter, and responds 503.

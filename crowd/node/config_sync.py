@@ -41,7 +41,7 @@ from crowd.node.route_gate import (
     BrokenPromises,
     FileRouteGate,
     is_file_applied,
-    retired_routes,
+    routes_left_without_consumer,
     routes_with_broken_promises,
     routes_with_unlogged_promises,
 )
@@ -394,7 +394,7 @@ class ConfigFileProposer:
             return BrokenPromises(paths, None) if paths else None
         is_applied = self.is_file_applied()  # this member's removal changes it without a hook
         if self._broken is None or is_applied != (self._broken.command is None):
-            paths, command = retired_routes(own, ledger), None
+            paths, command = routes_left_without_consumer(own, ledger), None
             if not is_applied:
                 paths |= self._broken_promises(own, consumers_in_force(ledger))
                 paths |= self._track_conflicts()
@@ -417,6 +417,7 @@ class ConfigFileProposer:
             )
             if is_logged:
                 record.on_file_logged(conflicts)
+                paths |= routes_left_without_consumer(own, ledger)
             self._in_conflict = paths | routes_with_foreign_selections(
                 own, self.route_shapes, ledger
             )

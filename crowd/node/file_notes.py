@@ -109,6 +109,11 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
             "an event with a known ID is stored if both its credential and its content differ, so a changed retry "
             "can arrive twice while you rotate a key or secret; to discard it, as 0.5.0 did, set compare_users = false on its route"
         )
+    if is_upgrade:
+        yield (
+            "a node responds 503 on a route once a command takes its last consumer, while the node's file still has "
+            "one there; to keep storing its messages, as 0.5.0 did, first reload a file without that subscription"
+        )
     if is_upgrade and upstream_paths(configuration):
         yield (
             'a route with response_from = "upstream" responds 503 once a command removes its last consumer; '

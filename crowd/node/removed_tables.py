@@ -1,6 +1,6 @@
 """Finds the members whose loaded file has a consumer that a command removes. No I/O.
 
-Such a member normally keeps accepting messages that the consumer would have received. Its operator may
+Such a member keeps accepting that consumer's messages on any route that has another one. Its operator may
 have edited the file without reloading it, so the warning is about the loaded file.
 """
 

@@ -156,6 +156,9 @@ class Accounting(Check):
             for name in sorted(self._files.recipients[position]):
                 if not model.consumers[model.names[name]].includes(position, path):
                     self.fail(f"{position} was acknowledged on {path}, but {name} never gets it")
+            is_received = any(x.includes(position, path) for x in model.consumers.values())
+            if position in self._files.unreceived and not is_received:
+                self.fail(f"{position} was acknowledged after {path} had lost its last consumer")
             headers = dict(decode_message(self.truth.positions[position][1]).headers)
             api = model.consumers.get(int(headers.get(WAIT_HEADER, 0)))
             if api and not self._files.may_be_api(position, path, api.name):

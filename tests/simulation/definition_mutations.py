@@ -467,6 +467,11 @@ DEFINITIONS = (
         profile="file-canaries", seeds=30,
     ),
     Mutation(
+        "a route without its last consumer is served", "a node refuses what its file promises and nobody receives",
+        "crowd/node/route_gate.py", "return unreceived & routes", "return set() & routes",
+        profile="file-commands", seeds=30,
+    ),
+    Mutation(
         "revision: a copied command is an edit", "a command stays one after a member has copied it",
         REVISIONS, "if in_force.name in self.commands.defined:", "if False:",
         test="tests/unit/node/test_abandoned_edits.py::test_new_table_undoes_no_command_that_a_lost_member_had_copied",
@@ -493,7 +498,12 @@ DEFINITIONS = (
     ),
     Mutation(
         "restore: a command still overrides", "a command that may have been rolled back drops no new message",
-        "crowd/ledger/ledger.py", "self.conflicts.on_restored()", "pass",
+        "crowd/ledger/ledger.py", "self.conflicts.on_restored(self.config_hash_by_node, (*current, *removed))", "pass",
+        test="tests/unit/node/test_restored_commands.py::test_file_that_a_command_overrode_is_refused",
+    ),
+    Mutation(
+        "restore: a command in older data still overrides", "data without revisions leaves every consumer unconfirmed",
+        "crowd/ledger/conflicts.py", "labels.update(map(consumer_label, consumers))", "pass",
         test="tests/unit/node/test_restored_commands.py::test_file_that_a_command_overrode_is_refused",
     ),
     Mutation(

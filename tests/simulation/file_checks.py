@@ -77,6 +77,10 @@ class FilePromises:
         """The consumers for which a node accepted a message that expires too early."""
         self.abandoned = []
         """The paths and keys that a file took from their last consumer, although it selects them."""
+        self.unreceived = set()
+        """The positions that a file promised to a consumer, although its node knew that the route had none."""
+        self._without_consumer = set()
+        """The tokens of the attempts on such a route."""
         self._retaining = {}
         """By process and consumer name: a table with a longer ``max_age``, by a new disk or an edit."""
         self._orphaned = {}
@@ -113,6 +117,9 @@ class FilePromises:
         self._first_edition[attempt.token] = len(process.editions) - 1
         consumers = process.engine.ledger.non_replay_consumers()
         self._applied[attempt.token] = [each.definition for each in consumers]
+        mask = process.engine.ledger.route_bitmask_for_paths([attempt.post.spec.path])
+        if mask and not any(each.route_mask & mask for each in consumers):
+            self._without_consumer.add(attempt.token)
         applied_index = process.engine.ledger.applied_index
         self._known_orphans[attempt.token] = {
             x for x in self._orphaned.items() if x[1] <= applied_index
@@ -132,6 +139,8 @@ class FilePromises:
         subscribers = [each.subscribers(attempt.post.spec.path) for each in editions]
         storing = [each for each in subscribers if each is not None]
         self.recipients[position] = set.intersection(*storing) if storing else set()
+        if self.recipients[position] and attempt.token in self._without_consumer:
+            self.unreceived.add(position)
         self.recipients[position] -= {
             name for name, path in self._unsubscribed if path == attempt.post.spec.path
         }

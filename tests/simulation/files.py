@@ -599,6 +599,15 @@ class Files:
         how = rng.choice(("reload", "restart"))
         world.after(0.4, self._load_on, [node], before.without_route(old, new), how)
 
+    def _take_last_consumer(self, fault, node, rng):
+        """Give a route one consumer. Then take that route from it by a command, and edit no file."""
+        last = self.editions[-1]
+        name, (kept, taken) = rng.choice(list(last.consumers)), rng.sample(self._paths, 2)
+        tables = {x: msgspec.structs.replace(t, routes=(kept,)) for x, t in last.consumers.items()}
+        narrow = Edition((kept, taken), (), tables)
+        self._load_on(self._cluster.present(), narrow.with_table(name, routes=(kept, taken)))
+        self._cluster.world.after(0.3, self._apply_table, narrow, name)
+
     def _rename_outdated_consumer(self, fault, node, rng):
         """Add a filter on all machines but one, and rename the consumer there. Then correct that file everywhere."""
         world, nodes = self._cluster.world, self._cluster.present()
@@ -820,6 +829,7 @@ FAULTS = {
     "file-command": Files._edit_after_command,
     "file-command-route": Files._rename_commanded_route,
     "file-command-filter": Files._edit_after_commanded_filter,
+    "file-last-consumer": Files._take_last_consumer,
     "file-new-terms": Files._retain_longer_on_new_disk,
     "file-shorter-terms": Files._undo_shorter_retention,
     "file-lost-terms": Files._lose_shorter_retention,

@@ -145,6 +145,7 @@ TARGETED_KINDS = (
     "consumer-rename",
     "file-consumer-rename",
     "file-tenant",
+    "file-last-consumer",
     "file-new-variable",
     "file-shorter-terms",
     "file-lost-terms",
@@ -290,6 +291,14 @@ FAMILIES["file-discards"] = (
     "file-shorter-terms", "file-shorter-terms", "file-two-filters", "file-two-filters", "restart",
     "cut-off", "slow-link",
 )  # fmt: skip
+FAMILIES["file-commands"] = (
+    "file-last-consumer",
+    "file-command",
+    "kill",
+    "restart",
+    "cut-off",
+    "slow-link",
+)
 FAMILIES["file-canaries"] = (
     "file-lost-terms",
     "file-lost-filter",
@@ -334,6 +343,7 @@ TARGETED_PROFILES = (
     "destinations",
     "files",
     "file-canaries",
+    "file-commands",
     "file-discards",
     "file-renames",
     "file-tenants",

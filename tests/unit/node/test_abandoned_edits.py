@@ -170,7 +170,8 @@ def test_loss_of_a_canary_undoes_no_earlier_command(command, log_format, loss):
     assert not is_withheld or "lost member" in str(*cluster.proposers["c"].objections())
     assert "/a" in refused(cluster, "c" if is_withheld else "a")
     assert is_in_force(cluster.apply(corrected).run(3), corrected)
-    assert refused(cluster, "a") == refused(cluster, "b") == []
+    unreceived = ["/b"] if command == "taken route" else []
+    assert refused(cluster, "a") == refused(cluster, "b") == unreceived
     assert loss == "member" or refused(roll_out(cluster, corrected, "c"), "c") == []
 
 

@@ -103,7 +103,8 @@ def test_outdated_node_does_not_guess_the_successor_of_a_removed_api(old):
 @pytest.mark.parametrize("is_upstream", [True, False])
 def test_only_a_route_that_returns_responses_needs_an_api(is_upstream):
     text = listing("v1") if is_upstream else listing("v1").replace("response_from", "#")
-    cluster = start(text).remove("v1")
+    loaded = text if is_upstream else text.partition("[[consumer]]")[0]
+    cluster = roll_out(start(text), loaded).remove("v1")
     waits(cluster, "a")
     submit(cluster, "a", "/o")
     assert cluster.run(1).ledger.last_position == (0 if is_upstream else 1)

@@ -5,14 +5,17 @@ from __future__ import annotations
 import pytest
 
 from crowd.config.loader import load_file
+from crowd.model.command import FORMAT, PREVIOUS_FORMAT, REVISIONS_SINCE
 from crowd.model.units import format_utc_time
 from crowd.model.warning import WarningKind
 from crowd.node.config_warnings import ConfigMonitor
 from crowd.node.file_notes import upgrade_notes
 from crowd.node.removed_tables import WARNINGS_MAX, members_with_table, removed_table_warnings
+from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_kept_keys import check
 from tests.unit.node.test_revisions import post, roll_out, start
 from tests.unit.node.test_route_edits import keys, route, table
+from tests.unit.node.test_table_terms import is_ready
 
 SHARED = table('exclude.producer = "hr"')
 WITH_HR = keys(shop=1, hr=2) + SHARED + table('filter.producer = "hr"', "hr")
@@ -91,3 +94,32 @@ def test_check_announces_the_prompt_for_a_deleted_table(tmp_path, new, notes):
     check(tmp_path, new, last=WITH_HR)
     found = upgrade_notes(load_file(str(tmp_path / "node.toml")))
     assert sum("--yes" in each for each in found) == notes
+
+
+SHOP = route("/a") + route("/b") + table('routes = ["/a", "/b"]')
+AUDIT = table('routes = ["/a"]', "audit")
+
+
+@pytest.mark.parametrize("log_format", [PREVIOUS_FORMAT, REVISIONS_SINCE, FORMAT])
+@pytest.mark.parametrize("command", ["remove", "apply"])
+@pytest.mark.parametrize("remedy", ["reload", "apply", "another consumer"])
+def test_route_that_a_command_left_without_a_consumer_is_refused(log_format, command, remedy):
+    cluster, edited = start(SHOP + AUDIT, first_format=log_format), route("/a") + route("/b")
+    if command == "apply":
+        edited += table('routes = ["/a"]')
+    cluster.remove("shop") if command == "remove" else cluster.apply(edited)
+    cluster.restart("c").sync()
+    assert [list(refused(cluster, name)) for name in "abc"] == [["/b"]] * 3
+    assert all(is_ready(cluster, name) for name in "abc")
+    if remedy == "reload":
+        roll_out(cluster, edited + AUDIT)
+    else:
+        cluster.apply(SHOP if remedy == "apply" else SHOP.replace('"shop"', '"other"'))
+    assert [list(refused(cluster.sync(), name)) for name in "abc"] == [[]] * 3
+
+
+def test_withheld_file_does_not_reopen_a_route_without_a_consumer():
+    cluster = start(SHOP).apply(SHOP.replace('["/a", "/b"]', '["/a"]'))
+    cluster.reload("a", SHOP + "concurrency = 2\n").run(3)
+    assert cluster.proposers["a"].objections()
+    assert "/b" in refused(cluster, "a")

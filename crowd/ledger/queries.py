@@ -8,6 +8,8 @@ Invariant: no query changes the replicated state, and caches are never part of t
 
 from __future__ import annotations
 
+from functools import reduce
+from operator import or_
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from crowd.config.replays import original_name
@@ -173,6 +175,10 @@ class LedgerQueries:
     @property
     def conflicts(self) -> ConflictTable:
         return self._definitions.conflicts
+
+    def received_routes(self) -> int:
+        """Return the mask of the routes whose new messages a consumer gets."""
+        return reduce(or_, (each.route_mask for each in self.non_replay_consumers()), 0)
 
     def retired_paths(self) -> set[str]:
         """Return the routes that no consumer receives, and that some member does not store."""

@@ -32,7 +32,7 @@ def routes_with_recent_unconsumed_messages(
     as a removal, which clears the warning.
     """
     consumers = ledger.non_replay_consumers()
-    subscribed = reduce(or_, (consumer.route_mask for consumer in consumers), 0)
+    subscribed = ledger.received_routes()
     masks = {
         path: 1 << route.id
         for path, route in ledger.routes.items()
@@ -81,7 +81,7 @@ def diverted_subscriptions(ledger: LedgerQueries) -> dict[str, list[str]]:
 def unconsumed_routes(ledger: LedgerQueries) -> list[str]:
     """Return the routes that a member may store, and that no consumer receives."""
     mask = _stored_by_members(ledger) or ALL_ROUTES
-    mask &= ~reduce(or_, (each.route_mask for each in ledger.non_replay_consumers()), 0)
+    mask &= ~ledger.received_routes()
     return [path for path, route in ledger.routes.items() if mask >> route.id & 1]
 
 

@@ -9,8 +9,6 @@ A new consumer causes no 503 while it waits: see `crowd.config.placeholders`.
 
 from __future__ import annotations
 
-from functools import reduce
-from operator import or_
 from typing import TYPE_CHECKING, NamedTuple
 
 from crowd.ledger.conflicts import undelivered_paths
@@ -70,7 +68,7 @@ def routes_with_unlogged_promises(config: Configuration, ledger: Ledger) -> set[
 
 def routes_left_without_consumer(config: Configuration, ledger: Ledger) -> set[str]:
     """Return the ledger's paths that the file gives a consumer, but that none receives, as after a command."""
-    received = reduce(or_, (each.route_mask for each in ledger.non_replay_consumers()), 0)
+    received = ledger.received_routes()
     unreceived = {path for path, route in ledger.routes.items() if not received >> route.id & 1}
     return unreceived & routes_with_broken_promises(config, {})
 

@@ -6,7 +6,7 @@ and need only one Deferred.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -104,6 +104,10 @@ _UNDECIDED_DETAIL: Final = (
     "configuration; retry"
 )
 
+_UNRECEIVED_DETAIL: Final = (
+    "the route lost its last consumer while the message was being stored; send the request again"
+)
+
 MESSAGE_OVERHEAD_BYTES: Final = 16
 """Maximum overhead of a message in an entry: its route id and two lengths."""
 
@@ -159,15 +163,17 @@ class ProposedMessageBatch:
         duplicate_spans: bytes,
         has_abandoned_original: AbandonedOriginalCheck,
         may_miss_rejection: MissedRejectionCheck,
+        unreceived: Collection[RouteId],
     ) -> None:
         """Send the waiting producers the positions that their committed messages received.
 
-        Duplicates received none. `crowd.model.idempotency` defines how their list is packed.
+        Duplicates received none. `crowd.model.idempotency` defines how their list is packed. Requests
+        on the `unreceived` routes fail, because no consumer may get their messages.
         """
-        if duplicate_spans:
+        if duplicate_spans or unreceived:
             duplicates = list(unpack_duplicate_message_ranges(duplicate_spans))
-            self._notify_committed_with_duplicates(
-                first_position, duplicates, has_abandoned_original, may_miss_rejection
+            self._check_and_notify_each(
+                first_position, duplicates, has_abandoned_original, may_miss_rejection, unreceived
             )
             return
         for number, request in enumerate(self.requests):
@@ -177,12 +183,13 @@ class ProposedMessageBatch:
                 request.waiter.callback(BulkRequestResult(position, count) if count else position)
             first_position += count or 1
 
-    def _notify_committed_with_duplicates(
+    def _check_and_notify_each(
         self,
         first_position: int,
         duplicates: Sequence[DuplicateMessageRange],
         has_abandoned_original: AbandonedOriginalCheck,
         may_miss_rejection: MissedRejectionCheck,
+        unreceived: Collection[RouteId],
     ) -> None:
         offset = at = 0
         for number, request in enumerate(self.requests):
@@ -195,6 +202,8 @@ class ProposedMessageBatch:
             if is_lost and number >= self.notified:
                 # Not a refusal, because a bulk request's other messages may be stored.
                 request.waiter.errback(OutcomeUnknownError(RESEND_DETAIL))
+            elif number >= self.notified and request.route in unreceived:
+                request.waiter.errback(OutcomeUnknownError(_UNRECEIVED_DETAIL))
             elif number >= self.notified and any(
                 position != MISMATCH
                 and may_miss_rejection(request.route, request.received_s, Position(position))

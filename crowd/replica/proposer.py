@@ -404,7 +404,16 @@ class Proposer:
                     duplicates,
                     self._ledger.has_abandoned_original,
                     self.may_miss_rejection,
+                    self._unreceived_routes(batch, self._ledger),
                 )
+
+    def _unreceived_routes(self, batch: ProposedMessageBatch, ledger: Ledger) -> list[RouteId]:
+        """Return a batch's routes that this node has begun to refuse, and that no consumer receives."""
+        served = None if self.route_gate is None else self.route_gate.served_routes()
+        if served is None:
+            return []
+        refused = (each for each in set(batch.command.routes) if each not in served)
+        return [each for each in refused if not ledger.received_routes() >> each & 1]
 
     def _record_ack_latencies(self, batch: ProposedMessageBatch) -> None:
         """Record how long each producer in a committed batch waited for its acknowledgement."""

@@ -73,6 +73,8 @@ class Accounting(Check):
 
     def acknowledged(self, attempt, response):
         self._acknowledged.update(response.positions)
+        if self._files is not None:
+            self._files.acknowledged(attempt, response.positions)
 
     def responding(self, request, responses):
         if self._files is not None and ".test." in request.definition.url:

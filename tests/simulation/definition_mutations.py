@@ -472,6 +472,11 @@ DEFINITIONS = (
         profile="file-commands", seeds=30,
     ),
     Mutation(
+        "a batch in flight outlives its last consumer", "a message that nobody receives is not acknowledged",
+        "crowd/replica/proposer.py", "self._unreceived_routes(batch, self._ledger),", "(),",
+        profile="file-commands", seeds=100,
+    ),
+    Mutation(
         "revision: a copied command is an edit", "a command stays one after a member has copied it",
         REVISIONS, "if in_force.name in self.commands.defined:", "if False:",
         test="tests/unit/node/test_abandoned_edits.py::test_new_table_undoes_no_command_that_a_lost_member_had_copied",

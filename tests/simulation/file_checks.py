@@ -52,6 +52,12 @@ def _receives_all(table):
     return not table.routes and not _has_filter(table)
 
 
+def _lacks_consumer(attempt):
+    ledger = attempt.process.engine.ledger
+    mask = ledger.route_bitmask_for_paths([attempt.post.spec.path])
+    return mask and not any(each.route_mask & mask for each in ledger.non_replay_consumers())
+
+
 class FilePromises:
     """The part of `Accounting` for nodes that have configuration files."""
 
@@ -79,6 +85,8 @@ class FilePromises:
         """The paths and keys that a file took from their last consumer, although it selects them."""
         self.unreceived = set()
         """The positions that a file promised to a consumer, although its node knew that the route had none."""
+        self._accepted_from = {}
+        """By position: the attempt that stored the message."""
         self._without_consumer = set()
         """The tokens of the attempts on such a route."""
         self._retaining = {}
@@ -117,8 +125,7 @@ class FilePromises:
         self._first_edition[attempt.token] = len(process.editions) - 1
         consumers = process.engine.ledger.non_replay_consumers()
         self._applied[attempt.token] = [each.definition for each in consumers]
-        mask = process.engine.ledger.route_bitmask_for_paths([attempt.post.spec.path])
-        if mask and not any(each.route_mask & mask for each in consumers):
+        if _lacks_consumer(attempt):
             self._without_consumer.add(attempt.token)
         applied_index = process.engine.ledger.applied_index
         self._known_orphans[attempt.token] = {
@@ -134,6 +141,7 @@ class FilePromises:
         attempt = self._cluster.producers.attempts[token.partition("/")[0]]
         editions = attempt.process.editions[self._first_edition[attempt.token] :]
         self._editions[position], self._applied[position] = editions, self._applied[attempt.token]
+        self._accepted_from[position] = attempt
         if attempt.token in self._unchecked and not any(each.hr_name for each in editions):
             self.premature.append(self._unchecked[attempt.token])
         subscribers = [each.subscribers(attempt.post.spec.path) for each in editions]
@@ -167,6 +175,14 @@ class FilePromises:
             is_promised = served and served.isdisjoint(self._overridden)
             if is_promised and min(map(_max_age_us, served)) > _max_age_us(orphan):
                 self.shortened.append(orphan.name)
+
+    def acknowledged(self, attempt, positions):
+        """Note the new messages that were in flight when their route lost its last consumer."""
+        for position in positions if _lacks_consumer(attempt) else ():
+            editions = attempt.process.editions[self._first_edition[attempt.token] :]
+            is_promised = len(editions) == 1 and editions[0].subscribers(attempt.post.spec.path)
+            if is_promised and self._accepted_from[position] is attempt:
+                self.unreceived.add(position)
 
     def _serves_a_later_filter(self, position, name):
         """The process may withhold that file. A request that overlaps its reload gets the 200 under it."""

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from crowd.config.loader import load_file
-from crowd.model.command import FORMAT, PREVIOUS_FORMAT, REVISIONS_SINCE
+from crowd.model.command import FORMAT, PREVIOUS_FORMAT, REVISIONS_SINCE, RemoveConsumer
+from crowd.model.errors import OutcomeUnknownError
 from crowd.model.units import format_utc_time
 from crowd.model.warning import WarningKind
 from crowd.node.config_warnings import ConfigMonitor
@@ -13,7 +14,7 @@ from crowd.node.file_notes import upgrade_notes
 from crowd.node.removed_tables import WARNINGS_MAX, members_with_table, removed_table_warnings
 from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_kept_keys import check
-from tests.unit.node.test_revisions import post, roll_out, start
+from tests.unit.node.test_revisions import post, roll_out, start, submit
 from tests.unit.node.test_route_edits import keys, route, table
 from tests.unit.node.test_table_terms import is_ready
 
@@ -123,3 +124,20 @@ def test_withheld_file_does_not_reopen_a_route_without_a_consumer():
     cluster.reload("a", SHOP + "concurrency = 2\n").run(3)
     assert cluster.proposers["a"].objections()
     assert "/b" in refused(cluster, "a")
+
+
+@pytest.mark.parametrize("has_table", [True, False])
+def test_message_in_flight_gets_no_200_once_its_last_consumer_is_removed(has_table):
+    cluster = roll_out(
+        start(SHOP + AUDIT), SHOP + AUDIT if has_table else route("/a") + route("/b") + AUDIT
+    )
+    behind = cluster.followers[0]
+    cluster.wires.partition(behind)
+    results = [submit(cluster, behind, path) for path in ("/a", "/b", "/a")]
+    cluster.engines[cluster.leader].try_propose(
+        RemoveConsumer(cluster.ledger.consumer_id("shop"), "drop")
+    )
+    cluster.run(0.3).wires.heal()
+    cluster.run_until(lambda: all(results))
+    outcomes = [x if isinstance(x, int) else x.type for (x,) in results]
+    assert outcomes == [1, OutcomeUnknownError if has_table else 2, 3]

@@ -83,6 +83,12 @@ def build_replay_consumer(
     return inherit_consumer_settings(replay, original)
 
 
+def without_end(replay: ConsumerDefinition) -> ConsumerDefinition:
+    """Return a replay that ends with the last message before its own log entry."""
+    options = tuple(each for each in replay.options if each[0] != "replay.through")
+    return msgspec.structs.replace(replay, options=options)
+
+
 def inherit_consumer_settings(
     replay: ConsumerDefinition, original: ConsumerDefinition
 ) -> ConsumerDefinition:

@@ -162,7 +162,7 @@ class ReplaySettings(msgspec.Struct, frozen=True):
     """What a replay redelivers (`crowd.config.replays`). No file can set these.
 
     - ``of``: the consumer that it delivers for, or None if this is an ordinary consumer.
-    - ``through``: the position of its last message.
+    - ``through``: the position of its last message; None for the last one before its definition.
     - ``text``: what a message's body must contain (`crowd.model.body_search`).
     - ``filtered``: whether it covers only the messages that the consumer's filter excluded.
     """

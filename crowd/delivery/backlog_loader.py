@@ -14,7 +14,6 @@ from twisted.logger import Logger
 
 from crowd.delivery.message_reader import LONG_WORK_S, REPAIR_WAIT_S
 from crowd.delivery.replaced_consumers import reason_to_delay_start
-from crowd.delivery.replay_barrier import BARRIER_POLL_S, SameKeyReplayBarrier, awaited_original
 from crowd.delivery.replay_filter import SCAN_EVERY_S, SCAN_MESSAGES_MAX
 
 if TYPE_CHECKING:
@@ -22,6 +21,7 @@ if TYPE_CHECKING:
 
     from crowd.delivery.dead_letter_loader import DeadLetterLoader
     from crowd.delivery.filter_scanner import FilterScanner
+    from crowd.delivery.replay_barrier import SameKeyReplayBarrier
     from crowd.delivery.replay_filter import ReplayTextFilter
     from crowd.delivery.waiting_hooks import PipelineParts, PipelineWaits
     from crowd.model.message import Position
@@ -48,7 +48,7 @@ class BacklogLoader:
 
     def __init__(
         self, parts: PipelineParts, waiting: PipelineWaits, dead_letters: DeadLetterLoader,
-        text_filter: ReplayTextFilter | None,
+        text_filter: ReplayTextFilter | None, barrier: SameKeyReplayBarrier | None,
     ) -> None:  # fmt: skip
         self._consumer, self._ledger, self._scheduler = (
             parts.consumer,
@@ -66,12 +66,9 @@ class BacklogLoader:
         self.awaits_replaced_consumer = False
         self._may_start = False  # once true, that consumer no longer matters
         self._earlier_results_index = 0
-        self._barrier: SameKeyReplayBarrier | None = None
-        order = parts.scheduler.settings.order
-        if order.is_ordered:
-            key_reader = parts.reader if order.key_depends_on_content else None
-            self._barrier = SameKeyReplayBarrier(parts.consumer, parts.ledger, key_reader)
-            parts.scheduler.queue.replay_barrier = self._barrier.must_wait
+        self._barrier = barrier
+        if barrier is not None:
+            parts.scheduler.queue.replay_barrier = barrier.must_wait
 
     # --- Delays ---
 
@@ -114,8 +111,7 @@ class BacklogLoader:
         is_delayed = self.awaits_replaced_consumer or self._dead_letters.has_unread_keys
         if is_delayed or (may_load and scheduler.message_count_to_load()):
             dues.append(self.load_from_s)
-        if self._barrier and (self._barrier.is_reading or scheduler.queue.replay_blocked):
-            delay_s = 0.0 if self._barrier.is_reading else BARRIER_POLL_S
+        if self._barrier and (delay_s := self._barrier.poll_delay_s()) is not None:
             dues.append(self._clock.seconds() + delay_s)
         return min(dues) if dues else None
 
@@ -126,8 +122,7 @@ class BacklogLoader:
         reader, letters, self.had_long_poll = self._reader, self._dead_letters, False
         had_long_key_read, reader.key_work = reader.has_read_keys_for_long, 0
         if self._barrier is not None:
-            self._barrier.read_ordering_keys()
-            self._scheduler.queue.requeue_messages_blocked_by_replay()
+            self._barrier.poll()
         if letters.has_unread_keys and now_s >= self.load_from_s:
             was_cut_short = letters.hold_messages_behind_dead_letters()
             if letters.has_unread_keys:
@@ -200,13 +195,6 @@ class BacklogLoader:
             if is_corrupt:
                 self.load_from_s = now_s + REPAIR_WAIT_S
             pending = pending[: len(keys)]
-        if left := self._still_pending_for_original(pending):
-            filtered_out = sorted({*filtered_out, *left})
         self._scheduler.enqueue_messages(pending, keys, filtered_out, now_s)
         if filtered_out:
             self._reporter.schedule_proposal(now_s)
-
-    def _still_pending_for_original(self, positions: Sequence[Position]) -> list[Position]:
-        """Return a replay's messages that its consumer has yet to send. They could overtake their key."""
-        original = awaited_original(self._ledger.consumers[self._consumer], self._ledger)
-        return [] if original is None else [x for x in positions if not original.is_settled(x)]

@@ -128,7 +128,7 @@ class Dispatcher(Service):
             clock, rng, ledger, leadership, entries, senders, waiting.for_pipeline, self.attempts,
             self.memory, self._request_dispatch_run, self._is_dispatch_run_due,
             self._on_pipeline_error, ParsedMessageCache(ledger), SharedMessageCache(ledger),
-            self._may_have_reached_others,
+            self._may_have_reached_others, self.pipeline,
         )  # fmt: skip
         self._pipelines: dict[ConsumerId, DeliveryPipeline] = {}
         self._has_superseded_pipeline = False
@@ -323,6 +323,8 @@ class Dispatcher(Service):
                 self.awaited.notify_waiters_of_committed(consumer, self._ledger, now_s)
                 return
             pipeline = self._start_pipeline(consumer, state.settings)
+            for each in self.pipelines() if state.replay_of else ():
+                each.needs_poll |= each.settings.name == state.replay_of  # for its `ReplayHandover`
         elif pipeline.settings is not state.settings:
             if pipeline.settings.idempotent and not state.settings.idempotent:
                 pipeline.senders.forbid_resends()

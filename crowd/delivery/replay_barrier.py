@@ -6,7 +6,8 @@ deleted resource.
 
 Each side has a barrier, which reads the keys of the messages that the other side has yet to send. A
 message waits for the earlier ones of its key, and for any whose key is still unread. The earliest
-message of the two sides therefore never waits, so they cannot deadlock.
+message of the two sides therefore never waits, so they cannot deadlock. A replay also waits for the
+consumer's earlier dead letters that block the key.
 
 A message can also be settled out of order, by being filtered, erased or rejected. So the barrier
 keeps every message of a key, not only the first.
@@ -15,17 +16,24 @@ keeps every message of a key, not only the first.
 from __future__ import annotations
 
 from bisect import bisect_right
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
+from crowd.delivery.replay_handover import ReplayHandover
 from crowd.delivery.scheduling.pending_queue import READ_MAX
+from crowd.delivery.scheduling.retry_state import dead_letter_number, is_pseudo_position
+from crowd.model.command import REPLAY_HANDOVER_SINCE
 from crowd.model.message import Position
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.delivery.dead_letter_loader import DeadLetterLoader
+    from crowd.delivery.interfaces import RaftLeaderOperations
     from crowd.delivery.message_reader import MessageReader
-    from crowd.ledger.consumers import Consumer
-    from crowd.ledger.queries import LedgerQueries
+    from crowd.delivery.scheduling.scheduler import DeliveryScheduler
+    from crowd.delivery.waiting_hooks import PipelineParts
     from crowd.model.message import ConsumerId
 
 POSITIONS_MAX: Final = 250_000
@@ -35,14 +43,9 @@ BARRIER_POLL_S: Final = 0.02
 """How often blocked messages are examined again."""
 
 
-def awaited_original(replay: Consumer, ledger: LedgerQueries) -> Consumer | None:
-    """Return the consumer to which a replay leaves the pending messages, and for which it waits.
-
-    None if it is not a replay, or if an operator resumed it alone: it would never finish.
-    """
-    number = None if replay.replay_of is None else ledger.consumer_id(replay.replay_of)
-    original = None if number is None else ledger.consumers[number]
-    return None if original is None or (original.paused and not replay.paused) else original
+class _Pipeline(Protocol):
+    scheduler: DeliveryScheduler
+    dead_letters: DeadLetterLoader
 
 
 class _PositionsByKey(msgspec.Struct):
@@ -55,39 +58,55 @@ class _PositionsByKey(msgspec.Struct):
 
 
 class SameKeyReplayBarrier:
-    """Holds back the messages of a consumer behind those of its replays, or the reverse.
-
-    `reader` extracts ordering keys; it is None if all messages have the same key.
-    """
+    """Holds back the messages of a consumer behind those of its replays, or the reverse."""
 
     def __init__(
-        self, consumer: ConsumerId, ledger: LedgerQueries, reader: MessageReader | None
-    ) -> None:
-        settings = ledger.consumers[consumer].settings
-        self._consumer = consumer
-        self._name, self._replay = settings.name, settings.replay
-        self._ledger = ledger
-        self._reader = reader
+        self, parts: PipelineParts, leadership: RaftLeaderOperations,
+        pipeline_of: Callable[[ConsumerId], _Pipeline | None],
+    ) -> None:  # fmt: skip
+        self._consumer, self._ledger, self._scheduler = (
+            parts.consumer,
+            parts.ledger,
+            parts.scheduler,
+        )
+        self._name, self._replay_of = parts.settings().name, parts.settings().replay.of
+        self._pipeline_of = pipeline_of
+        self._reader = (
+            parts.reader if parts.scheduler.settings.order.key_depends_on_content else None
+        )
+        """None if all messages have the same key."""
+        self._handover = ReplayHandover(parts.consumer, parts.ledger, parts.scheduler, leadership)
         self._others: dict[ConsumerId, _PositionsByKey] = {}
         self._seen = (0, 0)  # the number of consumers and the newest id
-        self.is_reading = False
-        """Whether `read_ordering_keys` has more messages to read right away."""
+        self._is_reading = False
 
-    def read_ordering_keys(self) -> None:
-        """Find the other side, and index more of its messages by ordering key."""
-        consumers = self._ledger.consumers
+    def poll(self) -> None:
+        """Index more messages of the other side by ordering key, and release those that waited."""
+        consumers, queue = self._ledger.consumers, self._scheduler.queue
         seen = len(consumers), next(reversed(consumers.keys()))  # type: ignore[call-overload]  # a dict
         if seen != self._seen:
             self._seen = seen
             self._others = {
                 number: self._others.get(number) or _PositionsByKey()
                 for number, other in consumers.items()
-                if other.replay_of == self._name or other.settings.name == self._replay.of
+                if other.replay_of == self._name or other.settings.name == self._replay_of
             }
-        self.is_reading = False
+        if self._replay_of is None:
+            self._handover.poll([consumers[each] for each in self._others])
+        else:
+            pipelines = filter(None, map(self._pipeline_of, self._others))
+            queue.blocks_consumer = any(x.scheduler.queue.replay_blocked for x in pipelines)
+        self._is_reading = False
         for other, keys in self._others.items():
             if self._reader is not None and not keys.is_complete:
-                self.is_reading |= self._read_keys_and_check_for_more(other, keys, self._reader)
+                self._is_reading |= self._read_keys_and_check_for_more(other, keys, self._reader)
+        queue.requeue_messages_blocked_by_replay()
+
+    def poll_delay_s(self) -> float | None:
+        if self._is_reading:
+            return 0.0
+        is_waiting = self._scheduler.queue.replay_blocked or self._handover.is_unfinished
+        return BARRIER_POLL_S if is_waiting else None
 
     def _read_keys_and_check_for_more(
         self, other: ConsumerId, keys: _PositionsByKey, reader: MessageReader
@@ -98,8 +117,9 @@ class SameKeyReplayBarrier:
                 return False
             keys.positions, keys.count = {}, 0
         pending = self._ledger.pending_positions(other, keys.cursor, READ_MAX)
-        if self._replay.through is not None:
-            pending = pending[: bisect_right(pending, self._replay.through)]
+        if self._replay_of is not None:
+            end = self._ledger.consumers[self._consumer].replay_end
+            pending = pending[: bisect_right(pending, end)]
         keys.is_complete = not pending
         found, is_corrupt = reader.read_ordering_keys(pending)
         for position, key in zip(pending, found, strict=False):
@@ -109,25 +129,39 @@ class SameKeyReplayBarrier:
                 keys.count += 1
         return bool(pending) and not is_corrupt
 
-    def must_wait(self, ordering_key: bytes, position: Position | None) -> bool:
-        """Return whether the other side may still send a message of this key before `position`.
+    def must_wait(self, ordering_key: bytes, position: Position) -> bool:
+        """Return whether the other side must first settle a message of this key.
 
-        `position` is None for a dead letter with nothing behind it. A consumer's follows all
-        replayed messages, and a replay's does not wait.
+        `position` is the scheduler's, and so may stand for a dead letter.
         """
-        ledger = self._ledger
-        if self._replay.of is None:
-            # A message that both sides have waits too, until the replay has left it to the consumer.
-            through = ledger.last_position if position is None else position
-        elif position is None or not awaited_original(ledger.consumers[self._consumer], ledger):
-            return False
-        else:
-            through = Position(position - 1)
-        return any(
-            self._may_send(other, keys, ordering_key, through)
-            for other, keys in self._others.items()
-            if other in ledger.consumers
-        )
+        others = ((x, keys) for x, keys in self._others.items() if x in self._ledger.consumers)
+        if self._replay_of is not None:
+            return any(self._awaits_consumer(*each, ordering_key, position) for each in others)
+        if self._others and is_pseudo_position(position):
+            position = self._place_of_dead_letter(position)
+        return any(self._may_send(*each, ordering_key, position) for each in others)
+
+    def _place_of_dead_letter(self, pseudo_position: Position) -> Position:
+        """Place a dead letter behind all replayed messages, unless the later ones wait for it."""
+        letter = self._ledger.dead_letters.get(dead_letter_number(pseudo_position))
+        if letter is None or not self._scheduler.settings.dead_letters_block:
+            return self._ledger.last_position
+        return letter.position
+
+    def _awaits_consumer(
+        self, consumer: ConsumerId, keys: _PositionsByKey, ordering_key: bytes, position: Position
+    ) -> bool:
+        ledger, pipeline = self._ledger, self._pipeline_of(consumer)
+        if is_pseudo_position(position) or ledger.consumers[consumer].paused:
+            return False  # a replay that an operator resumed alone would never finish
+        if pipeline is None or pipeline.dead_letters.has_unread_keys:
+            return True
+        queues = pipeline.scheduler.queue.key_queues
+        if queues is not None and queues.has_dead_letter_before(position, ordering_key):
+            return True
+        # Without a `ReplayHandover`, the replay goes first with a message that both have.
+        through = position if ledger.format >= REPLAY_HANDOVER_SINCE else Position(position - 1)
+        return self._may_send(consumer, keys, ordering_key, through)
 
     def _may_send(
         self, other: ConsumerId, keys: _PositionsByKey, ordering_key: bytes, through: Position

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from crowd.ledger.queries import LedgerQueries
 
 AWAITS_BACKLOG: Final = (
-    "waiting for its consumer's earlier pending messages with the same ordering keys"
+    "waiting for its consumer's earlier messages or dead letters with the same ordering keys"
 )
 """The `DeliveryProgress.held` of a replay whose next messages all wait for those."""
 

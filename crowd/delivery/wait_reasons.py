@@ -110,7 +110,7 @@ def _message_specific_wait_reason(
 
 def _replay_barrier_wait_reason(name: str, replay_of: str | None) -> WaitReason:
     if replay_of is not None:
-        why = f"{replay_of} must first deliver earlier messages with the same ordering key"
+        why = f"it waits for an earlier message or dead letter of {replay_of} with the same ordering key"
         return WaitReason("key", why, f"See `crowd consumer show {replay_of}`")
     why = f"a replay to {name} must first deliver earlier messages with the same ordering key"
     return WaitReason("key", why, "Wait for the replay, or cancel it: see `crowd replay list`")

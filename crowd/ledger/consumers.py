@@ -277,6 +277,11 @@ class Consumer:
         self._subscriptions.append(_RouteSubscription(after_position, route_mask))
 
     @property
+    def replay_end(self) -> Position:
+        """The last position of a replay's range."""
+        return Position(self._subscriptions[-1].after)
+
+    @property
     def route_mask_with_backlog(self) -> int:
         """The current routes, and the earlier ones on which messages may be pending."""
         return reduce(or_, (each.route_mask for each in self._subscriptions))
@@ -480,6 +485,21 @@ class Consumer:
         for start, end in ranges:
             for first, last in self.unsettled_ranges(start, end):
                 yield from self._subscribed_position_ranges(first, last)
+
+    def pending_ranges_among(
+        self, route_mask: int, ranges: Iterable[tuple[int, int]]
+    ) -> Iterator[tuple[int, int]]:
+        """Like `pending_ranges_within`, but exact only for the messages on those routes.
+
+        That takes far fewer ranges if the consumer has all of the routes, or none.
+        """
+        for first, last in ranges:
+            for each, end in self._routes_and_end_positions(max(first, self.watermark + 1), last):
+                start = max(first, each.after + 1)
+                if not route_mask & ~each.route_mask:
+                    yield from self.unsettled_ranges(start, end)
+                elif route_mask & each.route_mask:
+                    yield from self.pending_ranges_within([(start, end)])
 
     def pending_positions(self, after: Position, limit: int) -> list[Position]:
         """Return up to `limit` (at least 1) pending positions above `after`, in ascending order.

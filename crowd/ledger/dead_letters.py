@@ -410,11 +410,6 @@ class DeadLetterTable(Mapping[int, DeadLetterEntry]):
         number = table.number_by_position.get(position)
         return number is not None and number not in table.numbers_by_state.get(_UNCONFIRMED, ())
 
-    def undelivered_positions(self, consumer: ConsumerId) -> Iterator[Position]:
-        """Yield each position for which `has_undelivered` is true, in no particular order."""
-        positions = self._by_consumer.get(consumer, _NO_DEAD_LETTERS).number_by_position
-        return (each for each in positions if self.has_undelivered(consumer, each))
-
     def redirects(self, consumer: ConsumerId) -> RedirectIndex:
         return self._by_consumer.get(consumer, _NO_DEAD_LETTERS).redirects
 

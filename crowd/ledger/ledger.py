@@ -80,6 +80,7 @@ from crowd.model.command import (
     EraseMessages,
     IdempotentOperatorCommand,
     Index,
+    LeavePendingToConsumer,
     MarkMessagesDelivered,
     MarkMessagesFilteredOut,
     OpenProposalSession,
@@ -452,6 +453,11 @@ class Ledger(LedgerQueries):
         if self.format >= REPLAYED_FILTERED_SINCE and self.consumers[original].filtered.count:
             self.consumers[original].filtered.mark_replayed(replay.pending_ranges_within(ranges))
 
+    def _leave_pending_messages(self, replay: Consumer, ranges: Iterable[tuple[int, int]]) -> None:
+        if replay.replay_of and (number := self.consumer_id(replay.replay_of)) is not None:
+            routes = replay.route_mask_with_backlog
+            replay.skip_ranges(self.consumers[number].pending_ranges_among(routes, ranges))
+
     def _record_dropped_backlog(self, consumer: Consumer, through: Position) -> None:
         ranges = () if consumer.replay_of else consumer.unsettled_ranges(1, through)
         self.dropped.add(self.format, ((consumer.id, *each) for each in ranges))
@@ -472,12 +478,8 @@ class Ledger(LedgerQueries):
             self._create_dead_letters(command, consumer)
         if consumer is None:
             return
-        if isinstance(command, MarkMessagesFilteredOut):
-            consumer.drop_filtered_out_messages(command.ranges, self.log_time_us)
-        elif isinstance(command, MarkMessagesDelivered):
-            self.missed.before_delivered(self, consumer, command.ranges)
-            self._record_replayed_messages(consumer, command.ranges)
-            consumer.settle(command.ranges)
+        if isinstance(command, MarkMessagesDelivered):
+            self._settle_ranges(consumer, command)
         elif isinstance(command, StoreRetryStates):
             self._retry_states.save(command)
         elif isinstance(command, ReplayDeadLetters):
@@ -494,6 +496,16 @@ class Ledger(LedgerQueries):
             consumer.skip_messages_through(command.through)
         elif isinstance(command, RemoveConsumer) and not self._refuses_removal(consumer, command):
             self._remove_consumer(consumer)
+
+    def _settle_ranges(self, consumer: Consumer, command: MarkMessagesDelivered) -> None:
+        if isinstance(command, MarkMessagesFilteredOut):
+            consumer.drop_filtered_out_messages(command.ranges, self.log_time_us)
+        elif isinstance(command, LeavePendingToConsumer):
+            self._leave_pending_messages(consumer, command.ranges)
+        else:
+            self.missed.before_delivered(self, consumer, command.ranges)
+            self._record_replayed_messages(consumer, command.ranges)
+            consumer.settle(command.ranges)
 
     def _create_dead_letters(self, command: CreateDeadLetters, consumer: Consumer | None) -> None:
         self.dead_letters.add_dead_letters(command, consumer, self.log_time_us)

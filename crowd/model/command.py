@@ -122,6 +122,9 @@ WITHHELD_FILES_SINCE: Final = 6
 COMMAND_HISTORY_SINCE: Final = 6
 """The format from which the ledger has a `CommandHistory`."""
 
+REPLAY_HANDOVER_SINCE: Final = 6
+"""The format that introduced `LeavePendingToConsumer`."""
+
 END_MARKERS_SINCE: Final = 6
 """The format that introduced `RecordEndMarker`."""
 
@@ -276,6 +279,10 @@ class MarkMessagesDelivered(CborStruct, frozen=True, tag=4):
 
 class MarkMessagesFilteredOut(MarkMessagesDelivered, frozen=True, tag=27):
     """Log command that removes from a consumer's backlog the messages that its filter excluded."""
+
+
+class LeavePendingToConsumer(MarkMessagesDelivered, frozen=True, tag=33):
+    """Log command by which a replay skips those messages in ``ranges`` that its consumer has pending."""
 
 
 NO_FILE_HASH: Final = bytes(32)
@@ -652,6 +659,7 @@ Command: TypeAlias = (
     | ProposeDetailedRevision
     | AnnounceWithheldFile
     | RecordEndMarker
+    | LeavePendingToConsumer
     | AcceptBulkRequest
     | IdempotentOperatorCommand
 )

@@ -30,12 +30,14 @@ from crowd.model.command import (
     PRODUCER_NAMES_SINCE,
     REJECT_SINCE,
     RELOCATE_SINCE,
+    REPLAY_HANDOVER_SINCE,
     REVISIONS_SINCE,
     WITHHELD_FILES_SINCE,
     AnnounceWithheldFile,
     ApplyConfig,
     EraseMessages,
     IdempotentOperatorCommand,
+    LeavePendingToConsumer,
     ProposeDetailedRevision,
     ProposeRevision,
     RecordConsumerRejections,
@@ -64,6 +66,7 @@ _REQUIREMENTS: Final[dict[type[Command], FormatRequirement]] = {
     ProposeDetailedRevision: (PRODUCER_NAMES_SINCE, "a configuration revision"),
     AnnounceWithheldFile: (WITHHELD_FILES_SINCE, "announcing a withheld file"),
     RecordEndMarker: (END_MARKERS_SINCE, "recording the last line of a file"),
+    LeavePendingToConsumer: (REPLAY_HANDOVER_SINCE, "leaving pending messages out of a replay"),
 }
 
 

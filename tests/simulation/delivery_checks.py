@@ -430,7 +430,6 @@ class _KeyQueues:
         while self._read < position:
             self._read += 1
             is_own = self._consumer.includes(self._read, self._model.messages[self._read - 1][0])
-            is_own = is_own and self._read not in self._consumer.pending_at_start
             if is_own and self._model.matches_filter(self._consumer, self._read):
                 key = key_of(self._order, decode_message(truth.positions[self._read][1]))
                 self._keys[self._read] = key

@@ -407,18 +407,28 @@ DELIVERY = (
         profile="blocked", seeds=200,
     ),
     Mutation(
-        "a replay sends pending messages", "a replay overtakes no failing or blocked key",
-        "crowd/delivery/backlog_loader.py", "if left := self._still_pending_for_original(pending):", "if left := ():",
-        profile="replays", seeds=100,
+        "a replay omits what is in flight", "a message that preceded the replay is sent again after it",
+        "crowd/delivery/replay_handover.py", "positions_without_proposed_result() if x > 0", "positions_without_proposed_result() if False",
+        profile="replay-gaps", seeds=300,
+    ),
+    Mutation(
+        "a replay keeps the backlog", "neither side waits for good for a message that both have",
+        "crowd/delivery/replay_handover.py", "if ranges and not self._leadership", "if False and not self._leadership",
+        profile="replay-gaps", seeds=100,
+    ),
+    Mutation(
+        "a replay passes a blocking dead letter", "a blocked key also holds back a replay",
+        "crowd/delivery/replay_barrier.py", "queues is not None and queues.has_dead", "False and queues.has_dead",
+        profile="replay-gaps", seeds=300,
     ),
     Mutation(
         "a replay overtakes the backlog", "a replay waits for earlier pending messages of its key",
-        "crowd/delivery/replay_barrier.py", " or other.settings.name == self._replay.of", "",
+        "crowd/delivery/replay_barrier.py", " or other.settings.name == self._replay_of", "",
         profile="replay-gaps", seeds=100,
     ),
     Mutation(
         "the backlog waits for a whole replay", "a replay and a backlog do not deadlock",
-        "crowd/delivery/replay_barrier.py", "ledger.last_position if position is None else position", "ledger.last_position",
+        "crowd/delivery/replay_barrier.py", "any(self._may_send(*each, ordering_key, position) for", "any(self._may_send(*each, ordering_key, 2**60) for",
         profile="replay-gaps", seeds=100,
     ),
     Mutation(

@@ -632,9 +632,9 @@ def _relays(seed, profile):
 
 
 def _mixed(seed, profile):
-    """Return whether versions are mixed: in a fifth of the seeds, and in ``versions``."""
+    """Return whether versions are mixed: in a fifth of the seeds, in ``versions``, and at times in ``replay-gaps``."""
     if profile in TARGETED_PROFILES:
-        return profile == "versions"
+        return profile == "versions" or (profile == "replay-gaps" and seed % 4 == 0)
     return random.Random(f"{seed} old nodes").random() < 0.2
 
 

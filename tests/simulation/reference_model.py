@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 from itertools import groupby, pairwise
 from operator import itemgetter
 
@@ -24,6 +25,7 @@ from crowd.model.command import (
     CreateDeadLetters,
     EraseMessages,
     IdempotentOperatorCommand,
+    LeavePendingToConsumer,
     MarkMessagesDelivered,
     MarkMessagesFilteredOut,
     PauseOrResumeConsumer,
@@ -82,12 +84,10 @@ class ConsumerModel:
         """For a replay, its consumer's name and last position; otherwise "" and 0."""
         self.text = dict(definition.options).get("replay.text", '""').strip('"').encode()
         """A replay's body filter; empty matches every message."""
-        self.pending_at_start = set()
-        """For a replay, the messages that it may leave to its consumer."""
         self.epochs = [(after, definition.routes)]
         self.results = {}
         """Result by position: ``delivered``, ``letter``, ``skipped`` (by an operator), ``full``,
-        ``rejected``, ``filtered``, or ``not meant`` (by a replay's text filter, or left to its consumer).
+        ``rejected``, ``filtered``, or ``not meant`` (by a replay's text filter).
         """
         self.own = 0
         self.skipped = 0
@@ -242,12 +242,11 @@ class ReferenceModel:
         after = min(max(after, ledger.compactable_position), self.last_position)
         number = len(self.consumers) + 1
         consumer = self.consumers[number] = ConsumerModel(number, definition, after, now_s)
-        consumer.through = min(max(consumer.through, after), self.last_position)
+        consumer.through = min(max(consumer.through or math.inf, after), self.last_position)
         self.names[definition.name] = number
         if consumer.replay_of:
             original = self.consumers[self.names[consumer.replay_of]]
             consumer.paused = original.paused
-            consumer.pending_at_start = {*self.own(original)} - original.results.keys()
         for position in self.own(consumer):
             consumer.own += 1
             consumer.backlog_bytes += self.messages[position - 1][1]
@@ -341,9 +340,7 @@ class ReferenceModel:
         consumer = self._current(value.consumer)
         for first, last in value.ranges if consumer is not None else ():
             for position in range(first, last + 1):
-                if position in consumer.pending_at_start or (
-                    position <= self.last_position and not self.matches_filter(consumer, position)
-                ):
+                if position <= self.last_position and not self.matches_filter(consumer, position):
                     self._settle_as(consumer, position, "not meant")
                 elif self._settle_as(consumer, position, "delivered"):
                     self._listener.settled(consumer, position)
@@ -360,6 +357,14 @@ class ReferenceModel:
         consumer = self._current(value.consumer)
         for position in range(1, value.through + 1) if consumer is not None else ():
             self._settle_as(consumer, position, "skipped")
+
+    def _leave_to_consumer(self, index, value, ledger, now_s):
+        replay = self._current(value.consumer)
+        if replay is not None:
+            original = self.consumers[self.names[replay.replay_of]]
+            for position in {*self.own(original)} - original.results.keys():
+                if any(first <= position <= last for first, last in value.ranges):
+                    self._settle_as(replay, position, "skipped")
 
     def _erase(self, index, value, ledger, now_s):
         for position in value.positions:
@@ -463,6 +468,7 @@ _HANDLERS = {
     RemoveConsumer: ReferenceModel._remove_consumer,
     MarkMessagesDelivered: ReferenceModel._settle,
     MarkMessagesFilteredOut: ReferenceModel._settle_filtered,
+    LeavePendingToConsumer: ReferenceModel._leave_to_consumer,
     SkipMessages: ReferenceModel._skip,
     EraseMessages: ReferenceModel._erase,
     RecordConsumerRejections: ReferenceModel._reject,

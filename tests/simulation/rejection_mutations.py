@@ -192,7 +192,7 @@ FRONT = (
     ),
     Mutation(
         "new messages overtake a replay", "a key's new messages wait for its replayed ones", LOADER,
-        "            parts.scheduler.queue.replay_barrier = self._barrier.must_wait\n", "", profile="replays",
+        "            parts.scheduler.queue.replay_barrier = barrier.must_wait\n", "            pass\n", profile="replays",
     ),
     Mutation(
         "no memory budget", "messages in flight share a limit", "crowd/delivery/budgets.py",

@@ -5,13 +5,14 @@ The general checks already cover that each replayed message gets a result and is
 
 from __future__ import annotations
 
+from crowd.model.command import REPLAY_HANDOVER_SINCE
 from crowd.model.message import decode_message
 from tests.simulation.check import Check
 from tests.simulation.delivery_checks import key_of
 
 
 class PeriodsAreReplayed(Check):
-    """A replay sends only matching messages in its range that are not pending, to its consumer's current URL."""
+    """A replay sends only matching messages in its range, to its consumer's current URL."""
 
     _has_relocated = False
 
@@ -36,10 +37,6 @@ class PeriodsAreReplayed(Check):
             self.fail(f"{process.name} attempts {name}, whose consumer was removed")
         elif of.definition.url != request.definition.url:
             self.fail(f"{process.name} attempts {name} at its consumer's previous URL")
-        elif not (request.letter or all(map(of.is_settled, request.positions))):
-            self.fail(
-                f"{process.name} attempts {request.positions} of {name}, which its consumer has yet to send"
-            )
 
     def polled(self, process):
         """Check that the log has each replay's pending messages.
@@ -81,12 +78,64 @@ class ReplaysKeepOrder(Check):
         of = ledger.consumers[request.consumer].replay_of
         position_of = {self._key(order, position): position for position in request.positions}
         position_of.pop(None, None)
+        # Without a handover, the replay goes first with a message that both have.
+        margin = int(of is not None and ledger.format < REPLAY_HANDOVER_SINCE)
         for number, other in ledger.consumers.items():
             if other.replay_of != name and other.definition.name != of:
                 continue
-            for position in ledger.pending_positions(number, 0, 1_000):
-                if position <= position_of.get(self._key(order, position), 0):
+            awaited = ledger.pending_positions(number, 0, 1_000)
+            letters = (
+                ledger.dead_letters.values() if of and request.definition.on_dead == "hold" else ()
+            )
+            blocking = [
+                x.position
+                for x in letters
+                if ledger.dead_letters.has_undelivered(number, x.position)
+            ]
+            for position in (*awaited, *(x for x in blocking if x not in request.positions)):
+                if position + margin <= position_of.get(self._key(order, position), 0):
                     self.fail(
                         f"{name} sends {request.positions} before {other.definition.name} has settled {position}"
                     )
                     return
+
+
+class ReplaysOverwriteNothing(Check):
+    """A replay without an end leaves out no message that its consumer has delivered before the replay's earlier ones."""
+
+    def __init__(self, checks):
+        super().__init__(checks)
+        self._known = {}
+        """By consumer and position: the consumers and replays that existed at its last attempt."""
+
+    def attempted(self, request):
+        ledger = request.process.engine.ledger
+        consumer = self.truth.model.consumers[request.consumer]
+        if request.letter or request.definition.order == "none":
+            return
+        if not consumer.replay_of:
+            for position in request.positions:
+                self._known[request.consumer, position] = {*ledger.consumers}
+            return
+        if ledger.consumers[request.consumer].settings.replay.through is not None:
+            return
+        original, order = (
+            self.truth.model.consumers[ledger.consumer_id(consumer.replay_of)],
+            request.definition.order,
+        )
+        keys = {key_of(order, message) for message, _ in request.items} - {None}
+        for (number, position), known in self._known.items():
+            is_early = (
+                number == original.id
+                and consumer.id not in known
+                and position > max(request.positions)
+            )
+            is_omitted = position > consumer.through or consumer.results.get(position) == "skipped"
+            if not (is_early and is_omitted and original.results.get(position) == "delivered"):
+                continue
+            model, stored = self.truth.model, self.truth.positions[position][1]
+            if position not in model.erased and key_of(order, decode_message(stored)) in keys:
+                self.fail(
+                    f"{consumer.name} sends {request.positions} after {position}, which it leaves out"
+                )
+                return

@@ -237,7 +237,7 @@ class Versions:
 
     def _request_format(self, process):
         ledger = process.engine.ledger
-        known = self._rng.choice(list(ledger.consumers.values())).definition
+        known = self._rng.choice(ledger.non_replay_consumers()).definition
         self._requests += 1
         needed = FORMAT if self._requests % 2 else MORE_ROUTES_FORMAT
         behind = ledger.format < needed and self._outdated_members(process)

@@ -12,6 +12,7 @@ from crowd.config.codec import encode_consumer
 from crowd.config.destinations import is_void, keeps_first_copy
 from crowd.config.replays import build_replay_consumer
 from crowd.ledger.filter_history import FilterText
+from crowd.ledger.ranges import RangeSet
 from crowd.ledger.resends import find_resent
 from crowd.ledger.route_coverage import former_routes
 from crowd.model.message import Position
@@ -69,12 +70,11 @@ class ReplayCounter:
         return ReplaySideEffects(
             new=new,
             maybe_new=maybe_new,
-            later=self._count_received() - repeated if self.total else 0,
+            later=self._count_later(repeated) if self.total else 0,
             is_estimate=replay.replay.text is not None and self._matches is None,
             is_ordered=consumer.settings.order != "none",
             keeps_first_copy=keeps_first_copy(consumer.settings),
             discards=is_void(consumer.settings),
-            omits_blocking_letter=self._omits_blocking_letter(),
             is_truncated=is_truncated,
             has_filter=replay.message_filter is not None,
             only_filtered=self._only_filtered,
@@ -92,17 +92,6 @@ class ReplayCounter:
     def _requested_start(self) -> int:
         return self._ledger.resolve_start_position(self._replay.from_) + 1
 
-    def _omits_blocking_letter(self) -> bool:
-        consumer, letters = self._consumer, self._ledger.dead_letters
-        if not consumer.settings.dead_letters_block:
-            return False
-        replay = self._ledger.build_unregistered_consumer(encode_consumer(self._replay))
-        has_text = self._replay.replay.text is not None
-        return any(
-            position < self._last and (has_text or replay.is_settled(position))
-            for position in letters.undelivered_positions(consumer.id)
-        )
-
     def _count_by_novelty(self, *, is_foreign: bool) -> tuple[int, int, int]:
         """Return how many messages are new to the consumer, may be new, and were its own."""
         consumer = self._consumer
@@ -114,14 +103,24 @@ class ReplayCounter:
         maybe_new = self._replayed_up_to(routes_changed_at) - before_it_existed
         return self.total - maybe_new if is_foreign else before_it_existed, maybe_new, repeated
 
-    def _count_received(self) -> int:
-        """Count the consumer's settled messages from the replay's start on."""
+    def _count_later(self, repeated: int) -> int:
+        """Count the consumer's settled messages from the replay's start on that the replay omits."""
         consumer, routes = self._consumer, self._ledger.routes
         own_routes = consumer.settings.routes and tuple(
             path for path, route in routes.items() if consumer.route_mask >> route.id & 1
         )  # with those that a member's file keeps
         first = max(self._first, consumer.from_position + 1)
-        return self._count(own_routes, first, consumer.highest_settled_position)
+        last = max(consumer.highest_settled_position, self._last)
+        replay = self._ledger.build_unregistered_consumer(encode_consumer(self._replay))
+        pending = RangeSet()
+        for each in consumer.pending_ranges_within([(first, last)]):
+            pending.add(*each)
+        if self._matches is None:
+            shared = sum(b - a + 1 for a, b in replay.pending_ranges_within(pending))
+        else:
+            shared = sum(each in pending for each in self._matches)
+        settled = self._count(own_routes, first, last) - pending.value_count()
+        return max(0, settled - (repeated - shared))
 
     def _count_once_filtered(self) -> int:
         filtered = self._consumer.filtered

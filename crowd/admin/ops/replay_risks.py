@@ -25,6 +25,20 @@ def former_routes_warning(consumer_name: str, paths: list[str]) -> str:
     )
 
 
+def in_flight_warning(consumer_name: str) -> str:
+    return (
+        f"The replay can overwrite the messages that {consumer_name} gets just as it starts. Under traffic, "
+        f"first run `crowd format raise`, or pause {consumer_name} until the replay has been created."
+    )
+
+
+def other_replays_warning(names: list[str]) -> str:
+    return (
+        f"The replay is not ordered with the unfinished {abbreviate_names(names)}, so either can overwrite "
+        "the other's newer messages. To avoid that, cancel those, and replay all messages of the period at once."
+    )
+
+
 def void_warning(consumer_name: str) -> str:
     return (
         f"{consumer_name} delivers to void:, which discards these messages. If that is not intended, "
@@ -97,8 +111,6 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
     """Whether the destination is a table, in which a replay changes no row."""
     discards: bool = False
     """Whether the destination is ``void:``."""
-    omits_blocking_letter: bool = False
-    """Whether it leaves out a dead letter that blocks its key, and precedes the last replayed message."""
 
     def format_warnings(self, consumer_name: str) -> list[str]:
         if self.discards:
@@ -146,13 +158,6 @@ class ReplaySideEffects(msgspec.Struct, frozen=True):
             found.append(
                 f"This can overwrite newer state or recreate deleted resources: the replay leaves out {left_out} "
                 f"that {consumer_name} has already received. To avoid that, replay all of its messages up to now."
-            )
-        # Only a message that the consumer did not get can be settled behind a dead letter that blocks its key.
-        fills_gaps = self.only_filtered or self.once_filtered or self.maybe_new or self.new
-        if self.omits_blocking_letter and fills_gaps and not self.keeps_first_copy:
-            found.append(
-                f"The replay can overtake earlier dead letters of {consumer_name} that block their keys. To keep "
-                f"the order, first replay or purge those: see `crowd dlq list --consumer {consumer_name}`."
             )
         if self.keeps_first_copy:
             found.append(

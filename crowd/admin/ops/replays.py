@@ -17,16 +17,19 @@ from crowd.admin.ops.consumers import get_consumer_id_or_raise, require_no_expir
 from crowd.admin.ops.replay_counts import ReplayCounter
 from crowd.admin.ops.replay_risks import (
     former_routes_warning,
+    in_flight_warning,
+    other_replays_warning,
 )
 from crowd.admin.ops.search_filter import SearchCriteria
 from crowd.admin.ops.search_records import SearchProgress, SearchRecord
 from crowd.config import options
 from crowd.config.codec import decode_consumer, encode_consumer
-from crowd.config.replays import NAME_INFIX, build_replay_consumer
+from crowd.config.replays import NAME_INFIX, build_replay_consumer, without_end
 from crowd.config.schema import TEXT_MAX
 from crowd.delivery.status import AWAITS_BACKLOG, DeliveryProgress
 from crowd.model.command import (
     NO_FILE_HASH,
+    REPLAY_HANDOVER_SINCE,
     ApplyConfig,
     PauseOrResumeConsumer,
     RemoveConsumer,
@@ -164,11 +167,17 @@ class ReplayAdmin:
             raise ChangeRefusedError(
                 f"nothing to replay: the log has no messages from that period that {request.consumer} has {verb}"
             )
-        command = ApplyConfig(
-            self.engine.member.node, NO_FILE_HASH, (), (encode_consumer(settings),)
-        )
+        definition = encode_consumer(settings)
+        if _must_reach_present(request, settings) and self._can_reach_present:
+            definition = without_end(definition)
+        command = ApplyConfig(self.engine.member.node, NO_FILE_HASH, (), (definition,))
         self.commands.propose(f"definition of {settings.name}", command)
         return {"name": settings.name, **preview}
+
+    @property
+    def _can_reach_present(self) -> bool:
+        """Whether a replay may include the backlog, which the leader then leaves to the consumer."""
+        return self.engine.ledger.format >= REPLAY_HANDOVER_SINCE
 
     def pause_or_resume(self, name: str, action: Literal["pause", "resume"]) -> None:
         """Propose pausing or resuming a replay. Raises UnknownConsumerError."""
@@ -190,7 +199,7 @@ class ReplayAdmin:
             "again": {
                 "consumer": replay.replay_of,
                 "since": self._message_id(replay.watermark + 1),
-                "until": self._message_id(_last_position_to_replay(replay) + 1),
+                "until": self._message_id(replay.replay_end + 1),
                 "routes": replay.settings.routes,
                 "rate": replay.settings.rate,
                 "text": replay.settings.replay.text,
@@ -300,6 +309,11 @@ class ReplayAdmin:
         warnings = risks.format_warnings(request.consumer) if has_effect else []
         if not request.routes and (omitted := counter.omitted_routes()):
             warnings.append(former_routes_warning(request.consumer, omitted))
+        if counter.total and _must_reach_present(request, settings) and not self._can_reach_present:
+            warnings += [in_flight_warning(request.consumer)] if not consumer.paused else []
+        if counter.total and settings.order != "none":
+            others = [x.settings.name for x in ledger.replays_of(request.consumer) if x.backlog]
+            warnings += [other_replays_warning(others)] if others else []
         return {
             "new": risks.new,
             "maybe_new": risks.maybe_new,
@@ -410,6 +424,12 @@ class ReplayAdmin:
         }
 
 
+def _must_reach_present(request: ReplayRequest, replay: ConsumerSettings) -> bool:
+    """Return whether the replay must also cover what the consumer gets until it has started."""
+    is_partial = request.until is not None or request.text is not None or request.filtered
+    return replay.order != "none" and not is_partial
+
+
 def _validate_filter_text(text: str | None) -> str | None:
     """Return a filter's text; raise ValueError if it is not valid in a log command."""
     if text is not None:
@@ -424,7 +444,3 @@ def _validate_filter_text(text: str | None) -> str | None:
                 f"invalid text filter of {len(text):,} characters; expected one line of 1 to {TEXT_MAX - 2:,} printable characters"
             )
     return text
-
-
-def _last_position_to_replay(replay: Consumer) -> int:
-    return replay.settings.replay.through or replay.from_position

@@ -212,7 +212,7 @@ class OrderingKeyQueues:
         # Positions behind the head. None until needed, because most keys have one message.
         self._queues: dict[bytes, deque[Position] | None] = {}
         self._key_of: dict[Position, bytes] = {}  # heads only
-        self._heads: dict[bytes, list[Position]] = {}  # those from `add_head`, ascending
+        self._heads: dict[bytes, list[Position]] = {}  # those that are dead letters, ascending
         self.queued_count = 0
         """The number of positions queued behind a head."""
 
@@ -267,12 +267,14 @@ class OrderingKeyQueues:
         key = self._key_of.get(position)
         return key is not None and bool(self._queues[key])
 
-    def first_behind_head(self, key: bytes) -> Position | None:
-        queue = self._queues.get(key)
-        return queue[0] if queue else None
+    def try_keep_head(self, position: Position) -> bool:
+        """Treat a head that became a dead letter like one from `add_head`; False if it is no head."""
+        if (key := self._key_of.get(position)) is not None:
+            self._heads.setdefault(key, [position])
+        return key is not None
 
-    def is_head(self, position: Position) -> bool:
-        return position in self._key_of
+    def has_dead_letter_before(self, position: Position, key: bytes) -> bool:
+        return self._heads.get(key, [position])[0] < position
 
     def drop_skipped_messages(self, skipped: SkippedOrErasedMessages) -> None:
         """Remove the waiting messages that an operator skipped."""

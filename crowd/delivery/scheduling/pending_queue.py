@@ -149,8 +149,10 @@ class PendingMessageQueue:
         self.dead_letter_order = DeadLetterQueuesByOrderingKey() if order.is_ordered else None
         self.blocking: set[Position] = set()
         """Dead-lettered messages that block their keys. Each is a head of its key's queue."""
-        self.replay_barrier: Callable[[bytes, Position | None], bool] | None = None
+        self.replay_barrier: Callable[[bytes, Position], bool] | None = None
         """`crowd.delivery.replay_barrier.SameKeyReplayBarrier.must_wait`, if the consumer is ordered."""
+        self.blocks_consumer = False
+        """Whether this is a replay's queue, and messages of its consumer wait at their barrier."""
         self.replay_blocked: dict[Position, PendingMessage] = {}  # least recently examined first
         # Load in full portions: a single free slot is not worth a query.
         self._load_size = READ_MAX if order.key_depends_on_content else FRESH_MAX
@@ -231,7 +233,7 @@ class PendingMessageQueue:
     @property
     def is_head_of_line_blocked(self) -> bool:
         """Whether all unattempted messages wait for earlier ones with the same ordering key."""
-        return self.blocked_by_ordering_count > 0 and not (
+        return (self.blocked_by_ordering_count > 0 or self.blocks_consumer) and not (
             self.has_unattempted_messages or self.replay_blocked
         )
 
@@ -328,14 +330,9 @@ class PendingMessageQueue:
         self.unblock_ordered_successors((position,))
 
     def must_wait_for_replay_of_key(self, position: Position) -> bool:
-        """Return whether a message must follow one of a replay or, in a replay, one of its consumer.
-
-        A dead letter takes the place of the message that it may block, for which a replay can wait.
-        """
-        key, queues = self.ordering_key_of(position), self.key_queues
-        if key is None or queues is None or self.replay_barrier is None:
-            return False
-        return self.replay_barrier(key, position if position > 0 else queues.first_behind_head(key))
+        """Return whether a message must follow one of a replay or, in a replay, one of its consumer."""
+        key, barrier = self.ordering_key_of(position), self.replay_barrier
+        return key is not None and barrier is not None and barrier(key, position)
 
     def requeue_messages_blocked_by_replay(self) -> None:
         """Requeue the messages that no longer wait at the replay barrier.

@@ -185,6 +185,11 @@ class DeliveryScheduler:
             message.position == position for flight in flights for message in flight.all_messages
         )
 
+    def positions_without_proposed_result(self) -> list[Position]:
+        """Return the messages that are in flight, or whose delivery is not proposed yet."""
+        in_flight = (x.position for each in self._in_flight.values() for x in each.all_messages)
+        return [*in_flight, *self.uncommitted.delivered]
+
     def retry_state_of(self, position: Position) -> PendingMessage | None:
         """Return a queued message's retry state, or None. Scans all queues: up to about 10 ms."""
         retries = chain(self.queue.retry_states(), self._dequeued_unsent_messages())
@@ -269,7 +274,7 @@ class DeliveryScheduler:
         self.overflow.positions.difference_update(positions)
         queue = self.queue
         if self.settings.dead_letters_block and queue.key_queues is not None:
-            queue.blocking.update(filter(queue.key_queues.is_head, positions))
+            queue.blocking.update(filter(queue.key_queues.try_keep_head, positions))
         else:
             queue.unblock_ordered_successors(positions)
 

@@ -16,7 +16,9 @@ from crowd.admin.ops.replays import SCANNED_PER_S, ReplayAdmin, ReplayRequest
 from crowd.admin.ops.search_records import FoundMessage, SearchProgress
 from crowd.cli.commands.replay import format_replay_preview
 from crowd.model.command import (
+    FORMAT,
     NO_FILE_HASH,
+    REVISIONS_SINCE,
     AllowCompaction,
     ApplyConfig,
     CreateDeadLetters,
@@ -49,6 +51,11 @@ def cluster():
     cluster.run(0.5)
     assert cluster.engines["a"].ledger.last_position == 13
     return cluster
+
+
+def raise_format(cluster, log_format=FORMAT):
+    cluster.engines["a"].try_propose(UpgradeLogFormat(log_format))
+    cluster.run(0.1)
 
 
 @pytest.fixture
@@ -196,6 +203,7 @@ def test_messages_on_a_former_route_are_not_omitted_silently(replays, cluster):
 
 
 def test_messages_from_before_the_consumer_existed_are_counted_as_new(replays, cluster):
+    raise_format(cluster)
     define(
         cluster, msgspec.structs.replace(REST_API, name="late", from_="position:9", order="path")
     )
@@ -221,23 +229,30 @@ def test_messages_of_unsubscribed_or_later_added_routes_count_as_new(replays, cl
     assert "may receive up to 13 messages for the first time" in warnings[0]
 
 
-@pytest.mark.parametrize("on_dead", [None, "release", "hold"])
-def test_undelivered_message_hides_no_later_one_of_an_added_route(replays, cluster, on_dead):
-    own = msgspec.structs.replace(REST_API, name="other", routes=("/other",), order="all")
-    own = msgspec.structs.replace(own, on_dead=on_dead or "hold")
+@pytest.mark.parametrize("order", ["none", "all"])
+def test_pending_message_hides_no_later_one_of_an_added_route(replays, cluster, order):
+    own = msgspec.structs.replace(REST_API, name="other", routes=("/other",), order=order)
     define(cluster, own, routes=(OTHER,))
     for route in (2, 1, 1):
         cluster.post("a", route=route)
         cluster.run(0.1)
     define(cluster, msgspec.structs.replace(own, routes=("/leads", "/other")))
-    if on_dead:
-        other = replays.engine.ledger.consumer_id("other")
-        first = replays.engine.ledger.pending_positions(other, 0, 1)[0]
-        replays.engine.try_propose(CreateDeadLetters(other, (dead_letter_payload(first),)))
-        cluster.run(1)
-    figures, warnings = risks(replays, "other", routes=("/leads",))
-    assert figures[0] == 15
-    assert any("block their keys" in each for each in warnings) == (on_dead == "hold")
+    for routes, count in (("/leads",), 15), ((), 3):
+        (messages, _, _, later), _ = risks(replays, "other", routes=routes)
+        assert (messages >= count, later) == (True, 0)
+
+
+@pytest.mark.parametrize("log_format", [REVISIONS_SINCE, FORMAT])
+def test_complete_ordered_replay_reaches_the_present_or_warns(replays, cluster, log_format):
+    ledger = replays.engine.ledger
+    define(cluster, msgspec.structs.replace(REST_API, order="path"))
+    raise_format(cluster, log_format)
+    begun = replays.start(ReplayRequest(NAME))
+    assert any("just as it starts" in x for x in begun["warnings"]) == (log_format < FORMAT)
+    cluster.run_until(lambda: ledger.consumer_id(begun["name"]))
+    end = ledger.consumers[ledger.consumer_id(begun["name"])].replay_end
+    assert (begun["messages"], end) == (12, ledger.last_position if log_format == FORMAT else 12)
+    assert any(begun["name"] in x for x in risks(replays, NAME)[1])
 
 
 def test_later_messages_are_counted_on_a_route_that_a_members_file_keeps(replays, cluster):
@@ -250,6 +265,7 @@ def test_later_messages_are_counted_on_a_route_that_a_members_file_keeps(replays
 
 
 def test_replay_that_can_overwrite_newer_state_gets_a_warning(replays, cluster):
+    raise_format(cluster)
     ids = replays.engine.ledger.ids.id_for_position
     assert "has no `order`" in risks(replays, NAME)[1][0]
     define(cluster, msgspec.structs.replace(REST_API, order="path"))

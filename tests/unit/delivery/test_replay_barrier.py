@@ -6,11 +6,13 @@ from itertools import groupby
 
 import pytest
 
-from crowd.config.replays import build_replay_consumer
+from crowd.config.replays import build_replay_consumer, without_end
 from crowd.delivery import replay_barrier
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.delivery.status import AWAITS_BACKLOG
 from crowd.model.command import (
+    FORMAT,
+    REVISIONS_SINCE,
     EraseMessages,
     MarkMessagesDelivered,
     PauseOrResumeConsumer,
@@ -109,6 +111,7 @@ def test_replay_with_more_messages_than_the_barrier_keeps(monkeypatch):
 def test_replay_leaves_pending_messages_to_their_consumer(text):
     definition = consumer("c", order="path")
     cluster = Cluster(definition)
+    cluster.append(UpgradeLogFormat(FORMAT))
     node = Node(cluster, respond=lambda _, x, __: ConsumerResponse(503) if x.body == b"v1" else OK)
     node.dispatcher.start_delivering()
     cluster.accept(*(stored(b"v%d" % n, b"/a" if n % 2 else b"/b") for n in range(1, 7)))
@@ -124,9 +127,10 @@ def test_replay_leaves_pending_messages_to_their_consumer(text):
 class Gaps:
     """Versions 1 to 6 of one key. The odd ones were skipped, and the even ones are pending."""
 
-    def __init__(self, **more):
+    def __init__(self, log_format=FORMAT, **more):
         self.definition = consumer("c", **{"order": "path", **more})
         self.cluster = Cluster(self.definition)
+        self.cluster.append(UpgradeLogFormat(log_format))
         self.cluster.accept(*(stored(b"%d" % n, b"/a") for n in range(1, 7)))
         self.cluster.append(MarkMessagesDelivered(1, ((1, 1), (3, 3), (5, 5))))
         self.result = OK
@@ -158,14 +162,15 @@ class Gaps:
     "more", [{}, {"order": "all"}, {"batch": BatchLimits("ndjson", 4, linger_us=0)}]
 )
 @pytest.mark.parametrize("positions_max", [1, 100])
-def test_replay_and_backlog_are_merged_by_position(monkeypatch, more, positions_max):
+@pytest.mark.parametrize("log_format", [REVISIONS_SINCE, FORMAT])
+def test_replay_and_backlog_are_merged_by_position(monkeypatch, more, positions_max, log_format):
     monkeypatch.setattr(replay_barrier, "POSITIONS_MAX", positions_max)
     monkeypatch.setattr(replay_barrier, "READ_MAX", positions_max)
-    state = Gaps(**more)
+    state = Gaps(log_format, **more)
     state.replay()
     state.node.pass_s(10)
     assert state.versions == [1, 2, 3, 4, 5, 6]
-    assert state.node.bodies("c-replay") == [b"1", b"3", b"5"]
+    assert b"".join(state.node.bodies("c-replay")) == (b"135" if log_format == FORMAT else b"12345")
 
 
 def test_replay_waits_for_a_failing_message_before_its_range_and_says_so():
@@ -201,3 +206,47 @@ def test_replay_to_a_paused_consumer_sends_its_whole_range():
     state.cluster.append(PauseOrResumeConsumer(REPLAY, "resume"))
     state.node.pass_s(10)
     assert state.versions == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize("is_known", [True, False], ids=["at the start", "after a failover"])
+def test_replay_does_not_overtake_a_blocking_dead_letter(is_known):
+    state = Gaps(on_dead="hold")
+    state.result = ConsumerResponse(422)
+    state.replay()
+    state.node.pass_s(5)
+    assert state.versions == [1, 2]
+    if not is_known:
+        state.node.dispatcher.stop_delivering()
+        state.lead()
+        state.node.pass_s(5)
+    state.result = OK
+    state.cluster.append(ReplayDeadLetters(1, (1,)))
+    state.node.pass_s(10)
+    assert state.versions[-5:] == [2, 3, 4, 5, 6]
+
+
+@pytest.mark.parametrize("result", [OK, ConsumerResponse(503)], ids=["delivered", "failed"])
+@pytest.mark.parametrize("response_s", [0.2, 4.0])
+def test_message_in_flight_at_the_start_follows_the_replay(result, response_s):
+    state = Replaying()
+    state.cluster.append(RemoveConsumer(REPLAY, "drop"))
+    state.cluster.append(UpgradeLogFormat(FORMAT))
+    state.node.respond = lambda *_: (result, response_s)
+    for version in (10, 11):
+        state.write(b"/a", version)
+    state.node.pass_s(0.1)
+    state.node.respond = lambda *_: (OK, 0.01)
+    definition = build_replay_consumer(consumer("c", order="path"), "c-replay", (), "5/s", 1, 20)
+    state.cluster.define(without_end(definition))
+    state.node.pass_s(60)
+    assert state.versions(b"/a") == [10, *range(12)]
+
+
+def test_rejected_replayed_message_does_not_block_new_ones_forever():
+    state = Replaying()
+    state.node.respond = lambda _, x, __: (
+        ConsumerResponse(400) if (x.target, x.body) == (b"/b", b"v9") else OK
+    )
+    state.write(b"/b", 10)
+    state.node.pass_s(600)
+    assert state.versions(b"/b")[-1] == 10

@@ -304,8 +304,19 @@ class RoutesAndConsumers:
         self._served_routes.clear()
         self.subscriptions_token = object()
 
+    def received_routes(self) -> int:
+        """Return the mask of the routes whose new messages a consumer gets."""
+        return reduce(or_, (x.route_mask for x in self.consumers.values() if not x.replay_of), 0)
+
+    def unreceived_promises(self, node: str) -> int:
+        """Return the mask of the routes that a member's file gives a consumer, and that none receives."""
+        file = self.promises.files.get(node)
+        if file is None or not (unreceived := file.stored & ~self.received_routes()):
+            return 0
+        return unreceived & reduce(or_, file.by_consumer.values(), 0)
+
     def _broken_promises(self, node: str) -> int:
-        broken = 0
+        broken = self.unreceived_promises(node)
         for name in self.promises.files[node].by_consumer:
             if self.conflicts.has(node, name):
                 kept = 0

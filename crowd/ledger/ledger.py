@@ -722,6 +722,7 @@ class Ledger(LedgerQueries):
             session is None
             or not session.can_accept_proposal(batch.number)
             or not counts.keys() <= self._definitions.accepted.keys()
+            or self.refuses_batch_on(session.node, counts)
         ):
             self.refused += 1
             if session is not None:

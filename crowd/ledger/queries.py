@@ -8,8 +8,6 @@ Invariant: no query changes the replicated state, and caches are never part of t
 
 from __future__ import annotations
 
-from functools import reduce
-from operator import or_
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from crowd.config.replays import original_name
@@ -29,7 +27,7 @@ from crowd.ledger.resends import find_resent, has_abandoned_original, replace_ab
 from crowd.ledger.retry_states import RetryStateTable
 from crowd.ledger.sessions import ProposalSessionTable
 from crowd.ledger.time_index import TimeToPositionIndex
-from crowd.model.command import Index, Term
+from crowd.model.command import UNRECEIVED_BATCHES_SINCE, Index, Term
 from crowd.model.definition import parse_consumer_start_point
 from crowd.model.idempotency import (
     DuplicateMessageRange,
@@ -178,7 +176,13 @@ class LedgerQueries:
 
     def received_routes(self) -> int:
         """Return the mask of the routes whose new messages a consumer gets."""
-        return reduce(or_, (each.route_mask for each in self.non_replay_consumers()), 0)
+        return self._definitions.received_routes()
+
+    def refuses_batch_on(self, node: str, routes: Iterable[RouteId]) -> bool:
+        """Return whether one of the routes has no consumer, although the member's file promises one."""
+        is_checked = self.format >= UNRECEIVED_BATCHES_SINCE
+        mask = self._definitions.unreceived_promises(node) if is_checked else 0
+        return bool(mask) and any(mask >> each & 1 for each in routes)
 
     def retired_paths(self) -> set[str]:
         """Return the routes that no consumer receives, and that some member does not store."""

@@ -122,6 +122,9 @@ WITHHELD_FILES_SINCE: Final = 6
 COMMAND_HISTORY_SINCE: Final = 6
 """The format from which the ledger has a `CommandHistory`."""
 
+UNRECEIVED_BATCHES_SINCE: Final = 6
+"""The first format that refuses a batch if a command took the last consumer of one of its routes."""
+
 REPLAY_HANDOVER_SINCE: Final = 6
 """The format that introduced `LeavePendingToConsumer`."""
 

@@ -417,7 +417,6 @@ class ConfigFileProposer:
             )
             if is_logged:
                 record.on_file_logged(conflicts)
-                paths |= routes_left_without_consumer(own, ledger)
             self._in_conflict = paths | routes_with_foreign_selections(
                 own, self.route_shapes, ledger
             )

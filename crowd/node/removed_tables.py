@@ -57,7 +57,7 @@ def first_warnings(shown: list[ConfigWarning], total: int) -> list[ConfigWarning
 
 
 def _warning(name: str, nodes: list[str], own: str, ledger: Ledger) -> ConfigWarning:
-    do = "delete the table and reload. To keep the consumer instead, run `crowd consumer apply` with only its table"
+    do = "delete the table, and any route or key that only it serves, and reload. To keep the consumer instead, run `crowd consumer apply` with only its table"
     gap = gap_of(name, ledger)
     return ConfigWarning(
         WarningKind.CONSUMER_REMOVED if own in nodes else WarningKind.CONSUMER_REMOVED_ELSEWHERE,

@@ -377,6 +377,9 @@ class Proposer:
             self._adopt_new_session(sessions)
         elif sessions.is_session_open(self._session):
             self._acknowledge_accepted_proposals(sessions, self._session)
+            routes = (x for batch in self._in_flight.values() for x in batch.command.routes)
+            if self._in_flight and self._ledger.refuses_batch_on(self._node, routes):
+                self.replace_session()  # which saves the requests on other routes
         else:
             self._reopen_session()
         if self._session is None:
@@ -408,7 +411,10 @@ class Proposer:
                 )
 
     def _unreceived_routes(self, batch: ProposedMessageBatch, ledger: Ledger) -> list[RouteId]:
-        """Return a batch's routes that this node has begun to refuse, and that no consumer receives."""
+        """Return a batch's routes that this node has begun to refuse, and that no consumer receives.
+
+        From format 6, the ledger accepts such a batch only if the node runs a file that is not logged.
+        """
         served = None if self.route_gate is None else self.route_gate.served_routes()
         if served is None:
             return []

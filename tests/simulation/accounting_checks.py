@@ -165,6 +165,12 @@ class Accounting(Check):
             api = model.consumers.get(int(headers.get(WAIT_HEADER, 0)))
             if api and not self._files.may_be_api(position, path, api.name):
                 self.fail(f"the client of {position} waited for {api.name}, which is not its API")
+        for position in self._files.logged_promises:
+            path = model.messages[position - 1][0]
+            if not any(each.includes(position, path) for each in model.consumers.values()):
+                self.fail(
+                    f"{position} was stored on {path}, where a retry would get 200 for nothing"
+                )
         for outdated in self._files.reverted:
             self.fail(f"an outdated or damaged file redefined {outdated.name}")
         for name in self._files.shortened:

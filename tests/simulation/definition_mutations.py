@@ -468,12 +468,17 @@ DEFINITIONS = (
     ),
     Mutation(
         "a route without its last consumer is served", "a node refuses what its file promises and nobody receives",
-        "crowd/node/route_gate.py", "return unreceived & routes", "return set() & routes",
+        "crowd/ledger/definitions.py", "return unreceived & reduce(", "return 0 & reduce(",
         profile="file-commands", seeds=30,
     ),
     Mutation(
         "a batch in flight outlives its last consumer", "a message that nobody receives is not acknowledged",
         "crowd/replica/proposer.py", "self._unreceived_routes(batch, self._ledger),", "(),",
+        test="tests/unit/node/test_removed_tables.py::test_message_in_flight_gets_no_200_once_its_last_consumer_is_removed",
+    ),
+    Mutation(
+        "a batch without a consumer is stored", "a message that nobody receives holds no idempotency key",
+        "crowd/ledger/ledger.py", "            or self.refuses_batch_on(session.node, counts)\n", "",
         profile="file-commands", seeds=100,
     ),
     Mutation(

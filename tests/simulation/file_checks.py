@@ -11,6 +11,7 @@ from crowd.model.command import (
     COMMAND_HISTORY_SINCE,
     NO_FILE_HASH,
     PRODUCER_NAMES_SINCE,
+    UNRECEIVED_BATCHES_SINCE,
     ApplyConfig,
     ProposeRevision,
 )
@@ -85,6 +86,9 @@ class FilePromises:
         """The paths and keys that a file took from their last consumer, although it selects them."""
         self.unreceived = set()
         """The positions that a file promised to a consumer, although its node knew that the route had none."""
+        self.logged_promises = []
+        """The positions that the logged file of their node gave a consumer, in the newest log format."""
+        self._log_format = 0
         self._accepted_from = {}
         """By position: the attempt that stored the message."""
         self._without_consumer = set()
@@ -142,6 +146,11 @@ class FilePromises:
         editions = attempt.process.editions[self._first_edition[attempt.token] :]
         self._editions[position], self._applied[position] = editions, self._applied[attempt.token]
         self._accepted_from[position] = attempt
+        logged, path = self._logged.get(attempt.process.name), attempt.post.spec.path
+        is_stored = logged and any(each.path == path for each in logged.routes)
+        if is_stored and self._log_format >= UNRECEIVED_BATCHES_SINCE:
+            is_promised = any(path in (each.routes or [path]) for each in logged.consumers)
+            self.logged_promises += [position] if is_promised else []
         if attempt.token in self._unchecked and not any(each.hr_name for each in editions):
             self.premature.append(self._unchecked[attempt.token])
         subscribers = [each.subscribers(attempt.post.spec.path) for each in editions]
@@ -227,6 +236,7 @@ class FilePromises:
         self._replaced.discard(table)
 
     def command_applied(self, command, ledger):
+        self._log_format = ledger.format
         if isinstance(command, ApplyConfig):
             self._definitions_applied(command, ledger)
             self._track_refusals()

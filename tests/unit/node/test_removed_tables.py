@@ -6,7 +6,7 @@ import pytest
 
 from crowd.config.loader import load_file
 from crowd.model.command import FORMAT, PREVIOUS_FORMAT, REVISIONS_SINCE, RemoveConsumer
-from crowd.model.errors import OutcomeUnknownError
+from crowd.model.errors import OutcomeUnknownError, RouteNotReplicatedError
 from crowd.model.units import format_utc_time
 from crowd.model.warning import WarningKind
 from crowd.node.config_warnings import ConfigMonitor
@@ -126,11 +126,19 @@ def test_withheld_file_does_not_reopen_a_route_without_a_consumer():
     assert "/b" in refused(cluster, "a")
 
 
-@pytest.mark.parametrize("has_table", [True, False])
-def test_message_in_flight_gets_no_200_once_its_last_consumer_is_removed(has_table):
-    cluster = roll_out(
-        start(SHOP + AUDIT), SHOP + AUDIT if has_table else route("/a") + route("/b") + AUDIT
-    )
+@pytest.mark.parametrize(
+    ("log_format", "has_table", "expected"),
+    [
+        (FORMAT, True, [1, RouteNotReplicatedError, 2]),
+        (REVISIONS_SINCE, True, [1, OutcomeUnknownError, 3]),
+        (FORMAT, False, [1, 2, 3]),
+    ],
+)
+def test_message_in_flight_gets_no_200_once_its_last_consumer_is_removed(
+    log_format, has_table, expected
+):
+    loaded = SHOP + AUDIT if has_table else route("/a") + route("/b") + AUDIT
+    cluster = roll_out(start(SHOP + AUDIT, first_format=log_format), loaded)
     behind = cluster.followers[0]
     cluster.wires.partition(behind)
     results = [submit(cluster, behind, path) for path in ("/a", "/b", "/a")]
@@ -139,5 +147,5 @@ def test_message_in_flight_gets_no_200_once_its_last_consumer_is_removed(has_tab
     )
     cluster.run(0.3).wires.heal()
     cluster.run_until(lambda: all(results))
-    outcomes = [x if isinstance(x, int) else x.type for (x,) in results]
-    assert outcomes == [1, OutcomeUnknownError if has_table else 2, 3]
+    assert [x if isinstance(x, int) else x.type for (x,) in results] == expected
+    assert cluster.run(1).ledger.last_position == expected[-1]

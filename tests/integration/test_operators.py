@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 from pathlib import Path
 
@@ -143,7 +144,11 @@ def test_a_consumer_is_skipped_and_removed(node, capsys):
     assert consumer(node, capsys, "upstream")["backlog"] == 1
     crowd(node, capsys, "consumer", "remove", "upstream", "--backlog", "drop")
     assert consumer(node, capsys, "upstream") is None
-    assert post(node, 1), "producers are served without a consumer"
+    assert node.post("a")[0] == 503, "the file still promises a consumer"
+    file = Path(node.nodes["a"].config)
+    file.write_text(re.sub(r"\[\[consumer]].*?\n\n", "", file.read_text("utf-8"), flags=re.DOTALL))
+    os.kill(node.nodes["a"].pid, signal.SIGHUP)
+    eventually("a 200 without a consumer", lambda: node.post("a")[0] == 200)
 
 
 def test_consumer_commands_on_follower_apply_to_all_nodes(cluster, capsys, tmp_path):

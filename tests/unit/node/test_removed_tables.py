@@ -97,6 +97,13 @@ def test_check_announces_the_prompt_for_a_deleted_table(tmp_path, new, notes):
     assert sum("--yes" in each for each in found) == notes
 
 
+@pytest.mark.parametrize(("record", "notes"), [({"options": {}}, 1), ({}, 0)])
+def test_check_announces_the_refusal_at_an_upgrade(tmp_path, record, notes):
+    check(tmp_path, WITH_HR, last=WITH_HR, **record)
+    found = upgrade_notes(load_file(str(tmp_path / "node.toml")))
+    assert sum("takes its last consumer" in each for each in found) == notes
+
+
 SHOP = route("/a") + route("/b") + table('routes = ["/a", "/b"]')
 AUDIT = table('routes = ["/a"]', "audit")
 

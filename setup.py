@@ -1,7 +1,7 @@
 """Package metadata and dependencies.
 
-Each lower bound is the first version that has the API that crowd uses, has wheels for Python 3.13
-and has no known advisory. pysyncobj is pinned exactly because crowd overrides its private methods,
+Each lower bound is the first version that has the API that crowd uses, and has no known
+advisory. pysyncobj is pinned exactly because crowd overrides its private methods,
 and each override was verified against that version (docs/internals/engine-defects.md).
 requirements.lock pins the versions that are installed in a checkout.
 """
@@ -27,7 +27,7 @@ REQUIRES = [
     "hyperlink>=21.0.0",  # treq's URL type
     "httptools>=0.9.0",  # rejects an empty transfer coding; before 0.8, truncated long targets
     "cbor2>=6.2.1",  # can restrict nesting depth, indefinite lengths and map key types
-    "google-crc32c>=1.6.0",  # CRC-32C in C; wheels for 3.13
+    "google-crc32c>=1.6.0",  # CRC-32C in C
     "msgspec>=0.21.0",  # frozen structs; its errors derive from ValueError
     "joserfc>=1.8.0",  # verifies JWTs; older versions are untested
     "prometheus-client>=0.21.0",
@@ -60,7 +60,7 @@ TEST = [
     "uvicorn>=0.34",
     "wsproto>=1.2",  # WebSockets for uvicorn, and an independent implementation of their framing
     "gunicorn>=23",  # serves Django in tests/bench/deployment.py
-    "Django>=5.2",  # used by a how-to guide; the last series that supports Python 3.11
+    "Django>=6.1",  # used by a how-to guide
     "cloudevents>=2.2",  # parses the events that crowd delivers
     "Authlib>=1.10",  # an independent OAuth 2.0 server
     "standardwebhooks>=1.0.0",  # reference implementation of the signatures
@@ -90,7 +90,7 @@ setup(
     long_description_content_type="text/markdown",
     author="crowd contributors",
     license="MIT",
-    python_requires=">=3.11",
+    python_requires=">=3.15",
     install_requires=REQUIRES,
     extras_require={
         "schema": SCHEMA,
@@ -114,9 +114,7 @@ setup(
         "Framework :: Twisted",
         "License :: OSI Approved :: MIT License",
         "Operating System :: POSIX :: Linux",
-        "Programming Language :: Python :: 3.11",
-        "Programming Language :: Python :: 3.12",
-        "Programming Language :: Python :: 3.13",
+        "Programming Language :: Python :: 3.15",
         "Topic :: Internet :: WWW/HTTP",
     ],
 )

@@ -37,7 +37,7 @@ def lack(version: str = PREVIOUS) -> str | None:
     """Return the reason why a release's tree is unavailable, or None."""
     try:
         _git("cat-file", "-e", f"{COMMITS[version]}^{{commit}}")
-    except (FileNotFoundError, subprocess.CalledProcessError):
+    except FileNotFoundError, subprocess.CalledProcessError:
         return (
             f"release {version} is not in the git history; is this a shallow clone or an archive?"
         )

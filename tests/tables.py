@@ -44,7 +44,7 @@ def options_of(command):
         if action.help == argparse.SUPPRESS:  # an older name, listed in older-names.md
             continue
         names = form._format_action_invocation(action)
-        if len(action.option_strings) > 1 and action.nargs != 0:  # Python 3.13 omits the repeats
+        if len(action.option_strings) > 1 and action.nargs != 0:  # argparse omits the repeats
             value = form._format_args(action, action.dest.upper())
             names = ", ".join(f"{option} {value}" for option in action.option_strings)
         typed[names] = (action.help or "") % vars(action)

@@ -26,6 +26,14 @@ jobs:
         with:
           fetch-depth: 0 # the upgrade tests extract earlier releases from the history
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with: {python-version-file: .python-version}
+      - uses: actions/setup-go@v6
+        with: {go-version: "1.27", cache: false}
+      - uses: actions/setup-java@v5
+        with: {distribution: temurin, java-version: "25"}
+      - uses: actions/setup-node@v5
+        with: {node-version: "26"}
       - name: Keep installed servers from starting # the tests start their own
         run: |
           printf '#!/bin/sh\nexit 101\n' | sudo tee /usr/sbin/policy-rc.d

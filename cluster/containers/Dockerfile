@@ -1,10 +1,10 @@
 # docker build --file cluster/containers/Dockerfile --tag crowd .
 # docker run --publish 2104:2104 --volume crowd:/var/lib/crowd crowd --upstream http://api:8080 --store /leads
-FROM python:3.13-slim AS build
+FROM python:3.15-slim AS build
 COPY . /src
 RUN /src/cluster/install /opt/crowd
 
-FROM python:3.13-slim
+FROM python:3.15-slim
 COPY --from=build /opt/crowd /opt/crowd
 COPY cluster/containers/member /opt/crowd/bin/
 RUN useradd --system --uid 2104 --home-dir /var/lib/crowd crowd && install --directory --owner crowd /var/lib/crowd

@@ -87,7 +87,7 @@ class Machine:
     def call(self, command: str, package_id: str) -> dict[str, Any]:
         """Run a command of `deploy_node.py`, and return its result."""
         arguments = shlex.join([command, package_id, *self.flags])
-        script = '"${CROWD_PYTHON:-python3}" -m cluster.systemd.deploy_node'
+        script = 'python="$(sh cluster/python)" && "$python" -m cluster.systemd.deploy_node'
         output = self.run(f"cd {shlex.quote(self.upload)} && {script} {arguments}")
         return dict(json.loads(output))
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 
-INSTALLER = ("cluster/install", "cluster/systemd/*", "requirements.lock")
+INSTALLER = ("cluster/install", "cluster/python", "cluster/systemd/*", "requirements.lock")
 SOURCES = ("LICENSE", "setup.py", "pyproject.toml", "crowd/**/*.py", "crowd/py.typed", "crowd/admin/page/*", "twisted/**/*.py")  # fmt: skip
 NODE_SCRIPT = "cluster/systemd/deploy_node.py"
 """Uploaded with the installer, but not installed, so a change to it is no upgrade."""

@@ -52,7 +52,7 @@ def restart_reasons(machine: Machine) -> list[str]:
     try:
         old = load(bytes.fromhex(found["file"]), environment)
         machine.admin_urls.append(admin_url(old.configuration.node.admin))
-    except (ConfigurationError, ValueError):
+    except ConfigurationError, ValueError:
         return ["the installed file is invalid"]
     machine.installed_cluster = old.configuration.cluster
     new = load(machine.source.read_bytes(), machine.files.get(ENVIRONMENT.name, environment))

@@ -12,11 +12,7 @@ from cluster.systemd.installer import RELEASES
 if TYPE_CHECKING:
     from contextlib import ExitStack
 
-RECEIVE = """
-python3 -c 'import ensurepip' 2>/dev/null ||
-    { apt-get update -qq && apt-get install -qq --yes python3-venv; } </dev/null >&2 &&
-    upload=$(mktemp -dt crowd-deploy.XXXXXXXX) && tar -xm -C "$upload" && echo "$upload"
-"""
+RECEIVE = 'upload=$(mktemp -dt crowd-deploy.XXXXXXXX) && tar -xm -C "$upload" && echo "$upload"'
 
 
 def prepare(machines: list[Machine], package_id: str, cleanup: ExitStack) -> None:

@@ -23,10 +23,10 @@ import sys
 import tempfile
 import time
 import tomllib
-from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
+lazy from collections.abc import Callable
 
 TREE = Path(__file__).resolve().parents[2]
 USER = "crowd"

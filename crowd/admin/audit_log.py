@@ -96,6 +96,6 @@ def _sanitize_for_log(text: bytes) -> str:
 def _parse_json_object(body: bytes | None) -> dict[str, Any]:
     try:
         value = json.loads(body or b"{}")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return value if isinstance(value, dict) else {}

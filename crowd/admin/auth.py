@@ -9,7 +9,7 @@ foreign ``Origin`` is rejected even if its token is valid.
 from __future__ import annotations
 
 import hmac
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -17,8 +17,6 @@ from crowd.admin.api.routing import AdminRequestError, quote_untrusted_input
 from crowd.config.definition_json import redact_definition
 from crowd.http.server.problems import BAD_CHANGE, FOREIGN_ORIGIN, NO_TOKEN, NOT_JSON
 from crowd.model.definition import url_origin
-
-T = TypeVar("T")
 
 REDACTED: Final = "… (requires the admin token)"
 
@@ -75,7 +73,7 @@ class AdminAuth:
             return False
         return True
 
-    def read_json_body(self, request: Any, body_type: type[T], example: str | None = None) -> T:
+    def read_json_body[T](self, request: Any, body_type: type[T], example: str | None = None) -> T:
         """Authenticate the request and decode its JSON body as `body_type`; raise AdminRequestError.
 
         `example` is a valid body for the error text. Without one, an empty body counts as ``{}``.

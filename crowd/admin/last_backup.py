@@ -21,7 +21,7 @@ class LastBackupTimeFile:
         self._path = Path(directory) / FILE_NAME
         try:
             self._taken_us = max(0, int(self._path.read_text("ascii")))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._taken_us = 0  # unknown, so the alert fires until the next backup
 
     def timestamp_s(self) -> float:

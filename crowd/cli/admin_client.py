@@ -23,6 +23,8 @@ from crowd.admin.token import read_token
 from crowd.cli.terminal import print_error
 from crowd.model.errors import ConfigurationError, CrowdError, UsageError
 from crowd.model.url_scheme import scheme_of
+lazy from crowd.admin.shared_token import read_shared_token
+lazy from crowd.cli.node_configs import load_token_sources_by_admin_url, recorded_admin_url
 
 if TYPE_CHECKING:
     import argparse
@@ -78,9 +80,6 @@ class AdminEndpoint(msgspec.Struct, frozen=True):
     def read_token(self) -> str:
         """Read the admin token. Raises CrowdError if no token is known and readable."""
         if self.shared_token is not None:
-            # Imported here because most commands need no token.
-            from crowd.admin.shared_token import read_shared_token  # noqa: PLC0415
-
             try:
                 return read_shared_token(self.shared_token)
             except ConfigurationError:
@@ -249,8 +248,6 @@ def endpoints_from_config_directory(directory: Path) -> list[AdminEndpoint]:
 
 def _endpoints_from_data_directory(directory: Path) -> list[AdminEndpoint]:
     """Assumes the default URL only for a node of 0.4.0 or earlier, which records no address."""
-    from crowd.cli.node_configs import recorded_admin_url  # noqa: PLC0415  slow to load
-
     token = directory / TOKEN_FILE
     sibling = Path(f"{directory}.toml")  # the layout that `crowd init` creates
     if sibling.is_file():
@@ -271,8 +268,6 @@ def _endpoints_from_data_directory(directory: Path) -> list[AdminEndpoint]:
 def _endpoints_from_config_files(
     files: Sequence[Path], *, ignore_foreign: bool = False
 ) -> list[AdminEndpoint]:
-    # Imported here because configuration parsing takes longer to load than most commands run.
-    from crowd.cli.node_configs import load_token_sources_by_admin_url  # noqa: PLC0415
 
     sources = load_token_sources_by_admin_url(files, ignore_foreign=ignore_foreign)
     return [AdminEndpoint(url, each.own, shared_token=each.shared) for url, each in sources.items()]
@@ -305,7 +300,7 @@ def create_connection(address: str, timeout_s: float, cacert: str | None = None)
             return HTTPSConnection(
                 parts.hostname, parts.port or 443, timeout=timeout_s, context=context
             )
-    except (InvalidURL, ValueError):  # invalid host or port
+    except InvalidURL, ValueError:  # invalid host or port
         pass
     raise ValueError(f"found {address!r}; expected a URL such as 'http://127.0.0.1:2106'")
 
@@ -350,7 +345,7 @@ def operator_identity() -> str:
     """Return ``user@host`` for the node's audit log."""
     try:
         user = os.environ.get("SUDO_USER") or getpass.getuser()
-    except (KeyError, OSError):  # the uid has no name, as in a container
+    except KeyError, OSError:  # the uid has no name, as in a container
         user = str(os.getuid())
     return quote(f"{user}@{socket.gethostname()}", safe="@.-_+ ")
 

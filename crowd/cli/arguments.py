@@ -14,6 +14,8 @@ from crowd.model.units import (
     parse_duration_us,
     parse_iso_time_us,
 )
+lazy from crowd.cli.admin_client import endpoints_from_options
+lazy from crowd.cli.cluster_status import fetch_node_status
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -181,9 +183,6 @@ class CommandParser(argparse.ArgumentParser):
 
 
 def _fetch_names(names_of: str, parsed_args: argparse.Namespace, **_: Any) -> list[str]:
-    # Imported here so that offline commands do not load the HTTP client.
-    from crowd.cli.admin_client import endpoints_from_options  # noqa: PLC0415
-    from crowd.cli.cluster_status import fetch_node_status  # noqa: PLC0415
 
     defaults = dict.fromkeys(("admin", "directory", "token_file", "cacert"))
     for endpoint in endpoints_from_options(argparse.Namespace(**defaults | vars(parsed_args))):
@@ -233,7 +232,7 @@ def normalize_time_to_rfc3339(text: str, now: datetime | None = None) -> str:
         day = f"{local:%Y-%m-%dT}" if text[2:3] == ":" else ""
         typed = datetime.fromisoformat(day + text)
         return format_utc_time(parse_iso_time_us(typed.astimezone().isoformat()))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise argparse.ArgumentTypeError(
             f'found {text!r}; expected a time such as "10:03" or "2026-11-24T12:00:00Z", "2h ago", or a message ID'
         ) from None

@@ -6,7 +6,7 @@ import hashlib
 import re
 from itertools import groupby
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -42,10 +42,10 @@ HEADER_BYTES_MAX: Final = 64 << 10
 _LENGTH_BYTES: Final = 4
 _TRAILER_BYTES: Final = _LENGTH_BYTES + hashlib.sha256().digest_size
 
-RestoredFromClusters: TypeAlias = dict[str, int]
+type RestoredFromClusters = dict[str, int]
 """The clusters that one was restored or recovered from: by cluster ID, the log index that ended it."""
 
-Frame: TypeAlias = list[Any]
+type Frame = list[Any]
 """A decoded frame of a backup: its type, such as ``"entry"``, followed by its fields."""
 
 decode_frame: Final = msgspec.msgpack.Decoder().decode
@@ -100,7 +100,7 @@ def _corruption_error(path: Path) -> CorruptDataError:
 def decode_header(frame: bytes) -> BackupHeader | None:
     try:
         magic, version, header = msgspec.msgpack.decode(frame, type=tuple[str, int, BackupHeader])
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return None
     return header if (magic, version) == (MAGIC, FORMAT) else None
 

@@ -23,6 +23,7 @@ from crowd.cli.admin_client import (
 )
 from crowd.cli.split_cluster import report_duplicates, report_split
 from crowd.model.errors import CrowdError
+lazy from crowd.node.storage_alerts import StorageReport, storage_alerts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -249,8 +250,6 @@ def _compare_state_hashes(status: JsonObject, alerts: Sequence[JsonObject]) -> l
     pairs = {pair for hashes in hashes_by_member.values() for pair in hashes.items()}
     if len(pairs) == len(dict(pairs)):
         return []  # one hash per index
-    # Imported late, since it loads most of the server.
-    from crowd.node.storage_alerts import StorageReport, storage_alerts  # noqa: PLC0415
 
     reports = {name: StorageReport(hashes) for name, hashes in hashes_by_member.items()}
     return [

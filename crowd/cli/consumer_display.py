@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from crowd.cli.consumer_queries import settings_of
 from crowd.cli.formatting import last_failure
 from crowd.cli.terminal import SeverityColor, colorize, format_table
+lazy from crowd.config.consumer_table import format_table as format_toml_table
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -23,8 +24,6 @@ _CONDITION_LABELS: Final = {
 
 def format_consumer(consumer: JsonObject) -> list[str]:
     """Return a consumer's state as comments, and its ``[[consumer]]`` table. Together they are TOML."""
-    from crowd.config.consumer_table import format_table as format_toml_table  # noqa: PLC0415
-
     comments = [part for line in _state_lines(consumer) for part in line.splitlines()]
     comments.append("Options that are not listed have their defaults.")
     if consumer.get("redacted"):

@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING
 
 from crowd.cli.cluster_status import select_leader_or_freshest_node
 from crowd.model.errors import CrowdError
+lazy from crowd.config.codec import decode_consumer
+lazy from crowd.config.definition_json import definition_from_json, with_valid_placeholders
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -40,12 +42,6 @@ def fetch_consumers_from_node(endpoint: AdminEndpoint) -> list[JsonObject]:
 
 
 def settings_of(consumer: JsonObject) -> ConsumerSettings:
-    # Imported here because the configuration takes longer to load than other subcommands run.
-    from crowd.config.codec import decode_consumer  # noqa: PLC0415
-    from crowd.config.definition_json import (  # noqa: PLC0415
-        definition_from_json,
-        with_valid_placeholders,
-    )
 
     fields = consumer["definition"]
     if consumer.get("redacted"):

@@ -11,6 +11,8 @@ from crowd.model.echoed_credentials import CUT_LENGTH_MIN, EchoMask
 from crowd.model.errors import CrowdError
 from crowd.model.printable import escape_unprintable
 from crowd.model.units import format_utc_time
+lazy from crowd.credentials.signing import Secret
+lazy from crowd.delivery.redaction import redact_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -49,10 +51,6 @@ def without_credentials_of(message: JsonObject | None, text: str, mask: str = MA
 
     Unlike a node, a command has the time to also search for them as for a consumer's secrets.
     """
-    # Imported here because they load Twisted and OpenSSL.
-    from crowd.credentials.signing import Secret  # noqa: PLC0415
-    from crowd.delivery.redaction import redact_text  # noqa: PLC0415
-
     echoes = EchoMask(message, mask)
     # A client chooses these values, and a run of backslashes has exponentially many readings.
     searched = [Secret(each.encode()) for each in echoes.secrets if "\\" not in each]

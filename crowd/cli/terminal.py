@@ -9,7 +9,7 @@ import os
 import re
 import sys
 from enum import Enum
-from typing import TYPE_CHECKING, Final, Self, TextIO, TypeAlias
+from typing import TYPE_CHECKING, Final, Self, TextIO
 
 from crowd.model.errors import CrowdError
 from crowd.model.printable import escape_controls
@@ -17,7 +17,7 @@ from crowd.model.printable import escape_controls
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-ExitStatus: TypeAlias = int
+type ExitStatus = int
 
 CLEAR_LINE: Final = "\r\x1b[K"
 
@@ -153,7 +153,10 @@ def format_table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> l
         padding = " " * (width - _visible_width(text))
         return padding + text if is_numeric else text + padding
 
-    return ["  ".join(map(pad, line, widths, are_numeric)).rstrip() for line in (headings, *cells)]
+    return [
+        "  ".join(map(pad, line, widths, are_numeric, strict=False)).rstrip()
+        for line in (headings, *cells)
+    ]
 
 
 def _visible_width(text: str) -> int:

@@ -158,7 +158,7 @@ def decode_consumer(definition: ConsumerDefinition) -> ConsumerSettings:
     for name, text in definition.options:
         try:
             consumer = _with_stored_option(consumer, name, text)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             unsupported = UnsupportedOption(name, text, _describe_unsupported(name, text))
             consumer = replace(consumer, unsupported=(*consumer.unsupported, unsupported))
     # These options only say how to count. The number is in the field, which older members read.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from copy import deepcopy
 from inspect import cleandoc
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 from crowd.config import aliases, options, shared_file, successors
 from crowd.config.schema import Option, TableSchema
@@ -18,7 +18,7 @@ from crowd.config.table_reader import REQUIRED
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-JsonSchema: TypeAlias = dict[str, Any]
+type JsonSchema = dict[str, Any]
 
 _VARIABLE: Final = {"type": "string", "pattern": r"\$\{"}
 

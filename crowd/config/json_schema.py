@@ -101,7 +101,7 @@ def compile_schema(text: str) -> Schema:
             document, keep_annotations="unevaluated" in text
         )
         explainer = build_validator(simplified)
-    except (jsonschema_rs.ValidationError, jsonschema_rs.ReferencingError, RecursionError):
+    except jsonschema_rs.ValidationError, jsonschema_rs.ReferencingError, RecursionError:
         explainer = (
             None  # a $ref points into an alternative that `_schema_with_terse_union_errors` moved
         )

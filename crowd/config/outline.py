@@ -6,12 +6,12 @@ import json
 import re
 from hashlib import sha256
 from itertools import dropwhile
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-WrittenKeys: TypeAlias = dict[str, tuple[str, ...]]
+type WrittenKeys = dict[str, tuple[str, ...]]
 """By route or consumer, its dotted keys in the order of the file. `END_MARKER` has an entry if it ends the file."""
 
 END_MARKER: Final = "# end"

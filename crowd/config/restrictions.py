@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from crowd.config.policy import AdmissionPolicy
 from crowd.config.schema_fields import schema_digest
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from crowd.config.configuration import Configuration
 
-Restrictions: TypeAlias = dict[str, tuple[str, ...]]
+type Restrictions = dict[str, tuple[str, ...]]
 """The allowed values by option, such as "methods" or "jwt.claims org". A missing entry allows all."""
 
 AUTHENTICATION: Final = "authentication"

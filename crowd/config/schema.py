@@ -16,7 +16,7 @@ A consumer is the exception: its pairs are parsed at once into `crowd.config.set
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Protocol, overload
 
 import msgspec
 
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     from crowd.config.table_reader import TableReader
     from crowd.config.value_type import ValueType
 
-T = TypeVar("T")
-_Declaration = TypeVar("_Declaration", bound="Option[Any] | SubtableSchema")
 
 FORMAT_WITH_OPTIONS: Final = 2
 """The first log format version in which definitions have an ``options`` field for new keys."""
@@ -35,10 +33,10 @@ FORMAT_WITH_OPTIONS: Final = 2
 TEXT_MAX: Final = 4_096
 """Maximum characters of JSON text in ``options``, as in the log (`crowd.model.struct.Text`)."""
 
-TomlValue: TypeAlias = str | int | float | bool | list[Any] | dict[str, Any]
-KeyAndJsonValue: TypeAlias = tuple[str, str]
+type TomlValue = str | int | float | bool | list[Any] | dict[str, Any]
+type KeyAndJsonValue = tuple[str, str]
 
-KeysReadSoFar: TypeAlias = "Mapping[str, Any]"
+type KeysReadSoFar = Mapping[str, Any]
 """The keys read so far in this and enclosing tables, and the arguments of `parse_to_struct_kwargs`."""
 
 
@@ -53,7 +51,7 @@ def _never(_: KeysReadSoFar) -> bool:
     return False
 
 
-class Option(msgspec.Struct, Generic[T], frozen=True):
+class Option[T](msgspec.Struct, frozen=True):
     """The declaration of one key of the configuration file.
 
     - ``key``: its name in a file. A dot denotes a subtable.
@@ -98,7 +96,7 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
         text = dict(parsed_settings.options).get(self.name)
         try:
             return self._parse(self.default if text is None else msgspec.json.decode(text))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return self.parsed_default
 
     def _parse(self, value: Any) -> T:
@@ -144,7 +142,7 @@ class TableSchema:
         self.known: dict[str, Option[Any] | SubtableSchema] = {}
 
     @overload
-    def add_option(
+    def add_option[T](
         self,
         name: str,
         type_: ValueType[T],
@@ -155,11 +153,11 @@ class TableSchema:
         stored_as: str = "",
     ) -> Option[T | None]: ...
     @overload
-    def add_option(
+    def add_option[T](
         self, name: str, type_: ValueType[T], default: TomlValue, description: str, *, since_format: int = 0,
         stored_as: str = "",
     ) -> Option[T]: ...  # fmt: skip
-    def add_option(
+    def add_option[T](
         self,
         name: str,
         type_: ValueType[T],
@@ -180,7 +178,7 @@ class TableSchema:
         """Declare a key that the manual no longer offers (`crowd.config.successors`)."""
         self._add_declaration(Option(name, name, type_, default, "", is_superseded=True))
 
-    def add_key_not_settable_in_file(
+    def add_key_not_settable_in_file[T](
         self, name: str, type_: ValueType[T], *, since_format: int = 0
     ) -> Option[T | None]:
         """Declare a replicated key that crowd sets itself, and that a file cannot contain.
@@ -215,7 +213,9 @@ class TableSchema:
             SubtableSchema(name, constructor, description, field, is_optional, is_array)
         )
 
-    def _add_declaration(self, declaration: _Declaration) -> _Declaration:
+    def _add_declaration[Declaration: Option[Any] | SubtableSchema](
+        self, declaration: Declaration
+    ) -> Declaration:
         key = declaration.key if isinstance(declaration, Option) else declaration.name
         assert key not in self.known, f"{key} is declared twice"
         self.known[key] = declaration

@@ -7,7 +7,7 @@ keys, and `crowd.config.codec` converts settings to and from the definitions in 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from crowd.config.value_types import BodyTemplate
     from crowd.model.message_filter import AnyOfConditionSets
 
-_Settings = TypeVar("_Settings", bound=msgspec.Struct)
 
 DEFAULT_MAX_DURATION_US: Final = 86_400_000_000
 """How long a message that fails while others succeed is retried, if no limit is set."""
@@ -324,7 +323,7 @@ def value_of(settings: msgspec.Struct, key: str) -> Any:
     return value_of(value, rest) if rest and value is not None else value
 
 
-def with_value(settings: _Settings, key: str, value: Any) -> _Settings:
+def with_value[Settings: msgspec.Struct](settings: Settings, key: str, value: Any) -> Settings:
     """Return `settings` with another value for a dotted `key` of the file."""
     name, _, rest = key.partition(".")
     field = _field_for(settings, name)

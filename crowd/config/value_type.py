@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 import re
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -17,8 +17,6 @@ from crowd.model.units import DURATION_UNITS, SIZE_UNITS, parse_duration_us, par
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-T = TypeVar("T")
-U = TypeVar("U")
 
 TEXT_MAX: Final = 4_096
 """Maximum characters in a string, as in a replicated definition (`crowd.model.command`)."""
@@ -66,7 +64,7 @@ def _as_toml(value: Any) -> Any:
     return list(value) if isinstance(value, tuple) else value
 
 
-class ValueType(msgspec.Struct, Generic[T], frozen=True):
+class ValueType[T](msgspec.Struct, frozen=True):
     """The parser of one kind of TOML value, such as a URL or a size, and its error message.
 
     - ``expected``: describes valid values, in error messages and in the reference.
@@ -94,7 +92,7 @@ class ValueType(msgspec.Struct, Generic[T], frozen=True):
     format: Callable[[T], Any] = _as_toml
     is_input_file: bool = False
 
-    def map(self, convert: Callable[[T], U]) -> ValueType[U]:
+    def map[U](self, convert: Callable[[T], U]) -> ValueType[U]:
         """Return a type that accepts the same values, and applies `convert` after parsing."""
         return self.replace(
             placeholder=convert(self.placeholder), parse=lambda value: convert(self.parse(value))
@@ -208,7 +206,7 @@ def array_parser(
         for item in value:
             try:
                 parsed.append(parse_item(item))
-            except (ValueError, TypeError):
+            except ValueError, TypeError:
                 raise InvalidArrayElementError(item) from None
         if len(set(parsed)) != len(parsed):
             raise ValueError

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from functools import lru_cache, partial
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote, urlsplit
 
 from werkzeug.routing import Map, Rule
@@ -74,7 +74,7 @@ ROUTE_SEGMENTS_MAX: Final = 900
 Python's 1,000 stack frames to its callers.
 """
 
-BodyTemplate: TypeAlias = "dict[str, MessageFieldSelector | BodyTemplate]"
+type BodyTemplate = dict[str, MessageFieldSelector | BodyTemplate]
 """A consumer's ``transform`` table: the shape of a JSON object, and the request values that fill it."""
 
 _ASCII: Final = "".join(map(chr, range(0x21, 0x7F)))
@@ -354,7 +354,7 @@ def _validate_route_pattern(text: str) -> str:
         raise ExplainedValueError(f"has more than {ROUTE_SEGMENTS_MAX} segments")
     try:
         Map([Rule(text)])
-    except (LookupError, SyntaxError):  # an unknown converter or a duplicate name
+    except LookupError, SyntaxError:  # an unknown converter or a duplicate name
         raise ValueError from None
     return text
 

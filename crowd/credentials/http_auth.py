@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from base64 import b64encode
 from codecs import BOM_UTF8
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from crowd.config.settings import ServiceSettings
     from crowd.model.message import Message
 
-Fields: TypeAlias = tuple[tuple[bytes, bytes], ...]
+type Fields = tuple[tuple[bytes, bytes], ...]
 
 _CONTROL: Final = re.compile(rb"[\x00-\x1f\x7f]")
 

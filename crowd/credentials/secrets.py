@@ -13,7 +13,7 @@ import os
 import stat
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from crowd.config.encoding import strip_secret_bom
 from crowd.credentials.signing import Secret, parse_signing_key
@@ -22,7 +22,6 @@ from crowd.model.errors import SecretUnreadableError
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-ParsedKey = TypeVar("ParsedKey")
 
 READ_EVERY_S: Final = 60.0
 """Reload interval: every node picks up a changed secret file within a minute, without a signal."""
@@ -34,7 +33,7 @@ FILE_BYTES_MAX: Final = 4096
 """Maximum size of a secret file. Secrets are far shorter, so a larger file is the wrong file."""
 
 
-class SecretKeyring(Generic[ParsedKey]):
+class SecretKeyring[ParsedKey]:
     """Cache of the secret keys of one consumer or route, reloaded every `READ_EVERY_S`.
 
     Reads block the reactor thread. They cover a few small files once a minute, which the
@@ -115,7 +114,7 @@ class SecretKeyring(Generic[ParsedKey]):
             self._read_at_s = now_s + READ_EVERY_S
 
 
-def load_secret_key(
+def load_secret_key[ParsedKey](
     reference: str, getenv: Callable[[str], str | None], parse: Callable[[Secret], ParsedKey]
 ) -> ParsedKey:
     """Parse the secret at ``file:/path`` or ``env:NAME``. Raises SecretUnreadableError."""

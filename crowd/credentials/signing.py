@@ -11,7 +11,7 @@ from __future__ import annotations
 import binascii
 import hmac
 from base64 import b64encode
-from typing import TYPE_CHECKING, Final, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, Final, NoReturn
 
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -76,8 +76,8 @@ class AsymmetricKey:
         return b"v1a," + b64encode(self._key.sign(content))
 
 
-SigningKey: TypeAlias = SymmetricKey | AsymmetricKey
-_ErrorText: TypeAlias = str
+type SigningKey = SymmetricKey | AsymmetricKey
+type _ErrorText = str
 
 
 def parse_signing_key(secret: Secret) -> SigningKey:

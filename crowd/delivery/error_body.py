@@ -103,7 +103,7 @@ def _decompress_start(body: bytes, coding: bytes, bytes_max: int) -> tuple[bytes
     try:
         for chunk in decompress_chunks(body, coding, bytes_max):
             text += chunk
-    except (ValueError, TooLargeError):
+    except ValueError, TooLargeError:
         if coding == b"deflate" and (raw := decompress_raw_deflate(body, bytes_max)):
             return raw, True
         return bytes(text), False

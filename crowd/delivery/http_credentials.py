@@ -7,7 +7,7 @@ idempotent.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import fail, maybeDeferred, succeed
 
@@ -24,12 +24,11 @@ if TYPE_CHECKING:
     from crowd.credentials.signing import Secret
     from crowd.delivery.oauth2 import AccessToken
 
-T = TypeVar("T")
 
 UNAUTHORIZED: Final = frozenset({401, 403})
 """Statuses after which new credentials may help. Some gateways send 403 for an expired token."""
 
-_SendEach: TypeAlias = "Callable[[Sequence[T], Fields], list[Deferred[Any]]]"
+type _SendEach[T] = Callable[[Sequence[T], Fields], list[Deferred[Any]]]
 """Sends requests with the given authentication headers. Each fires with treq's response."""
 
 
@@ -63,7 +62,7 @@ class ConsumerCredentials:
         if self._tokens is not None:
             self._tokens.close()
 
-    def send_authenticated(
+    def send_authenticated[T](
         self, send: _SendEach[T], requests: Sequence[T], *, may_resend: bool = True
     ) -> list[Deferred[Any]]:
         """Send each request with credentials, and again after a 401 or 403.
@@ -82,7 +81,7 @@ class ConsumerCredentials:
             maybeDeferred(self._tokens.get_token).addCallback(on_token, each) for each in requests
         ]
 
-    def _send_with_token(
+    def _send_with_token[T](
         self, token: AccessToken | None, send: _SendEach[T], requests: Sequence[T],
         *, may_resend: bool,
     ) -> list[Deferred[Any]]:  # fmt: skip
@@ -97,7 +96,7 @@ class ConsumerCredentials:
                 response.addCallback(self._resend_if_unauthorized, send, request, headers, token)
         return responses
 
-    def _resend_if_unauthorized(
+    def _resend_if_unauthorized[T](
         self, response: Any, send: _SendEach[T], request: T, headers: Fields,
         token: AccessToken | None,
     ) -> Any:  # fmt: skip

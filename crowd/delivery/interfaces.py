@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Protocol, TypeAlias, runtime_checkable
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -123,5 +123,5 @@ class ResendingSender(Protocol):
         """Treat the requests in flight as not repeatable."""
 
 
-SenderFactory: TypeAlias = "Callable[[ConsumerSettings], MessageSender]"
+type SenderFactory = Callable[[ConsumerSettings], MessageSender]
 """Returns a consumer's sender, or raises ValueError if the consumer's address is invalid."""

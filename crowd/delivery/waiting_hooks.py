@@ -6,7 +6,7 @@ message, and when it has a result. Reactor thread only.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -30,7 +30,7 @@ BODY_BYTES_MAX: Final = 16 << 20
 TOO_LARGE: Final = f"the API's response is over {BODY_BYTES_MAX >> 20} MiB"
 INCOMPLETE: Final = "the API's response is a stream or is incomplete"
 
-CompleteAttempt: TypeAlias = "Callable[[ClientErrorAction], tuple[Outcome, bool]]"
+type CompleteAttempt = Callable[[ClientErrorAction], tuple[Outcome, bool]]
 """Passes a result to the scheduler. Returns its outcome, and whether it made a dead letter."""
 
 

@@ -5,12 +5,12 @@ See RFC 6455, 5.2 and 7.4.1, and the HTML standard, 9.2.5. No payload is buffere
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-_BytesScanned: TypeAlias = int
+type _BytesScanned = int
 
 GOING_AWAY: Final = b"\x88\x02\x03\xe9"
 """A server's Close frame with status 1001, "going away"."""

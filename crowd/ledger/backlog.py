@@ -39,7 +39,7 @@ def cluster_backlog(ledger: LedgerQueries) -> BacklogSize:
             shared = ledger.position_index.count_messages_and_bytes(
                 first, ledger.last_position, route_mask
             )
-            total = BacklogSize(*map(min, total, shared))
+            total = BacklogSize(*map(min, total, shared, strict=False))
         backlogs.append(total)
     messages, size_bytes = sum(each[0] for each in backlogs), sum(each[1] for each in backlogs)
     return _capped_at_log_size(ledger, BacklogSize(messages, size_bytes))
@@ -58,4 +58,4 @@ def _summed_backlog(consumers: Sequence[Consumer]) -> BacklogSize:
 
 def _capped_at_log_size(ledger: LedgerQueries, backlog: BacklogSize) -> BacklogSize:
     log = BacklogSize(ledger.backlog_messages, ledger.backlog_bytes)
-    return BacklogSize(*map(min, log, backlog)) if ledger.consumers else log
+    return BacklogSize(*map(min, log, backlog, strict=False)) if ledger.consumers else log

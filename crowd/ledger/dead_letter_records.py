@@ -15,7 +15,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from itertools import accumulate, groupby, pairwise
 from operator import sub
-from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -35,7 +35,7 @@ from crowd.model.struct import Amount, Bytes32, CborStruct, Counted
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-DeadLetterNumber: TypeAlias = int
+type DeadLetterNumber = int
 """A dead letter's number. Numbers ascend and are never reused."""
 
 BLOCK_RECORDS_MAX: Final = 64
@@ -107,7 +107,7 @@ class _EncodedDeadLetterRecords:
         return self.section[self.ends[0] :]
 
     def record_sizes(self) -> list[int]:
-        return list(map(sub, self.ends[1:], self.ends))
+        return list(map(sub, self.ends[1:], self.ends, strict=False))
 
     def without_records(self, record_indexes: Sequence[int]) -> _EncodedDeadLetterRecords:
         """Return a copy without the records at `record_indexes`, which must be ascending."""

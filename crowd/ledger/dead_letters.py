@@ -32,7 +32,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Callable, Mapping
 from itertools import chain, islice, takewhile
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from crowd.ledger.snapshot_header import SnapshotHeader
     from crowd.model.command import CreateDeadLetters, DeadLetterPayload
 
-State: TypeAlias = Literal["dead", "parked", "replay", "unconfirmed"]
+type State = Literal["dead", "parked", "replay", "unconfirmed"]
 
 NO_CONSUMER: Final = ConsumerId(0)
 """The ``target`` of a dead letter that is not being delivered."""
@@ -67,10 +67,10 @@ class DeadLetterEntry(DeadLetterRecord, frozen=True):
     target: ConsumerId
 
 
-PayloadChanges: TypeAlias = tuple[list[tuple[int, bytes]], list[int]]
+type PayloadChanges = tuple[list[tuple[int, bytes]], list[int]]
 """The added (dead-letter number, message bytes) pairs, and the removed numbers."""
 
-ExpiryCheck: TypeAlias = Callable[[DeadLetterEntry], bool]
+type ExpiryCheck = Callable[[DeadLetterEntry], bool]
 """Function that returns whether a dead letter is older than its consumer's retention period."""
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import reduce
 from operator import and_, or_
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
 
-StartPositionResolver: TypeAlias = Callable[[str], Position]
+type StartPositionResolver = Callable[[str], Position]
 """Function from a new consumer's ``from`` setting to the position after which it starts."""
 
 

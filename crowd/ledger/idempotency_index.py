@@ -13,14 +13,14 @@ from __future__ import annotations
 from collections import defaultdict
 from itertools import chain
 from struct import Struct
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from crowd.model.idempotency import DIGEST_BYTES, KEY_ID_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-KeyBlockNumber: TypeAlias = int
+type KeyBlockNumber = int
 """This process's id for a block of key records."""
 
 RECORD_BYTES: Final = 2 * DIGEST_BYTES + 8

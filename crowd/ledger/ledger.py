@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from typing import TYPE_CHECKING, TypeAlias, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -120,8 +120,7 @@ if TYPE_CHECKING:
     from crowd.model.message import ConsumerId, RouteId
 
 
-T = TypeVar("T")
-_ConsumerCommand: TypeAlias = (
+_ConsumerCommand = (
     MarkMessagesDelivered
     | PauseOrResumeConsumer
     | CreateDeadLetters
@@ -927,7 +926,7 @@ def _require_supported_format(command: BootstrapCluster | UpgradeLogFormat) -> N
         )
 
 
-def _omit_items_at_offsets(values: Sequence[T], offsets: Sequence[int]) -> list[T]:
+def _omit_items_at_offsets[T](values: Sequence[T], offsets: Sequence[int]) -> list[T]:
     omitted = set(offsets)
     return [value for offset, value in enumerate(values) if offset not in omitted]
 

@@ -12,7 +12,7 @@ Invariant: after bootstrap there is at least one voter, and at most `MEMBERS_MAX
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from crowd.model.command import Member
 
 
-MembershipChange: TypeAlias = AddMember | PromoteLearner | DemoteVoter | RemoveMember
+MembershipChange = AddMember | PromoteLearner | DemoteVoter | RemoveMember
 
 MEMBERSHIP_BYTES_MAX: Final = 6 << 10
 """Maximum size of the membership, which the journal stores in its metadata file with the vote."""

@@ -5,7 +5,7 @@ It is derived from the consumers' progress, the dead letters and the last replic
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 
@@ -13,9 +13,7 @@ if TYPE_CHECKING:
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.message import ConsumerId, Position
 
-State: TypeAlias = Literal[
-    "accepted", "delivered", "retrying", "rejected", "dead", "filtered", "settled"
-]
+type State = Literal["accepted", "delivered", "retrying", "rejected", "dead", "filtered", "settled"]
 
 WORST_FIRST: Final[tuple[State, ...]] = ("dead", "rejected", "retrying", "accepted", "settled")
 

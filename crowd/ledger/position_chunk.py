@@ -98,7 +98,11 @@ class UncompressedPositionChunk(msgspec.Struct):
         chosen = list(map(matching.__contains__, values))
         starts = firsts[start:stop]
         starts[0] = first_position
-        count = sum(compress(map(sub, chain(starts[1:], (last_position + 1,)), starts), chosen))
+        count = sum(
+            compress(
+                map(sub, chain(starts[1:], (last_position + 1,)), starts, strict=False), chosen
+            )
+        )
         size = sum(compress(self.sizes[start:stop], chosen))
         if chosen[0]:
             size -= self.estimate_span_bytes_through(start, first_position - 1)
@@ -214,8 +218,8 @@ class _PositionChunkColumns(NamedTuple):
 
 def compress_position_chunk(chunk: UncompressedPositionChunk) -> CompressedPositionChunk:
     indexes, firsts = chunk.indexes, chunk.firsts
-    deltas = array("Q", (0, *map(sub, indexes[1:], indexes)))
-    counts = array("H", (*map(sub, firsts[1:], firsts), chunk.last + 1 - firsts[-1]))
+    deltas = array("Q", (0, *map(sub, indexes[1:], indexes, strict=False)))
+    counts = array("H", (*map(sub, firsts[1:], firsts, strict=False), chunk.last + 1 - firsts[-1]))
     stored = _PositionChunkColumns(deltas, counts, chunk.routes, chunk.sizes, chunk.gaps)
     data = b"".join(array_to_bytes(column, "little") for column in stored)
     mask = chunk.route_mask.to_bytes((chunk.route_mask.bit_length() + 7) // 8, "big")

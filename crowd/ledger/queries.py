@@ -8,7 +8,7 @@ Invariant: no query changes the replicated state, and caches are never part of t
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal
 
 from crowd.config.replays import original_name
 from crowd.ledger.dead_letter_retention import RetentionPeriods
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
 
 
-FinalOutcome: TypeAlias = Literal["delivered", "rejected", "dead", "filtered", "settled"]
+type FinalOutcome = Literal["delivered", "rejected", "dead", "filtered", "settled"]
 
 
 class LedgerQueries:

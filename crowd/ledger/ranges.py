@@ -157,6 +157,6 @@ class RangeSet:
         """Decode the output of `to_bytes`. Raises ValueError if `data` is invalid."""
         ranges = cls()
         bounds = ranges._bounds = array_from_bytes("Q", data, "big")
-        if len(bounds) % 2 or not all(map(lt, bounds, bounds[1:])):
+        if len(bounds) % 2 or not all(map(lt, bounds, bounds[1:], strict=False)):
             raise ValueError("the ranges are not in ascending order")
         return ranges

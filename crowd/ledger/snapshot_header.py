@@ -11,7 +11,7 @@ format.
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final, Literal, TypeAlias, TypeVar
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -87,10 +87,9 @@ DIGEST_EVERY: Final = 4_096
 DIGESTS_KEPT: Final = 4
 """Number of digests kept. Nodes within 12,288 entries of each other have one in common."""
 
-SnapshotFields: TypeAlias = list[Any]
+type SnapshotFields = list[Any]
 """The CBOR-encodable values that one part of the ledger contributes to the header."""
 
-T = TypeVar("T")
 _NON_NEGATIVE: Final = Meta(ge=0, le=INTEGER_MAX)
 _POSITIVE: Final = Meta(ge=1, le=INTEGER_MAX)
 _Index = Annotated[Index, _NON_NEGATIVE]
@@ -109,7 +108,7 @@ def require_consistent_snapshot(*conditions: bool, part: str) -> None:
         raise MalformedError(f"invalid checkpoint: inconsistent {part}")
 
 
-def decode_snapshot_fields(fields: Any, schema: type[T], part: str) -> T:
+def decode_snapshot_fields[T](fields: Any, schema: type[T], part: str) -> T:
     """Validate decoded CBOR against `schema`, or raise a MalformedError that names `part`."""
     try:
         return msgspec.convert(fields, schema)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import Meta
 
@@ -16,7 +16,7 @@ ACCESS_RULES_MAX: Final = 131_072
 
 ACCESS_CHANGES_MAX: Final = 2_048
 
-AccessRule: TypeAlias = tuple[str, str, bytes]
+type AccessRule = tuple[str, str, bytes]
 """A route's path, an option, and a value that it allows (`crowd.config.access_rules`)."""
 
 CREDENTIAL: Final = "credential"

@@ -16,7 +16,7 @@ import json
 import re
 from collections.abc import Generator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, quote_plus
 
 from crowd.model.charset import UTF8, find_codec, lenient_decoder
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from crowd.model.message import Message
 
-IncrementalSearch: TypeAlias = Generator[int, None, bool]
+type IncrementalSearch = Generator[int, None, bool]
 """Generator that yields the bytes scanned in each step, and returns whether the text was found."""
 
 _ESCAPE_BYTES: Final = 200

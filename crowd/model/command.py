@@ -17,7 +17,7 @@ Invariants:
 from __future__ import annotations
 
 from itertools import chain, pairwise
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NewType, TypeAlias, get_args
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NewType, get_args
 
 import msgspec
 from msgspec import Meta
@@ -632,7 +632,7 @@ class IdempotentOperatorCommand(CborStruct, frozen=True, tag=20):
     command: OperatorCommand
 
 
-Command: TypeAlias = (
+type Command = (
     BootstrapCluster
     | OpenProposalSession
     | AcceptMessages
@@ -666,12 +666,12 @@ Command: TypeAlias = (
     | AcceptBulkRequest
     | IdempotentOperatorCommand
 )
-_COMMANDS_BY_TAG: Final[dict[object, type[Command]]] = struct_classes_by_type_tag(Command)
+_COMMANDS_BY_TAG: Final[dict[object, type[Command]]] = struct_classes_by_type_tag(Command.__value__)
 CONFIG_WITH_OPTIONS_TAG: Final = 21
 """The type tag of an `ApplyConfig` that does not fit log format 1. Introduced in format 2."""
 _CONFIG_TAG: Final = 5
 _OPERATOR_TAG: Final = 20
-_TAG_MAX: Final[int] = max(each.__struct_config__.tag for each in get_args(Command))
+_TAG_MAX: Final[int] = max(each.__struct_config__.tag for each in get_args(Command.__value__))
 
 _STAMP_HEAD: Final = b"\x82\x1b"  # CBOR: array of two items, then an 8-byte unsigned integer
 _STAMP_BYTES: Final = len(_STAMP_HEAD) + 8

@@ -7,7 +7,7 @@ cached. Its result therefore depends neither on other consumers nor on evictions
 from __future__ import annotations
 
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -17,7 +17,6 @@ from crowd.model.work_budget import WorkBudget, WorkLimitError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-T = TypeVar("T")
 
 MEMBER_BYTES: Final = 160
 """Approximate interpreter overhead in bytes per member of a container, or per form field."""
@@ -74,7 +73,7 @@ class DecodeCache:
         """The work of the most expensive evaluation so far."""
         return max(self._earlier_work_max, self.budget.spent)
 
-    def get(self, key: str, decode: Callable[..., T], *args: Any) -> T:
+    def get[T](self, key: str, decode: Callable[..., T], *args: Any) -> T:
         """Return ``decode(*args)`` or raise its UnreadableBodyError, calling it once per `key`.
 
         `decode` must not call `get`, or its cost would depend on what was charged before it.
@@ -116,7 +115,7 @@ class CacheNamespace(DecodeCache):
         super().__init__(parent.budget.limit)
         self._parent, self._prefix, self.budget = parent, prefix, parent.budget
 
-    def get(self, key: str, decode: Callable[..., T], *args: Any) -> T:
+    def get[T](self, key: str, decode: Callable[..., T], *args: Any) -> T:
         return self._parent.get(self._prefix + key, decode, *args)
 
     def add_size(self, size_bytes: int) -> None:

@@ -25,7 +25,7 @@ second is then stored under its *credential key*: the key, with the credential's
 from __future__ import annotations
 
 from struct import Struct
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -34,16 +34,16 @@ if TYPE_CHECKING:
 
     from crowd.model.message import Position
 
-IdempotencyKeyRecord: TypeAlias = tuple[int, int, bytes, bytes]
+type IdempotencyKeyRecord = tuple[int, int, bytes, bytes]
 """An idempotency key in a batch: offset and count of its messages, key digest, request digest."""
 
-PackedIdempotencyKeys: TypeAlias = bytes
+type PackedIdempotencyKeys = bytes
 """The `IdempotencyKeyRecord` values of a batch, in order."""
 
-PackedDuplicateRanges: TypeAlias = bytes
+type PackedDuplicateRanges = bytes
 """The `DuplicateMessageRange` values of a batch, ascending and disjoint, in 12 bytes each."""
 
-DuplicateMessageRange: TypeAlias = tuple[int, int, int]
+type DuplicateMessageRange = tuple[int, int, int]
 """Consecutive duplicates: offset in the batch, count, and first original position or `MISMATCH`."""
 
 DIGEST_BYTES: Final = 16

@@ -96,7 +96,7 @@ def items_of_arrays(array: bytes, budget: WorkBudget) -> list[Any] | None:
     """Concatenate the arrays in `array`, with None for a null. None if it has other values."""
     try:
         arrays = _decode_arrays(array)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     items = list(chain.from_iterable([(None,) if each is None else each for each in arrays]))
     budget.charge(_ARRAY_ITEM_WORK * (len(arrays) + len(items)))
@@ -114,7 +114,7 @@ def member_of_objects(array: bytes, key: str) -> list[Any] | None:
         if not array.isascii():
             array.decode()
         objects = _member_decoder(key)(array)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if None not in objects:
         return list(map(attrgetter("value"), objects))

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Hashable
 
-Key = TypeVar("Key", bound="Hashable")
 
 KEYS_MAX: Final = 1_024
 """More distinct lines than anybody reads in one interval. A forgotten key costs one early line."""
 
 
-class KeyedLogThrottle(Generic[Key]):
+class KeyedLogThrottle[Key: "Hashable"]:
     """Allows the first line for each key, and then one per `interval_s`. Times are monotonic."""
 
     def __init__(self, interval_s: float, keys_max: int = KEYS_MAX) -> None:

@@ -92,7 +92,7 @@ def matches(pattern: Location, location: Location) -> bool:
     allows_fragment = allows_others and not pattern.fragment
     return (
         (allows_fragment or _matches_text(pattern.fragment, location.fragment))
-        and all(map(_matches_text, wanted, found))
+        and all(map(_matches_text, wanted, found, strict=False))
         and all(
             any(_matches_parameter(one, each) for each in location.parameters) for one in required
         )

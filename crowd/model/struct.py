@@ -68,7 +68,7 @@ def decode_value(data: bytes, class_by_tag: dict[Any, Any], expected: str) -> An
         raise MalformedFrameError(
             f"invalid {kind.__name__}: {describe_decode_error(error)}"
         ) from error
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         raise MalformedFrameError(f"not {expected}: {_describe_unknown_tag(value)}") from None
 
 

@@ -10,7 +10,7 @@ with a zero byte. Nor does a body in `AcceptBulkRequest`, which is a CBOR byte s
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
     from crowd.model.command import AcceptMessages, CreateDeadLetters, RelocateMessages
 
-_Batch = TypeVar("_Batch", "AcceptMessages", "RelocateMessages")
 
 TOMBSTONE_UPPER_BOUND: Final = b"\1"
 """Sorts after every tombstone and before every stored message."""
@@ -32,7 +31,9 @@ def is_tombstone(stored: bytes) -> bool:
     return stored.startswith(b"\0")
 
 
-def erase_messages(batch: _Batch, offsets: Collection[int]) -> _Batch:
+def erase_messages[Batch: (AcceptMessages, RelocateMessages)](
+    batch: Batch, offsets: Collection[int]
+) -> Batch:
     """Return `batch` with tombstones in place of the messages at the zero-based `offsets`."""
     messages = tuple(
         bytes(len(message)) if offset in offsets else message

@@ -6,7 +6,7 @@ the configuration. `NO_ROUTE` stands for all requests that matched none.
 
 from __future__ import annotations
 
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 import msgspec
 
@@ -17,7 +17,7 @@ NO_ROUTE: Final = ""
 SAMPLES_PER_CAUSE: Final = 20
 """Rejected requests kept per route and problem type, so that a flood cannot evict other causes."""
 
-Outcome: TypeAlias = Literal["accepted", "rejected", "proxied", "other"]
+type Outcome = Literal["accepted", "rejected", "proxied", "other"]
 """What became of a request.
 
 - ``accepted``: it was stored, whatever status a waiting client then got.

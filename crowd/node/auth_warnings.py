@@ -6,7 +6,7 @@ route required in the file that the node loaded last.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from crowd.config.route_methods import ALL_METHODS, MethodTable
 from crowd.config.value_types import is_secret_reference
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from crowd.config.policy import AdmissionPolicy
     from crowd.config.settings import ConsumerSettings
 
-RequiredAuth: TypeAlias = dict[str, tuple[str, ...]]
+type RequiredAuth = dict[str, tuple[str, ...]]
 """For the path of each restricted route, the credentials that every request must have."""
 
 _CREDENTIAL_NAMES: Final = {

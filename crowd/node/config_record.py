@@ -17,7 +17,7 @@ from __future__ import annotations
 import os
 from contextlib import closing
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from twisted.logger import Logger
@@ -43,7 +43,7 @@ OBJECTIONS_MAX: Final = 20
 
 _READ_ERRORS: Final = (OSError, msgspec.MsgspecError, UnicodeDecodeError)
 
-Conflicts: TypeAlias = dict[bytes, tuple[bool, int]]
+type Conflicts = dict[bytes, tuple[bool, int]]
 """By digest of a table or term: whether it is in conflict, and its consumer's ID (`crowd.node.lasting_conflicts`)."""
 
 

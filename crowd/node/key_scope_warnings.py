@@ -6,7 +6,7 @@ at an API (`crowd.model.key_scope`). `crowd.node.key_warnings` covers individual
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from crowd.config.policy import AdmissionPolicy
 from crowd.model.route_pattern import parse_route_pattern
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from crowd.config.configuration import Configuration
 
-KeyScopes: TypeAlias = dict[str, KeyScope]
+type KeyScopes = dict[str, KeyScope]
 """By the path of each route that accepts writes."""
 
 

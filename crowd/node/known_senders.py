@@ -17,7 +17,7 @@ from __future__ import annotations
 from difflib import get_close_matches
 from itertools import islice
 from math import inf
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from crowd.http.server import problems
 from crowd.model.traffic import NO_ROUTE
@@ -48,9 +48,6 @@ _READ_METHODS: Final = frozenset({"", "GET", "HEAD", "OPTIONS"})
 _WRONG_TARGET: Final = frozenset({problems.NOT_FOUND.name, problems.NOT_ALLOWED.name})
 _WRONG_BODY: Final = frozenset({"unsupported-type", "unsupported-coding", "malformed-body"})
 _EXCLUDED, _EXPIRED = "address-not-allowed", "expired-token"
-
-_Key = TypeVar("_Key")
-_Value = TypeVar("_Value")
 
 
 class KnownSenders:
@@ -119,7 +116,7 @@ class KnownSenders:
         return True, count
 
 
-def _remember(table: dict[_Key, _Value], key: _Key, value: _Value) -> None:
+def _remember[Key, Value](table: dict[Key, Value], key: Key, value: Value) -> None:
     table.pop(key, None)
     table[key] = value
     if len(table) > ADDRESSES_MAX:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from crowd.config.policy import ANY_METHOD
 from crowd.config.route_methods import MethodTable
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from crowd.config.configuration import Configuration
     from crowd.node.config_record import FileDigests
 
-OpenMethods: TypeAlias = dict[str, dict[str, str]]
+type OpenMethods = dict[str, dict[str, str]]
 """`MethodTable.open_routes` of each route with a credential."""
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from functools import reduce
 from operator import or_
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.access_rules import (
     ADDRESS,
@@ -64,7 +64,7 @@ class RouteHistory:
         return self.checking(CREDENTIAL, method)
 
 
-Sources: TypeAlias = tuple[tuple[RouteHistory, int], ...]
+type Sources = tuple[tuple[RouteHistory, int], ...]
 """Routes, each with the files in which it applies to a request."""
 
 

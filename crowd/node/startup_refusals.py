@@ -52,7 +52,7 @@ def missing_data_refusal(configuration: Configuration, filesystem: FileSystem) -
         return ""
     try:
         names = filesystem.list_directory(node.directory)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         names = []
     except OSError:
         return ""  # opening the journal reports that

@@ -333,7 +333,7 @@ def _has_dns_name(certificate: x509.Certificate, identity: str) -> bool:
             obligatory_ids=[DNS_ID(identity)],
             optional_ids=[],
         )
-    except (VerificationError, CertificateError):  # CertificateError: it has no names
+    except VerificationError, CertificateError:  # CertificateError: it has no names
         return False
     return True
 
@@ -342,7 +342,7 @@ def _literal_dns_names(certificate: x509.Certificate) -> list[DNSPattern]:
     """Return the certificate's non-wildcard DNS names in lowercase, or none if they are malformed."""
     try:
         patterns = extract_patterns(certificate)
-    except (CertificateError, ValueError, x509.DuplicateExtension):
+    except CertificateError, ValueError, x509.DuplicateExtension:
         return []
     return [p for p in patterns if isinstance(p, DNSPattern) and b"*" not in p.pattern]
 
@@ -351,7 +351,7 @@ def _format_dns_names(certificate: x509.Certificate) -> str:
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
         texts = names.value.get_values_for_type(x509.DNSName)
-    except (x509.ExtensionNotFound, x509.DuplicateExtension, ValueError):
+    except x509.ExtensionNotFound, x509.DuplicateExtension, ValueError:
         texts = []
     return " ".join(texts)[:200] or "no DNS name"
 

@@ -55,7 +55,7 @@ def _open_methods_of_path(matcher: RouteMatcher, route: str, path: str) -> dict[
         method = OTHER_METHOD if name == OTHER_METHODS else name.encode()
         try:
             match = matcher.match(method, quote(path).encode())
-        except (BadPathError, HTTPException):
+        except BadPathError, HTTPException:
             continue
         if matcher.guards_of(route).authentication is not None:
             is_open = matcher.guards_of(match.endpoint).authentication is None

@@ -118,7 +118,7 @@ class BodyOverrideScanner:
             return methods
         try:
             body = decompress(body, self._coding, DECODED_BYTES_MAX, budget)
-        except (ValueError, TooLargeError, WorkLimitError):
+        except ValueError, TooLargeError, WorkLimitError:
             raise _unreadable("it is not valid gzip or deflate, or expands too much") from None
         self._overlap, self._undecided_part = b"&", b""
         return methods | self.scan_chunk(body, budget)

@@ -127,7 +127,7 @@ class RouteMatcher:
         """Return the path of the route that matches a request, or "" if there is none."""
         try:
             return self.match(method, target).route
-        except (BadPathError, HTTPException):
+        except BadPathError, HTTPException:
             return ""
 
     def adds_guard_to(self, earlier: RouteMatcher, method: bytes, target: bytes) -> bool:
@@ -135,7 +135,7 @@ class RouteMatcher:
         try:
             passed = earlier._applied_guards(method, target)
             return any(each not in passed for each in self._applied_guards(method, target))
-        except (BadPathError, HTTPException):
+        except BadPathError, HTTPException:
             return True
 
     def _applied_guards(self, method: bytes, target: bytes) -> tuple[object, ...]:

@@ -150,7 +150,7 @@ def _tests(entries: Iterable[_RankedRule], method: bytes) -> Iterator[_Test]:
 
 def _ranked_entries(endpoints: Sequence[Endpoint]) -> Iterator[_RankedRule]:
     for each, places in zip(endpoints, tie_breakers(x.pattern for x in endpoints), strict=True):
-        yield from map(partial(_RankedRule, each), each.pattern.rules, places)
+        yield from map(partial(_RankedRule, each), each.pattern.rules, places, strict=False)
 
 
 def _ordered_with_ancestors(

@@ -168,7 +168,7 @@ class KleinRouter:
                 return self._match(method, target).endpoint if target else ""
             except MethodNotAllowed as error:
                 return self._match(max(error.valid_methods or [""]).encode(), target).endpoint
-        except (BadPathError, HTTPException):
+        except BadPathError, HTTPException:
             return ""
 
     def route_of(self, method: bytes, target: bytes) -> str:
@@ -180,7 +180,7 @@ class KleinRouter:
     ) -> bool:
         try:
             endpoint = self._match(method, target).endpoint
-        except (BadPathError, HTTPException):
+        except BadPathError, HTTPException:
             return False
         # A compressed body can be searched only once it is complete.
         return endpoint in self._streamed and not (
@@ -270,7 +270,7 @@ class KleinRouter:
             return None
         try:
             match = self._match(method, target)
-        except (BadPathError, HTTPException):
+        except BadPathError, HTTPException:
             return None  # `handle` reports this once the request is complete
         return admissions.check_before_body(
             match, connection, method, fields, expects_continue=expects_continue

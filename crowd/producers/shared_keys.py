@@ -16,7 +16,7 @@ Invariant: unless the file declares it, no two producers keep their keys at one 
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
 
-KeptKeys: TypeAlias = dict[str, dict[str, bool]]
+type KeptKeys = dict[str, dict[str, bool]]
 """By route path and producer name: whether the producer's keys reach the API unchanged."""
 
 

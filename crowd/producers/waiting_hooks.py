@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Mapping
@@ -49,5 +49,5 @@ class RouteWaits(Protocol):
         """Return the request's wait, if it has one, and the headers to store with its message."""
 
 
-RouteWaitsFactory: TypeAlias = "Callable[[Mapping[str, float], Clock, Container[str]], RouteWaits]"
+type RouteWaitsFactory = Callable[[Mapping[str, float], Clock, Container[str]], RouteWaits]
 """Returns the `RouteWaits` for a configuration's `timeouts_s` and `upstream_routes`."""

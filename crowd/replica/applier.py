@@ -6,21 +6,18 @@ from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from crowd.ledger.members import MembershipChange
 from crowd.model.command import (
     AcceptMessages,
-    AddMember,
     AllowCompaction,
     ApplyConfig,
     BootstrapCluster,
     BootstrapFromExistingLog,
-    DemoteVoter,
     IdempotentOperatorCommand,
     Index,
-    PromoteLearner,
     RecordConsumerRejections,
     RelocateMessages,
     RemoveConsumer,
-    RemoveMember,
     Term,
     UpgradeLogFormat,
     decode_logged_command,
@@ -41,8 +38,6 @@ if TYPE_CHECKING:
     from crowd.replica.housekeeper import Housekeeper
     from crowd.replica.message_reader import LogMessageReader
     from crowd.replica.peer_dispatcher import PeerDispatcher
-
-MembershipChange = AddMember | PromoteLearner | DemoteVoter | RemoveMember
 
 
 @dataclass(eq=False)

@@ -104,7 +104,9 @@ class Backpressure:
         now_s, ledger = self._clock.seconds(), self._ledger
         backlog = self._measure_backlog()
         accepted_bytes = ledger.total_settled_bytes + ledger.backlog_bytes
-        drained = BacklogSize(*map(sub, (ledger.last_position, accepted_bytes), backlog))
+        drained = BacklogSize(
+            *map(sub, (ledger.last_position, accepted_bytes), backlog, strict=False)
+        )
         self._cluster.record_sample(now_s, drained, is_empty=not backlog.messages)
         for removed in self._consumers.keys() - ledger.consumers.keys():
             del self._consumers[removed]
@@ -115,7 +117,7 @@ class Backpressure:
     def _measure_backlog(self) -> BacklogSize:
         backlog = cluster_backlog(self._ledger)
         upper_bound = cluster_backlog_upper_bound(self._ledger)
-        self._overlap = BacklogSize(*map(sub, upper_bound, backlog))
+        self._overlap = BacklogSize(*map(sub, upper_bound, backlog, strict=False))
         return backlog
 
     @property
@@ -132,7 +134,9 @@ class Backpressure:
         in_log = BacklogSize(ledger.backlog_messages, ledger.backlog_bytes)
         if not self._is_at_backlog_limit(in_log):
             return False  # the usual case: even with delivered messages the log is below the limits
-        estimate = BacklogSize(*map(sub, cluster_backlog_upper_bound(ledger), self._overlap))
+        estimate = BacklogSize(
+            *map(sub, cluster_backlog_upper_bound(ledger), self._overlap, strict=False)
+        )
         return self._is_at_backlog_limit(estimate)
 
     def _is_at_backlog_limit(self, backlog: BacklogSize) -> bool:

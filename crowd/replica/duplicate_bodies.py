@@ -92,7 +92,7 @@ class DuplicateBodyComparer:
                 original = self._read_original(Position(position), entries)
                 if _comparable_body(original) != _comparable_body(messages[offset]):
                     self._report_difference(route, Position(position))
-            except (LookupError, MalformedMessageError):
+            except LookupError, MalformedMessageError:
                 self.uncompared[route] += 1
             except CorruptEntryError as error:
                 self.uncompared[route] += 1

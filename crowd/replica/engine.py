@@ -15,6 +15,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from crowd.ledger import Ledger
+from crowd.ledger.members import MembershipChange
 from crowd.model.command import (
     AcceptMessages,
     DemoteVoter,
@@ -34,7 +35,7 @@ from crowd.model.errors import FatalError
 from crowd.peers.wire import KEYED_PROPOSALS_SINCE, ForwardedKeyedProposal, ForwardedProposal
 from crowd.raft.consensus import RaftConsensus
 from crowd.raft.membership import Membership, MembershipState
-from crowd.replica.applier import EntryApplier, MembershipChange
+from crowd.replica.applier import EntryApplier
 from crowd.replica.backpressure import Backpressure
 from crowd.replica.delivery_lease import DeliveryLease
 from crowd.replica.duplicate_bodies import DuplicateBodyComparer

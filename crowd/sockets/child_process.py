@@ -70,7 +70,7 @@ class HelperProcessConnection(Protocol):
         try:
             for frame in self._frames.feed(data):
                 self._on_result(self._decode(frame))
-        except (MalformedFrameError, msgspec.MsgspecError):
+        except MalformedFrameError, msgspec.MsgspecError:
             self.transport.abortConnection()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:

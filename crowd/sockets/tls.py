@@ -65,7 +65,7 @@ def read_private_key(pem: bytes) -> Any:
     """Return the private key in `pem`. Raises ValueError if missing, encrypted or unsupported."""
     try:
         key = serialization.load_pem_private_key(pem, password=None)
-    except (ValueError, TypeError):  # TypeError: the key is encrypted
+    except ValueError, TypeError:  # TypeError: the key is encrypted
         raise ValueError(
             "found no usable private key; expected an unencrypted key in PEM format"
         ) from None
@@ -80,7 +80,7 @@ def key_matches_certificate(key: Any, certificate: x509.Certificate) -> bool:
     """Return whether the private `key` belongs to `certificate`, whose key may be of any type."""
     try:
         return bool(certificate.public_key() == key.public_key())
-    except (UnsupportedAlgorithm, ValueError):
+    except UnsupportedAlgorithm, ValueError:
         return False
 
 
@@ -111,7 +111,7 @@ def authority_identity(certificate: x509.Certificate) -> bytes:
             serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
         )
         return certificate.subject.public_bytes() + key
-    except (UnsupportedAlgorithm, ValueError):  # OpenSSL may still accept it
+    except UnsupportedAlgorithm, ValueError:  # OpenSSL may still accept it
         return certificate.public_bytes(serialization.Encoding.DER)
 
 
@@ -128,7 +128,7 @@ def validity_period_error(certificate: x509.Certificate, now: datetime) -> str:
 def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(issuer)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
         return False
     return True
 

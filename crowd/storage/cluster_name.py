@@ -46,7 +46,7 @@ def adopt_cluster_name(filesystem: FileSystem, directory: str, *, cluster: str, 
     """
     try:
         metadata = read_metadata(filesystem, directory)
-    except (OSError, CorruptDataError):
+    except OSError, CorruptDataError:
         return
     if _raft_config_if_renamable(metadata, cluster, node) is None:
         return

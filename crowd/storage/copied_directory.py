@@ -92,7 +92,7 @@ def _later_original(own: Path) -> str:
     try:
         if _last_entry(original) <= _last_entry(own):
             return ""
-    except (OSError, CorruptDataError):
+    except OSError, CorruptDataError:
         return ""  # `_mark_as_outdated` warns
     return (
         f"a copy that lacks the latest log entries of {original}; expected a copy that was made after the node "
@@ -131,7 +131,7 @@ def _original_of(own: Path) -> Path | None:
         return other if len(ids) == 1 and not other.samefile(own) else None
     except PermissionError:
         return other  # it may have
-    except (OSError, CorruptDataError):
+    except OSError, CorruptDataError:
         return None
 
 
@@ -160,7 +160,7 @@ def _read(directory: Path) -> _Location:
     """Return no location for a new directory, or one of an older release."""
     try:
         return msgspec.json.decode((directory / FILE_NAME).read_bytes(), type=_Location)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return _Location()
 
 

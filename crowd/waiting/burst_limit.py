@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.config.settings import ConsumerSettings
 
-BurstLimit: TypeAlias = "Callable[[ConsumerSettings], int]"
+type BurstLimit = Callable[[ConsumerSettings], int]
 """Returns a consumer's number of burst slots, which may be 0."""
 
 DESCRIPTORS_PER_SLOT: Final = 16

@@ -65,7 +65,7 @@ class MarkReader:
             return pending & {
                 self._apis_in_entry(span.index).get(span.offset + position - span.first)
             }
-        except (LookupError, CorruptEntryError):
+        except LookupError, CorruptEntryError:
             return pending
 
     def _read_entry(self, index: int) -> dict[int, ConsumerId]:

@@ -235,7 +235,7 @@ class WaitingClientRegistry:
             location = engine.ledger.locate_message(position)
             stored = engine.reader.read_message(location.index, location.offset)
             original = decode_message(stored)
-        except (LookupError, CorruptEntryError, MalformedMessageError):
+        except LookupError, CorruptEntryError, MalformedMessageError:
             stored, original = b"", None
         former = retry_result(
             engine.ledger, *key, awaited_consumer(stored), is_rejectable=bool(api_of(stored))

@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 from collections import OrderedDict, defaultdict
 from itertools import chain
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 
@@ -30,9 +30,7 @@ if TYPE_CHECKING:
     from crowd.model.message import ConsumerId, Position
 
 Field = tuple[bytes, bytes]
-FinalDeliveryState: TypeAlias = Literal[
-    "delivered", "rejected", "dead", "filtered", "settled", "unknown"
-]
+type FinalDeliveryState = Literal["delivered", "rejected", "dead", "filtered", "settled", "unknown"]
 
 PINNED_S: Final = 5.0
 """How long a response is safe from eviction while no waiter has registered for it."""

@@ -127,7 +127,7 @@ class _LogRelay(LineReceiver):
             values = msgspec.json.decode(line)
             parsed = msgspec.convert(values, _LogLine)
             level = LogLevel.levelWithName(parsed.level)
-        except (msgspec.DecodeError, UnicodeDecodeError, InvalidLogLevelError):
+        except msgspec.DecodeError, UnicodeDecodeError, InvalidLogLevelError:
             # Not a JSON log line, so probably an error from the interpreter itself.
             text = line.decode("utf-8", "replace")
             self._log.warn("worker {worker}: {text}", worker=self._number, text=text)

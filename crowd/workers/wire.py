@@ -12,7 +12,7 @@ Messages are sent in their stored form, and keys as digests. Neither side decode
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -301,7 +301,7 @@ class DeliveryResultResponse(CborStruct, frozen=True, tag=24):
     body: bytes
 
 
-FromWorker: TypeAlias = (
+type FromWorker = (
     ProposeMessages
     | MetricSamples
     | MessageStatusQuery
@@ -311,7 +311,7 @@ FromWorker: TypeAlias = (
     | ReportTraffic
     | AccessLogLines
 )
-ToWorker: TypeAlias = (
+type ToWorker = (
     ConfigureWorker
     | RenewTLSFiles
     | RouteTableUpdate
@@ -324,7 +324,7 @@ ToWorker: TypeAlias = (
     | DeliveryResultResponse
 )
 
-ProposalError: TypeAlias = RefusedError | OutcomeUnknownError | KeyReusedError
+type ProposalError = RefusedError | OutcomeUnknownError | KeyReusedError
 
 ERRORS: Final[tuple[type[RefusedError | OutcomeUnknownError], ...]] = (
     RefusedError, NoQuorumError, BacklogFullError, DrainingError, OutcomeUnknownError,
@@ -335,8 +335,8 @@ ERRORS: Final[tuple[type[RefusedError | OutcomeUnknownError], ...]] = (
 KEY_REUSED: Final = len(ERRORS)
 """The wire code of `KeyReusedError`, which is not retryable."""
 
-_KINDS_FROM: Final = struct_classes_by_type_tag(FromWorker)
-_KINDS_TO: Final = struct_classes_by_type_tag(ToWorker)
+_KINDS_FROM: Final = struct_classes_by_type_tag(FromWorker.__value__)
+_KINDS_TO: Final = struct_classes_by_type_tag(ToWorker.__value__)
 
 
 def decode_from_worker(data: bytes) -> FromWorker:

@@ -77,7 +77,7 @@ def call(port, path, body=None, headers=None, timeout_s=30):
             response = connection.getresponse()
             message_id = response.getheader("Crowd-Message-Id")
             return Response(response.status, response.read(), message_id)
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return Response(0)
 
 
@@ -335,7 +335,7 @@ def download_slowly(port, blocks=256):
                 size += len(response.read(32_000))
                 time.sleep(1)
             size += len(response.read())
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return Response(0)
     return Response(0 if response.status == 200 and size != blocks << 16 else response.status)
 

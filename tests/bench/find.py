@@ -49,7 +49,7 @@ class Watch(threading.Thread):
             for child in children:
                 try:
                     self.search_mib = max(self.search_mib, resident_mib(int(child)))
-                except (OSError, TypeError):  # the child has exited
+                except OSError, TypeError:  # the child has exited
                     continue
 
 

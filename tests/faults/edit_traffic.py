@@ -99,7 +99,7 @@ class Producers:
             response = connection.getresponse()
             response.read()
             status, message_id = response.status, response.getheader("Crowd-Message-Id")
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             status, message_id = 0, None
         finally:
             connection.close()

@@ -141,7 +141,7 @@ class Traffic:
             response.read()
             status, headers = response.status, dict(response.getheaders())
             message_id = response.getheader("Crowd-Message-Id")  # a balancer may change its case
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             status, headers, message_id = 0, {}, None
         finally:
             connection.close()

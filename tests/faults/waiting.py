@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.02
 
@@ -17,7 +16,7 @@ class FaultError(Exception):
     """The cluster did not behave as expected. The message is shown in the results."""
 
 
-def eventually(
+def eventually[T](
     what: str, condition: Callable[[], T], within_s: float, *, every_s: float = POLL_INTERVAL_S
 ) -> T:
     """Return the condition's first true value; raise FaultError after `within_s`."""

@@ -30,7 +30,7 @@ PRIVATE_DIRECTORIES = ("etc", "opt", "root", "var/lib", "var/log")
 
 COMMAND_TIMEOUT_S = 900.0
 
-SYSTEM_PYTHON = "/usr/bin/python3"
+SYSTEM_PYTHON = os.path.realpath(sys.executable)
 
 COMMANDS = {
     "apt-get": "",

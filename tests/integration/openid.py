@@ -16,7 +16,7 @@ from joserfc.jwk import RSAKey
 
 from tests.integration.cluster import eventually
 
-VERSION = "9.16.1"
+VERSION = "9.17.0"
 PACKAGES = Path.home() / ".cache" / f"crowd-oidc-provider-{VERSION}"
 AUDIENCE = "https://orders.example"
 CLIENT_SECRET = "only for tests"

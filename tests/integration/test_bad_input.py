@@ -108,7 +108,7 @@ def test_unauthenticated_peer_connections_are_rejected_and_logged(cluster):
             with context.wrap_socket(plain) as client:
                 client.sendall(b"\xff\xff\xff\xff" + b"x" * 1000)
                 assert client.recv(1000) == b""
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             pass  # rejected during or just after the handshake
     eventually(
         "two log lines",

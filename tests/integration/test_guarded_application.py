@@ -83,7 +83,7 @@ def start(stack, command, port, **options):
 def shop(tmp_path_factory):
     if not shutil.which("haproxy"):
         pytest.skip("needs haproxy")
-    if reason := install_provider() or install_package("express", "5.1.0"):
+    if reason := install_provider() or install_package("express", "5.3.0"):
         pytest.skip(reason)
     directory, port = tmp_path_factory.mktemp("shop"), free_ports(1) + 5
     with ExitStack() as stack:

@@ -41,12 +41,9 @@ def arguments_of(step):
 
 def python_for_image_user():
     """Return a Python that the image's user can run, or None."""
-    usable = "import ensurepip, sys; sys.exit(sys.version_info < (3, 11))"
-    for python in (os.path.realpath(sys.executable), "/usr/bin/python3"):
-        command = [*AS_IMAGE_USER, "env", python, "-c", usable]
-        if subprocess.call(command, cwd="/", stderr=subprocess.DEVNULL) == 0:
-            return python
-    return None
+    python = os.path.realpath(sys.executable)
+    command = [*AS_IMAGE_USER, "env", python, "-c", "import ensurepip"]
+    return None if subprocess.call(command, cwd="/", stderr=subprocess.DEVNULL) else python
 
 
 @pytest.fixture(scope="module")

@@ -116,7 +116,7 @@ class Operator:
         before = times()
         for node in self.nodes.nodes.values():
             os.kill(node.pid, signal.SIGHUP)
-        eventually(READ_AGAIN, lambda: all(map(gt, times(), before)))
+        eventually(READ_AGAIN, lambda: all(map(gt, times(), before, strict=False)))
 
 
 def examples(page):

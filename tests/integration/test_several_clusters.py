@@ -65,7 +65,7 @@ class BalancedClusters:
     def _reaches(self):
         try:
             return {self.post({"X-Customer": f"{n}"}, b"{}")[1][:8] for n in range(CUSTOMERS)}
-        except (OSError, KeyError):  # HAProxy is not listening yet, or no node is ready
+        except OSError, KeyError:  # HAProxy is not listening yet, or no node is ready
             return set()
 
     def send(self, method, target, headers, body=None):
@@ -89,7 +89,7 @@ class BalancedClusters:
         def attempt():
             try:
                 return self.post(headers, body)[1]
-            except (OSError, KeyError):
+            except OSError, KeyError:
                 return None
 
         return eventually("a 200", attempt)

@@ -453,7 +453,7 @@ def key_of(order, message):
         return values[0] if values else None
     try:
         return None if is_expensive(message) else json.loads(message.body).get("key")
-    except (AttributeError, ValueError):  # an array, or not JSON in UTF-8
+    except AttributeError, ValueError:  # an array, or not JSON in UTF-8
         return None
 
 

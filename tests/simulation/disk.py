@@ -296,7 +296,7 @@ class SimulatedWriter:
         system.trap, system.steps_left = None, steps
         try:
             job()
-        except (PowerCutError, Exception):  # noqa: BLE001  the process is already dead
+        except PowerCutError, Exception:  # noqa: BLE001  the process is already dead
             pass
         system.steps_left = None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import runpy
 import shutil
@@ -147,8 +148,8 @@ def test_image_tags_are_the_current_version():
         (["pyproject.toml", "pyvenv.cfg"], "is a source tree"),
         ([".profile"], "is not empty"),
         ([], "installing crowd"),
-        (["lost+found"], "installing crowd"),
-        (["pyvenv.cfg", "bin"], "installing crowd"),
+        (["lost+found"], "expected Python"),
+        (["pyvenv.cfg", "bin"], "expected Python"),
     ],
 )
 def test_installer_refuses_a_directory_with_other_files(tmp_path, files, expected):
@@ -159,3 +160,34 @@ def test_installer_refuses_a_directory_with_other_files(tmp_path, files, expecte
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     (line,) = result.stderr.splitlines()
     assert (result.returncode, expected in line) == (1, True)
+    assert sorted(each.name for each in tmp_path.iterdir()) == sorted(files)
+
+
+def script(path, text):
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(f"#!/bin/sh\n{text}\n")
+    path.chmod(0o755)
+
+
+@pytest.mark.parametrize("is_installed", [True, False])
+def test_older_system_python_is_passed_over(tmp_path, is_installed):
+    script(tmp_path / "python3", "exit 1")
+    if is_installed:
+        (tmp_path / "python3.15").symlink_to(sys.executable)
+    command = ["/bin/sh", ROOT / "cluster/python"]
+    result = subprocess.run(
+        command, env={"PATH": tmp_path}, capture_output=True, text=True, check=False
+    )
+    assert result.stdout.strip() == (os.path.realpath(sys.executable) if is_installed else "")
+    assert ("found no Python 3.15" in result.stderr) == bool(result.returncode) != is_installed
+
+
+@pytest.mark.parametrize("is_older", [True, False])
+def test_installer_replaces_only_an_installation_with_an_older_python(tmp_path, is_older):
+    (into := tmp_path / "crowd").mkdir()
+    (into / "pyvenv.cfg").touch()
+    script(into / "bin/python", f"exit {int(is_older)}")
+    script(tmp_path / "python", '[ "$1" = -c ]')  # suitable, but it creates nothing
+    command = ["env", f"CROWD_PYTHON={tmp_path}/python", ROOT / "cluster/install", into]
+    assert subprocess.run(command, capture_output=True, check=False).returncode == 1
+    assert (into / "bin/python").exists() != is_older

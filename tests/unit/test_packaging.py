@@ -76,7 +76,7 @@ def test_pysyncobj_is_pinned_exactly(metadata):
 def test_version_and_commands(metadata):
     assert metadata["version"] == crowd.__version__
     assert metadata["entry_points"] == {"console_scripts": ["crowd = crowd.cli:main"]}
-    assert metadata["python_requires"] == ">=3.11"
+    assert metadata["python_requires"] == ">=3.15"
 
 
 def test_lock_file_satisfies_the_package_requirements(metadata):

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from twisted.internet.defer import Deferred, DeferredLock
@@ -47,8 +47,8 @@ FORMAT: Final = 1
 CHUNK_BYTES: Final = 256 << 10
 """Bytes of backup data read per reactor iteration, which takes about a millisecond."""
 
-BackupFrame: TypeAlias = list[Any]
-PayloadNotReady: TypeAlias = None
+type BackupFrame = list[Any]
+type PayloadNotReady = None
 
 _pack = msgspec.msgpack.Encoder().encode
 

@@ -91,8 +91,8 @@ class DeadLetterApi:
         query = QueryParams(request.args)
         selection = self._parse_filter(
             query.get_text("consumer"),
-            query.get_choice("reason", get_args(Reason)),
-            query.get_choice("state", get_args(State)),
+            query.get_choice("reason", get_args(Reason.__value__)),
+            query.get_choice("state", get_args(State.__value__)),
             query.get_text("since"),
             query.get_text("until"),
             query.get_text("location"),
@@ -246,7 +246,7 @@ def _decompressed_preview_to_json(body: bytes, coding: bytes) -> dict[str, Any] 
             found += chunk
             if len(found) > BODY_PREVIEW_BYTES_MAX:
                 break
-    except (TooLargeError, ValueError):
+    except TooLargeError, ValueError:
         return None
     is_whole = len(found) <= BODY_PREVIEW_BYTES_MAX
     text = _decode_printable_text(found[:BODY_PREVIEW_BYTES_MAX], is_whole=is_whole)

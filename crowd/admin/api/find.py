@@ -144,7 +144,7 @@ class MessageSearchApi:
             key=query.get_text("key") or "",
             since_us=period.since_us,
             until_us=period.until_us,
-            state=query.get_choice("state", get_args(State)),
+            state=query.get_choice("state", get_args(State.__value__)),
             consumer=query.get_text("consumer"),
             after=max(period.first - 1, 0 if after is None else self._parse_message_id(after)),
             before=period.end,

@@ -103,7 +103,7 @@ def _parse_time_us(key: str, text: str | None, default: int) -> int:
     try:
         # Subtracting from a time without a zone raises TypeError.
         moment_us = (datetime.fromisoformat(text) - _EPOCH) // timedelta(microseconds=1)
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         raise ValueError(
             f"{key}: found {quote_untrusted_input(text)}; expected a time with a time zone, such as "
             "'2026-11-24T12:00:00Z'"

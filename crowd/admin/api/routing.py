@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from crowd.http.server import problems
 from crowd.http.server.problems import Problem, problem_reply
@@ -14,7 +14,6 @@ from crowd.model import errors
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-Handler = TypeVar("Handler", bound="Callable[..., Any]")
 
 NO_STORE: Final = (b"Cache-Control", b"no-store")
 JSON_HEADERS: Final = ((b"Content-Type", b"application/json;charset=UTF-8"), NO_STORE)
@@ -39,7 +38,9 @@ class AdminRequestError(Exception):
         self.problem = problem
 
 
-def route(method: str, path: str, invalid: Problem | None = None) -> Callable[[Handler], Handler]:
+def route[Handler: Callable[..., Any]](
+    method: str, path: str, invalid: Problem | None = None
+) -> Callable[[Handler], Handler]:
     """Mark a method as an endpoint's handler, and turn the errors it raises into responses.
 
     `invalid` is the problem type for ValueError and ConfigurationError; without it they are

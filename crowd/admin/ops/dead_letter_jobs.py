@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from twisted.logger import Logger
 
@@ -39,7 +39,7 @@ JOBS_MAX: Final = 16
 POLL_INTERVAL_S: Final = 0.1
 """Interval between checks whether a job's batch has been applied, which takes about one commit."""
 
-ReplayOrPurge: TypeAlias = ReplayDeadLetters | PurgeDeadLetters
+type ReplayOrPurge = ReplayDeadLetters | PurgeDeadLetters
 
 
 @dataclass(eq=False)

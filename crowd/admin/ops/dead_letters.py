@@ -6,7 +6,7 @@ replayed. Each entry (`DeadLetterEntry`) has a number.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 from twisted.internet.defer import Deferred, succeed
@@ -43,7 +43,7 @@ WAITING_MAX: Final = 64
 """Maximum requests waiting for payloads. Operators are few, and each request buffers one payload."""
 
 
-Reason: TypeAlias = Literal["answer", "attempts", "age", "undeliverable", "operator", "window"]
+type Reason = Literal["answer", "attempts", "age", "undeliverable", "operator", "window"]
 
 
 class DeadLetterFilter(msgspec.Struct, frozen=True):
@@ -68,7 +68,7 @@ class DeadLetterFilter(msgspec.Struct, frozen=True):
     """Whether its consumer was removed. A current consumer can have the same name."""
 
 
-DeadLetterSelection: TypeAlias = tuple[int, ...] | DeadLetterFilter
+type DeadLetterSelection = tuple[int, ...] | DeadLetterFilter
 """The dead letters for a job: their numbers, or a filter that names a consumer."""
 
 

@@ -7,7 +7,7 @@ change the state again a moment later.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from crowd.ledger.request_dedup import REQUEST_ID_BYTES
 from crowd.model.command import IdempotentOperatorCommand, decode_command, encode_command
@@ -27,7 +27,7 @@ PROPOSAL_TIMEOUT_S: Final = 60.0
 retried or given up, and a change applied hours later would be a surprise.
 """
 
-RequestId: TypeAlias = bytes
+type RequestId = bytes
 
 
 def require_cluster_bootstrapped(ledger: Ledger) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from twisted.internet.defer import Deferred
@@ -69,7 +69,7 @@ DURABLE_POLL_S: Final = 0.01
 _LETTER_STATES: Final = frozenset({"dead", "parked", "replay", "unconfirmed"})
 
 
-_IsPastTimeRange: TypeAlias = bool
+type _IsPastTimeRange = bool
 
 
 class _SearchStoppedEarlyError(Exception):
@@ -435,7 +435,7 @@ class MessageSearch:
             if copy is not None and criteria.since_us <= copy.accepted_us < criteria.until_us:
                 try:
                     stored = self._engine.reader.read_message(copy.entry, copy.offset)
-                except (LookupError, CorruptEntryError):
+                except LookupError, CorruptEntryError:
                     self._unreadable_count += 1
                     continue
                 for hit in await self._search_one_message(stored):

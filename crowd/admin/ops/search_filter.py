@@ -7,7 +7,7 @@ over ten times as fast as decoding each message. It needs an ASCII letter or dig
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from crowd.model.message import Message
 
-State: TypeAlias = Literal[
+type State = Literal[
     "waiting", "delivered", "rejected", "dead", "parked", "replay", "filtered", "unconfirmed"
 ]
 """A message's delivery state. ``waiting`` (pending) includes ``parked`` and ``replay``, and
@@ -196,5 +196,5 @@ def _decoded_body(message: Message) -> bytes:
     body = searchable_content(message)
     try:
         return decompress(body, coding_of(message.headers), DECODED_BYTES_MAX)
-    except (TooLargeError, ValueError):
+    except TooLargeError, ValueError:
         return body

@@ -86,7 +86,7 @@ class SearchManager:
         try:
             run = ledger.log_span_containing(position)
             stored = self.engine.reader.read_message(run.index, run.offset + position - run.first)
-        except (LookupError, CorruptEntryError):
+        except LookupError, CorruptEntryError:
             number = next((each for _, _, each in states if each), None)
             if number is not None:
                 stored = await self.letters.fetch_payload(number)

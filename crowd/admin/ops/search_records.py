@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
@@ -13,10 +13,10 @@ if TYPE_CHECKING:
     from crowd.ledger import Ledger
     from crowd.model.message import Position
 
-ConsumerState: TypeAlias = tuple[str, str, int | None]
+type ConsumerState = tuple[str, str, int | None]
 """A consumer's name, a message's state for that consumer, and its dead-letter number if any."""
 
-SearchEnd: TypeAlias = Literal["all", "time", "limit", "broken", "stopped"]
+type SearchEnd = Literal["all", "time", "limit", "broken", "stopped"]
 """Why a search ended: nothing is left, its timeout, its result limit, an error or a cancel."""
 
 
@@ -48,8 +48,8 @@ class SearchProgress(msgspec.Struct, frozen=True):
     problem: str | None = None
 
 
-SearchRecord: TypeAlias = FoundMessage | SearchProgress
-RecordReceiver: TypeAlias = "Callable[[SearchRecord], None]"
+type SearchRecord = FoundMessage | SearchProgress
+type RecordReceiver = Callable[[SearchRecord], None]
 
 
 def message_states_by_consumer(ledger: Ledger, position: Position) -> list[ConsumerState]:

@@ -133,7 +133,7 @@ def _format_summary(result: BackupResult, size_bytes: int) -> str:
 class BackupDownloadSource(Protocol):
     """Interface of a node from which backups are downloaded. The methods raise CrowdError."""
 
-    def download(self, query_string: str) -> Generator[bytes, None, None]:
+    def download(self, query_string: str) -> Generator[bytes]:
         """Yield the response to ``GET /api/backup``. A rejection is an AdminResponseError."""
 
     def probably_has_all_writes(self, last_index: int) -> bool:
@@ -153,7 +153,7 @@ class AdminApiBackupSource:
     endpoint: AdminEndpoint
     status: JsonObject
 
-    def download(self, query_string: str) -> Generator[bytes, None, None]:
+    def download(self, query_string: str) -> Generator[bytes]:
         token = self.endpoint.read_token()
         yield from self.endpoint.stream_bytes(f"/api/backup?{query_string}", token=token)
 

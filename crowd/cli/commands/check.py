@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
+lazy from twisted.internet.task import Clock
 
 from crowd.admin.shared_token import read_shared_token
 from crowd.cli.terminal import ExitStatus, SeverityColor, colorize, print_error, print_line
@@ -35,6 +36,9 @@ from crowd.node.guard_notes import script_name_warnings
 from crowd.node.short_secrets import short_secret_warnings
 from crowd.node.startup_refusals import missing_data_refusal
 from crowd.storage.journal.filesystem import ReadOnlyFileSystem
+lazy from crowd.node.credential_warnings import credential_warnings
+lazy from crowd.node.dry_run import find_guard_gaps
+lazy from crowd.service import load_credentials
 
 if TYPE_CHECKING:
     import argparse
@@ -203,12 +207,6 @@ def _check_token_file_if_readable(reference: str) -> None:
 
 def _load_credentials(configuration: Configuration) -> list[str]:
     """Describe the unusable keys and secrets. Raises ConfigurationError if one would stop the node."""
-    # Imported here because they load the whole server.
-    from twisted.internet.task import Clock  # noqa: PLC0415
-
-    from crowd.node.credential_warnings import credential_warnings  # noqa: PLC0415
-    from crowd.service import load_credentials  # noqa: PLC0415
-
     peers, _ = load_credentials(configuration, Clock())
     own = [f"node {configuration.node.name}: {x}" for x in (peers.warnings() if peers else ())]
     return [*own, *credential_warnings(configuration)]
@@ -329,7 +327,5 @@ def _guard_gaps(configuration: Configuration | None) -> JsonObject:
     policies = configuration.policies if configuration else ()
     if configuration is None or not any(each.requires_auth or each.allow_from for each in policies):
         return {"open_methods": {}, "open_routes": {}}
-    # Imported here because it loads the whole server.
-    from crowd.node.dry_run import find_guard_gaps  # noqa: PLC0415
 
     return find_guard_gaps(configuration)._asdict()

@@ -41,6 +41,7 @@ from crowd.cli.terminal import (
     require_confirmation,
 )
 from crowd.model.units import format_count
+lazy from crowd.cli.consumer_apply import apply_consumer_file
 
 if TYPE_CHECKING:
     import argparse
@@ -245,8 +246,6 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
 
 
 def _run_apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
-    # Imported here because configuration parsing takes longer to load than other subcommands run.
-    from crowd.cli.consumer_apply import apply_consumer_file  # noqa: PLC0415
 
     return apply_consumer_file(options)
 

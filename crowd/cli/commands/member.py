@@ -27,6 +27,7 @@ from crowd.cli.cluster_status import (
 )
 from crowd.cli.output import fetch_and_print
 from crowd.cli.terminal import ExitStatus, SeverityColor, colorize
+lazy from crowd.config.value_types import split_address
 
 if TYPE_CHECKING:
     import argparse
@@ -125,8 +126,6 @@ def change_membership(
     Raises CrowdError, or ValueError for an invalid address.
     """
     if change.address is not None:
-        from crowd.config.value_types import split_address  # noqa: PLC0415  slow to import
-
         split_address(change.address)
     node = _select_node_for_member_change(endpoints, change)
     endpoint = endpoint_of(node, endpoints)

@@ -46,6 +46,10 @@ from crowd.node.reload_result import (
     WITHOUT_CONSUMER,
     result_address,
 )
+lazy from crowd.config.loader import from_text
+lazy from crowd.node.config_record import read_config_path, read_reload_problems
+lazy from crowd.storage.journal import DiskFileSystem
+lazy from crowd.storage.journal.opening import LOCK_NAME
 
 if TYPE_CHECKING:
     import argparse
@@ -156,10 +160,6 @@ def run_reload(options: argparse.Namespace) -> ExitStatus:
 
 def _find_running_nodes(directory: str | None) -> tuple[list[int], list[int]]:
     """Return the PIDs of the nodes that other commands would select, and of others that have their file here."""
-    # Imported here because a reload by PID needs neither the configuration nor the journal.
-    from crowd.config.loader import from_text  # noqa: PLC0415
-    from crowd.storage.journal.opening import LOCK_NAME  # noqa: PLC0415
-
     if directory is None and os.environ.get("CROWD_ADMIN"):
         raise UsageError("a reload cannot use $CROWD_ADMIN; pass --directory or a PID")
     if directory is not None and Path(directory, LOCK_NAME).is_file():
@@ -191,9 +191,6 @@ def _find_running_nodes(directory: str | None) -> tuple[list[int], list[int]]:
 
 def _has_file_in(folder: Path, data_dir: Path) -> bool:
     """Return whether the node's file would select it, if that file still existed and were valid."""
-    from crowd.node.config_record import read_config_path  # noqa: PLC0415  as above
-    from crowd.storage.journal import DiskFileSystem  # noqa: PLC0415
-
     if not (recorded := read_config_path(DiskFileSystem(), str(data_dir))):
         return Path(f"{data_dir}.toml").exists()  # the layout that `crowd init` creates
     file, real = Path(recorded), os.path.realpath
@@ -263,10 +260,6 @@ def _reload(pid: int, label: str) -> bytes:
 
 def _problems_of(pid: int) -> tuple[str, ...]:
     """Read them from the node's data directory, because any user can receive its datagram."""
-    from crowd.node.config_record import read_reload_problems  # noqa: PLC0415  as above
-    from crowd.storage.journal import DiskFileSystem  # noqa: PLC0415
-    from crowd.storage.journal.opening import LOCK_NAME  # noqa: PLC0415
-
     with suppress(OSError):
         for descriptor in Path("/proc", str(pid), "fd").iterdir():
             with suppress(FileNotFoundError):  # closed since the listing

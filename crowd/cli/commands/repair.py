@@ -511,6 +511,6 @@ class DataDirectoryRepairer:
         try:
             metadata = self._read_metadata(directory)
             raft_config = decode_raft_config(metadata.cluster, metadata.encoded_raft_config)
-        except (CorruptDataError, MalformedError):
+        except CorruptDataError, MalformedError:
             return None  # corrupt metadata cannot be trusted for membership either
         return metadata.node, raft_config.voters

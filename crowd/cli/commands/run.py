@@ -7,6 +7,7 @@ import signal
 from typing import TYPE_CHECKING
 
 from twisted.python import usage
+lazy from twisted.scripts import twistd
 
 from crowd.model.errors import UsageError
 from crowd.node.flags import FLAGS, REPEATABLE
@@ -37,8 +38,6 @@ def run_node(options: argparse.Namespace) -> ExitStatus:
     # These would kill the process during the slow imports, before the node installs its handlers.
     for number in (signal.SIGHUP, signal.SIGUSR1):
         signal.signal(number, signal.SIG_IGN)
-
-    from twisted.scripts import twistd  # noqa: PLC0415  slow to import, and `--help` needs none of it
 
     # No PID file: several nodes may run in one directory, and each locks its data directory.
     arguments = ["--nodaemon", "--pidfile=", "crowd"]

@@ -125,7 +125,7 @@ class LoadConnection:
             return
         try:
             self._parser.feed_data(data)
-        except (HttpParserError, HttpParserUpgrade):
+        except HttpParserError, HttpParserUpgrade:
             self._on_connection_lost("an answer that is not HTTP")
             return
         if self._is_response_complete:

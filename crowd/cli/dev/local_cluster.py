@@ -226,7 +226,7 @@ def _is_ready(node: LocalNode) -> bool:
     try:
         connection.request("GET", "/readyz")
         return connection.getresponse().status == 200
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return False  # not listening yet; the caller decides when to give up
     finally:
         connection.close()
@@ -240,7 +240,7 @@ def _read_log_tail(node: LocalNode) -> str:
 def _read_pid_file(file: Path) -> int:
     try:
         return int(file.read_text())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return 0  # never started, or the PID file was left incomplete
 
 
@@ -249,7 +249,7 @@ def _is_node_process(pid: int, config: str, name: str) -> bool:
         return False
     try:
         command = _read_command_line(pid)
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     words = os.fsdecode(command).split("\0")
     selected = {word.removeprefix("--node=") for word in words if word.startswith("--node=")}

@@ -151,7 +151,7 @@ class RequestReader:
         """Parse received bytes; return False if they are invalid and the connection must close."""
         try:
             self._parser.feed_data(data)
-        except (HttpParserError, HttpParserUpgrade):
+        except HttpParserError, HttpParserUpgrade:
             return False
         return True
 

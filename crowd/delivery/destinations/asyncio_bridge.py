@@ -15,7 +15,7 @@ import selectors
 from functools import cache
 from heapq import heappop, heappush
 from itertools import count
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReadDescriptor
@@ -28,8 +28,6 @@ from crowd.model.clock import cpu_clock_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
-
-T = TypeVar("T")
 
 
 @implementer(IReadDescriptor)
@@ -152,6 +150,6 @@ def asyncio_loop_for(reactor: Any) -> ReactorDrivenLoop:
     return ReactorDrivenLoop(reactor)
 
 
-def run_as_deferred(loop: ReactorDrivenLoop, coroutine: Coroutine[Any, Any, T]) -> Deferred[T]:
+def run_as_deferred[T](loop: ReactorDrivenLoop, coroutine: Coroutine[Any, Any, T]) -> Deferred[T]:
     """Run a coroutine on `loop`. Cancelling the Deferred cancels the coroutine."""
     return Deferred.fromFuture(loop.create_task(coroutine))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from crowd.credentials.http_auth import clean_single_line_secret
 from crowd.credentials.secrets import SecretKeyring
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from crowd.http.client.request import DeliveryMetadata
     from crowd.model.message import Message
 
-T = TypeVar("T")
 
 CONNECTION_AGE_MAX_S: Final = 60.0
 """Maximum age of a connection that gets new messages, even under steady traffic. Changes to DNS,
@@ -91,7 +90,7 @@ class QueueOrTableSender(ABC):
     def _redacted(self, sent: Deferred[list[AttemptResult]]) -> Deferred[list[AttemptResult]]:
         return sent.addCallback(redact_results, self._recent_secrets, self.reactor)
 
-    def _encode_batch(self, items: BatchItems, convert: Callable[[QueueRecord], T]) -> list[T]:
+    def _encode_batch[T](self, items: BatchItems, convert: Callable[[QueueRecord], T]) -> list[T]:
         """Encode messages as records, and `convert` those. Raises MessageProcessingError."""
         try:
             return [convert(self._encoder.encode(*item)) for item in items]
@@ -129,7 +128,7 @@ class DestinationCredentials:
         return (secrets[1] if len(secrets) > 1 else self._user), secrets[0]
 
 
-class InFlightRecords(Generic[T]):
+class InFlightRecords[T]:
     """Messages in flight to a broker. It collects a result per item, then fires `completed`."""
 
     __slots__ = ("_remaining", "_results", "completed", "deadline_s", "items")

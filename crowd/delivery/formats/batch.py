@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 from itertools import starmap
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from crowd.delivery.formats import elasticsearch
 from crowd.delivery.formats.cloudevents import encode_event_json
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from crowd.http.client.request import DeliveryMetadata, HTTPAddress
     from crowd.model.message import Message
 
-BatchItems: TypeAlias = "Sequence[tuple[Message, DeliveryMetadata]]"
+type BatchItems = Sequence[tuple[Message, DeliveryMetadata]]
 
 MEDIA_TYPES: Final = {
     "ndjson": b"application/x-ndjson",

@@ -162,7 +162,7 @@ def _parse_structured(message: Message) -> PostedEvent | None:
     except WorkLimitError as error:
         # As an ordinary message, the event would silently get another id and type.
         raise MalformedMessageError(f"cannot read the CloudEvent: {error}") from None
-    except (TooLargeError, UnreadableBodyError, ValueError):
+    except TooLargeError, UnreadableBodyError, ValueError:
         return None
     attributes = {}
     for name, raw in members.items():

@@ -107,7 +107,7 @@ def parse_bulk_response(
 
     try:
         bulk = _decode(body)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return fail_all("the response is not a valid bulk response, or is too large")
     if not bulk.has_failures:
         return [response] * len(message_ids)

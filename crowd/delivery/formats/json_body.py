@@ -30,7 +30,7 @@ def compact_json(body: bytes) -> bytes | None:
         text = msgspec.json.format(body, indent=-1)
         if not text.isascii():
             text.decode("utf-8")  # the formatter does not validate the contents of strings
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return None
     return text
 

@@ -10,7 +10,7 @@ A message ages only while the circuit breaker is closed; see `RetryDurationStopw
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from crowd.config.settings import RetrySettings
     from crowd.delivery.scheduling.outcome import AttemptResult
 
-RetryLimit: TypeAlias = Literal["attempts", "age"]
+type RetryLimit = Literal["attempts", "age"]
 
 
 class Backoff(msgspec.Struct, frozen=True, gc=False):

@@ -183,7 +183,7 @@ class OrderingKeyExtractor(msgspec.Struct, frozen=True):
             if type(value) is str and self.key_format == "text":
                 return value.encode()
             return msgspec.json.encode(value, order="deterministic")
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise UnreadableBodyError("the value is out of range, or nested too deeply") from None
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from email.utils import mktime_tz, parsedate_tz
 from enum import Enum
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -106,7 +106,7 @@ class FinalRejection(AttemptFailure, frozen=True, gc=False):
     """
 
 
-AttemptResult: TypeAlias = ConsumerResponse | AttemptFailure
+type AttemptResult = ConsumerResponse | AttemptFailure
 
 CONFIRMED: Final = ConsumerResponse(200)
 """The response that stands for an acknowledgement by a queue or a database table."""
@@ -421,7 +421,7 @@ def parse_retry_after_s(value: bytes | None, date: bytes | None) -> float | None
         # A date without a zone, as asctime's, is taken for UTC (RFC 9110, 5.6.7).
         then, now = (parsedate_tz(each.decode("ascii")) for each in (value, date))
         return None if then is None or now is None else max(0.0, mktime_tz(then) - mktime_tz(now))
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         return None
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -15,9 +15,7 @@ _LETTERS: Final = -(2**62)  # larger in magnitude than any dead letter number
 FROM_EARLIER_LEADER: Final = -1
 """Value of `PendingMessage.deliveries_at_failure` for a failure under an earlier leader."""
 
-DeadLetterReason: TypeAlias = Literal[
-    "answer", "attempts", "age", "undeliverable", "operator", "window"
-]
+type DeadLetterReason = Literal["answer", "attempts", "age", "undeliverable", "operator", "window"]
 
 
 def dead_letter_pseudo_position(number: int) -> Position:

@@ -28,7 +28,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from itertools import chain, islice
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -92,7 +92,7 @@ if TYPE_CHECKING:
     from crowd.delivery.scheduling.settings import SchedulerSettings
     from crowd.model.message import SkippedOrErasedMessages
 
-AttemptKey: TypeAlias = tuple[Position, float]
+type AttemptKey = tuple[Position, float]
 """Identifies an attempt: the position of its first message, and when it started."""
 
 

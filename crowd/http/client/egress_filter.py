@@ -8,7 +8,7 @@ their embedded IPv4 address is, because a translating network routes to it.
 from __future__ import annotations
 
 from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address, ip_network
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -16,9 +16,9 @@ if TYPE_CHECKING:
 
     from crowd.model.definition import EgressRules
 
-    Network: TypeAlias = IPv4Network | IPv6Network
+    type Network = IPv4Network | IPv6Network
 
-Address: TypeAlias = IPv4Address | IPv6Address
+type Address = IPv4Address | IPv6Address
 
 _EMBEDDING: Final = (IPv6Network("64:ff9b::/96"), IPv6Network("::/96"))
 """Networks whose addresses end in an IPv4 address."""

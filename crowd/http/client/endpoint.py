@@ -8,7 +8,7 @@ resolved for each connection, and its addresses are raced 0.3 s apart (RFC 8305)
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.endpoints import HostnameEndpoint, UNIXClientEndpoint
@@ -63,7 +63,7 @@ class NamedServer(NamedTuple):
     resolve: Callable[[], Deferred[list[ClientEndpoint]]]
 
 
-Server: TypeAlias = ClientEndpoint | NamedServer
+type Server = ClientEndpoint | NamedServer
 """What one configured URL refers to."""
 
 

@@ -13,7 +13,7 @@ this one.
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, passthru, succeed
 from twisted.python.failure import Failure
@@ -21,7 +21,7 @@ from twisted.python.failure import Failure
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable
 
-_Step: TypeAlias = tuple[Any, Any, Any, Any]
+type _Step = tuple[Any, Any, Any, Any]
 """A callback, its arguments, an errback or None, and its arguments."""
 
 

@@ -7,13 +7,12 @@ operation for each head, instead of a loop over its headers.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-HeaderNames: TypeAlias = tuple[bytes, ...]
-_Template = TypeVar("_Template")
+type HeaderNames = tuple[bytes, ...]
 
 TEMPLATES_MAX: Final = 512
 NAMES_BYTES_MAX: Final = 1_024
@@ -23,17 +22,17 @@ OMITTED: Final = b"%.0b"
 """A format that consumes a value and prints nothing."""
 
 
-class HeaderTemplateCache(dict[HeaderNames, _Template]):
+class HeaderTemplateCache[Template](dict[HeaderNames, Template]):
     """Maps a list of header names to its serialization template, which `build` makes on a miss.
 
     The cache is cleared when full, so junk names cannot stay forever.
     """
 
-    def __init__(self, build: Callable[[HeaderNames], _Template]) -> None:
+    def __init__(self, build: Callable[[HeaderNames], Template]) -> None:
         super().__init__()
         self._build = build
 
-    def __missing__(self, names: HeaderNames) -> _Template:
+    def __missing__(self, names: HeaderNames) -> Template:
         template = self._build(names)
         if len(b": \r\n".join(names)) <= NAMES_BYTES_MAX:
             if len(self) >= TEMPLATES_MAX:

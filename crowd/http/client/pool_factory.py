@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from crowd.http.client.endpoint import Server
     from crowd.http.client.request import HTTPAddress
 
-EndpointFactory: TypeAlias = "Callable[[Any, HTTPAddress, Any], Server]"
+type EndpointFactory = Callable[[Any, HTTPAddress, Any], Server]
 
 
 def parse_destinations(settings: ServiceSettings) -> list[HTTPAddress]:

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import enum
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from twisted.internet.interfaces import (
     IHalfCloseableProtocol,
@@ -70,7 +70,7 @@ does not lose a request in transit.
 """
 
 
-ErrorResponseAdapter: TypeAlias = (
+type ErrorResponseAdapter = (
     "Callable[[bytes, bytes, Sequence[Header], Reply], tuple[Reply, tuple[Header, ...]]]"
 )
 """Maps a request's method, target, headers and error to the response and its CORS headers."""

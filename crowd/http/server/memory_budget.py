@@ -12,14 +12,13 @@ the limit; the next may do so once that request has its response.
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 from crowd.http.server.limits import PARSE_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-Body = TypeVar("Body")
 
 STALL_CHECKS: Final = 4
 """Consecutive checks, 0.5 s apart, in which a body may grow by under 16 KiB while others wait. That
@@ -113,7 +112,7 @@ class BodyMemoryBudget:
             waiter.on_body_memory_reserved()
 
 
-class StalledBodyDetector(Generic[Body]):
+class StalledBodyDetector[Body]:
     """Detects request bodies that barely progress while other requests wait for memory.
 
     It counts checks instead of seconds, so that a pause of this process does not penalize

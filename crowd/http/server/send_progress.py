@@ -36,7 +36,7 @@ def _read_send_counters(sock: socket.socket | None) -> _SendCounters | None:
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         return _SendCounters(*_TCP_INFO.unpack(info))
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return None
 
 

@@ -15,7 +15,7 @@ import ipaddress
 import re
 from functools import lru_cache
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from crowd.config.policy import UNIX
 from crowd.http.server.headers import Client
@@ -43,7 +43,7 @@ of them disagree.
 """
 
 _Address = ipaddress.IPv4Address | ipaddress.IPv6Address
-_AddressAndIsTrusted: TypeAlias = tuple[bytes, bool]
+type _AddressAndIsTrusted = tuple[bytes, bool]
 _PORT = r"(?::(?:[0-9]{1,5}|_[A-Za-z0-9._-]{1,64}))?\Z"  # RFC 7239, section 6.2: may be obfuscated
 _NODE = re.compile(rf"\[([0-9a-fA-F:.]+)\]{_PORT}|([0-9.]+){_PORT}")
 _IPV4 = re.compile(r"\.".join([r"(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"] * 4))

@@ -202,7 +202,7 @@ def _select(body: bytes, pointer: str, *, is_strict: bool) -> bytes:
             _check_syntax(body)
             body.decode("utf-8")
         return select_value(body, pointer)
-    except (UnbalancedError, RecursionError, ValueError):  # msgspec's errors are ValueErrors
+    except UnbalancedError, RecursionError, ValueError:  # msgspec's errors are ValueErrors
         return b""
 
 
@@ -246,7 +246,7 @@ def split_ndjson(body: bytes) -> Sequence[Raw]:
     lines = _split_lines(body)
     try:
         values = _decode_lines(body)
-    except (RecursionError, UnicodeDecodeError, msgspec.MsgspecError):
+    except RecursionError, UnicodeDecodeError, msgspec.MsgspecError:
         return _parse_lines(lines)
     # The decoder also accepts values that share a line or span lines; this rules both out.
     if len(values) == len(lines) and body.isascii() and b"\n".join(values) == body:
@@ -331,7 +331,7 @@ def _array_index_at_byte_offset(body: bytes, offset: int) -> int | None:
         at = _skip_spaces(text, at)
         try:
             _, end = _value_at(text, at)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None if body[at : at + 1] in {b"", b"]"} else index
         end = _skip_spaces(text, end)
         separator = text[end : end + 1]

@@ -90,7 +90,7 @@ def _read_identity(body: bytes | msgspec.Raw) -> _EventIdentity:
         return _decode_identity(body)
     except msgspec.ValidationError:
         raise
-    except (RecursionError, ValueError):
+    except RecursionError, ValueError:
         return _decode_identity(_only_source_and_id(bytes(body)))
 
 

@@ -20,7 +20,7 @@ from __future__ import annotations
 import re
 import warnings
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from joserfc import jws
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from crowd.config.policy import JwtPolicy
     from crowd.producers.admission.verdict import RequestToCheck
 
-PublicKey: TypeAlias = RSAKey | ECKey | OKPKey
+type PublicKey = RSAKey | ECKey | OKPKey
 
 ALGORITHMS: Final = (
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512",
@@ -136,7 +136,7 @@ def parse_key_set(document: bytes) -> list[PublicKey]:
     """
     try:
         members = msgspec.json.decode(document, type=_KeySetDocument).keys
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ValueError("the response is not a JSON Web Key Set") from None
     if len(members) > KEYS_MAX:
         raise ValueError(f"the key set has more than {KEYS_MAX} keys")

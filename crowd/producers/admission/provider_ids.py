@@ -137,7 +137,7 @@ def _scan_for_value(body: bytes, selector: MessageFieldSelector, budget: WorkBud
         return None
     try:
         return json_to_text(decode_json(select_value(body, selector.name, budget), type=Raw))
-    except (UnbalancedError, UnreadableBodyError, RecursionError, ValueError):
+    except UnbalancedError, UnreadableBodyError, RecursionError, ValueError:
         return None
 
 

@@ -54,7 +54,7 @@ def parse_jwks_uri(metadata: bytes, issuer: str) -> str:
     try:
         provider = msgspec.json.decode(metadata, type=_ProviderMetadata)
         url: str = WEBHOOK_URL.parse(provider.jwks_uri)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ValueError("the discovery document has no valid issuer and jwks_uri") from None
     if provider.issuer != issuer:  # section 4.3
         raise ValueError(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from crowd.model.errors import StorageFailedError
 from crowd.storage.journal.stall_detector import StallDetectingIoExecutor
@@ -19,12 +19,11 @@ if TYPE_CHECKING:
     from crowd.model.errors import FatalError
     from crowd.storage.journal.interfaces import File, IoExecutor
 
-T = TypeVar("T")
-StepwiseJob = Generator[None, None, T]
+type StepwiseJob[T] = Generator[None, None, T]
 """Disk work for a `StepwiseBackgroundTask`: it yields between short steps, and returns a `T`."""
 
 
-class _TaskFinished(NamedTuple, Generic[T]):
+class _TaskFinished[T](NamedTuple):
     result: T
 
 
@@ -51,7 +50,7 @@ class IoThreadJobRunner:
         self._on_fatal = on_fatal
         self.closed = False
 
-    def submit_job(
+    def submit_job[T](
         self, operation: str, job: Callable[[], T], on_result: Callable[[T], None] = lambda _: None
     ) -> None:
         """Run `job` in the thread and pass on its result. `operation` names it in errors."""
@@ -77,7 +76,7 @@ class IoThreadJobRunner:
 
 
 @dataclass(eq=False)
-class StepwiseBackgroundTask(Generic[T]):
+class StepwiseBackgroundTask[T]:
     """A long disk task, written as a generator and run in the I/O thread one step at a time.
 
     It starts at once. `on_done` gets its return value, or None if it was stopped. The task then

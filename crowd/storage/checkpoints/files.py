@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from contextlib import closing
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from crowd.model.errors import CorruptDataError, NoSpaceError
 from crowd.storage.checkpoints.background import sync_file
@@ -40,7 +40,7 @@ FILE_NAME_PATTERN: Final = re.compile(r"([0-9]{16,19})(\.checkpoint|\.floor|\.in
 SYNC_EVERY_CHUNKS: Final = 16
 """Sync every 4 MiB, because one large sync at the end would delay the journal's next batch."""
 
-OpenFileAndPath: TypeAlias = "tuple[File, str]"
+type OpenFileAndPath = tuple[File, str]
 
 
 @dataclass(eq=False)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 import struct
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from google_crc32c import extend as crc32c
@@ -37,8 +37,7 @@ DIGEST_BYTES: Final = 32
 SIZE_BYTES_MIN: Final = HEADER_BYTES + SECTION_OVERHEAD_BYTES + DIGEST_BYTES
 """Size of a checkpoint with an empty command and no sections."""
 
-T = TypeVar("T")
-_IncrementalParser: TypeAlias = "Generator[int, bytes, T]"
+type _IncrementalParser[T] = Generator[int, bytes, T]
 """A generator that yields how many bytes it needs next, and is sent at most that many."""
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 from collections import OrderedDict
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
 
@@ -44,7 +44,6 @@ SCRUB_PAYLOADS_MAX, SCRUB_BYTES_MAX = 32, 1 << 20
 READS_MAX: Final = 256
 """Maximum queued reads. The I/O thread runs them one at a time."""
 
-T = TypeVar("T")
 _Batch = dict[int, bytes | None]
 
 
@@ -188,7 +187,7 @@ class DeadLetterStore:
             self.unwritten_bytes -= _payload_size(self._buffered.get(number))
             self._buffered[number] = payload
 
-    def _submit_io_job(
+    def _submit_io_job[T](
         self,
         operation: str,
         job: Callable[[], T],

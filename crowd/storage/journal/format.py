@@ -13,7 +13,7 @@ from __future__ import annotations
 import enum
 import struct
 from array import array
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 from google_crc32c import extend as crc32c
@@ -21,7 +21,7 @@ from google_crc32c import extend as crc32c
 Entry = tuple[bytes, int, int]
 """A Raft log entry: (command, index, term), as in pysyncobj."""
 ErrorMessage = str
-RecordOffsets: TypeAlias = "array[int]"
+type RecordOffsets = array[int]
 
 SEGMENT_MAGIC: Final = b"\x89crowdJ\n"
 """File signature. Like PNG's, it reveals a copy that altered line endings or the high bit."""

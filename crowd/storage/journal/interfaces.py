@@ -10,12 +10,11 @@ overwrite).
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
 Succeeded = bool
 
 
@@ -83,7 +82,9 @@ class FileSystem(Protocol):
 class IoExecutor(Protocol):
     """A single thread that runs jobs in submission order."""
 
-    def submit(self, job: Callable[[], T], on_result: Callable[[T | BaseException], None]) -> None:
+    def submit[T](
+        self, job: Callable[[], T], on_result: Callable[[T | BaseException], None]
+    ) -> None:
         """Run `job` in the thread; later, pass on its result or exception in the reactor."""
 
     def call_soon(self, call: Callable[[], object]) -> None:

@@ -7,12 +7,10 @@ from __future__ import annotations
 
 import threading
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-T = TypeVar("T")
 
 
 class IoThread:
@@ -31,7 +29,9 @@ class IoThread:
         self._thread: threading.Thread | None = None
         self._closed = False
 
-    def submit(self, job: Callable[[], T], on_result: Callable[[T | BaseException], None]) -> None:
+    def submit[T](
+        self, job: Callable[[], T], on_result: Callable[[T | BaseException], None]
+    ) -> None:
         if self._closed:
             raise RuntimeError("cannot submit a job: the I/O thread is closed")
         if self._thread is None:

@@ -215,7 +215,7 @@ class SegmentMaintenance:
         """
         try:
             segment, start, next_start = self._reader.locate_record(entry[1])
-        except (CorruptDataError, IndexError):
+        except CorruptDataError, IndexError:
             segment = None
         is_last = segment is not None and segment is self._segment_table.segments[-1]
         if segment is None or entry[2] != expected_term or (is_last and start >= self.last_start):

@@ -81,7 +81,7 @@ def _verify_and_decode_metadata(slot: bytes) -> MetadataCopy | None:
         return None
     try:
         return MetadataCopy(sequence, JournalMetadata(*unpack(slot[_HEADER.size : end])))
-    except (MalformedError, TypeError):
+    except MalformedError, TypeError:
         return None
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
 
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
     from crowd.storage.journal.interfaces import IoExecutor
 
-T = TypeVar("T")
 
 POLL_INTERVAL_S: Final = 0.5
 """Interval at which the owner must call `StallDetectingIoExecutor.check_disk_health`."""
@@ -70,7 +69,9 @@ class StallDetectingIoExecutor:
                 words=self.stall_description, work=self._purpose,
             )  # fmt: skip
 
-    def submit(self, job: Callable[[], T], on_result: Callable[[T | BaseException], None]) -> None:
+    def submit[T](
+        self, job: Callable[[], T], on_result: Callable[[T | BaseException], None]
+    ) -> None:
         self._jobs_in_flight += 1
         self._executor.submit(job, partial(self._on_job_done, on_result))
 
@@ -85,7 +86,7 @@ class StallDetectingIoExecutor:
             )
         self._executor.close()
 
-    def _on_job_done(
+    def _on_job_done[T](
         self, on_result: Callable[[T | BaseException], None], result: T | BaseException
     ) -> None:
         self._jobs_in_flight -= 1

@@ -11,7 +11,7 @@ taken.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from crowd.config.replays import is_replay_search_text_erased
 from crowd.ledger.position_index import LogLocation
@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from crowd.storage.repair.audit import Audit
     from crowd.storage.repair.offline_node import OfflineNode
 
-T = TypeVar("T")
 
 COPY_BYTES_MAX: Final = 1 << 20
 """Size of the messages in one entry of copies. A larger message gets its own entry."""
@@ -133,5 +132,5 @@ def _read_letter(node: OfflineNode, number: int) -> bytes:
     return payload
 
 
-def _in_batches(values: Sequence[T], size: int) -> Iterator[tuple[T, ...]]:
+def _in_batches[T](values: Sequence[T], size: int) -> Iterator[tuple[T, ...]]:
     return (tuple(values[start : start + size]) for start in range(0, len(values), size))

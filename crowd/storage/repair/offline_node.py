@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 
 import msgspec
 
@@ -49,7 +49,6 @@ if TYPE_CHECKING:
     from crowd.storage.data_directory import NodeStorage
     from crowd.storage.journal.format import Entry
 
-T = TypeVar("T")
 LogTimeUs = int
 
 FORK_FORMAT: Final = 2
@@ -88,7 +87,9 @@ class SynchronousIoExecutor:
     def __init__(self) -> None:
         self._callbacks: deque[Callable[[], object]] = deque()
 
-    def submit(self, job: Callable[[], T], on_result: Callable[[T | BaseException], None]) -> None:
+    def submit[T](
+        self, job: Callable[[], T], on_result: Callable[[T | BaseException], None]
+    ) -> None:
         result: Any
         try:
             result = job()

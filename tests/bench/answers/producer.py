@@ -62,7 +62,7 @@ class Producer:
             except aiohttp.ClientConnectorError:
                 await asyncio.sleep(PAUSE_S / len(self._urls))
                 continue
-            except (aiohttp.ClientError, TimeoutError):
+            except aiohttp.ClientError, TimeoutError:
                 pass  # no response: status 0
             if is_accepted:
                 self.accepted[order["number"]] = began_s

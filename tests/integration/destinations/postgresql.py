@@ -76,7 +76,7 @@ class PostgreSQLServer(Server):
     def _responds(self):
         try:
             return self.query("SELECT true")
-        except (OSError, asyncpg.PostgresError):
+        except OSError, asyncpg.PostgresError:
             return False
 
     def query(self, text):

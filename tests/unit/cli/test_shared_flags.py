@@ -28,7 +28,7 @@ def flags_of(parser):
 def accepts(action, text):
     try:
         value = (action.type or str)(text)
-    except (argparse.ArgumentTypeError, ValueError):
+    except argparse.ArgumentTypeError, ValueError:
         return False
     return action.choices is None or value in action.choices
 

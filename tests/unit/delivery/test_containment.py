@@ -103,7 +103,7 @@ def in_a_callback(fault):
     def deferred_fault(bodies):
         try:
             return fault(bodies)
-        except (KeyError, MessageProcessingError):
+        except KeyError, MessageProcessingError:
             return fail()
 
     return deferred_fault

@@ -189,7 +189,7 @@ def assert_rejected_or_round_trips(sections: list[bytes]) -> None:
     ledger = scripted()
     try:
         ledger.restore(sections)
-    except (MalformedError, UnsupportedFormatError):
+    except MalformedError, UnsupportedFormatError:
         assert query_results(ledger) == STATE
         return
     assert list(ledger.take_snapshot()) == sections

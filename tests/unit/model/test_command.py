@@ -209,7 +209,7 @@ def test_corrupt_command_is_rejected_or_is_a_canonical_command(command, data):
     )  # fmt: skip
     try:
         again = decode_command(damaged)
-    except (MalformedCommandError, UnsupportedFormatError):
+    except MalformedCommandError, UnsupportedFormatError:
         return
     assert encode_command(again) == damaged
 
@@ -218,7 +218,7 @@ def test_corrupt_command_is_rejected_or_is_a_canonical_command(command, data):
 def test_arbitrary_bytes_decode_or_raise_a_documented_error(data):
     try:
         decode_command(data)
-    except (MalformedCommandError, UnsupportedFormatError):
+    except MalformedCommandError, UnsupportedFormatError:
         return
 
 
@@ -235,7 +235,7 @@ def test_arbitrary_fields_of_a_known_type_decode_or_raise_a_documented_error(kin
     data = pack([kind, *fields])
     try:
         command = decode_command(data)
-    except (MalformedCommandError, UnsupportedFormatError):
+    except MalformedCommandError, UnsupportedFormatError:
         return
     assert encode_command(command) == data
 

@@ -88,7 +88,7 @@ def admitted_by_request(config, paths):
     for method, path in product([*METHODS, "PATCH", "PURGE"], paths.split()):
         try:
             match = matcher.match(method.encode(), path.encode())
-        except (BadPathError, HTTPException):
+        except BadPathError, HTTPException:
             continue
         if match.endpoint.endswith(OPTIONS_SUFFIX) and match.route in with_cors:
             continue  # crowd responds itself, and neither stores nor proxies it

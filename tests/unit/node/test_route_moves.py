@@ -70,7 +70,7 @@ def routes_by_request(config, paths):
     for method, path in product(("GET", "POST", "PUT", "DELETE", "PURGE"), paths.split()):
         try:
             match = matcher.match(method.encode(), path.encode())
-        except (BadPathError, HTTPException):
+        except BadPathError, HTTPException:
             continue
         found[method, path] = match.route, match.endpoint in stored
     return found

@@ -87,7 +87,7 @@ def test_arbitrary_bytes_split_into_valid_json_or_raise_known_errors(body):
     for split in (split_ndjson, split_json_array):
         try:
             values = exact(split(body))
-        except (MalformedBulkError, TooManyElementsError):
+        except MalformedBulkError, TooManyElementsError:
             continue
         for value in values:
             json.loads(value)

@@ -435,7 +435,7 @@ def test_arbitrary_bytes_decode_within_limit_or_are_rejected(body, coding, bytes
     for each in (body, gzip.compress(body, mtime=0), zlib.compress(body)):
         try:
             assert len(decompress(each, coding, bytes_max)) <= bytes_max
-        except (ValueError, TooLargeError):
+        except ValueError, TooLargeError:
             pass
 
 

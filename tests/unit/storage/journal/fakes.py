@@ -123,7 +123,7 @@ class FaultyFile:
         inode = self._inode
         try:
             self._system.step(kind)
-        except (OSError, PowerCutError):
+        except OSError, PowerCutError:
             if kind == "write":  # partial write
                 part = data[: len(data) // 2]
                 change(inode.seen, kind, number, part)

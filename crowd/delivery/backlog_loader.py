@@ -122,7 +122,7 @@ class BacklogLoader:
         reader, letters, self.had_long_poll = self._reader, self._dead_letters, False
         had_long_key_read, reader.key_work = reader.has_read_keys_for_long, 0
         if self._barrier is not None:
-            self._barrier.poll()
+            self._barrier.poll(now_s)
         if letters.has_unread_keys and now_s >= self.load_from_s:
             was_cut_short = letters.hold_messages_behind_dead_letters()
             if letters.has_unread_keys:

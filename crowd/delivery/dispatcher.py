@@ -547,7 +547,7 @@ class Dispatcher(Service):
 
         Every consumer may start one attempt. The time left until `slice_ends_s` goes to the
         smallest backlogs, so a shortage only slows consumers that are already behind. Replays come
-        last. The lease is checked before every group of attempts (I4). Once the slice is overrun
+        last, unless their consumer waits for them. The lease is checked before every group of attempts (I4). Once the slice is overrun
         by `LONG_WORK_S`, the other consumers wait for the next run.
         """
         may_start, active = not self._draining, []
@@ -565,7 +565,7 @@ class Dispatcher(Service):
                     now_s = self._clock.seconds()
                     continue
                 may_start = may_start and self._leadership.lease.is_valid()
-                if may_start and (pipeline.is_replay or pipeline.try_start_attempts(now_s)):
+                if may_start and (pipeline.has_low_priority or pipeline.try_start_attempts(now_s)):
                     active.append(pipeline)
             except Exception as error:  # noqa: BLE001  only this consumer is affected
                 self._on_pipeline_error(pipeline, error)
@@ -574,7 +574,7 @@ class Dispatcher(Service):
             now_s = self._clock.seconds()
         consumers = self._ledger.consumers
         for pipeline in sorted(
-            active, key=lambda each: (each.is_replay, consumers[each.consumer].backlog)
+            active, key=lambda each: (each.has_low_priority, consumers[each.consumer].backlog)
         ):
             while now_s < slice_ends_s:
                 if not self._leadership.lease.is_valid():

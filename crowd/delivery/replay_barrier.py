@@ -15,6 +15,7 @@ keeps every message of a key, not only the first.
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -79,8 +80,9 @@ class SameKeyReplayBarrier:
         self._others: dict[ConsumerId, _PositionsByKey] = {}
         self._seen = (0, 0)  # the number of consumers and the newest id
         self._is_reading = False
+        self._requeue_s = -math.inf
 
-    def poll(self) -> None:
+    def poll(self, now_s: float) -> None:
         """Index more messages of the other side by ordering key, and release those that waited."""
         consumers, queue = self._ledger.consumers, self._scheduler.queue
         seen = len(consumers), next(reversed(consumers.keys()))  # type: ignore[call-overload]  # a dict
@@ -100,7 +102,9 @@ class SameKeyReplayBarrier:
         for other, keys in self._others.items():
             if self._reader is not None and not keys.is_complete:
                 self._is_reading |= self._read_keys_and_check_for_more(other, keys, self._reader)
-        queue.requeue_messages_blocked_by_replay()
+        if now_s >= self._requeue_s:
+            self._requeue_s = now_s + BARRIER_POLL_S
+            queue.requeue_messages_blocked_by_replay()
 
     def poll_delay_s(self) -> float | None:
         if self._is_reading:
@@ -117,9 +121,9 @@ class SameKeyReplayBarrier:
                 return False
             keys.positions, keys.count = {}, 0
         pending = self._ledger.pending_positions(other, keys.cursor, READ_MAX)
-        if self._replay_of is not None:
-            end = self._ledger.consumers[self._consumer].replay_end
-            pending = pending[: bisect_right(pending, end)]
+        if self._replay_of is not None and pending and pending[0] > self._scheduler.queue.cursor:
+            keys.cursor = Position(pending[0] - 1)  # usually, the whole backlog follows the replay
+            return False
         keys.is_complete = not pending
         found, is_corrupt = reader.read_ordering_keys(pending)
         for position, key in zip(pending, found, strict=False):

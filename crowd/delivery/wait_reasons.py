@@ -113,7 +113,11 @@ def _replay_barrier_wait_reason(name: str, replay_of: str | None) -> WaitReason:
         why = f"it waits for an earlier message or dead letter of {replay_of} with the same ordering key"
         return WaitReason("key", why, f"See `crowd consumer show {replay_of}`")
     why = f"a replay to {name} must first deliver earlier messages with the same ordering key"
-    return WaitReason("key", why, "Wait for the replay, or cancel it: see `crowd replay list`")
+    return WaitReason(
+        "key",
+        why,
+        "Wait for the replay: see `crowd replay list`. Cancelling it can leave older values",
+    )
 
 
 def _blocked_key_wait_reason(

@@ -159,7 +159,7 @@ DELIVERY = (
     Mutation(
         "no round-robin", "each consumer gets one attempt before any gets two",
         "crowd/delivery/dispatcher.py",
-        "            if may_start and (pipeline.is_replay or pipeline.try_start_attempts(now_s)):\n                    active.append(pipeline)\n",
+        "            if may_start and (pipeline.has_low_priority or pipeline.try_start_attempts(now_s)):\n                    active.append(pipeline)\n",
         "            active.append(pipeline)\n",
         test=OF_DISPATCHER + "test_every_consumer_gets_a_turn_then_smallest_backlog_has_priority",
     ),

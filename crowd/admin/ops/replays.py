@@ -193,13 +193,15 @@ class ReplayAdmin:
         dead += ledger.dead_letters.count_pending_by_recipient()[replay.id]
         command = RemoveConsumer(replay.id, backlog="drop" if replay.backlog else "refuse")
         self.commands.propose(f"removal of {name}", command)
+        # The cancellation releases newer messages, which a continuation must send again.
+        has_end = replay.settings.replay.through is not None
         return {
             "left": replay.backlog,
             "dead": dead,
             "again": {
                 "consumer": replay.replay_of,
                 "since": self._message_id(replay.watermark + 1),
-                "until": self._message_id(replay.replay_end + 1),
+                "until": self._message_id(replay.replay_end + 1) if has_end else None,
                 "routes": replay.settings.routes,
                 "rate": replay.settings.rate,
                 "text": replay.settings.replay.text,

@@ -365,6 +365,7 @@ def _report_cancellation(name: str, response: JsonObject) -> None:
             result += ", of which some may lack the text"
         print_line(f"{result}. To continue the replay, run:")
         print_line(f"  crowd replay {format_args_to_continue_replay(response['again'])}")
+        print_error("warning: until then, what it has sent may have replaced newer values")
     else:
         print_line(result)
     if dead := response.get("dead"):
@@ -377,11 +378,11 @@ def _report_cancellation(name: str, response: JsonObject) -> None:
 def format_args_to_continue_replay(request: JsonObject) -> str:
     """Return the shell-quoted arguments that continue a cancelled replay."""
     routes = "".join(f" --route {shlex.quote(path)}" for path in request["routes"])
-    text = request.get("text")
+    text, until = request.get("text"), f" --until {request['until']}" if request["until"] else ""
     contains = "" if text is None else f" --text={shlex.quote(text)}"
     contains += " --filtered" if request.get("filtered") else ""
     return (
-        f"{request['consumer']} --since {request['since']} --until {request['until']}{routes}{contains} --rate "
+        f"{request['consumer']} --since {request['since']}{until}{routes}{contains} --rate "
         f"{request['rate']}"
     )
 

@@ -14,7 +14,7 @@ from crowd.admin.api.replays import ReplayApi
 from crowd.admin.ops.proposals import OperatorCommandProposer
 from crowd.admin.ops.replays import SCANNED_PER_S, ReplayAdmin, ReplayRequest
 from crowd.admin.ops.search_records import FoundMessage, SearchProgress
-from crowd.cli.commands.replay import format_replay_preview
+from crowd.cli.commands.replay import format_args_to_continue_replay, format_replay_preview
 from crowd.model.command import (
     FORMAT,
     NO_FILE_HASH,
@@ -253,6 +253,8 @@ def test_complete_ordered_replay_reaches_the_present_or_warns(replays, cluster, 
     end = ledger.consumers[ledger.consumer_id(begun["name"])].replay_end
     assert (begun["messages"], end) == (12, ledger.last_position if log_format == FORMAT else 12)
     assert any(begun["name"] in x for x in risks(replays, NAME)[1])
+    again = replays.cancel(begun["name"])["again"]
+    assert ("--until" in format_args_to_continue_replay(again)) == (log_format < FORMAT)
 
 
 def test_later_messages_are_counted_on_a_route_that_a_members_file_keeps(replays, cluster):

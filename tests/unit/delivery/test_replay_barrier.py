@@ -8,6 +8,7 @@ import pytest
 
 from crowd.config.replays import build_replay_consumer, without_end
 from crowd.delivery import replay_barrier
+from crowd.delivery.message_reader import MessageReader
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.delivery.status import AWAITS_BACKLOG
 from crowd.model.command import (
@@ -250,3 +251,32 @@ def test_rejected_replayed_message_does_not_block_new_ones_forever():
     state.write(b"/b", 10)
     state.node.pass_s(600)
     assert state.versions(b"/b")[-1] == 10
+
+
+def test_replay_has_low_priority_only_while_no_message_waits_for_it():
+    state = Replaying()
+    state.node.pass_s(0.1)
+    replay = state.node.dispatcher.pipeline(REPLAY)
+    assert replay.has_low_priority
+    state.write(b"/a", 10)
+    state.node.pass_s(2)
+    assert not replay.has_low_priority
+
+
+def test_replay_reads_no_keys_of_the_backlog_that_follows_it(monkeypatch):
+    state = Replaying()
+    state.cluster.append(RemoveConsumer(REPLAY, "drop"))
+    state.cluster.append(UpgradeLogFormat(FORMAT))
+    state.node.respond = lambda name, *_: OK if name == "c-replay" else ConsumerResponse(503)
+    for version in range(10, 300):
+        state.write(b"/c", version)
+    state.node.pass_s(1)
+    read, original = [], MessageReader.read_ordering_keys
+    monkeypatch.setattr(
+        MessageReader, "read_ordering_keys", lambda *x: read.extend(x[1]) or original(*x)
+    )
+    definition = build_replay_consumer(consumer("c", order="path"), "c-replay", (), "5/s", 1, 20)
+    state.cluster.define(without_end(definition))
+    state.node.pass_s(10)
+    assert len(state.node.bodies("c-replay")) == 20
+    assert len([each for each in read if each > 20]) < 290

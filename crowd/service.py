@@ -70,6 +70,7 @@ from crowd.node.reload import ConfigReloader, EarlySighup
 from crowd.node.reopen_signal import install_reopen_handler
 from crowd.node.rollback_warnings import rollback_warnings
 from crowd.node.short_secrets import short_secret_warnings
+from crowd.node.stack_limit import limit_recursion_in_c
 from crowd.node.stale_files import PidFile, remove_stale_socket
 from crowd.node.startup_refusals import require_safe_start
 from crowd.node.startup_signals import signals_ignored
@@ -299,6 +300,7 @@ class Node(Service):
         for warning in self._warnings:
             self._log.warn("configuration warning: {warning}", warning=warning)
         raise_open_file_soft_limit()
+        limit_recursion_in_c()
         try:
             consensus.install_clock_and_rng(time.monotonic, self._rng)
             self.engine.startService()

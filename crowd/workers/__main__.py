@@ -27,6 +27,7 @@ from crowd.node.log_writer import (
     LogTextStream,
     LogWriter,
 )
+from crowd.node.stack_limit import limit_recursion_in_c
 from crowd.sockets.child_process import attach_protocol_to_socket
 from crowd.sockets.dns import install_threaded_resolver
 from crowd.workers.port import InheritedSocketEndpoint
@@ -59,6 +60,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGUSR1):
         signal.signal(number, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda *_: reactor.callFromThread(service.drain))
+    limit_recursion_in_c()
     sys.setswitchinterval(reactor_patch.SWITCH_INTERVAL_S)
     gc_tuning.tune_gc_after_startup(reactor)
     reactor_patch.try_optimize_epoll_dispatch(reactor)

@@ -147,7 +147,7 @@ def test_image_tags_are_the_current_version():
         (["pyproject.toml"], "is a source tree"),
         (["pyproject.toml", "pyvenv.cfg"], "is a source tree"),
         ([".profile"], "is not empty"),
-        ([], "installing crowd"),
+        ([], "expected Python"),
         (["lost+found"], "expected Python"),
         (["pyvenv.cfg", "bin"], "expected Python"),
     ],

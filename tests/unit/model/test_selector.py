@@ -106,7 +106,7 @@ def test_multipart_form_has_text_fields_but_no_files():
     ("selector", "view", "reason"),
     [
         ("json:/a", view_of(b'{"a": 1, '), "not valid JSON"),
-        ("json:/a", view_of(b"[" * 100_000), "nested too deeply"),
+        ("json:/a", view_of(b"[" * 400_000), "nested too deeply"),
         ("json:/0", view_of(b"[" + b"0," * 600_000 + b"0]"), "more than 524,288"),
         ("json:/a", view_of(b"{}", coding=b"br"), "not gzip or deflate"),
         ("json:/a", view_of(b"{}", coding=b"gzip"), "cannot be decompressed"),

@@ -96,7 +96,7 @@ def test_template_selects_text_fields_beside_a_file():
         ("json", b"<private/>", b"text/xml", [], "neither valid JSON nor a form"),
         ("json", b'{"private": ', FORM, [], "neither valid JSON nor a form"),
         ("json", b"private", JSON, [GZIP], "cannot be decompressed"),
-        pytest.param("json", b"[" * 50_000 + b"]" * 50_000, JSON, [], "too deeply", id="deep"),
+        pytest.param("json", b"[" * 400_000 + b"]" * 400_000, JSON, [], "too deeply", id="deep"),
         pytest.param(
             "json", gzip.compress(b" ") * 65, JSON, [GZIP], "64 gzip members", id="members"
         ),

@@ -107,7 +107,7 @@ def test_arbitrary_bytes_split_into_valid_json_or_raise_known_errors(body):
         (b'1\n"\xff"\n', 1, 3),
         (b"\xef\xbb\xbf1\n", 0, 0),
         (b'1\n"\\ud800"\n', 1, 10),
-        (b"1\n" + b"[" * 20_000, 1, 2),
+        (b"1\n" + b"[" * 400_000, 1, 2),
     ],
 )
 def test_invalid_line_reports_index_and_offset(body, index, offset):
@@ -128,7 +128,7 @@ def test_invalid_line_reports_index_and_offset(body, index, offset):
         (b'["]", "\\",", "\x01"]', 2, 14),
         (b'[1, "\\ud800"]', 1, 13),
         (b"[%b, [1.5, -]]" % (b"9" * 5_000), 1, 5_010),
-        (b"[1,%b" % (b"[" * 20_000), 1, None),
+        (b"[1,%b" % (b"[" * 400_000), 1, None),
         (b"[1,]", None, 3),
         (b"[1,2, ]", None, 6),
         (b"[1,", None, 3),
@@ -286,7 +286,7 @@ def test_each_element_is_validated_like_a_single_body():
 JSON = b"application/json"
 NOT_JSON = [
     b'{"a": NaN}', b'"cut \\ud83d"', b'"caf\xe9"', b'"tab\there\x00"', b"-Infinity", b"{a: 01,}",
-    b'"\\x41 ],"', b"[" * 20_000 + b"]" * 20_000,
+    b'"\\x41 ],"', b"[" * 250_000 + b"]" * 250_000,
 ]  # fmt: skip
 
 

@@ -128,7 +128,7 @@ def test_empty_body_is_rejected_as_empty():
         (b'{"a": [{"b": 1, "c": 2, "b": 3}]}', 'duplicate key "b"', None),
         (b'{"a": 1, "\\u0061": 2}', 'duplicate key "a"', None),
         (b"[" * 65 + b"]" * 65, "nested more than 64 levels deep", None),
-        (b"[" * 100_000, "nested more than 64 levels deep", None),
+        (b"[" * 99_000 + b"]" * 99_000, "nested more than 64 levels deep", None),
     ],
 )
 def test_invalid_json_is_rejected_with_error_location(body, reason, location):

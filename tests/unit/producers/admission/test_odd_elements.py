@@ -21,7 +21,7 @@ BATCH = 'bulk = "json:/batch"\n'
 KEYED = f"""{BATCH}key_from = ["json:/api_key"]
 key = [{{ name = "shop", sha256 = "{sha256(b"k").hexdigest()}" }}]"""
 ODD = pytest.mark.parametrize(
-    "odd", [b"NaN", b"[" * 20_000 + b"]" * 20_000, b'"\x01"'], ids=["NaN", "deep", "control"]
+    "odd", [b"NaN", b"[" * 400_000 + b"]" * 400_000, b'"\x01"'], ids=["NaN", "deep", "control"]
 )
 
 

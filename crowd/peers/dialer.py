@@ -23,6 +23,11 @@ if TYPE_CHECKING:
 DELAY_FIRST_S: Final = 0.05
 """First redial delay. It is short because a restarted peer is back within a second."""
 
+DELAY_STABLE_S: Final = 0.005
+"""First redial delay after a stable connection. The peer may still run, as after the removal of a CA,
+and a follower may start an election after 50 ms.
+"""
+
 DELAY_MAX_S: Final = 1.0
 """Maximum redial delay. A dead peer costs one packet per second; more would delay its rejoining."""
 
@@ -121,7 +126,7 @@ class Dialer:
         """Schedule a redial. Reset the backoff if the closed connection `was_stable`."""
         if was_stable:
             self._failures = 0
-        self._schedule_redial()
+        self._schedule_redial(at_once=was_stable and not self.peer_dials_first)
 
     def _dial(self) -> None:
         self._redial_timer = None
@@ -138,10 +143,12 @@ class Dialer:
             self.on_failure(describe_failure(failure))
             self._schedule_redial()
 
-    def _schedule_redial(self) -> None:
+    def _schedule_redial(self, *, at_once: bool = False) -> None:
         if self._running and self._redial_timer is None and self._connecting is None:
             self._failures += 1
             wait_s = redial_delay_s(
                 self._failures, self.rng(), peer_dials_first=self.peer_dials_first
             )
-            self._redial_timer = self.clock.callLater(wait_s, self._dial)
+            self._redial_timer = self.clock.callLater(
+                DELAY_STABLE_S if at_once else wait_s, self._dial
+            )

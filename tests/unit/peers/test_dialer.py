@@ -108,7 +108,7 @@ def test_backoff_resets_only_after_established_connection():
     dialer._redial_timer = None
     dialer.on_connection_closed(was_stable=True)
     (call,) = clock.getDelayedCalls()
-    assert abs(call.getTime() - clock.seconds() - 0.05) < 1e-9
+    assert abs(call.getTime() - clock.seconds() - 0.005) < 1e-9
 
 
 @implementer(IHostnameResolver)

@@ -160,8 +160,7 @@ class SameKeyReplayBarrier:
             return False  # a replay that an operator resumed alone would never finish
         if pipeline is None or pipeline.dead_letters.has_unread_keys:
             return True
-        queues = pipeline.scheduler.queue.key_queues
-        if queues is not None and queues.has_dead_letter_before(position, ordering_key):
+        if pipeline.scheduler.has_blocking_letter_before(position, ordering_key):
             return True
         # Without a `ReplayHandover`, the replay goes first with a message that both have.
         through = position if ledger.format >= REPLAY_HANDOVER_SINCE else Position(position - 1)

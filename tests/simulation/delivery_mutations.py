@@ -418,7 +418,7 @@ DELIVERY = (
     ),
     Mutation(
         "a replay passes a blocking dead letter", "a blocked key also holds back a replay",
-        "crowd/delivery/replay_barrier.py", "queues is not None and queues.has_dead", "False and queues.has_dead",
+        "crowd/delivery/replay_barrier.py", "if pipeline.scheduler.has_blocking", "if False and pipeline.scheduler.has_blocking",
         profile="replay-gaps", seeds=300,
     ),
     Mutation(

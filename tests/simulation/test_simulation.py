@@ -116,6 +116,11 @@ def test_rare_orders_of_edits_violate_no_invariant(seed):
 
 
 @pytest.mark.long
+def test_replay_waits_for_a_dead_letter_that_its_consumer_has_not_polled():
+    assert run_plan(make_plan(1_300_394, profile="replay-gaps"))[0].violation is None
+
+
+@pytest.mark.long
 def test_exclusion_is_kept_if_a_member_without_the_key_is_the_first_to_lift_it():
     assert run_plan(make_plan(1_111_082, profile="file-tenants"))[0].violation is None
 

@@ -190,6 +190,16 @@ class DeliveryScheduler:
         in_flight = (x.position for each in self._in_flight.values() for x in each.all_messages)
         return [*in_flight, *self.uncommitted.delivered]
 
+    def has_blocking_letter_before(self, position: Position, ordering_key: bytes) -> bool:
+        """Include the proposed dead letters, which the ledger may have applied since the last poll."""
+        queues = self.queue.key_queues
+        if queues is None or not self.settings.dead_letters_block:
+            return False
+        return queues.has_dead_letter_before(position, ordering_key) or any(
+            each.position < position and queues.ordering_key_of(each.position) == ordering_key
+            for each in self.uncommitted.unstored_dead_letters()
+        )
+
     def retry_state_of(self, position: Position) -> PendingMessage | None:
         """Return a queued message's retry state, or None. Scans all queues: up to about 10 ms."""
         retries = chain(self.queue.retry_states(), self._dequeued_unsent_messages())

@@ -183,11 +183,21 @@ def test_older_system_python_is_passed_over(tmp_path, is_installed):
 
 
 @pytest.mark.parametrize("is_older", [True, False])
-def test_installer_replaces_only_an_installation_with_an_older_python(tmp_path, is_older):
+@pytest.mark.parametrize("status", [0, 1])
+def test_installation_with_an_older_python_is_replaced_only_on_success(tmp_path, is_older, status):
     (into := tmp_path / "crowd").mkdir()
     (into / "pyvenv.cfg").touch()
     script(into / "bin/python", f"exit {int(is_older)}")
-    script(tmp_path / "python", '[ "$1" = -c ]')  # suitable, but it creates nothing
-    command = ["env", f"CROWD_PYTHON={tmp_path}/python", ROOT / "cluster/install", into]
-    assert subprocess.run(command, capture_output=True, check=False).returncode == 1
-    assert (into / "bin/python").exists() != is_older
+    script(tmp_path / "bin/pip", f"exit {status}")
+    script(tmp_path / "bin/twistd", "")
+    script(
+        tmp_path / "python",
+        f'[ "$1" = -c ] || {{ cp -r {tmp_path}/bin "$3" && touch "$3/pyvenv.cfg"; }}',
+    )
+    (tree := tmp_path / "tree/cluster").mkdir(parents=True)
+    for name in ("install", "python"):
+        shutil.copy(ROOT / "cluster" / name, tree)
+    command = ["env", f"CROWD_PYTHON={tmp_path}/python", tree / "install", into]
+    assert subprocess.run(command, capture_output=True, check=False).returncode == status
+    assert (into / "bin/python").exists() == (not is_older or bool(status))
+    assert sorted(each.name for each in into.iterdir()) == ["bin", "pyvenv.cfg"]

@@ -200,10 +200,9 @@ def format_delivery_states(result: JsonObject) -> str:
 
 
 def format_search_summary(count: int, coverage: JsonObject) -> str:
-    parts = [
-        f"{format_count(count, 'message')} found",
-        format_log_start_time(coverage["log_from_us"]),
-    ]
+    parts = [f"{format_count(count, 'message')} found"]
+    if coverage["log_from_us"] is not None or not coverage["problem"]:  # else it is unknown
+        parts.append(format_log_start_time(coverage["log_from_us"]))
     if coverage["end"] != "all":
         through = coverage["through_us"]
         parts.append(

@@ -245,13 +245,19 @@ def copy_tree(target: Path, *, has_source: bool) -> None:
         shutil.copy(ROOT / name, target)
 
 
-def download_wheels(directory: Path) -> Path:
-    """Return a directory with wheels of crowd's dependencies, because the machines reach no index."""
+def download_wheels(directory: Path, *releases: str) -> Path:
+    """Return a directory with wheels of crowd's dependencies, because the machines reach no index.
+
+    Each of the `releases` has its own lock file.
+    """
     copy_tree(directory / "source", has_source=True)
+    for version in releases:
+        released.unpack(directory / version, version)
     subprocess.run([SYSTEM_PYTHON, "-m", "venv", directory / "venv"], check=True)
     pip = [directory / "venv/bin/pip", "wheel", "--quiet", "--wheel-dir", directory / "wheels"]
     wanted = ["setuptools", "wheel", ".[schema,kafka,amqp,aws,postgresql]"]
-    subprocess.run([*pip, "-c", "requirements.lock", *wanted], cwd=directory / "source", check=True)
+    for tree in ("source", *releases):
+        subprocess.run([*pip, "-c", "requirements.lock", *wanted], cwd=directory / tree, check=True)
     return directory / "wheels"
 
 

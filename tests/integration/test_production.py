@@ -77,7 +77,7 @@ WITHIN_S = 60.0
 
 @pytest.fixture(scope="module")
 def wheels(tmp_path_factory):
-    return download_wheels(tmp_path_factory.mktemp("packages"))
+    return download_wheels(tmp_path_factory.mktemp("packages"), "0.4.0", released.PREVIOUS)
 
 
 @pytest.fixture

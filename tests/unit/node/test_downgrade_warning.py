@@ -18,17 +18,18 @@ SCOPES = JWT + 'jwt.scopes = "write"\n'
 NODE = """
 import sys
 from pathlib import Path
-from types import SimpleNamespace
+from twisted.internet import reactor
 from crowd.config.loader import load_with_defaults_and_warnings
 from crowd.node.reload import ConfigReloader
 
-path, reactor = Path(sys.argv[1]), SimpleNamespace(callFromThread=lambda call: call())
+path = Path(sys.argv[1])
 ConfigReloader(
     reactor, path, load_with_defaults_and_warnings(path), None,
     prevents_downgrade=lambda _: sys.argv[2] == "True",
 ).start()
-print(flush=True)
-sys.stdin.read()
+reactor.callWhenRunning(print, flush=True)
+# A blocking read would miss a signal that arrives just before it. The reactor wakes up.
+reactor.run()
 """
 
 
@@ -63,8 +64,11 @@ def test_reload_command_prints_the_warning(tmp_path, capsys, prevents):
     path = tmp_path / "node.toml"
     path.write_text(file())
     command = [sys.executable, "-c", NODE, path, str(prevents)]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
-        assert node.stdout.readline()
-        assert main(["reload", str(node.pid)]) == 0
-        out, err = capsys.readouterr()
-        assert (out, "rules out a downgrade" in err) == ("reloaded\n", prevents)
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as node:
+        try:
+            assert node.stdout.readline()
+            assert main(["reload", str(node.pid)]) == 0
+        finally:
+            node.kill()
+    out, err = capsys.readouterr()
+    assert (out, "rules out a downgrade" in err) == ("reloaded\n", prevents)

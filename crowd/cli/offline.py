@@ -12,11 +12,13 @@ import re
 import secrets
 import time
 from contextlib import contextmanager
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from crowd.cli.restored_definitions import required_log_format
+from crowd.cli.restored_definitions import consumers_to_pause, required_log_format
 from crowd.config.shared_file import NodeSelection
+from crowd.model.command import PauseOrResumeConsumer
 from crowd.model.errors import DataDirectoryError, UsageError
 from crowd.model.message import Position
 from crowd.model.units import format_count
@@ -132,7 +134,11 @@ def bootstrap_cluster_with_new_id(
     The new cluster drops whatever the `audit` found unreadable.
     """
     tag = secrets.token_hex(4)
-    commands = plan_first_commands(node, state.ledger, audit)
+    paused = consumers_to_pause(configuration, state.ledger)
+    commands = chain(
+        (PauseOrResumeConsumer(each.id, "pause") for each in paused),
+        plan_first_commands(node, state.ledger, audit),
+    )
     log_format = required_log_format(configuration, state.ledger)
     node.force_new_cluster(state, members, tag, time.time_ns() // 1_000, commands, log_format)
     return tag

@@ -54,6 +54,7 @@ if TYPE_CHECKING:
 
     from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
+    from crowd.ledger.consumers import Consumer
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
 
@@ -106,15 +107,30 @@ def _report_bypasses(
     return list(by_consumer)
 
 
+def consumers_to_pause(configuration: Configuration, ledger: Ledger) -> list[Consumer]:
+    """Return the ``void:`` consumers without a table in the file. The data may lack their rollback.
+
+    No file promises them a destination, so no node would respond 503 for them.
+    """
+    listed = {each.name for each in configuration.consumers}
+    unlisted = (x for x in ledger.non_replay_consumers() if x.definition.name not in listed)
+    return [each for each in unlisted if is_void(each.settings)]
+
+
 def _undone_restrictions(configuration: Configuration, ledger: Ledger) -> Iterator[str]:
     """Warn of who may get access again: a consumer that was removed, or a producer."""
     listed = {each.name for each in configuration.consumers}
     in_force = consumers_in_force(ledger)
-    for name in sorted(in_force.keys() - listed):
-        discards = is_void(decode_consumer(in_force[name]))
-        effect = "discards its messages (`void:`)" if discards else "delivers to it"
+    paused = [each.definition.name for each in consumers_to_pause(configuration, ledger)]
+    for name in paused:
         yield (
-            f"consumer {name} is not in the file, but the new cluster {effect}. If it was changed or removed "
+            f"consumer {name} is not in the file, and its `void:` would discard every message, so it starts paused. "
+            f"If its `url` was changed since, repeat that `crowd consumer apply`. Then run `crowd consumer resume {name}`, "
+            "or remove it; once its backlog is full, producers get 503"
+        )
+    for name in sorted(in_force.keys() - listed - {*paused}):
+        yield (
+            f"consumer {name} is not in the file, but the new cluster delivers to it. If it was changed or removed "
             f"since, repeat that `crowd consumer apply`, or run `crowd consumer remove {name}`, BEFORE traffic returns"
         )
     yield from revocations_after_restore(configuration, ledger)
@@ -220,6 +236,7 @@ def report_definitions(
         "differing_consumers": list(differences),
         "bypassed_consumers": _report_bypasses(configuration, ledger, report),
         "expired_letters": dict(expired),
+        "paused_consumers": [x.definition.name for x in consumers_to_pause(configuration, ledger)],
     }
 
 

@@ -292,6 +292,29 @@ def test_bypassed_consumer_is_reported(tmp_path, capsys, path, names):
         assert ("audit may miss requests of /old" in output) == bool(names)
 
 
+AUDIT = '[[consumer]]\nname = "audit"\nurl = "{}"\n'
+
+
+@pytest.mark.parametrize(
+    ("url", "is_in_file", "is_paused"),
+    [("void:", False, True), ("void:", True, False), ("http://audit", False, False)],
+)
+def test_void_that_the_file_does_not_confirm_starts_paused(
+    tmp_path, capsys, url, is_in_file, is_paused
+):
+    table = AUDIT.format(url)
+    command = ApplyConfig("a", NO_FILE_HASH, (), from_text(table, "audit.toml").consumers)
+    summary, output = restore_shop(
+        tmp_path, capsys, shop() + table * is_in_file, UpgradeLogFormat(2), command
+    )
+    assert summary["paused_consumers"] == ["audit"] * is_paused
+    assert ("`crowd consumer resume audit`" in output) == is_paused
+    with OfflineNode(str(tmp_path / "a"), cluster="crowd", node="crowd") as node:
+        ledger = node.replay_log().ledger
+    assert [each.paused for each in ledger.consumers.values()] == [False, is_paused]
+    assert ledger.format == 2
+
+
 def test_removed_consumer_is_reported_with_its_expired_dead_letters(tmp_path, capsys):
     _, output = restore_shop(tmp_path, capsys, shop(), RemoveConsumer(1, "drop"))
     assert "consumer shop is in the file, but was removed from the cluster" in output

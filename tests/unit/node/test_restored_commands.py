@@ -129,10 +129,11 @@ def test_edit_before_the_start_does_not_undo_a_command(
     assert refusals(cluster) == [[]] * 3
 
 
-def test_restore_says_that_a_consumer_without_a_table_discards():
+def test_restore_says_that_it_pauses_a_void_without_a_table():
     ledger, lines = start(BOTH).apply(COMMANDS["void"][0]).ledger, []
-    report_definitions(parse(BOTH.rpartition("[[consumer]]")[0]), ledger, lines.append)
-    assert any("shop is not in the file, but the new cluster discards" in x for x in lines)
+    summary = report_definitions(parse(BOTH.rpartition("[[consumer]]")[0]), ledger, lines.append)
+    assert summary["paused_consumers"] == ["shop"]
+    assert any("`crowd consumer resume shop`" in x for x in lines)
 
 
 @SOURCES

@@ -30,6 +30,11 @@ AWAITS_BACKLOG: Final = (
 )
 """The `DeliveryProgress.held` of a replay whose next messages all wait for those."""
 
+AWAITS_REPLAY: Final = (
+    "waiting for a replay's earlier messages with the same ordering keys; see `crowd replay list`"
+)
+"""The same for its consumer. The replay may be paused or failing."""
+
 _OLD_RESPONSE: Final = re.compile(r"answered ([0-9]{1,3})")
 
 
@@ -165,8 +170,8 @@ def _add_pipeline_stats_to_progress(
     reason, until_s = scheduler.suspension_reason_and_end_s(now_s)
     next_s = scheduler.next_due_s()
     is_idle = next_s is None and not (reason or scheduler.in_flight_count)
-    if is_idle and pipeline.is_replay and scheduler.queue.replay_blocked:
-        reason = AWAITS_BACKLOG
+    if is_idle and scheduler.queue.replay_blocked:
+        reason = AWAITS_BACKLOG if pipeline.is_replay else AWAITS_REPLAY
     recent = tuple((describe_result(each.result), now_s - each.at_s) for each in activity.attempts)
     failures = [each.result for each in activity.attempts if not each.is_delivered]
     cause, advice = (

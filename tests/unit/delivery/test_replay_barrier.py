@@ -10,7 +10,7 @@ from crowd.config.replays import build_replay_consumer, without_end
 from crowd.delivery import replay_barrier
 from crowd.delivery.message_reader import MessageReader
 from crowd.delivery.scheduling.outcome import ConsumerResponse
-from crowd.delivery.status import AWAITS_BACKLOG
+from crowd.delivery.status import AWAITS_BACKLOG, AWAITS_REPLAY
 from crowd.model.command import (
     FORMAT,
     REVISIONS_SINCE,
@@ -83,9 +83,11 @@ def test_paused_replay_blocks_its_keys_until_it_is_cancelled():
     state.write(b"/a", 10)
     state.node.pass_s(10)
     assert state.versions(b"/a") == []
+    assert state.node.dispatcher.progress_of_consumers()[0].held == AWAITS_REPLAY
     state.cluster.append(RemoveConsumer(REPLAY, "drop"))
     state.node.pass_s(0.1)
     assert state.versions(b"/a") == [10]
+    assert not state.node.dispatcher.progress_of_consumers()[0].held
 
 
 @pytest.mark.parametrize("how", ["erased", "filtered"])

@@ -38,23 +38,31 @@ def explain_settlement(
     state: str,
     attempts: Sequence[AttemptRecord],
     settings_of: Callable[[str], ConsumerSettings | None],
+    *,
+    precedes_table: bool = False,
 ) -> WaitReason | None:
-    """Return None if the message is still pending."""
+    """Return None if the message is still pending.
+
+    `precedes_table` means that the consumer may have got its destination after the message was accepted.
+    """
     name = _other_recipient(attempts, None) or consumer_name
+    advice = _search_advice(name, settings_of(name))
+    if precedes_table and name == consumer_name:
+        advice += f". It is older than the current table of {name}, so it may have gone to an earlier `url`"
+        advice += "" if attempts else ", or been discarded if that was `void:`"
     if state == "delivered" and attempts and attempts[-1].result is DISCARDED:
         do = f"If {name} needs this message, correct its `url`, then run `crowd replay {name} --since ID` while it is in the log"
         return WaitReason("delivered", f"discarded, because the `url` of {name} was `void:`", do)
     if state == "delivered":
         answer = f": {describe_result(attempts[-1].result)[:DETAIL_LENGTH_MAX]}" if attempts else ""
-        do = _search_advice(name, settings_of(name))
-        return WaitReason("delivered", f"delivered to {name}" + answer, do)
+        return WaitReason("delivered", f"delivered to {name}" + answer, advice)
     if state == "rejected":
         why = "the upstream rejected the request and the client received that response, so the request will not be retried or replayed"
         do = "No action is needed. The client can resend the request with the same idempotency key"
         return WaitReason("rejected", why, do)
     if state == "settled":
         detail = f"no longer pending for {name}: it was delivered, skipped, purged or filtered (crowd does not record which)"
-        return WaitReason("settled", detail, _search_advice(name, settings_of(name)))
+        return WaitReason("settled", detail, advice)
     return None
 
 

@@ -229,7 +229,11 @@ class MessageDeliveryExplainer:
             reason: WaitReason | None = self._explain_letter(status.name, letter, attempts)
         else:
             reason = explain_filtering(ledger, consumer, position, state, message)
-            reason = reason or explain_settlement(status.name, state, attempts, self._settings_of)
+            owner = ledger.consumers.get(consumer)
+            is_older = owner is not None and position <= owner.destination.moved_position
+            reason = reason or explain_settlement(
+                status.name, state, attempts, self._settings_of, precedes_table=is_older
+            )
         if reason is None:
             queried = MessageWithAttempts(position, position, attempts)
             if letter is not None:

@@ -97,3 +97,15 @@ def test_message_that_void_discarded_is_not_called_delivered_after_a_rollback():
     reason = explain_settlement("crm", "delivered", attempts, {"crm": consumer}.get)
     assert reason.why == "discarded, because the `url` of crm was `void:`"
     assert "`crowd replay crm --since ID`" in reason.do
+
+
+def test_delivery_before_a_change_of_the_destination_is_not_attributed_to_the_new_one():
+    site = Site("prefer", response(200)).post(3, waits=False)
+    assert "`void:`" not in explain_after(site)["do"]
+    ledger = site.leader.ledger
+    moved = replace(ledger.consumers[ledger.consumer_id("api")].definition, url="http://moved")
+    found = explain_after(site, ApplyConfig("a", NO_FILE_HASH, (), (moved,)))
+    assert found["state"] == "delivered"
+    assert "earlier `url`" in found["do"]
+    site.cluster.post(site.cluster.leader, stored(b"ink", b"/orders"), ledger.route_id("/orders"))
+    assert "earlier `url`" not in explain_after(site, position=2)["do"]

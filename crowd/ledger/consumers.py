@@ -540,24 +540,30 @@ class Consumer:
             return []  # the usual case
         return [position for position in positions if self.is_own_settled(position)]
 
-    def is_recipient_of(self, position: Position) -> bool:
+    def was_subscribed_to(self, position: Position) -> bool | None:
         """Return whether the message at `position`, delivered or not, is for this consumer.
 
-        Earlier route lists are forgotten once their messages are no longer pending. For those
-        messages the current routes are used.
+        Earlier route lists are not replicated once their messages are no longer pending. The
+        result is None if this process has not seen that list, as after a restart.
         """
         if not self.from_position < position <= self._index.last:
             return False
-        if position > self._subscriptions[0].after:
+        if position > self.route_history_start_position:
             return self._is_on_subscribed_route(position)
-        return bool(self.route_mask >> self._index.locate(position).route & 1)
+        for each in reversed(self._recent_subscriptions):
+            if each.after < position:
+                return bool(each.route_mask >> self._index.locate(position).route & 1)
+        return None
+
+    def is_recipient_of(self, position: Position) -> bool:
+        """Like `was_subscribed_to`, but use the current routes if the earlier ones are unknown."""
+        known = self.was_subscribed_to(position)
+        if known is None:
+            return bool(self.route_mask >> self._index.locate(position).route & 1)
+        return known
 
     def may_be_recipient_of(self, position: Position) -> bool:
-        """Like `is_recipient_of`, but without a guess. It is true if this process cannot tell."""
-        if not self.from_position < position <= self.route_history_start_position:
-            return self.is_recipient_of(position)
-        masks = (x.route_mask for x in reversed(self._recent_subscriptions) if x.after < position)
-        return bool(next(masks, ALL_ROUTES) >> self._index.locate(position).route & 1)
+        return self.was_subscribed_to(position) is not False
 
     def _is_on_subscribed_route(self, position: Position) -> bool:
         current = self._subscriptions[-1]

@@ -5,11 +5,14 @@ It is derived from the consumers' progress, the dead letters and the last replic
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.message import ConsumerId, Position
 
@@ -45,18 +48,42 @@ def message_status_of(ledger: LedgerQueries, position: Position) -> MessageStatu
     Takes a few microseconds per consumer, and per saved retry state of each consumer for which the
     message is pending.
     """
-    route = ledger.route_path(ledger.locate_message(position).route)
+    route_id = ledger.locate_message(position).route
+    route = ledger.route_path(route_id)
     if route is None:  # the route was removed after all its messages were compacted
         raise LookupError(f"the route of the message at position {position} has been removed")
-    consumers = tuple(
-        consumer_status_of(ledger, consumer, position)
-        for consumer in ledger.consumers
-        if ledger.is_recipient_of(consumer, position)
-    )
-    found = {each.state for each in consumers}
+    statuses = {x: consumer_status_of(ledger, x, position) for x in recipients_of(ledger, position)}
+    found: set[State] = set()
+    for each in ledger.consumers.values():
+        if position <= each.route_history_start_position and not each.route_mask >> route_id & 1:
+            # It no longer has the route, which casts doubt only if it may have dropped the message.
+            if each.id in statuses and statuses[each.id].state == "settled":
+                del statuses[each.id]
+            if each.may_be_recipient_of(position) and ledger.has_dropped_messages(each.id):
+                found.add("settled")
+    consumers = tuple(statuses.values())
+    found.update(each.state for each in consumers)
     state: State = "filtered" if found == {"filtered"} else "delivered" if found else "settled"
     state = next((each for each in WORST_FIRST if each in found), state)
     return MessageStatus(position, route, state, consumers)
+
+
+def recipients_of(ledger: LedgerQueries, position: Position) -> Iterator[ConsumerId]:
+    """Yield the consumers for which `has_status` holds, the removed ones last."""
+    has_letters = ledger.dead_letters.has_message_of_any_consumer(position)
+    candidates = chain(ledger.consumers, ledger.removed_consumers if has_letters else ())
+    return (each for each in candidates if has_status(ledger, each, position))
+
+
+def has_status(ledger: LedgerQueries, consumer: ConsumerId, position: Position) -> bool:
+    """Return whether a consumer is a recipient of a message, or has it as a dead letter.
+
+    Only the latter is known for a removed consumer, and for a compacted message.
+    """
+    if ledger.dead_letters.find_dead_letter_number(consumer, position) is not None:
+        return True
+    is_stored = position >= ledger.position_index.first or position in ledger.relocations
+    return is_stored and consumer in ledger.consumers and ledger.is_recipient_of(consumer, position)
 
 
 def consumer_status_of(

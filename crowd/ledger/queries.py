@@ -322,11 +322,13 @@ class LedgerQueries:
             is_own = position > known_after and known.is_recipient_of(position)
         except LookupError:
             return "settled"
+        is_doubtful = is_rejected or known.is_filtered or self.has_dropped_messages(consumer)
+        return "delivered" if is_own and not is_doubtful else "settled"
+
+    def has_dropped_messages(self, consumer: ConsumerId) -> bool:
+        """Return whether any of a consumer's messages was ever skipped, purged or expired."""
         counters = self.dead_letters.consumer_counters(consumer)
-        is_certain = is_own and not (
-            is_rejected or known.is_filtered or known.skipped or counters.purged or counters.expired
-        )
-        return "delivered" if is_certain else "settled"
+        return bool(self.consumers[consumer].skipped or counters.purged or counters.expired)
 
     def may_have_forgotten_rejection(self, position: Position) -> bool:
         return position <= self._rejections.horizon

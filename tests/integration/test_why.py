@@ -171,7 +171,7 @@ def test_why_reports_backlog(cluster, capsys):
 def test_why_reports_route_without_consumer(cluster, capsys):
     message = post(cluster, "/nobody")
     output = crowd(capsys, "why", message, *admin_options(cluster, follower(cluster)))
-    assert "no current consumer was subscribed to route /nobody" in output
+    assert "have been subscribed to route /nobody" in output
     assert "crowd consumer apply" in output
 
 

@@ -1,4 +1,4 @@
-"""Names the removed and recreated consumers that may lack a message, for `crowd.admin.ops.why`. No I/O.
+"""Names the removed, recreated and rerouted consumers that may lack a message, for `crowd.admin.ops.why`. No I/O.
 
 They have no state for it, so without a note the message would look delivered to everyone.
 """
@@ -9,6 +9,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.replays import NAME_INFIX
+from crowd.node.route_warnings import abbreviate_names
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator
@@ -29,6 +30,12 @@ def former_recipient_notes(
     notes = list(islice(by_name.values(), NOTES_MAX))
     if omitted := len(by_name) - len(notes):
         notes.append(f"{omitted:,} more removed consumers may lack it")
+    rerouted = () if route is None else ledger.non_replay_consumers()
+    if names := [x.settings.name for x in rerouted if x.was_subscribed_to(position) is None]:
+        notes.append(
+            f"the routes of {abbreviate_names(names)} have changed since it arrived, and this node no longer "
+            "knows the earlier ones. Check at the destination whether the message is missing before you replay it"
+        )
     return notes
 
 

@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
+from crowd.ledger.message_status import recipients_of
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -58,17 +60,10 @@ def message_states_by_consumer(ledger: Ledger, position: Position) -> list[Consu
     After compaction, only the consumers that have it in their dead-letter queue are known.
     """
     found: list[ConsumerState] = []
-    is_known = position >= ledger.position_index.first or position in ledger.relocations
-    for consumer, known in ledger.consumers.items():
-        number = ledger.dead_letters.find_dead_letter_number(consumer, position)
-        if number is not None or (is_known and ledger.is_recipient_of(consumer, position)):
-            state = ledger.final_outcome(consumer, position) or "waiting"
-            found.append((known.settings.name, state, number))
-    for consumer, removed in ledger.removed_consumers.items():
-        number = ledger.dead_letters.find_dead_letter_number(consumer, position)
-        if number is not None:
-            state = ledger.final_outcome(consumer, position) or "waiting"
-            found.append((removed.name, state, number))
+    for each in recipients_of(ledger, position):
+        name = (ledger.removed_consumers.get(each) or ledger.consumers[each].definition).name
+        number = ledger.dead_letters.find_dead_letter_number(each, position)
+        found.append((name, ledger.final_outcome(each, position) or "waiting", number))
     return found
 
 

@@ -42,7 +42,12 @@ from crowd.delivery.scheduling.outcome import (
 )
 from crowd.delivery.scheduling.retry_state import dead_letter_pseudo_position
 from crowd.delivery.wait_reasons import MessageWithAttempts, WaitReason, explain_why_pending
-from crowd.ledger.message_status import WORST_FIRST, PerConsumerStatus, consumer_status_of
+from crowd.ledger.message_status import (
+    WORST_FIRST,
+    PerConsumerStatus,
+    consumer_status_of,
+    has_status,
+)
 from crowd.model.errors import CorruptEntryError, MalformedMessageError
 from crowd.model.message import Position, decode_message
 from crowd.model.message_view import MessageView
@@ -157,7 +162,7 @@ class MessageDeliveryExplainer:
         if not per_consumer:
             explanation |= {
                 "reason": "no_consumer",
-                "why": f"no current consumer was subscribed to route {route} when it arrived; an earlier one may have received, filtered or dropped it",
+                "why": f"no current consumer is known to have been subscribed to route {route} when it arrived; an earlier one may have received, filtered or dropped it",
                 "do": f"Deliver it to an existing consumer with `crowd replay CONSUMER --route {shlex.quote(route or '')}`, or add "
                 "a consumer with `crowd consumer apply FILE` and set its `from` to include earlier messages",
             }
@@ -186,24 +191,11 @@ class MessageDeliveryExplainer:
                 clock.callLater(0, pause.callback, None)
                 await pause
                 until_s = clock.seconds() + TIME_SLICE_S
-            if status := self._delivery_status(consumer, position):
+            if has_status(ledger, consumer, position):
+                status = consumer_status_of(ledger, consumer, position)
                 own = attempts.get(consumer, ())
                 found.append(self._explain_for_consumer(consumer, position, status, own, message))
         return found
-
-    def _delivery_status(
-        self, consumer: ConsumerId, position: Position
-    ) -> PerConsumerStatus | None:
-        """Return a message's state for a consumer; None if it is not known to be a recipient."""
-        ledger = self.engine.ledger
-        has_letter = ledger.dead_letters.find_dead_letter_number(consumer, position) is not None
-        if not has_letter and consumer not in ledger.consumers:
-            return None
-        try:
-            is_own = has_letter or ledger.is_recipient_of(consumer, position)
-        except LookupError:
-            is_own = False
-        return consumer_status_of(ledger, consumer, position) if is_own else None
 
     def _settings_of(self, name: str) -> ConsumerSettings | None:
         ledger = self.engine.ledger

@@ -26,11 +26,15 @@ def run(site, *commands):
         site.cluster.run(0.5)
 
 
-def notes(site):
+def explain(site):
     dispatcher, found = site.dispatchers[site.cluster.leader], []
     explainer = MessageDeliveryExplainer(site.cluster.clock, site.leader, dispatcher, None)
     explainer.explain_delivery_locally(1).addBoth(found.append)
-    return found[0]["notes"]
+    return found[0]
+
+
+def notes(site):
+    return explain(site)["notes"]
 
 
 @pytest.fixture
@@ -87,3 +91,15 @@ def test_id_that_a_restore_lost_is_not_called_another_clusters():
     new = replace(old, tag="4567abcd", origins=(PredecessorCluster(7, old.tag, 20),))
     assert "was restored" in new.describe_foreign_id(old.id_for_position(8))
     assert "another cluster" in new.describe_foreign_id("deadbeef-0000000000000008")
+
+
+@pytest.mark.parametrize("edits", [1, 9])
+def test_consumer_that_lost_the_route_is_listed_or_named(site, edits):
+    ledger = site.post(1, waits=False).leader.ledger
+    audit = ledger.consumers[ledger.consumer_id("audit")].definition
+    for number in range(edits):  # the node remembers eight lists
+        moved = replace(audit, routes=("/orders",) if number % 2 else ("/other",))
+        run(site, ApplyConfig("a", NO_FILE_HASH, (), (moved,)))
+    found = explain(site)
+    assert ("audit" in [each["name"] for each in found["consumers"]]) == (edits == 1)
+    assert ["routes of audit have changed" in x for x in found["notes"]] == [True] * (edits > 1)

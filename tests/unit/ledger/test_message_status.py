@@ -10,12 +10,15 @@ from crowd.model.command import (
     CreateDeadLetters,
     MarkMessagesDelivered,
     PurgeDeadLetters,
+    RemoveConsumer,
     RemoveDeliveredDeadLetters,
     ReplayDeadLetters,
+    SkipMessages,
     StoredRetryState,
     StoreRetryStates,
 )
 from tests.unit.ledger.history import History, consumer, dead_letter_payload, route
+from tests.unit.ledger.test_unconfirmed import restored
 
 
 @pytest.fixture
@@ -134,6 +137,38 @@ def test_later_route_change_does_not_reassign_a_message(history):
     history.define(route("/x"), route("/y"), consumer("c", "/y"), consumer("d"))
     assert len(message_status_of(history.ledger, 1).consumers) == 2
     assert len(message_status_of(history.ledger, 11).consumers) == 1
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        (CreateDeadLetters(1, (dead_letter_payload(1),)), "dead"),
+        (SkipMessages(1, 1), "settled"),
+        (MarkMessagesDelivered(1, ((1, 1),)), "delivered"),
+    ],
+)
+def test_taking_the_route_does_not_make_a_message_delivered(history, command, expected, restarts):
+    history.apply(command)
+    for each in (1, 2):
+        history.apply(MarkMessagesDelivered(each, ((1, 11),)))
+    history.define(route("/x"), route("/y"), consumer("c", "/y"), consumer("d"))
+    ledger = restored(history.ledger) if restarts else history.ledger
+    assert message_status_of(ledger, 1).state == expected
+
+
+def test_dead_letter_outlives_its_consumer(history):
+    history.apply(CreateDeadLetters(1, (dead_letter_payload(1),)))
+    history.apply(MarkMessagesDelivered(2, ((1, 11),)))
+    history.apply(RemoveConsumer(1, "drop"))
+    assert states(history, 1) == ("dead", ["delivered", "dead"])
+
+
+def test_later_subscription_does_not_make_a_recipient(history):
+    for each in (1, 2):
+        history.apply(MarkMessagesDelivered(each, ((1, 11),)))
+    history.define(route("/x"), route("/y"), consumer("c", "/x", "/y"), consumer("d"))
+    assert states(history, 11) == ("delivered", ["delivered"])
 
 
 def test_message_without_a_consumer_is_settled():

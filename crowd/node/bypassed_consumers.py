@@ -87,6 +87,18 @@ def bypass_warnings(previous: FileDigests, config: Configuration) -> Iterator[st
     yield from _proxied_warnings(previous, config)
     yield from _second_name_warnings(previous, config)
     yield from missing_variable_warnings(previous, config)
+    yield from _emptied_list_warnings(previous, config)
+
+
+def _emptied_list_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
+    """Warn of a consumer whose last route was deleted from its list, which then selects the others too."""
+    for table in config.consumers if len(config.routes) > 1 else ():
+        old = None if table.routes else previous.options.get(consumer_label(table.name))
+        if old and old.get("routes") != digest_options(table).get("routes"):
+            yield (
+                f"consumer {table.name} now gets every route, because it lists none; `routes = []` means all. "
+                f"To send it nothing instead, delete its table, and run `crowd consumer remove {table.name}`"
+            )
 
 
 def _proxied_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:

@@ -26,7 +26,11 @@ from crowd.node.auth_warnings import (
 from crowd.node.config_record import (
     read_recorded_files,
 )
-from crowd.node.key_scope_warnings import first_claims_warnings, scope_change_warnings
+from crowd.node.key_scope_warnings import (
+    first_claims_warnings,
+    moved_key_warnings,
+    scope_change_warnings,
+)
 from crowd.node.key_warnings import key_change_warnings, shared_key_warnings, unreplaced_keys
 from crowd.node.opened_methods import opened_method_warnings
 from crowd.node.record_warnings import lost_header_warnings
@@ -112,6 +116,7 @@ def warnings_since(last: FileDigests, configuration: Configuration) -> Iterator[
         when = "when it loads this file"
         yield from key_change_warnings(last.kept_keys, configuration, when)
         yield from scope_change_warnings(last.key_scopes, configuration, when)
+        yield from moved_key_warnings(last, configuration)
 
 
 def _lost_burst_warnings(configuration: Configuration) -> Iterator[str]:

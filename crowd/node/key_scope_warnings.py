@@ -6,20 +6,28 @@ at an API (`crowd.model.key_scope`). `crowd.node.key_warnings` covers individual
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from crowd.config.policy import AdmissionPolicy
 from crowd.model.route_pattern import parse_route_pattern
 from crowd.node.config_record import KeyScope
+from crowd.node.route_edits import route_shapes
+from crowd.node.route_moves import route_moves
+from crowd.node.route_warnings import abbreviate_names
 from crowd.producers.shared_keys import kept_keys, producers_with_replaced_keys
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from crowd.config.configuration import Configuration
+    from crowd.node.config_record import FileDigests
 
 type KeyScopes = dict[str, KeyScope]
 """By the path of each route that accepts writes."""
+
+_RETRY_ADVICE: Final = (
+    "A retry that spans the change can run twice, so make it while no client is retrying"
+)
 
 
 def key_scopes(configuration: Configuration) -> KeyScopes:
@@ -58,6 +66,19 @@ def scope_change_warnings(
             yield _warning(path, " and ".join(causes), when)
 
 
+def moved_key_warnings(last: FileDigests, configuration: Configuration) -> Iterator[str]:
+    """Warn of stored requests that another stored route takes. A respelled path has its own warning."""
+    moves = route_moves(last.routes, route_shapes(configuration))
+    for path in last.routes:
+        shape = parse_route_pattern(path).shape
+        stored = {x.path for x in moves.leaving(path) if x.was_stored and x.is_stored}
+        if takers := sorted(x for x in stored if parse_route_pattern(x).shape != shape):
+            yield (
+                f"requests move from route {path} to {abbreviate_names(takers)}, and idempotency keys "
+                f"belong to one route. {_RETRY_ADVICE}"
+            )
+
+
 def first_claims_warnings(configuration: Configuration) -> Iterator[str]:
     """Warn a node that last ran 0.4.0, which recorded no scopes and passed no claims."""
     for path, scope in key_scopes(configuration).items():
@@ -87,7 +108,4 @@ def _kinds_of_client(scope: KeyScope) -> set[str]:
 
 
 def _warning(path: str, cause: str, when: str) -> str:
-    return (
-        f"route {path} scopes idempotency keys differently {when}, because of a change of {cause}. "
-        "A retry that spans the change can run twice, so make it while no client is retrying"
-    )
+    return f"route {path} scopes idempotency keys differently {when}, because of a change of {cause}. {_RETRY_ADVICE}"

@@ -28,7 +28,7 @@ from crowd.node.config_edits import record_entry
 from crowd.node.credential_warnings import unusable_credentials
 from crowd.node.discarding_edits import discarding_edit_warnings
 from crowd.node.file_warnings import startup_warnings
-from crowd.node.key_scope_warnings import key_scopes, scope_change_warnings
+from crowd.node.key_scope_warnings import key_scopes, moved_key_warnings, scope_change_warnings
 from crowd.node.key_warnings import key_change_warnings
 from crowd.node.opened_methods import exemption_warnings, opened_method_warnings
 from crowd.node.reload_result import (
@@ -116,6 +116,7 @@ class _SlowWarnings(NamedTuple):
     credentials: list[str]
     short_secrets: list[str]
     defaults: list[str]
+    moved_keys: list[str]
 
 
 class EarlySighup:
@@ -281,7 +282,7 @@ class ConfigReloader:
             self._warn(warning)
         self._log_changes(old, read)
         result += RAISING_FORMAT if raises_format else b""
-        if self._warn_of_key_changes(old, effective):
+        if self._warn_of_key_changes(old, effective, found.moved_keys):
             result += CHANGING_KEYS
         if any(changed_keys_needing_restart(old, read)):
             result += NEEDING_RESTART
@@ -354,16 +355,19 @@ class ConfigReloader:
             credentials=unusable_credentials(checked.configuration),
             short_secrets=list(short_secret_warnings(checked.configuration)),
             defaults=list(new_default_warnings(*edit)),
+            moved_keys=list(moved_key_warnings(*edit)),
         )
 
-    def _warn_of_key_changes(self, old: Configuration, effective: Configuration) -> bool:
+    def _warn_of_key_changes(
+        self, old: Configuration, effective: Configuration, moved: Iterable[str]
+    ) -> bool:
         """Log the changes of idempotency keys, and return whether there are any."""
         self._pending_key_changes = list(
             key_change_warnings(kept_keys(effective), self._file, "after the next restart")
         )
         applied = key_change_warnings(kept_keys(old), effective, "from now on")
         rescoped = scope_change_warnings(key_scopes(old), effective, "from now on")
-        warnings = [*applied, *rescoped, *self._pending_key_changes]
+        warnings = [*applied, *rescoped, *moved, *self._pending_key_changes]
         for warning in warnings:
             self._warn(warning)
         return bool(warnings)

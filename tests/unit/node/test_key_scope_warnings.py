@@ -12,6 +12,7 @@ STORED = API + '[[route]]\npath = "/pay/<id>"\n'
 PASSED = STORED + 'store = false\nupstream = "http://api.test"\n'
 JWT = 'jwt.issuer = "https://login.test"\njwt.audience = "pay"\n'
 ORG, ROLE = (f'jwt.claim_to_headers.{name} = "Crowd-Claim-{name}"\n' for name in ("Org", "Role"))
+SHOP = '[[route]]\npath = "/pay/shop"\n'
 KEY = api_keys("a")
 WAIT = 'wait = "5 s"\n'
 
@@ -33,6 +34,11 @@ WAIT = 'wait = "5 s"\n'
         (STORED + KEY, STORED + KEY + JWT + 'require = "any"\nkey_from = "query:key"', None),
         (STORED, STORED.replace("<id>", "<shop>"), "path"),
         (PASSED, PASSED.replace("<id>", "<shop>"), None),
+        (STORED, STORED + SHOP, "from route /pay/<id> to /pay/shop"),
+        (STORED + SHOP, STORED, "from route /pay/shop to /pay/<id>"),
+        (STORED, STORED.replace("pay/<id>", "<path:rest>"), "to /<path:rest>"),
+        (STORED, STORED + SHOP.replace("pay/", ""), None),
+        (PASSED, PASSED + SHOP, None),
         (STORED, STORED + 'response_from = "upstream"', "response_from"),
         (STORED + KEY + WAIT, STORED + KEY, "wait"),
         (STORED + WAIT, STORED + WAIT.replace("5", "9"), None),

@@ -39,6 +39,26 @@ def other_replays_warning(names: list[str]) -> str:
     )
 
 
+def queued_letter_warnings(consumer: Consumer, ledger: Ledger) -> list[str]:
+    """Warn of the queued dead letters for which an ordered replay does not wait."""
+    name, blocks = consumer.settings.name, consumer.settings.dead_letters_block
+    queued = ledger.dead_letters.oldest_entries(consumer.id)
+    if all(blocks and each.consumer == consumer.id for each in queued):
+        return []
+    warning = (
+        f"Dead letters are queued for {name}. They can arrive after the replay, and overwrite its newer messages. "
+        "To avoid that, start the replay once `crowd dlq list --state pending` no longer shows them."
+    )
+    return [warning]
+
+
+def added_rate_warning(consumer_name: str, rate: str, replay_rate: str) -> str:
+    return (
+        f"The replay's {replay_rate} is in addition to the `rate` of {consumer_name}, {rate}. "
+        "If its destination cannot take both, pass a lower --rate."
+    )
+
+
 def void_warning(consumer_name: str) -> str:
     return (
         f"{consumer_name} delivers to void:, which discards these messages. If that is not intended, "

@@ -16,9 +16,11 @@ from twisted.internet.defer import Deferred, succeed
 from crowd.admin.ops.consumers import get_consumer_id_or_raise, require_no_expiring_redelivery
 from crowd.admin.ops.replay_counts import ReplayCounter
 from crowd.admin.ops.replay_risks import (
+    added_rate_warning,
     former_routes_warning,
     in_flight_warning,
     other_replays_warning,
+    queued_letter_warnings,
 )
 from crowd.admin.ops.search_filter import SearchCriteria
 from crowd.admin.ops.search_records import SearchProgress, SearchRecord
@@ -316,6 +318,9 @@ class ReplayAdmin:
         if counter.total and settings.order != "none":
             others = [x.settings.name for x in ledger.replays_of(request.consumer) if x.backlog]
             warnings += [other_replays_warning(others)] if others else []
+            warnings += queued_letter_warnings(consumer, ledger)
+        if counter.total and (rate := consumer.settings.rate):
+            warnings.append(added_rate_warning(request.consumer, rate, settings.rate or rate))
         return {
             "new": risks.new,
             "maybe_new": risks.maybe_new,

@@ -369,9 +369,12 @@ def _report_cancellation(name: str, response: JsonObject) -> None:
     else:
         print_line(result)
     if dead := response.get("dead"):
+        order = (
+            ". To keep the order, let them arrive before you continue" if response["left"] else ""
+        )
         print_error(
             f"warning: the replay also leaves {format_count(dead, 'dead letter')}, which can expire; run "
-            f"`crowd dlq replay --consumer {name} --all --to {response['again']['consumer']}`, which ignores `routes`"
+            f"`crowd dlq replay --consumer {name} --all --to {response['again']['consumer']}`, which ignores `routes`{order}"
         )
 
 

@@ -23,6 +23,7 @@ from crowd.model.command import (
     ApplyConfig,
     CreateDeadLetters,
     MarkMessagesDelivered,
+    ReplayDeadLetters,
     UpgradeLogFormat,
 )
 from crowd.model.definition import DeadLetterRetention
@@ -277,6 +278,27 @@ def test_replay_that_can_overwrite_newer_state_gets_a_warning(replays, cluster):
     assert "can overwrite newer state" in warning
     assert "leaves out 4 later messages" in warning
     assert "can overwrite newer state" in risks(replays, NAME, text="anna")[1][0]
+
+
+@pytest.mark.parametrize(("on_dead", "is_warned"), [(REST_API.on_dead, True), ("hold", False)])
+def test_queued_dead_letter_that_can_overwrite_the_replay_gets_a_warning(
+    replays, cluster, on_dead, is_warned
+):
+    raise_format(cluster)
+    define(cluster, msgspec.structs.replace(REST_API, order="path", on_dead=on_dead))
+    replays.engine.try_propose(CreateDeadLetters(1, (dead_letter_payload(13),)))
+    cluster.run(0.5)
+    assert risks(replays, NAME)[1] == []
+    replays.engine.try_propose(ReplayDeadLetters(1, (1,)))
+    cluster.run(0.5)
+    assert ["are queued" in each for each in risks(replays, NAME)[1]] == [True] * is_warned
+
+
+def test_replay_to_a_rate_limited_consumer_names_both_rates(replays, cluster):
+    raise_format(cluster)
+    define(cluster, msgspec.structs.replace(REST_API, order="path", rate="5/s"))
+    (warning,) = risks(replays, NAME, rate="2/s")[1]
+    assert ("2/s" in warning, "5/s" in warning) == (True, True)
 
 
 def test_a_period_that_starts_before_the_log_is_reported_as_truncated(replays, cluster):

@@ -4,7 +4,7 @@ A new name is a new consumer, which starts with the next message. The old one ke
 until a command removes it. Invariant: the new one sends nothing to their common destination while
 
 - the old one is paused, since an operator wants no requests there; or,
-- if both are ordered, the old one has earlier messages, or dead letters that block a key.
+- if both are ordered, the old one has earlier messages, an unfinished replay, or dead letters that block a key.
 
 This only delays a consumer's start. From then on, the two are independent.
 """
@@ -59,12 +59,17 @@ def _unfinished(old: Consumer, new: Consumer, ledger: LedgerQueries) -> str:
     name = old.settings.name
     if old.paused:
         return f"is paused; resume {name}, or remove the obsolete one"
-    if not shares_order(old.settings, new.settings):
-        return ""
+    return _earlier_work(old, new, ledger) if shares_order(old.settings, new.settings) else ""
+
+
+def _earlier_work(old: Consumer, new: Consumer, ledger: LedgerQueries) -> str:
+    name = old.settings.name
     # `would_deadlock_replay` prevents this, but an older member does not.
     queued = (x for x in ledger.dead_letters.oldest_entries(new.id) if x.consumer == old.id)
     if old.settings.dead_letters_block and (letter := next(queued, None)):
         return f"is blocked by a dead letter that was replayed to {new.settings.name}; run `crowd dlq replay {letter.number}` without --to"
+    if replay := next((each for each in ledger.replays_of(name) if each.backlog), None):
+        return f"must first finish {replay.settings.name}; see `crowd replay list`"
     if old.watermark < new.from_position:
         return f"must first deliver its earlier messages; if those fail, correct the table from `crowd consumer show {name}` with `crowd consumer apply`"
     if old.settings.dead_letters_block and ledger.dead_letters.dead_letter_numbers_of(old.id, 0, 1):

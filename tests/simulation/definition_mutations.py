@@ -138,6 +138,11 @@ DEFINITIONS = (
         profile="renames", seeds=40,
     ),
     Mutation(
+        "rename: the new name overtakes a replay", "no message overtakes the replay of a former name",
+        "crowd/delivery/replaced_consumers.py", "(name) if each.backlog)", "(name) if False)",
+        test="tests/unit/delivery/test_replaced_consumers.py::test_ordered_consumer_waits_for_the_old_ones_replay",
+    ),
+    Mutation(
         "rename: the new name ends a pause", "a paused consumer's destination gets no requests under a new name",
         "crowd/delivery/replaced_consumers.py", "    if old.paused:\n", "    if False:\n",
         profile="renames", seeds=40,

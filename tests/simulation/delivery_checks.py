@@ -386,6 +386,10 @@ class RenamesWait(Check):
         pending = (x for x in model.own(old) if x <= start and x not in old.results)
         if request.definition.order != "none" and (earlier := next(pending, None)):
             self.fail(f"{name} is attempted before position {earlier} of {old.name}")
+        # A later replay does not stop a consumer that has started.
+        replays = (x for x in ledger.replays_of(old.name) if x.backlog and x.id < request.consumer)
+        if request.definition.order != "none" and (replay := next(replays, None)):
+            self.fail(f"{name} is attempted before {replay.definition.name} has finished")
 
 
 class OneInFlightPerKey(Check):

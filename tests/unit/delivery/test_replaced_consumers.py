@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from twisted.logger import capturedLogs, formatEvent
 
 from crowd.config.loader import from_text
+from crowd.config.replays import build_replay_consumer
 from crowd.delivery.backlog_loader import TAKEOVER_DELAY_S
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.model.command import PauseOrResumeConsumer, PurgeDeadLetters, RemoveConsumer
@@ -59,6 +60,22 @@ def test_ordered_consumer_waits_for_the_earlier_messages(more):
     node.end()
     node.pass_s(SETTLE_S)  # the old one's copy of 2 is still in flight
     assert (node.bodies("new"), held(node)) == ([b"2"], "")
+
+
+def test_ordered_consumer_waits_for_the_old_ones_replay():
+    old = table("old", ORDERED)
+    node = leading(Cluster(old), lambda *_: OK)
+    node.cluster.accept(b"0")
+    node.pass_s(1)
+    node.cluster.define(build_replay_consumer(old, "old.replay-1", (), "5/s", 1, 1))
+    node.cluster.append(PauseOrResumeConsumer(2, "pause"))
+    node.cluster.define(table("new", ORDERED))
+    node.cluster.accept(b"1")
+    node.pass_s(SETTLE_S)
+    assert (node.bodies("new"), "old.replay-1" in held(node)) == ([], True)
+    node.cluster.append(PauseOrResumeConsumer(2, "resume"))
+    node.pass_s(SETTLE_S)
+    assert node.bodies("new") == [b"1"]
 
 
 def test_next_leader_waits_too():

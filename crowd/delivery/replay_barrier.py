@@ -81,6 +81,7 @@ class SameKeyReplayBarrier:
         self._seen = (0, 0)  # the number of consumers and the newest id
         self._is_reading = False
         self._requeue_s = -math.inf
+        self._consumer_deliveries = math.inf  # at the last poll
 
     def poll(self, now_s: float) -> None:
         """Index more messages of the other side by ordering key, and release those that waited."""
@@ -96,8 +97,7 @@ class SameKeyReplayBarrier:
         if self._replay_of is None:
             self._handover.poll([consumers[each] for each in self._others])
         else:
-            pipelines = filter(None, map(self._pipeline_of, self._others))
-            queue.blocks_consumer = any(x.scheduler.queue.replay_blocked for x in pipelines)
+            self._observe_consumer(now_s)
         self._is_reading = False
         for other, keys in self._others.items():
             if self._reader is not None and not keys.is_complete:
@@ -105,6 +105,18 @@ class SameKeyReplayBarrier:
         if now_s >= self._requeue_s:
             self._requeue_s = now_s + BARRIER_POLL_S
             queue.requeue_messages_blocked_by_replay()
+
+    def _observe_consumer(self, now_s: float) -> None:
+        """While a replay blocks its consumer, count that one's deliveries as evidence of health.
+
+        Otherwise a few rejected messages would look like an outage, and never release their keys.
+        """
+        schedulers = [x.scheduler for x in filter(None, map(self._pipeline_of, self._others))]
+        is_blocking = any(each.queue.replay_blocked for each in schedulers)
+        delivered = sum(each.breaker.delivered for each in schedulers)
+        if is_blocking and delivered > self._consumer_deliveries:
+            self._scheduler.on_destination_succeeded(now_s)
+        self._scheduler.queue.blocks_consumer, self._consumer_deliveries = is_blocking, delivered
 
     def poll_delay_s(self) -> float | None:
         if self._is_reading:

@@ -73,7 +73,7 @@ EVENTS = (
     "refused", "accepted", "attempted", "arrived", "responding", "response_handled", "polled",
     "disk_failed", "ended", "request_received", "responded", "restored", "run_finished", "not_healed",
     "entry_applied", "backlog_grew", "settled", "letter_created", "letter_removed", "released", "promoted",
-    "reached", "covered", "waited", "acknowledged_after_wait", "stamped", "rejected", "filtered", "retried_now",
+    "reached", "covered", "waited", "acknowledged_after_wait", "stamped", "rejected", "filtered", "retried_now", "borrowed_success",
     "charged", "sender_closed", "group_started", "command_applied", "skipped",
 )  # fmt: skip
 """The events that a check can handle, including those emitted by the reference model."""

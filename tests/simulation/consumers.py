@@ -261,8 +261,21 @@ class SimulatedSender(GroupSender):
             )
         return self._send(tuple(items))
 
+    def _watch_borrowed_successes(self, request):
+        """Report when a replay counts a delivery of its consumer."""
+        pipeline, scheduler = request.pipeline, request.pipeline.scheduler
+        if pipeline.is_replay and "on_destination_succeeded" not in vars(scheduler):
+            count = scheduler.on_destination_succeeded
+
+            def checked_count(now_s):
+                self._checks.borrowed_success(pipeline)
+                count(now_s)
+
+            scheduler.on_destination_succeeded = checked_count
+
     def _send(self, items):
         request = Request(self, items)
+        self._watch_borrowed_successes(request)
         self._checks.attempted(request)
         process, world = self.process, self.process.node.world
         deferred = self._in_flight[request] = Deferred()

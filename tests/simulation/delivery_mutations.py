@@ -422,6 +422,16 @@ DELIVERY = (
         profile="replay-gaps", seeds=300,
     ),
     Mutation(
+        "a replay ignores its consumer's deliveries", "a rejected replayed message releases its key",
+        "crowd/delivery/replay_barrier.py", "if is_blocking and delivered >", "if False and delivered >",
+        test="tests/unit/delivery/test_replay_barrier.py::test_rejected_replayed_messages_release_their_keys_while_new_ones_succeed",
+    ),
+    Mutation(
+        "a replay invents its consumer's deliveries", "only a delivery closes a replay's breaker",
+        "crowd/delivery/replay_barrier.py", "delivered > self._consumer", "delivered >= self._consumer",
+        profile="replay-poison", seeds=40,
+    ),
+    Mutation(
         "a replay overtakes the backlog", "a replay waits for earlier pending messages of its key",
         "crowd/delivery/replay_barrier.py", " or other.settings.name == self._replay_of", "",
         profile="replay-gaps", seeds=100,

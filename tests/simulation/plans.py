@@ -219,6 +219,7 @@ FAMILIES = {
         "consumer-poison", "consumer-failing", "consumer-pause", "consumer-filter", "letters-replay",
         "messages-erase", "kill", "restart",
     ),
+    "replay-poison": ("consumer-pause", "letters-replay", "kill", "restart"),
     "retries": (
         "consumer-failing", "consumer-gone", "consumer-barring", "consumer-poison", "consumer-alike",
         "consumer-halved", "consumer-slow", "consumer-degraded", "kill", "cut-off", "restart",
@@ -283,7 +284,7 @@ FAMILIES["bulk"] = (
 )  # fmt: skip
 FAMILIES["renames"] = (
     "consumer-rename", "consumer-failing", "consumer-gone", "consumer-poison", "consumer-pause",
-    "consumer-remove", "letters-replay", "kill", "cut-off", "restart",
+    "consumer-remove", "consumer-replay", "letters-replay", "kill", "cut-off", "restart",
 )  # fmt: skip
 FAMILIES["file-tenants"] = ("file-tenant", "file-tenant", "kill", "restart", "cut-off", "slow-link")
 FAMILIES["file-variables"] = ("file-new-variable", "file-new-variable", "cut-off", "slow-link")
@@ -334,6 +335,7 @@ BIASED_PROFILES = ("letters", "ordering", "retries", "retry-now", "poison", "ren
 TARGETED_PROFILES = (
     "blocked",
     "replay-gaps",
+    "replay-poison",
     "bugs",
     "bulk",
     "copies",
@@ -418,6 +420,8 @@ def make_plan(seed, *, profile=None, size=None):
         faults += _replays_after_blocking(rng, names)
     if profile == "replay-gaps":
         faults += _replays_into_a_filtered_backlog(rng, names)
+    if profile == "replay-poison":
+        faults += _replays_of_rejected_messages(rng, names)
     if profile == "rejections":
         faults = [*faults[:3], *_rejections_during_faults(rng, names)]
     if profile == "filters":
@@ -464,9 +468,12 @@ def make_plan(seed, *, profile=None, size=None):
         return _with_files(plan, rng)
     if profile == "bulk":
         return _with_large_bulk_requests(plan, rng)
-    overrides = {"low-bandwidth": THIN, "rejections": IMPATIENT, "replay-gaps": GAPS}.get(
-        profile, {}
-    )
+    overrides = {
+        "low-bandwidth": THIN,
+        "rejections": IMPATIENT,
+        "replay-gaps": GAPS,
+        "replay-poison": GAPS,
+    }.get(profile, {})
     return msgspec.structs.replace(plan, **overrides)
 
 
@@ -535,6 +542,14 @@ def _replays_into_a_filtered_backlog(rng, names):
             _draw(rng, kind, names, at_s), for_s=5.0, power=kind == "consumer-gone"
         )
         for kind, at_s in steps
+    ]
+
+
+def _replays_of_rejected_messages(rng, names):
+    """Return faults that replay messages which an ordered consumer has begun to reject."""
+    steps = ("consumer-order", 1.5), ("consumer-poison", 5.0), ("consumer-replay", 5.1)
+    return [
+        msgspec.structs.replace(_draw(rng, kind, names, at_s), power=False) for kind, at_s in steps
     ]
 
 

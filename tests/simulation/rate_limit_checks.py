@@ -322,12 +322,7 @@ class BreakerIsCorrect(Check):
             is_dead_letter_status(definition_of(pipeline.settings), a) for a in responses
         ):
             history.poison_positions |= history.together.union(request.positions)
-            history.delivered_s = self.world.now
-            for collection in (history.failed, history.new, history.together):
-                collection.clear()
-            history.recoveries += history.pauses > 0
-            history.pauses = 0
-            history.was_open = False
+            self._on_success(history)
             if breaker_open:
                 self.fail(f"{name} accepted a message, but its breaker is still open")
             return
@@ -368,6 +363,19 @@ class BreakerIsCorrect(Check):
                 False,
                 False,
             )
+
+    def borrowed_success(self, pipeline):
+        history = self._histories[breaker_of(pipeline)]
+        history.poison_positions |= history.together
+        self._on_success(history)
+
+    def _on_success(self, history):
+        history.delivered_s = self.world.now
+        for collection in (history.failed, history.new, history.together):
+            collection.clear()
+        history.recoveries += history.pauses > 0
+        history.pauses = 0
+        history.was_open = False
 
     def _count_rejected_items(self, history, request, responses):
         """Count the other messages of a batch that each got their own error."""

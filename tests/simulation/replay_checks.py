@@ -5,10 +5,14 @@ The general checks already cover that each replayed message gets a result and is
 
 from __future__ import annotations
 
+from collections import Counter
+
 from crowd.model.command import REPLAY_HANDOVER_SINCE
 from crowd.model.message import decode_message
 from tests.simulation.check import Check
+from tests.simulation.consumer_settings import definition_of
 from tests.simulation.delivery_checks import key_of
+from tests.simulation.rate_limit_checks import is_dead_letter_status, is_delivered
 
 
 class PeriodsAreReplayed(Check):
@@ -139,3 +143,23 @@ class ReplaysOverwriteNothing(Check):
                     f"{consumer.name} sends {request.positions} after {position}, which it leaves out"
                 )
                 return
+
+
+class ReplaysBorrowOnlySuccesses(Check):
+    """A replay counts a success of its consumer only if that has had one since it last did."""
+
+    def __init__(self, checks):
+        super().__init__(checks)
+        self._successes = Counter()
+        self._borrowed = {}
+
+    def responding(self, request, responses):
+        definition = definition_of(request.pipeline.settings)
+        if any(is_delivered(x) or is_dead_letter_status(definition, x) for x in responses):
+            self._successes[definition.name] += 1
+
+    def borrowed_success(self, pipeline):
+        successes = self._successes[pipeline.settings.replay.of]
+        if successes == self._borrowed.get(pipeline, 0):
+            self.fail(f"{pipeline.settings.name} counts a success that its consumer never had")
+        self._borrowed[pipeline] = successes

@@ -297,6 +297,11 @@ class RetriesBounded(Check):
             if state.pipeline is pipeline and position in {0, key[2]}:
                 state.is_due_now = True
 
+    def borrowed_success(self, pipeline):
+        self._delivered[pipeline] = self._delivered.get(pipeline, 0) + 1
+        if pipeline.scheduler.breaker.is_open:
+            self.retried_now(pipeline, 0)
+
     def _key(self, request, metadata):
         return request.consumer, request.letter, metadata.position
 

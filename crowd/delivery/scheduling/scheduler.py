@@ -237,6 +237,10 @@ class DeliveryScheduler:
         self._destination_changed_s = now_s
         self.retry_now(now_s, None)
 
+    def on_destination_succeeded(self, now_s: float) -> None:
+        """Count another scheduler's delivery to the same destination like one of its own."""
+        self._feedback.record_success(now_s)
+
     def _on_breaker_change(self, now_s: float) -> None:
         self.burst.drop_candidates()  # after an outage, the oldest messages go first
         if not self.breaker.is_open:

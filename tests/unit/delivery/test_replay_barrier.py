@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import groupby
 
 import pytest
+from msgspec.structs import replace
 
 from crowd.config.replays import build_replay_consumer, without_end
 from crowd.delivery import replay_barrier
@@ -21,8 +22,8 @@ from crowd.model.command import (
     ReplayDeadLetters,
     UpgradeLogFormat,
 )
-from crowd.model.definition import BatchLimits
-from tests.unit.delivery.rig import OK, Cluster, Node, consumer, stored
+from crowd.model.definition import BatchLimits, ResponseStatusRules
+from tests.unit.delivery.rig import OK, RETRY, Cluster, Node, consumer, stored
 
 REPLAY = 2
 
@@ -68,6 +69,23 @@ def test_new_message_follows_the_replayed_ones_of_its_key(more, fails_over):
     versions = state.versions(b"/a")
     assert versions == sorted(versions)
     assert versions[-3:] == [9, 10, 11]
+
+
+@pytest.mark.parametrize("is_outage", [False, True])
+def test_rejected_replayed_messages_release_their_keys_while_new_ones_succeed(is_outage):
+    state = Replaying(answers=ResponseStatusRules(), retry=replace(RETRY, most_us=3_000_000))
+    state.node.respond = lambda _, message, __: (
+        ConsumerResponse(422) if is_outage or message.body == b"v1" else OK
+    )
+    state.node.pass_s(1)
+    state.write(b"/a", 10)
+    state.write(b"/b", 10)
+    for _ in range(60):  # less than the five minutes after which one blocking message is given up
+        state.write(b"/c", 0)
+        state.node.pass_s(2)
+    letters = sorted(each.position for each in state.cluster.ledger.dead_letters.values())
+    assert letters == ([] if is_outage else [3, 4])
+    assert [10 in state.versions(each) for each in (b"/a", b"/b")] == [not is_outage] * 2
 
 
 def test_keys_that_are_not_in_the_replay_do_not_wait():

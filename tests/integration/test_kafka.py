@@ -200,7 +200,7 @@ def test_only_the_offending_record_is_refused(kafka, writer, topic, config, offe
 def test_quota_is_reported_as_throttling_and_writes_no_duplicate(kafka, writer):
     kafka.create_topic("quota", 1)
     run_java(
-        "kafka.admin.ConfigCommand", "--bootstrap-server", kafka.addresses(), "--alter",
+        "org.apache.kafka.tools.ConfigCommand", "--bootstrap-server", kafka.addresses(), "--alter",
         "--client", "crowd-quota", "--add-config", "producer_byte_rate=10000",
     )  # fmt: skip
     leads = writer("quota", 'timeout = "4 s"')

@@ -1071,7 +1071,12 @@ DELIVERY = (
     Mutation(
         "report a skipped message as delivered", "a status claims no more than the ledger knows",
         "crowd/ledger/queries.py",
-        "known.is_filtered or known.skipped or counters.purged or counters.expired", "False",
+        "known.is_filtered or self.has_dropped_messages(consumer)", "False",
         profile="waiting",
+    ),
+    Mutation(
+        "a lost route hides a skipped message", "an edit makes no message delivered",
+        "crowd/ledger/message_status.py", 'found.add("settled")', "pass",
+        test="tests/unit/ledger/test_message_status.py::test_taking_the_route_does_not_make_a_message_delivered",
     ),
 )  # fmt: skip

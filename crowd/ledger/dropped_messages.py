@@ -26,6 +26,12 @@ if TYPE_CHECKING:
 RANGES_MAX: Final = 16_384
 """Maximum ranges of all consumers together: 256 KiB in each checkpoint and digest."""
 
+EXACT_POSITIONS_MAX: Final = 8_192
+"""Positions at the start of a dropped backlog in which other routes' messages are left out.
+
+More would delay the apply. A number of ranges would not do: their splits differ between nodes.
+"""
+
 
 class DroppedMessages:
     """Positions by consumer. A range may span the messages of routes that the consumer lacks."""
@@ -36,6 +42,10 @@ class DroppedMessages:
 
     def has(self, consumer: ConsumerId, position: int) -> bool:
         return any(position in each for each in self._sets_of(consumer))
+
+    def consumers_with(self, position: int) -> set[ConsumerId]:
+        records = self._replicated, self._local
+        return {x for each in records for x, positions in each.items() if position in positions}
 
     def add(self, log_format: int, ranges: Iterable[tuple[ConsumerId, int, int]]) -> None:
         record = self._replicated if log_format >= DROPPED_MESSAGES_SINCE else self._local

@@ -33,6 +33,7 @@ from crowd.ledger.diverted_routes import (
     restrict_dead_letters,
     routes_diverted_by,
 )
+from crowd.ledger.dropped_messages import EXACT_POSITIONS_MAX
 from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.members import MembershipChange
 from crowd.ledger.queries import LedgerQueries
@@ -458,7 +459,13 @@ class Ledger(LedgerQueries):
             replay.skip_ranges(self.consumers[number].pending_ranges_among(routes, ranges))
 
     def _record_dropped_backlog(self, consumer: Consumer, through: Position) -> None:
-        ranges = () if consumer.replay_of else consumer.unsettled_ranges(1, through)
+        if consumer.replay_of:
+            return
+        exact_end = min(through, consumer.watermark + EXACT_POSITIONS_MAX)
+        ranges = [
+            *consumer.pending_ranges_within([(1, exact_end)]),
+            *consumer.unsettled_ranges(exact_end + 1, through),
+        ]
         self.dropped.add(self.format, ((consumer.id, *each) for each in ranges))
 
     def _record_erased_backlog(self, consumer: Consumer) -> None:

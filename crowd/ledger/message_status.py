@@ -61,6 +61,8 @@ def message_status_of(ledger: LedgerQueries, position: Position) -> MessageStatu
                 del statuses[each.id]
             if each.may_be_recipient_of(position) and ledger.has_dropped_messages(each.id):
                 found.add("settled")
+    if not ledger.dropped.consumers_with(position) <= ledger.consumers.keys():
+        found.add("settled")  # a removal dropped it
     consumers = tuple(statuses.values())
     found.update(each.state for each in consumers)
     state: State = "filtered" if found == {"filtered"} else "delivered" if found else "settled"

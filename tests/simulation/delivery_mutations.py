@@ -1076,7 +1076,12 @@ DELIVERY = (
     ),
     Mutation(
         "a lost route hides a skipped message", "an edit makes no message delivered",
-        "crowd/ledger/message_status.py", 'found.add("settled")', "pass",
+        "crowd/ledger/message_status.py", "ledger.has_dropped_messages(each.id)", "False",
         test="tests/unit/ledger/test_message_status.py::test_taking_the_route_does_not_make_a_message_delivered",
+    ),
+    Mutation(
+        "a removal hides a skipped message", "a dropped backlog is not delivered",
+        "crowd/ledger/message_status.py", "ledger.dropped.consumers_with(position)", "set()",
+        test="tests/unit/ledger/test_message_status.py::test_backlog_that_a_removal_dropped_is_not_delivered",
     ),
 )  # fmt: skip

@@ -6,6 +6,7 @@ import pytest
 
 from crowd.ledger.message_status import MessageStatus, PerConsumerStatus, message_status_of
 from crowd.model.command import (
+    FORMAT,
     AllowCompaction,
     CreateDeadLetters,
     MarkMessagesDelivered,
@@ -16,6 +17,7 @@ from crowd.model.command import (
     SkipMessages,
     StoredRetryState,
     StoreRetryStates,
+    UpgradeLogFormat,
 )
 from tests.unit.ledger.history import History, consumer, dead_letter_payload, route
 from tests.unit.ledger.test_unconfirmed import restored
@@ -162,6 +164,24 @@ def test_dead_letter_outlives_its_consumer(history):
     history.apply(MarkMessagesDelivered(2, ((1, 11),)))
     history.apply(RemoveConsumer(1, "drop"))
     assert states(history, 1) == ("dead", ["delivered", "dead"])
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_backlog_that_a_removal_dropped_is_not_delivered(history, restarts):
+    history.apply(UpgradeLogFormat(FORMAT))
+    history.apply(MarkMessagesDelivered(1, ((1, 1),)))
+    history.apply(MarkMessagesDelivered(2, ((1, 11),)))
+    history.apply(RemoveConsumer(1, "drop"))
+    ledger = restored(history.ledger) if restarts else history.ledger
+    found = [message_status_of(ledger, each).state for each in (1, 2, 11)]
+    assert found == ["delivered", "settled", "delivered"]
+
+
+def test_dropped_backlog_beyond_the_exact_positions_is_still_recorded(history, monkeypatch):
+    monkeypatch.setattr("crowd.ledger.ledger.EXACT_POSITIONS_MAX", 3)
+    history.apply(MarkMessagesDelivered(2, ((1, 11),)))
+    history.apply(RemoveConsumer(1, "drop"))
+    assert {states(history, each)[0] for each in range(1, 11)} == {"settled"}
 
 
 def test_later_subscription_does_not_make_a_recipient(history):

@@ -150,10 +150,16 @@ class ConsumerHealth:
                 consumer=self._name, total=skipped_total,
             )  # fmt: skip
 
+    @property
+    def reports_open_breaker(self) -> bool:
+        """A replay leaves that to its consumer, unless it keeps the consumer from trying."""
+        scheduler = self._scheduler
+        is_reported = not self._is_replay or scheduler.queue.blocks_consumer
+        return scheduler.breaker.is_open and is_reported
+
     def _active_problem_names(self) -> list[str]:
         scheduler = self._scheduler
-        # A replay's open breaker is omitted: its consumer reports it if new messages fail too.
-        is_open = scheduler.breaker.is_open and not self._is_replay
+        is_open = scheduler.breaker.is_open and self.reports_open_breaker
         burst, overflow = self._stats.has_dead_letter_burst, scheduler.overflow.is_full
         flags = is_open, burst, overflow, scheduler.is_pending_queue_full
         if not any(flags):
@@ -193,7 +199,10 @@ class ConsumerHealth:
         attempts = self._stats.activity.attempts
         if not attempts:  # it opened under an earlier leader
             return "held", f"Check that {self._name} is running, and its `url` and credentials"
-        return failure_cause_and_advice(attempts[-1].result, self._name)
+        cause, advice = failure_cause_and_advice(attempts[-1].result, self._name)
+        if self._scheduler.queue.blocks_consumer:
+            advice += f". The consumer's new messages wait for this replay; `crowd replay cancel {self._name}` releases them"
+        return cause, advice
 
     def log_changes(self, now_s: float) -> None:
         active, logged_s = self._active_problem_names(), self._logged_s

@@ -116,7 +116,7 @@ def _replay_barrier_wait_reason(name: str, replay_of: str | None) -> WaitReason:
     return WaitReason(
         "key",
         why,
-        "Wait for the replay: see `crowd replay list`. Cancelling it can leave older values",
+        "See `crowd replay list`: the replay may be paused, blocked or failing. Cancelling it can leave older values",
     )
 
 
@@ -165,9 +165,8 @@ def _backlog_wait_reason(
     scheduler, stats, name = pipeline.scheduler, pipeline.stats, pipeline.settings.name
     reason, next_s = _suspension_reason_and_time_left(pipeline, now_s)
     if reason:
-        advice = (
-            f"See `crowd consumer show {name}`" if scheduler.is_pending_queue_full else NO_ACTION
-        )
+        may_last = scheduler.is_pending_queue_full or pipeline.loader.awaits_replaced_consumer
+        advice = f"See `crowd consumer show {name}`" if may_last else NO_ACTION
         return WaitReason("backlog", f"delivery to {name} is suspended: {reason}", advice, next_s)
     ahead = max(0, min(consumer.backlog, position - scheduler.queue.watermark) - 1)
     if not ahead:

@@ -315,7 +315,7 @@ class WebhookNotifier:
                 BREAKER_OPEN, pipeline.settings.name
             ): pipeline.health.describe_health_problem("held", now_s)
             for pipeline in self._dispatcher.pipelines()
-            if pipeline.scheduler.breaker.is_open and not pipeline.is_replay
+            if pipeline.health.reports_open_breaker
         } | {
             AlertCondition(BREAKER_OPEN, failure.settings.name): failure.describe(now_s)
             for failure in self._dispatcher.failures.values()

@@ -23,7 +23,7 @@ from crowd.model.command import (
     UpgradeLogFormat,
 )
 from crowd.model.definition import BatchLimits, ResponseStatusRules
-from tests.unit.delivery.rig import OK, RETRY, Cluster, Node, consumer, stored
+from tests.unit.delivery.rig import DOWN, OK, RETRY, Cluster, Node, consumer, stored
 
 REPLAY = 2
 
@@ -86,6 +86,17 @@ def test_rejected_replayed_messages_release_their_keys_while_new_ones_succeed(is
     letters = sorted(each.position for each in state.cluster.ledger.dead_letters.values())
     assert letters == ([] if is_outage else [3, 4])
     assert [10 in state.versions(each) for each in (b"/a", b"/b")] == [not is_outage] * 2
+
+
+def test_failing_replay_is_reported_once_it_blocks_new_messages():
+    state = Replaying()
+    state.node.respond = lambda *_: DOWN
+    state.node.pass_s(60)
+    replay = state.node.dispatcher.progress_of_consumers()[-1]
+    assert (replay.breaker, replay.troubles) == ("open", {})
+    state.write(b"/a", 10)
+    state.node.pass_s(60)
+    assert "new messages" in state.node.dispatcher.progress_of_consumers()[-1].troubles["held"]
 
 
 def test_keys_that_are_not_in_the_replay_do_not_wait():

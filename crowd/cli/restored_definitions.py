@@ -128,6 +128,12 @@ def _undone_restrictions(configuration: Configuration, ledger: Ledger) -> Iterat
             f"If its `url` was changed since, repeat that `crowd consumer apply`. Then run `crowd consumer resume {name}`, "
             "or remove it; once its backlog is full, producers get 503"
         )
+    for each in configuration.consumer_settings:
+        if is_void(each):
+            yield (
+                f"consumer {each.name} discards its messages (`void:`). If a command has given it a "
+                "destination since, repeat that `crowd consumer apply` BEFORE traffic returns"
+            )
     for name in sorted(in_force.keys() - listed - {*paused}):
         yield (
             f"consumer {name} is not in the file, but the new cluster delivers to it. If it was changed or removed "

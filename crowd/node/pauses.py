@@ -66,5 +66,5 @@ def _alert(pause: _Pause, paused_s: float) -> Alert:
         f"It has been paused for at least {format_duration(paused_s, coarse=True)}, and has "
         f"{format_count(pause.backlog, 'pending message')}. Once its backlog is full, producers get 503"
     )
-    do = "Resume delivery, or remove the consumer if it is no longer needed"
+    do = "Check its `url`, because `void:` discards the backlog. Then resume delivery, or remove the consumer if it is no longer needed"
     return Alert(CONSUMER_PAUSED, pause.name, title, why, do, f"crowd consumer resume {pause.name}")

@@ -25,6 +25,7 @@ from crowd.admin.ops.final_outcomes import (
     explain_settlement,
 )
 from crowd.admin.ops.former_recipients import former_recipient_notes
+from crowd.config.destinations import is_void
 from crowd.delivery.scheduling.attempt_history import (
     DELIVERED_MAX,
     FAILED_MAX,
@@ -270,9 +271,7 @@ class MessageDeliveryExplainer:
         engine, ledger = self.engine, self.engine.ledger
         known = ledger.consumers[consumer]
         if known.paused:
-            name = known.settings.name
-            do = f"Resume delivery with `crowd consumer resume {name}`"
-            return WaitReason("paused", f"an operator paused {name}", do)
+            return _explain_pause(known.settings)
         if not engine.raft.is_leader:
             unavailable = self.queries.leader_unavailable_reason
             return WaitReason(unavailable.kind, unavailable.why, unavailable.do)
@@ -339,6 +338,15 @@ class MessageDeliveryExplainer:
 
 
 _RANKS: Final = {state: rank for rank, state in enumerate((*WORST_FIRST, "delivered", "filtered"))}
+
+
+def _explain_pause(settings: ConsumerSettings) -> WaitReason:
+    name = settings.name
+    if is_void(settings):  # a restore may have paused it
+        do = f"Resuming {name} discards this message, because its `url` is `void:`. If it needs a destination, apply that first"
+        return WaitReason("paused", f"{name} is paused", do)
+    do = f"Resume delivery with `crowd consumer resume {name}`"
+    return WaitReason("paused", f"an operator paused {name}", do)
 
 
 def _was_delivered(attempts: Sequence[AttemptRecord], logged_state: str) -> bool:

@@ -42,6 +42,7 @@ from crowd.cli.terminal import (
 )
 from crowd.model.units import format_count
 lazy from crowd.cli.consumer_apply import apply_consumer_file
+lazy from crowd.config.destinations import VOID, destination_of
 
 if TYPE_CHECKING:
     import argparse
@@ -156,6 +157,12 @@ def _run_pause_or_resume(options: argparse.Namespace) -> ExitStatus:
     before = fetch_consumers(endpoints) if action == "resume" else []
     _change_consumer_and_wait(endpoints, poller, name, action)
     poller.print_result(f"consumer {name} {action}d", action, name=name)
+    for each in (x for x in before if x["name"] == name and x["paused"] and x["backlog"]):
+        if destination_of(each["url"]) is VOID:
+            print_error(
+                f"warning: {name} now discards {format_count(each['backlog'], 'pending message')}, because its `url` is `void:`. "
+                "If it needs them, apply its destination, and run `crowd replay` while they are in the log"
+            )
     for replay in (x["name"] for x in before if x.get("replay_of") == name and x["paused"]):
         print_error(
             f"warning: this also resumed the replay {replay}; to keep it paused, run `crowd replay pause {replay}`"

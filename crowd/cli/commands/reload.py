@@ -83,7 +83,7 @@ _WARNINGS: Final = {
         "names it. Check that the file is complete"
     ),
     BYPASSING_CONSUMER: (
-        "the edit may take messages from a consumer, or bypass its `exclude`; the "
+        "the edit may change which messages a consumer gets, or bypass its `exclude`; the "
         "node's log has the details. Check its routes and filter"
     ),
     DISCARDING: (

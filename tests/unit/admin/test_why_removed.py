@@ -103,3 +103,11 @@ def test_consumer_that_lost_the_route_is_listed_or_named(site, edits):
     found = explain(site)
     assert ("audit" in [each["name"] for each in found["consumers"]]) == (edits == 1)
     assert ["routes of audit have changed" in x for x in found["notes"]] == [True] * (edits > 1)
+
+
+def test_paused_void_gets_no_advice_to_simply_resume(site):
+    pause, *_ = commands_for_audit(site)
+    void = replace(site.leader.ledger.consumers[pause.consumer].definition, url="void:")
+    run(site, pause, ApplyConfig("a", NO_FILE_HASH, (), (void,)))
+    found = {each["name"]: each for each in explain(site.post(1, waits=False))["consumers"]}
+    assert "discards" in found["audit"]["do"]

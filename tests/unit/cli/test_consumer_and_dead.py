@@ -201,6 +201,13 @@ def test_resume_names_the_paused_replay_that_it_also_resumes(run, port):
     assert "crowd replay pause audit-replay" in run("consumer", "resume", "audit", errors=True)
 
 
+@pytest.mark.parametrize("url", ["void:", "http://audit"])
+def test_resume_says_that_void_discards_the_backlog(run, port, url):
+    port.consumers[0].update(url=url, paused=True)
+    port.on_change = lambda _: port.consumers[0].update(paused=False)
+    assert ("discards" in run("consumer", "resume", "audit", errors=True)) == (url == "void:")
+
+
 def test_pause_and_resume_wait_until_applied(run, port):
     port.on_change = lambda path: port.consumers[0].update(paused=path.endswith("pause"))
     assert run("consumer", "pause", "audit") == "consumer audit paused\n"

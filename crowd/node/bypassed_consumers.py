@@ -92,7 +92,8 @@ def bypass_warnings(previous: FileDigests, config: Configuration) -> Iterator[st
 
 def _emptied_list_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
     """Warn of a consumer whose last route was deleted from its list, which then selects the others too."""
-    for table in config.consumers if len(config.routes) > 1 else ():
+    has_other_routes = len({*previous.routes, *(each.path for each in config.routes)}) > 1
+    for table in config.consumers if has_other_routes else ():
         old = None if table.routes else previous.options.get(consumer_label(table.name))
         if old and old.get("routes") != digest_options(table).get("routes"):
             yield (

@@ -24,8 +24,9 @@ LISTED, EMPTY = 'routes = ["/a"]', "routes = []"
         (EMPTY, f"{EMPTY}\nconcurrency = 2", False),
     ],
 )
-def test_only_the_edit_that_empties_the_list_is_reported(tmp_path, before, after, is_warned):
-    last, text = ROUTES + table(before), f"{ROUTES}{table(after)}\n# end"
+@pytest.mark.parametrize("kept", [ROUTES, route("/b")], ids=["route kept", "route deleted"])
+def test_only_the_edit_that_empties_the_list_is_reported(tmp_path, before, after, is_warned, kept):
+    last, text = ROUTES + table(before), f"{kept}{table(after)}\n# end"
     node = Node(tmp_path, last)
     with capturedLogs() as events:
         node.reload(text)

@@ -13,8 +13,9 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from crowd.ledger.consumers import Consumer
     from crowd.ledger.queries import LedgerQueries
-    from crowd.model.message import ConsumerId, Position
+    from crowd.model.message import ConsumerId, Position, RouteId
 
 type State = Literal["accepted", "delivered", "retrying", "rejected", "dead", "filtered", "settled"]
 
@@ -53,21 +54,33 @@ def message_status_of(ledger: LedgerQueries, position: Position) -> MessageStatu
     if route is None:  # the route was removed after all its messages were compacted
         raise LookupError(f"the route of the message at position {position} has been removed")
     statuses = {x: consumer_status_of(ledger, x, position) for x in recipients_of(ledger, position)}
-    found: set[State] = set()
-    for each in ledger.consumers.values():
-        if position <= each.route_history_start_position and not each.route_mask >> route_id & 1:
-            # It no longer has the route, which casts doubt only if it may have dropped the message.
-            if each.id in statuses and statuses[each.id].state == "settled":
-                del statuses[each.id]
-            if each.may_be_recipient_of(position) and ledger.has_dropped_messages(each.id):
-                found.add("settled")
-    if not ledger.dropped.consumers_with(position) <= ledger.consumers.keys():
-        found.add("settled")  # a removal dropped it
-    consumers = tuple(statuses.values())
-    found.update(each.state for each in consumers)
+    # A consumer that has lost the route casts doubt only if it may have dropped the message.
+    rerouted = {each.id for each in _without_route(ledger, position, route_id)}
+    consumers = tuple(x for n, x in statuses.items() if n not in rerouted or x.state != "settled")
+    found = {each.state for each in consumers}
+    if may_be_dropped_for_former_recipient(ledger, position, route_id):
+        found.add("settled")
     state: State = "filtered" if found == {"filtered"} else "delivered" if found else "settled"
     state = next((each for each in WORST_FIRST if each in found), state)
     return MessageStatus(position, route, state, consumers)
+
+
+def may_be_dropped_for_former_recipient(
+    ledger: LedgerQueries, position: Position, route: RouteId
+) -> bool:
+    """Return whether a consumer that was removed, or has lost the route, may lack a message."""
+    if not ledger.dropped.consumers_with(position) <= ledger.consumers.keys():
+        return True
+    return any(
+        each.may_be_recipient_of(position) and ledger.has_dropped_messages(each.id)
+        for each in _without_route(ledger, position, route)
+    )
+
+
+def _without_route(ledger: LedgerQueries, position: Position, route: RouteId) -> list[Consumer]:
+    """Return the consumers that lack the route, and whose routes at `position` are not replicated."""
+    older = (x for x in ledger.consumers.values() if position <= x.route_history_start_position)
+    return [each for each in older if not each.route_mask >> route & 1]
 
 
 def recipients_of(ledger: LedgerQueries, position: Position) -> Iterator[ConsumerId]:

@@ -48,6 +48,7 @@ from crowd.ledger.message_status import (
     PerConsumerStatus,
     consumer_status_of,
     has_status,
+    may_be_dropped_for_former_recipient,
 )
 from crowd.model.errors import CorruptEntryError, MalformedMessageError
 from crowd.model.message import Position, decode_message
@@ -147,10 +148,13 @@ class MessageDeliveryExplainer:
             return _not_found_explanation("gone", detail, do)
         per_consumer.sort(key=lambda each: _RANKS[each["state"]])
         listed = {each["name"] for each in per_consumer}
+        states = [each["state"] for each in per_consumer]
+        if route_id is not None and may_be_dropped_for_former_recipient(ledger, position, route_id):
+            states.append("settled")
         explanation: dict[str, Any] = {
             "id": ledger.ids.id_for_position(position),
             "position": position,
-            "state": per_consumer[0]["state"] if per_consumer else "settled",
+            "state": min(states, key=_RANKS.__getitem__, default="settled"),
             "route": route,
             "accepted": self._describe_message_arrival(position, per_consumer),
             "leader": engine.raft.leader,

@@ -53,6 +53,7 @@ def test_dropped_backlog_is_named(site):
     run(site, pause)
     run(site.post(1, waits=False), remove)
     assert "removed consumer audit may lack it" in notes(site)[0]
+    assert explain(site)["state"] == "settled"
     run(site, recreate)
     assert "`crowd replay audit --since " in notes(site)[0]
 

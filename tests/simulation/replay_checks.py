@@ -87,6 +87,8 @@ class ReplaysKeepOrder(Check):
         for number, other in ledger.consumers.items():
             if other.replay_of != name and other.definition.name != of:
                 continue
+            if of is not None and self.truth.model.consumers[number].paused:
+                continue  # an operator resumed only the replay, which then waits for nothing
             awaited = ledger.pending_positions(number, 0, 1_000)
             letters = (
                 ledger.dead_letters.values() if of and request.definition.on_dead == "hold" else ()

@@ -110,8 +110,11 @@ def _report_bypasses(
 def consumers_to_pause(configuration: Configuration, ledger: Ledger) -> list[Consumer]:
     """Return the ``void:`` consumers without a table in the file. The data may lack their rollback.
 
-    No file promises them a destination, so no node would respond 503 for them.
+    No file promises them a destination, so no node would respond 503 for them. Data in an older
+    format is restored unchanged, as its release does.
     """
+    if ledger.format < COMMAND_HISTORY_SINCE:
+        return []
     listed = {each.name for each in configuration.consumers}
     unlisted = (x for x in ledger.non_replay_consumers() if x.definition.name not in listed)
     return [each for each in unlisted if is_void(each.settings)]
@@ -135,8 +138,10 @@ def _undone_restrictions(configuration: Configuration, ledger: Ledger) -> Iterat
                 "destination since, repeat that `crowd consumer apply` BEFORE traffic returns"
             )
     for name in sorted(in_force.keys() - listed - {*paused}):
+        discards = is_void(decode_consumer(in_force[name]))
+        effect = "discards its messages (`void:`)" if discards else "delivers to it"
         yield (
-            f"consumer {name} is not in the file, but the new cluster delivers to it. If it was changed or removed "
+            f"consumer {name} is not in the file, but the new cluster {effect}. If it was changed or removed "
             f"since, repeat that `crowd consumer apply`, or run `crowd consumer remove {name}`, BEFORE traffic returns"
         )
     yield from revocations_after_restore(configuration, ledger)

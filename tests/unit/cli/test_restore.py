@@ -296,23 +296,29 @@ AUDIT = '[[consumer]]\nname = "audit"\nurl = "{}"\n'
 
 
 @pytest.mark.parametrize(
-    ("url", "is_in_file", "is_paused"),
-    [("void:", False, True), ("void:", True, False), ("http://audit", False, False)],
+    ("url", "is_in_file", "log_format", "is_paused"),
+    [
+        ("void:", False, 6, True),
+        ("void:", False, 5, False),
+        ("void:", True, 6, False),
+        ("http://audit", False, 6, False),
+    ],
 )
 def test_void_that_the_file_does_not_confirm_starts_paused(
-    tmp_path, capsys, url, is_in_file, is_paused
+    tmp_path, capsys, url, is_in_file, log_format, is_paused
 ):
     table = AUDIT.format(url)
     command = ApplyConfig("a", NO_FILE_HASH, (), from_text(table, "audit.toml").consumers)
     summary, output = restore_shop(
-        tmp_path, capsys, shop() + table * is_in_file, UpgradeLogFormat(2), command
+        tmp_path, capsys, shop() + table * is_in_file, UpgradeLogFormat(log_format), command
     )
     assert summary["paused_consumers"] == ["audit"] * is_paused
     assert ("`crowd consumer resume audit`" in output) == is_paused
     with OfflineNode(str(tmp_path / "a"), cluster="crowd", node="crowd") as node:
         ledger = node.replay_log().ledger
     assert [each.paused for each in ledger.consumers.values()] == [False, is_paused]
-    assert ledger.format == 2
+    assert ("discard" in output) == (url == "void:")
+    assert ledger.format == log_format
 
 
 def test_removed_consumer_is_reported_with_its_expired_dead_letters(tmp_path, capsys):

@@ -315,9 +315,9 @@ def _lose_disk(stage: EditStage, name: str) -> None:
     stage.start(name)
     _serve_for_a_while(stage, name)
     wait_until_voter(stage, name)
-    stage.cluster.wait_ready(
-        name
-    )  # until it has logged a file, the next edit would be on a new disk
+    # Until it has logged a file, the next edit would be on a new disk. With an outdated one, it may stay unready.
+    if stage.files[name] == stage.history[-1]:
+        stage.cluster.wait_ready(name)
 
 
 def _empty_file(stage: EditStage, name: str) -> None:

@@ -131,8 +131,8 @@ def _undone_restrictions(configuration: Configuration, ledger: Ledger) -> Iterat
             f"If its `url` was changed since, repeat that `crowd consumer apply`. Then run `crowd consumer resume {name}`, "
             "or remove it; once its backlog is full, producers get 503"
         )
-    for each in configuration.consumer_settings:
-        if is_void(each):
+    for each in configuration.consumers:
+        if is_void(decode_consumer(in_force.get(each.name, each))):
             yield (
                 f"consumer {each.name} discards its messages (`void:`). If a command has given it a "
                 "destination since, repeat that `crowd consumer apply` BEFORE traffic returns"

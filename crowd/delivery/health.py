@@ -201,7 +201,7 @@ class ConsumerHealth:
             return "held", f"Check that {self._name} is running, and its `url` and credentials"
         cause, advice = failure_cause_and_advice(attempts[-1].result, self._name)
         if self._scheduler.queue.blocks_consumer:
-            advice += f". The consumer's new messages wait for this replay; `crowd replay cancel {self._name}` releases them"
+            advice += f". The consumer's new messages wait for this replay; `crowd replay cancel {self._name}` releases them, but can leave older values"
         return cause, advice
 
     def log_changes(self, now_s: float) -> None:

@@ -9,6 +9,7 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from crowd.config.destinations import is_void
 from crowd.model.units import format_count, format_duration
 from crowd.node.alerts import CONSUMER_PAUSED, Alert
 
@@ -30,6 +31,7 @@ class _Pause:
     name: str
     since_s: float
     backlog: int
+    discards: bool = False
     grew_s: float = -math.inf
 
 
@@ -47,7 +49,7 @@ class PauseTracker:
                 pause = before.get(each.id) or _Pause(each.definition.name, now_s, each.backlog)
                 if each.backlog > pause.backlog:
                     pause.grew_s = now_s
-                pause.backlog = each.backlog
+                pause.backlog, pause.discards = each.backlog, is_void(each.settings)
                 self._pauses[each.id] = pause
 
     def alerts(self) -> list[Alert]:
@@ -66,5 +68,7 @@ def _alert(pause: _Pause, paused_s: float) -> Alert:
         f"It has been paused for at least {format_duration(paused_s, coarse=True)}, and has "
         f"{format_count(pause.backlog, 'pending message')}. Once its backlog is full, producers get 503"
     )
-    do = "Check its `url`, because `void:` discards the backlog. Then resume delivery, or remove the consumer if it is no longer needed"
+    do = "Resume delivery, or remove the consumer if it is no longer needed"
+    if pause.discards:
+        do += ". Its `url` is `void:`, so resuming discards the backlog"
     return Alert(CONSUMER_PAUSED, pause.name, title, why, do, f"crowd consumer resume {pause.name}")

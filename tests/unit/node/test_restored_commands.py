@@ -146,3 +146,11 @@ def test_withheld_edit_can_be_withdrawn_by_a_reload(has_record):
     assert not cluster.proposers["a"].holds_delivery()
     assert consumers_in_force(cluster.ledger)["shop"] == parse(command).consumers[-1]
     assert refusals(cluster) == [paths] * 3
+
+
+@pytest.mark.parametrize("data_has_void", [False, True])
+def test_restore_judges_void_by_the_definition_in_force(data_has_void):
+    void, lines = COMMANDS["void"][0], []
+    data, file = (void, BOTH) if data_has_void else (BOTH, void)
+    report_definitions(parse(file), start(data).ledger, lines.append)
+    assert any("shop discards its messages" in x for x in lines) == data_has_void

@@ -18,7 +18,7 @@ class Node:
         self.second = 0
         self.api = SimpleNamespace(
             id=1, definition=SimpleNamespace(name="api"), total_count=0, settled_count=0,
-            paused=False, backlog=0,
+            paused=False, backlog=0, settings=SimpleNamespace(url="http://api"),
         )  # fmt: skip
         self.ledger = SimpleNamespace(
             last_position=0, consumers={1: self.api}, dead_letters=DeadLetterTable()

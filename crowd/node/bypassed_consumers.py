@@ -19,7 +19,7 @@ from crowd.config.codec import decode_consumer
 from crowd.ledger.conflicts import undelivered_paths
 from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.producer_names import names_producer
-from crowd.ledger.revisions import consumer_label
+from crowd.ledger.revisions import consumer_label, route_label
 from crowd.node.compared_routes import with_stored_values
 from crowd.node.config_edits import consumers_in_force, digest_options
 from crowd.node.config_record import FileDigests, RouteShape
@@ -273,10 +273,12 @@ def _ended_rollouts(config: Configuration, ledger: Ledger) -> Iterator[Bypass]:
     """Yield what only an outdated table protects, if this file deletes that table."""
     node, stored = config.node.name, {each.path for each in config.routes}
     file, in_force = ledger.promises.files.get(node), consumers_in_force(ledger)
-    promised = file.by_consumer if file else {}
+    promised, logged = file.by_consumer if file else {}, ledger.revisions.digests_of(node)
     for name in sorted(in_force.keys() & promised.keys() - {x.name for x in config.consumers}):
         routes = {*in_force[name].routes}
-        paths = stored - routes if routes - stored else set()
+        # A route that this member never got may be a new name. One that the file removes is not.
+        may_be_renamed = any(route_label(each) not in logged for each in routes - stored)
+        paths = stored - routes if may_be_renamed else set()
         is_foreign = ledger.conflicts.has_foreign_filter(node, in_force[name], config.message_shape)
         if is_foreign or ledger.revisions.rollouts.awaits(name, node):
             paths = stored

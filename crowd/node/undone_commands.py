@@ -14,6 +14,7 @@ added another table with the same name.
 
 from __future__ import annotations
 
+from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.placeholders import is_placeholder
@@ -35,14 +36,17 @@ _COLLECTIONS: Final = {"routes", "filter", "exclude", "headers", "forward_header
 
 
 def undone_options(
-    config: Configuration, ledger: Ledger, since_logged: Sequence[FileDigests]
+    config: Configuration,
+    ledger: Ledger,
+    recorded: Sequence[FileDigests],
+    since_logged: Sequence[FileDigests],
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield each such table's name, and the options. `since_logged` are versions of `config`."""
     baseline, edited = since_logged[0], edited_tables(since_logged)
     adopted = _adopted(config, ledger)
     commanded = _from_commands(config, ledger, since_logged) | adopted
     unchecked_if_new = commanded.keys() - adopted.keys()
-    replaced = _outvoted(config, ledger) | commanded
+    replaced = _outvoted(config, ledger, recorded) | commanded
     for table in config.consumers:
         current, label = replaced.get(table.name, table), consumer_label(table.name)
         if current == table or label not in edited:
@@ -111,7 +115,9 @@ def _only_adds_new_routes(
     return bool(current.routes) and ledger.routes.keys() & table.routes == {*current.routes}
 
 
-def _outvoted(config: Configuration, ledger: Ledger) -> dict[str, ConsumerDefinition]:
+def _outvoted(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> dict[str, ConsumerDefinition]:
     """Return the definitions against which a new table of `config` would complete a majority."""
     revisions, in_force = ledger.revisions, consumers_in_force(ledger)
     if config.node.name not in revisions.files:
@@ -125,7 +131,21 @@ def _outvoted(config: Configuration, ledger: Ledger) -> dict[str, ConsumerDefini
         and revisions.files_with(current)
         and not revisions.was_in_force(table)
         and 2 * (1 + len(revisions.files_with(table))) > len(ledger.members)
+        and not _has_deleted(config.node.name, current, ledger, recorded)
     }
+
+
+def _has_deleted(
+    node: str, current: ConsumerDefinition, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> bool:
+    """Return whether a member lacks a definition only because it deleted that table, and so missed nothing."""
+    label, revisions = consumer_label(current.name), ledger.revisions
+    own = revisions.of_member(node)
+    if own is None or label in revisions.digests_of(node):
+        return False
+    # The record also has files that were withheld, or loaded after the logged one.
+    earlier = takewhile(lambda each: each.file_hash != own.file_hash, recorded)
+    return any(each.tables.get(label) == digest_table(current) for each in earlier)
 
 
 def _from_commands(

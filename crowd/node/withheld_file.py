@@ -124,7 +124,7 @@ def find_objections(
             f"together with the routes, and rename it only in a later edit{removal}",
             frozenset(each.path for each in bypasses),
         )
-    for name, keys in undone_options(config, ledger, since_logged):
+    for name, keys in undone_options(config, ledger, record.files, since_logged):
         yield Objection(
             f"the edited table of consumer {name} would also undo a change that was made outside "
             f"this file: {', '.join(keys)}",

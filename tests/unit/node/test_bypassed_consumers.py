@@ -203,6 +203,12 @@ def test_table_may_be_deleted_with_its_route():
     assert not is_refused(start(SPLIT + table('routes = ["/h/one"]')), OLD)
 
 
+def test_outdated_table_may_be_deleted_with_the_last_route_of_the_consumer():
+    cluster = start(SPLIT + table())
+    roll_out(cluster, SPLIT + table('routes = ["/h/one"]'), "ab")
+    assert not is_refused(cluster, OLD, "c")
+
+
 @pytest.mark.parametrize(
     ("old", "new", "narrow"), [(OLD, RENAMED, ON_RENAMED), (KEY_A, KEY_B, FROM_B)]
 )

@@ -4,10 +4,20 @@ from __future__ import annotations
 
 import pytest
 
+from crowd.node.config_record import FILES_MAX
 from tests.unit.node.test_bypassed_consumers import BASE, is_refused
 from tests.unit.node.test_conflicts import NARROW, WIDE, WITHOUT_SHOP, refused
 from tests.unit.node.test_outdated_tables import SLOWER, is_in_force
-from tests.unit.node.test_revisions import BOTH, UNSUBSCRIBED, replace_disk, roll_out, shop, start
+from tests.unit.node.test_revisions import (
+    BOTH,
+    RELOAD,
+    RESTART,
+    UNSUBSCRIBED,
+    replace_disk,
+    roll_out,
+    shop,
+    start,
+)
 from tests.unit.node.test_route_edits import keys, table
 
 FILTER = 'filter."json:/a" = 1\n'
@@ -80,6 +90,24 @@ def test_outdated_majority_does_not_take_another_operators_value(key, is_new):
     cluster = roll_out(start(BASE if is_new else listing(1)), listing(1, 2), "a")
     assert is_refused(roll_out(cluster, listing(1, 3), "b"), listing(1, 3), "c")
     assert is_in_force(roll_out(cluster, listing(1, 2, 3), "abc"), listing(1, 2, 3))
+
+
+@pytest.mark.parametrize(("load", "later_edits"), [(RELOAD, 0), (RESTART, 0), (RELOAD, FILES_MAX)])
+def test_majority_adds_a_table_anew_that_it_deleted_while_a_member_was_absent(load, later_edits):
+    cluster = start(NARROW)
+    cluster.crash("c")
+    roll_out(cluster, WITHOUT_SHOP, "ab")
+    for number in range(later_edits):
+        roll_out(cluster, WITHOUT_SHOP + f'[[route]]\npath = "/{number}"\n', "ab")
+    added = UNSUBSCRIBED + FILTER
+    assert not is_refused(roll_out(cluster, added, "a", load), added, "b")
+    assert is_in_force(roll_out(cluster, added, "b", load), added)
+
+
+def test_table_that_was_deleted_before_an_edit_does_not_undo_that_edit():
+    cluster = roll_out(roll_out(start(NARROW), WITHOUT_SHOP, "ab"), WIDE, "c")
+    added = UNSUBSCRIBED + FILTER
+    assert is_refused(roll_out(cluster, added, "a"), added, "b")
 
 
 @pytest.mark.parametrize("route", ['[[route]]\npath = "/c"\n', ""], ids=["new file", "rollback"])

@@ -107,32 +107,30 @@ def _report_bypasses(
     return list(by_consumer)
 
 
-def consumers_to_pause(configuration: Configuration, ledger: Ledger) -> list[Consumer]:
-    """Return the ``void:`` consumers without a table in the file. The data may lack their rollback.
+def consumers_to_pause(ledger: Ledger) -> list[Consumer]:
+    """Return the ``void:`` consumers. The data may lack a later command that gave them a destination.
 
-    No file promises them a destination, so no node would respond 503 for them. Data in an older
-    format is restored unchanged, as its release does.
+    No file can rule that out, and the nodes may start with another one. Data in an older format is
+    restored unchanged, as its release does.
     """
     if ledger.format < COMMAND_HISTORY_SINCE:
         return []
-    listed = {each.name for each in configuration.consumers}
-    unlisted = (x for x in ledger.non_replay_consumers() if x.definition.name not in listed)
-    return [each for each in unlisted if is_void(each.settings)]
+    return [each for each in ledger.non_replay_consumers() if is_void(each.settings)]
 
 
 def _undone_restrictions(configuration: Configuration, ledger: Ledger) -> Iterator[str]:
     """Warn of who may get access again: a consumer that was removed, or a producer."""
     listed = {each.name for each in configuration.consumers}
     in_force = consumers_in_force(ledger)
-    paused = [each.definition.name for each in consumers_to_pause(configuration, ledger)]
+    paused = [each.definition.name for each in consumers_to_pause(ledger)]
     for name in paused:
         yield (
-            f"consumer {name} is not in the file, and its `void:` would discard every message, so it starts paused. "
-            f"If its `url` was changed since, repeat that `crowd consumer apply`. Then run `crowd consumer resume {name}`, "
+            f"consumer {name} starts paused, because its `void:` would discard every message. If its `url` was "
+            f"changed since, repeat that with `crowd consumer apply`. Then run `crowd consumer resume {name}`, "
             "or remove it; once its backlog is full, producers get 503"
         )
     for each in configuration.consumers:
-        if is_void(decode_consumer(in_force.get(each.name, each))):
+        if each.name not in paused and is_void(decode_consumer(in_force.get(each.name, each))):
             yield (
                 f"consumer {each.name} discards its messages (`void:`). If a command has given it a "
                 "destination since, repeat that `crowd consumer apply` BEFORE traffic returns"
@@ -247,7 +245,7 @@ def report_definitions(
         "differing_consumers": list(differences),
         "bypassed_consumers": _report_bypasses(configuration, ledger, report),
         "expired_letters": dict(expired),
-        "paused_consumers": [x.definition.name for x in consumers_to_pause(configuration, ledger)],
+        "paused_consumers": [x.definition.name for x in consumers_to_pause(ledger)],
     }
 
 

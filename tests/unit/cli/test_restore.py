@@ -300,13 +300,12 @@ AUDIT = '[[consumer]]\nname = "audit"\nurl = "{}"\n'
     [
         ("void:", False, 6, True),
         ("void:", False, 5, False),
-        ("void:", True, 6, False),
+        ("void:", True, 6, True),
+        ("void:", True, 5, False),
         ("http://audit", False, 6, False),
     ],
 )
-def test_void_that_the_file_does_not_confirm_starts_paused(
-    tmp_path, capsys, url, is_in_file, log_format, is_paused
-):
+def test_void_starts_paused(tmp_path, capsys, url, is_in_file, log_format, is_paused):
     table = AUDIT.format(url)
     command = ApplyConfig("a", NO_FILE_HASH, (), from_text(table, "audit.toml").consumers)
     summary, output = restore_shop(

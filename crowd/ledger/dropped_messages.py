@@ -1,8 +1,9 @@
 """Record of the messages that a command or an expiry took from a consumer before it had them.
 
 Their idempotency keys remain in use, so a waiting client's retry is a duplicate, and must get no 200
-(`crowd.waiting.retry_results`). Unlike `crowd.ledger.missed_messages`, which frees an event id only
-if that is safe, this record errs towards "dropped", and outlives its consumer.
+(`crowd.waiting.retry_results`). Nor may their status or a replay assume that they were received.
+Unlike `crowd.ledger.missed_messages`, which frees an event id only if that is safe, this record errs
+towards "dropped", and outlives its consumer.
 
 Invariant: the record never affects the result of a log entry. Below `DROPPED_MESSAGES_SINCE` it is not
 replicated, and lasts only until the ledger is restored from a checkpoint.

@@ -475,8 +475,7 @@ class Ledger(LedgerQueries):
 
     def _record_dropped_letters(self, deleted: Iterable[DeadLetterEntry]) -> None:
         undelivered = (each for each in deleted if each.state != "unconfirmed")
-        keyed = (each for each in undelivered if self.idempotency.key_id_of(each.position))
-        self.dropped.add(self.format, ((x.consumer, x.position, x.position) for x in keyed))
+        self.dropped.add(self.format, ((x.consumer, x.position, x.position) for x in undelivered))
 
     def _update_consumer(self, command: _ConsumerCommand) -> None:
         consumer = self.consumers.get(command.consumer)

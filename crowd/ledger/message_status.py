@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, Literal
 import msgspec
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
 
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.queries import LedgerQueries
@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 
 type State = Literal["accepted", "delivered", "retrying", "rejected", "dead", "filtered", "settled"]
 
-WORST_FIRST: Final[tuple[State, ...]] = ("dead", "rejected", "retrying", "accepted", "settled")
+WORST_FIRST: Final[tuple[State, ...]] = (
+    "dead", "rejected", "retrying", "accepted", "settled", "delivered", "filtered",
+)  # fmt: skip
 
 
 class PerConsumerStatus(msgspec.Struct, frozen=True):
@@ -54,18 +56,38 @@ def message_status_of(ledger: LedgerQueries, position: Position) -> MessageStatu
     if route is None:  # the route was removed after all its messages were compacted
         raise LookupError(f"the route of the message at position {position} has been removed")
     statuses = {x: consumer_status_of(ledger, x, position) for x in recipients_of(ledger, position)}
-    # A consumer that has lost the route casts doubt only if it may have dropped the message.
-    rerouted = {each.id for each in _without_route(ledger, position, route_id)}
-    consumers = tuple(x for n, x in statuses.items() if n not in rerouted or x.state != "settled")
-    found = {each.state for each in consumers}
-    if may_be_dropped_for_former_recipient(ledger, position, route_id):
-        found.add("settled")
-    state: State = "filtered" if found == {"filtered"} else "delivered" if found else "settled"
-    state = next((each for each in WORST_FIRST if each in found), state)
-    return MessageStatus(position, route, state, consumers)
+    states = {x: each.state for x, each in statuses.items()}
+    consumers = tuple(statuses[x] for x in _counted_states(ledger, position, route_id, states))
+    return MessageStatus(
+        position, route, overall_state(ledger, position, route_id, states), consumers
+    )
 
 
-def may_be_dropped_for_former_recipient(
+def overall_state(
+    ledger: LedgerQueries,
+    position: Position,
+    route: RouteId | None,
+    states: Mapping[ConsumerId, State],
+) -> State:
+    """Return the worst of the recipients' `states`. `route` is None if the message is compacted."""
+    if route is None:
+        found = {*states.values()}
+    else:
+        found = {*_counted_states(ledger, position, route, states).values()}
+        if _may_be_dropped_for_former_recipient(ledger, position, route):
+            found.add("settled")
+    return min(found, key=WORST_FIRST.index, default="settled")
+
+
+def _counted_states(
+    ledger: LedgerQueries, position: Position, route: RouteId, states: Mapping[ConsumerId, State]
+) -> dict[ConsumerId, State]:
+    """Omit a consumer whose outcome is uncertain only because it has lost the route."""
+    rerouted = {each.id for each in _without_route(ledger, position, route)}
+    return {x: state for x, state in states.items() if x not in rerouted or state != "settled"}
+
+
+def _may_be_dropped_for_former_recipient(
     ledger: LedgerQueries, position: Position, route: RouteId
 ) -> bool:
     """Return whether a consumer that was removed, or has lost the route, may lack a message."""

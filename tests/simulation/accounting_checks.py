@@ -200,11 +200,11 @@ class Accounting(Check):
 
 
 class DropsAreRecorded(Check):
-    """The ledger knows which keyed messages a consumer lost, so that their retries get no 200."""
+    """The ledger knows which messages a consumer lost, so that no retry or status reports a success."""
 
     def __init__(self, checks):
         super().__init__(checks)
-        self._expected = {}
+        self._expected, self._dropped_letters = {}, set()
 
     def skipped(self, consumer, position):
         self._expected[consumer.id, position] = not consumer.replay_of
@@ -216,12 +216,16 @@ class DropsAreRecorded(Check):
         if letter.reason != UNCONFIRMED_REASON:
             is_dropped = letter.result in {"purged", "expired"}
             self._expected[letter.consumer, letter.position] = is_dropped
+            if is_dropped:
+                self._dropped_letters.add((letter.consumer, letter.position))
 
     def entry_applied(self, ledger):
         expected, self._expected = self._expected, {}
+        letters, self._dropped_letters = self._dropped_letters, set()
         if ledger.format < DROPPED_MESSAGES_SINCE:
             return
         for (consumer, position), is_dropped in expected.items():
             is_wrong = ledger.dropped.has(consumer, position) != is_dropped
-            if is_wrong and ledger.idempotency.key_id_of(position):
+            is_required = (consumer, position) in letters or ledger.idempotency.key_id_of(position)
+            if is_wrong and is_required:
                 self.fail(f"{position} must have dropped={is_dropped} for consumer {consumer}")

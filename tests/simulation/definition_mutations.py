@@ -620,6 +620,11 @@ DEFINITIONS = (
         "crowd/ledger/ledger.py", "self._record_dropped_letters(deleted)", "pass",
     ),
     Mutation(
+        "dropped: only a keyed purge is recorded", "a purged dead letter does not count as received",
+        "crowd/ledger/ledger.py", "x.position) for x in undelivered)",
+        "x.position) for x in undelivered if self.idempotency.key_id_of(x.position))",
+    ),
+    Mutation(
         "dropped: a skip is not recorded", "a retry of a skipped write gets no 200",
         "crowd/ledger/ledger.py", "self._record_dropped_backlog(consumer, command.through)", "pass",
     ),
@@ -804,8 +809,13 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a majority undoes a missed edit", "only an edit of the same option replaces its value",
-        "crowd/node/undone_commands.py", "_outvoted(config, ledger) | commanded", "commanded",
+        "crowd/node/undone_commands.py", "_outvoted(config, ledger, recorded) | commanded", "commanded",
         test=FOREIGN_TESTS + "outdated_majority_does_not_undo_a_filter_by_editing_another_option",
+    ),
+    Mutation(
+        "revision: any deleted table excuses", "a member that missed an edit does not undo it by a new table",
+        "crowd/node/undone_commands.py", "each.tables.get(label) == digest_table(current)", "label in each.tables",
+        test=FOREIGN_TESTS + "table_that_was_deleted_before_an_edit_does_not_undo_that_edit",
     ),
     Mutation(
         "bypass: an outdated table confirms", "an outdated member renames no subscribed route",

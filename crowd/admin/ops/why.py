@@ -48,7 +48,7 @@ from crowd.ledger.message_status import (
     PerConsumerStatus,
     consumer_status_of,
     has_status,
-    may_be_dropped_for_former_recipient,
+    overall_state,
 )
 from crowd.model.errors import CorruptEntryError, MalformedMessageError
 from crowd.model.message import Position, decode_message
@@ -141,20 +141,18 @@ class MessageDeliveryExplainer:
             route_id = None
         route = None if route_id is None else ledger.route_path(route_id)
         message = None if route is None else self._read_message_for_filter_check(position, route)
-        per_consumer = await self._explain_for_all_consumers(position, message)
+        by_consumer = await self._explain_for_all_consumers(position, message)
+        states = {consumer: each["state"] for consumer, each in by_consumer.items()}
+        per_consumer = sorted(by_consumer.values(), key=lambda x: WORST_FIRST.index(x["state"]))
         if route is None and not per_consumer:
             detail = "this message is no longer pending for any consumer, and has been removed from the log"
             do = "Search the consumers' logs for the message ID, which crowd sends in the `Crowd-Message-Id` header"
             return _not_found_explanation("gone", detail, do)
-        per_consumer.sort(key=lambda each: _RANKS[each["state"]])
         listed = {each["name"] for each in per_consumer}
-        states = [each["state"] for each in per_consumer]
-        if route_id is not None and may_be_dropped_for_former_recipient(ledger, position, route_id):
-            states.append("settled")
         explanation: dict[str, Any] = {
             "id": ledger.ids.id_for_position(position),
             "position": position,
-            "state": min(states, key=_RANKS.__getitem__, default="settled"),
+            "state": overall_state(ledger, position, route_id, states),
             "route": route,
             "accepted": self._describe_message_arrival(position, per_consumer),
             "leader": engine.raft.leader,
@@ -185,10 +183,10 @@ class MessageDeliveryExplainer:
 
     async def _explain_for_all_consumers(
         self, position: Position, message: MessageView | None
-    ) -> list[dict[str, Any]]:
+    ) -> dict[ConsumerId, dict[str, Any]]:
         """Explain a message for each consumer, yielding to the reactor every `TIME_SLICE_S`."""
         ledger, clock = self.engine.ledger, self.clock
-        attempts, found = self.dispatcher.attempts.attempts_for(position), []
+        attempts, found = self.dispatcher.attempts.attempts_for(position), {}
         until_s = clock.seconds() + TIME_SLICE_S
         for consumer in (*ledger.consumers, *ledger.removed_consumers):
             if clock.seconds() > until_s:
@@ -199,7 +197,9 @@ class MessageDeliveryExplainer:
             if has_status(ledger, consumer, position):
                 status = consumer_status_of(ledger, consumer, position)
                 own = attempts.get(consumer, ())
-                found.append(self._explain_for_consumer(consumer, position, status, own, message))
+                found[consumer] = self._explain_for_consumer(
+                    consumer, position, status, own, message
+                )
         return found
 
     def _settings_of(self, name: str) -> ConsumerSettings | None:
@@ -339,9 +339,6 @@ class MessageDeliveryExplainer:
             f"the last {PER_MESSAGE_MAX} failed attempts for each of the last {FAILED_MAX:,} failing messages, and the last "
             f"{DELIVERED_MAX:,} deliveries, since {self.engine.member.node} became leader {since_s:,.0f} s ago"
         )
-
-
-_RANKS: Final = {state: rank for rank, state in enumerate((*WORST_FIRST, "delivered", "filtered"))}
 
 
 def _explain_pause(settings: ConsumerSettings) -> WaitReason:

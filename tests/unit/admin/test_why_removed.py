@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from crowd.admin.ops.final_outcomes import explain_filtering
 from crowd.admin.ops.why import MessageDeliveryExplainer
+from crowd.ledger.message_status import message_status_of
 from crowd.model.command import (
     NO_FILE_HASH,
     ApplyConfig,
@@ -26,9 +27,10 @@ def run(site, *commands):
         site.cluster.run(0.5)
 
 
-def explain(site):
-    dispatcher, found = site.dispatchers[site.cluster.leader], []
-    explainer = MessageDeliveryExplainer(site.cluster.clock, site.leader, dispatcher, None)
+def explain(site, node=None):
+    node, cluster, found = node or site.cluster.leader, site.cluster, []
+    dispatcher = site.dispatchers[node]
+    explainer = MessageDeliveryExplainer(cluster.clock, cluster.engines[node], dispatcher, None)
     explainer.explain_delivery_locally(1).addBoth(found.append)
     return found[0]
 
@@ -104,6 +106,15 @@ def test_consumer_that_lost_the_route_is_listed_or_named(site, edits):
     found = explain(site)
     assert ("audit" in [each["name"] for each in found["consumers"]]) == (edits == 1)
     assert ["routes of audit have changed" in x for x in found["notes"]] == [True] * (edits > 1)
+    assert found["state"] == message_status_of(ledger, 1).state == "delivered"
+
+
+def test_consumer_that_lost_the_route_does_not_change_the_state_on_a_follower(site):
+    ledger = site.post(1, waits=False).leader.ledger
+    audit = ledger.consumers[ledger.consumer_id("audit")].definition
+    run(site, ApplyConfig("a", NO_FILE_HASH, (), (replace(audit, routes=("/other",)),)))
+    follower = next(each for each in site.dispatchers if each != site.cluster.leader)
+    assert explain(site, follower)["state"] == message_status_of(ledger, 1).state == "delivered"
 
 
 def test_paused_void_gets_no_advice_to_simply_resume(site):

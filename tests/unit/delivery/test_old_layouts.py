@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from crowd.cli import main
 from crowd.ledger import route_layouts
-from crowd.model.command import PauseOrResumeConsumer
+from crowd.model.command import PauseOrResumeConsumer, PurgeDeadLetters
 from tests.unit.delivery.rig import stored
 from tests.unit.delivery.test_old_messages import Edited, crm
 from tests.unit.node.test_diverted_routes import replay_all
@@ -47,6 +47,14 @@ class Stored(Edited):
 @each_edit
 def test_replay_repeats_only_what_the_consumer_has_received(old, new):
     Stored(old, "delivered").load(new).assert_hr_needs_force()
+
+
+def test_purged_dead_letter_does_not_count_as_received():
+    stage = Stored(PLAIN + crm(), "dead")
+    stage.cluster.append(PurgeDeadLetters("operator", (1, 2)))
+    stage.state = "delivered"  # so that `send` replays the log
+    assert stage.load(BULK + crm(SPLIT)).send() == []
+    assert (replay_all(stage, force=True), stage.received()) == ("", [1, 2])
 
 
 @each_edit

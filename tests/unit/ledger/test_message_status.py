@@ -177,6 +177,19 @@ def test_backlog_that_a_removal_dropped_is_not_delivered(history, restarts):
     assert found == ["delivered", "settled", "delivered"]
 
 
+@pytest.mark.parametrize("is_purged_first", [False, True])
+def test_purged_dead_letter_of_a_removed_consumer_is_not_delivered(history, is_purged_first):
+    history.apply(UpgradeLogFormat(FORMAT))
+    history.apply(CreateDeadLetters(1, (dead_letter_payload(2),)))
+    for each in (1, 2):
+        history.apply(MarkMessagesDelivered(each, ((1, 11),)))
+    steps = [RemoveConsumer(1, "drop"), PurgeDeadLetters("operator", (1,))]
+    for command in reversed(steps) if is_purged_first else steps:
+        history.apply(command)
+    found = [message_status_of(restored(history.ledger), each).state for each in (1, 2, 3)]
+    assert found == ["delivered", "settled", "delivered"]
+
+
 def test_dropped_backlog_beyond_the_exact_positions_is_still_recorded(history, monkeypatch):
     monkeypatch.setattr("crowd.ledger.ledger.EXACT_POSITIONS_MAX", 3)
     history.apply(MarkMessagesDelivered(2, ((1, 11),)))

@@ -115,8 +115,8 @@ DISASTERS = (
         FIRST_COMMANDS, "        yield AllowCompaction(Index(base.index))\n", "", test=CATCH_UP,
     ),
     Mutation(
-        "restore revives a void", "a void: that no file confirms discards nothing",
+        "restore revives a void", "a restored void: discards nothing",
         "crowd/cli/offline.py", '(each.id, "pause")', '(each.id, "resume")',
-        test="tests/unit/cli/test_restore.py::test_void_that_the_file_does_not_confirm_starts_paused",
+        test="tests/unit/cli/test_restore.py::test_void_starts_paused",
     ),
 )  # fmt: skip

@@ -325,6 +325,11 @@ class LedgerQueries:
         is_doubtful = is_rejected or known.is_filtered or self.has_dropped_messages(consumer)
         return "delivered" if is_own and not is_doubtful else "settled"
 
+    def withheld_file_of(self, node: str) -> bytes | None:
+        """Return the hash of the file that a member runs in place of its logged one, if it announced any."""
+        file_hash, _ = self.withheld_files.by_member.get(node, (None, 0))
+        return None if file_hash == self.config_hash_by_node.get(node) else file_hash
+
     def has_dropped_messages(self, consumer: ConsumerId) -> bool:
         """Return whether any of a consumer's messages was ever skipped, purged or expired."""
         counters = self.dead_letters.consumer_counters(consumer)

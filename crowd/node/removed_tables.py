@@ -22,8 +22,16 @@ WARNINGS_MAX: Final = 5
 
 
 def members_with_table(name: str, ledger: Ledger) -> list[str]:
-    """Return the members whose logged file has a consumer. Below log format 5, no file is logged."""
-    return sorted(x for x, file in ledger.promises.files.items() if name in file.by_consumer)
+    """Return the members whose loaded file has a consumer. Below log format 5, no file is logged."""
+    files = ledger.promises.files
+    return sorted(x for x in files if name in files[_holder_of_loaded_file(x, ledger)].by_consumer)
+
+
+def _holder_of_loaded_file(node: str, ledger: Ledger) -> str:
+    """Return a member that has logged the file which `node` withholds, or else `node` itself."""
+    withheld = ledger.withheld_file_of(node)
+    holders = (x for x, file in ledger.revisions.files.items() if file.file_hash == withheld)
+    return next(holders, node)
 
 
 def removed_consumers_of(node: str, ledger: Ledger) -> dict[str, int]:

@@ -83,7 +83,7 @@ def refusal_warnings(
 def _differing_consumers(ledger: LedgerQueries, node: str, paths: Sequence[str]) -> str:
     """Name the consumers of `paths` for which the member's logged file lacks the definition in force."""
     file = ledger.promises.files.get(node)
-    if file is None or node in ledger.withheld_files.by_member:  # it runs another file
+    if file is None or ledger.withheld_file_of(node):  # it runs another file
         return ""
     mask, logged = ledger.route_bitmask_for_paths(paths), ledger.revisions.digests_of(node)
     names = {name for name, promised in file.by_consumer.items() if promised & mask}

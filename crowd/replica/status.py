@@ -29,6 +29,7 @@ def describe_revisions(ledger: Ledger) -> dict[str, Any] | None:
         "proposed_by": in_force.node,
         "proposed_us": in_force.log_time_us,
         "members": {name: each and each.number for name, each in members.items()},
+        "withheld": [name for name in members if ledger.withheld_file_of(name)],
     }
 
 

@@ -32,6 +32,7 @@ function diskSpace({disk_free_bytes: free, disk_floor_bytes: reserved}) {
 
 /** Describe the revision of a node's configuration file. There is none below log format 5. */
 function revision(name, configuration) {
+  if (configuration?.withheld.includes(name)) return "withheld file";
   const number = configuration?.members[name];
   if (!number) return "–";
   return number === configuration.revision ? `revision ${number}` : `revision ${number} (${configuration.revision} is in force)`;

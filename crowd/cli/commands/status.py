@@ -80,9 +80,7 @@ def format_status(status: JsonObject) -> list[str]:
             node.get("upstream_addresses"), "  upstream "
         )
         if node["name"] == reporter:
-            lines += (
-                _format_members(node) + _format_revisions(node) + format_idempotency_stats(node)
-            )
+            lines += _format_members(node) + format_revisions(node) + format_idempotency_stats(node)
             for consumer in node.get("consumers", []):
                 parts = [
                     f"{key.replace('_', ' ')} {consumer[key]}"
@@ -231,19 +229,22 @@ def _format_members(node: JsonObject) -> list[str]:
     return [f"  members: {', '.join(parts)}"] if parts else []
 
 
-def _format_revisions(node: JsonObject) -> list[str]:
+def format_revisions(node: JsonObject) -> list[str]:
     """Format the configuration revision in force and each member's; empty below log format 5."""
     found = node.get("configuration")
     if not found:
         return []
-    members = ", ".join(
-        f"{name} {number}"
-        if number == found["revision"]
-        else colorize(f"{name} {number or 'unknown'}", SeverityColor.WARNING)
-        for name, number in found["members"].items()
-    )
+    members = ", ".join(_format_member_file(name, found) for name in found["members"])
     origin = f"from {found['proposed_by']} at {format_time(found['proposed_us'])}"
     return [f"  configuration: revision {found['revision']} in force, {origin}; files: {members}"]
+
+
+def _format_member_file(name: str, revisions: JsonObject) -> str:
+    number = revisions["members"][name]
+    text = f"{name} {number or 'unknown'}"
+    if name in revisions.get("withheld", ()):  # up to 0.5.0, a node does not report that
+        return colorize(f"{text} (now runs a withheld file)", SeverityColor.WARNING)
+    return text if number == revisions["revision"] else colorize(text, SeverityColor.WARNING)
 
 
 def format_idempotency_stats(node: JsonObject) -> list[str]:

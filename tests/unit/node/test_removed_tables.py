@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from crowd.cli.commands.status import format_revisions
 from crowd.config.loader import load_file
 from crowd.model.command import FORMAT, PREVIOUS_FORMAT, REVISIONS_SINCE, RemoveConsumer
 from crowd.model.errors import OutcomeUnknownError, RouteNotReplicatedError
@@ -12,9 +13,10 @@ from crowd.model.warning import WarningKind
 from crowd.node.config_warnings import ConfigMonitor
 from crowd.node.file_notes import upgrade_notes
 from crowd.node.removed_tables import WARNINGS_MAX, members_with_table, removed_table_warnings
+from crowd.replica.status import describe_revisions
 from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_kept_keys import check
-from tests.unit.node.test_revisions import post, roll_out, start, submit
+from tests.unit.node.test_revisions import post, replace_disk, roll_out, start, submit
 from tests.unit.node.test_route_edits import keys, route, table
 from tests.unit.node.test_table_terms import is_ready
 
@@ -88,6 +90,18 @@ def test_many_removed_consumers_have_a_bounded_number_of_warnings():
 def test_members_keep_a_table_until_they_reload():
     cluster = roll_out(start(WITH_HR), keys(shop=1, hr=2) + SHARED, "b")
     assert members_with_table("hr", cluster.ledger) == ["a", "c"]
+
+
+def test_canary_that_returns_with_the_old_file_is_not_shown_with_its_lost_one():
+    old = '[[route]]\npath = "/a"\n' + table(name="crm")
+    canary = old.replace('"/a"', '"/b"') + table('routes = ["/b"]', "shop")
+    cluster = roll_out(start(old), canary, "a")
+    assert members_with_table("shop", cluster.ledger) == ["a"]
+    replace_disk(cluster, "a", old).run(20)
+    assert members_with_table("shop", cluster.ledger) == []
+    (line,) = format_revisions({"configuration": describe_revisions(cluster.ledger)})
+    assert line.endswith("files: a 2 (now runs a withheld file), b 1, c 1")
+    assert describe_revisions(cluster.remove("shop").sync().ledger)["withheld"] == []
 
 
 @pytest.mark.parametrize(("new", "notes"), [(keys(shop=1, hr=2) + SHARED, 1), (WITH_HR, 0)])

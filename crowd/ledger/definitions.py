@@ -52,7 +52,7 @@ from crowd.model.definition import (
 from crowd.model.message import ConsumerId, Position, RouteId
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
     from crowd.ledger.position_index import PositionIndex
     from crowd.ledger.snapshot_header import MemberFile, SnapshotHeader
@@ -184,6 +184,20 @@ class RoutesAndConsumers:
             consumer.taken_routes |= taken
             consumer.diverted_routes |= taken if diverts(old, new, is_file=node is not None) else 0
         consumer.redefine(new, log_format)
+
+    def narrowed_on_kept_routes(
+        self, tables: Iterable[ConsumerDefinition]
+    ) -> Iterator[ConsumerDefinition]:
+        """Yield the definitions whose filter `tables` narrow, while a file promises a route that they lack.
+
+        An earlier edit may have taken that route, so the two definitions alone do not show it.
+        """
+        for table in (each for each in tables if each.name in self.consumer_ids):
+            consumer = self.consumers[self.consumer_ids[table.name]]
+            promised = self.promises.promised(table.name) & consumer.route_mask
+            kept = promised & ~self.route_bitmask_for_paths(table.routes)
+            if kept and may_exclude_more(consumer.definition, table):
+                yield consumer.definition
 
     def record_first_former_filters(self) -> None:
         """Protect the routes that are already kept when the log format is raised."""

@@ -8,6 +8,8 @@ received during the rollout and passes the old filter. For example:
     2. b and c still record the producer "shop". Their messages become dead letters.
     3. b and c load the file too. For later messages, only the new filter counts.
 
+From log format 6, that also holds if an earlier edit took a route which a member still promises.
+
 A command that defines the consumer ends the rollout at once. But one that puts a member's table in
 force, as after that member's machine was replaced, begins the rollout of its file.
 """

@@ -395,9 +395,11 @@ class Ledger(LedgerQueries):
             return plan
         layouts = proposal.layouts if isinstance(proposal, ProposeDetailedRevision) else ()
         paths = self.route_layouts.routes_with_other_requirements(layouts, self.members)
-        return self.revisions.with_outgoing_exclusions(
+        plan = self.revisions.with_outgoing_exclusions(
             plan, proposal.message_shape, in_force.consumers, paths
         )
+        kept = self._definitions.narrowed_on_kept_routes(plan.changes.consumers)
+        return plan._replace(outgoing=[*dict.fromkeys((*plan.outgoing, *kept))])
 
     def effects_of_command(self, definition: ConsumerDefinition) -> CommandEffects:
         return effects_of_command(self._definitions, definition, self.format)

@@ -5,7 +5,7 @@ An edit applies on every member at once, but its author saw only the routes and 
     1. The filter of `crm` is narrowed on a and b.
     2. c, which missed that, adds a route. No file says that the filter applies there.
 
-Invariant: such an edit drops messages only on routes that a file with the edit stores. Elsewhere the
+Invariant: such an edit drops messages only on routes that a file with the edit subscribes. Elsewhere the
 member responds 503, unless they become dead letters. That includes every route once no member has the
 filter any more. It also refuses a route or producer that the edit removes or splits, if it also
 removes the exclusion, and no former filter keeps that.
@@ -86,7 +86,11 @@ def _dropping_routes(
     promised = _subscribed(table, config)
     if ledger.conflicts.has_foreign_filter(config.node.name, current, config.message_shape):
         return promised
-    return _unseen(promised, current, ledger) if _is_edit(table, current, ledger) else set()
+    if not _is_edit(table, current, ledger):
+        return set()
+    # A former filter shows that this one was in force before an edit took the route.
+    taken = _unprotected(promised - _subscribed(current, config), current, ledger)
+    return _unseen(promised, current, ledger) | taken
 
 
 def _routes_with_other_requirements(

@@ -794,7 +794,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "conflict: a filter needs no file", "a filter that no member has drops nothing",
-        FOREIGN, "if _is_edit(table, current, ledger) else", "if False else",
+        FOREIGN, "return _unseen(promised, current, ledger) | taken", "return taken",
         test=FOREIGN_TESTS + "filter_that_no_file_has_drops_nothing_until_a_command",
     ),
     Mutation(
@@ -811,6 +811,16 @@ DEFINITIONS = (
         "revision: a majority undoes a missed edit", "only an edit of the same option replaces its value",
         "crowd/node/undone_commands.py", "_outvoted(config, ledger, recorded) | commanded", "commanded",
         test=FOREIGN_TESTS + "outdated_majority_does_not_undo_a_filter_by_editing_another_option",
+    ),
+    Mutation(
+        "rollout: a later filter applies to a kept route", "a filter drops nothing on a route that its file lacks",
+        "crowd/ledger/ledger.py", "(*plan.outgoing, *kept)", "plan.outgoing",
+        profile="file-kept-routes", seeds=60,
+    ),
+    Mutation(
+        "conflict: a later filter applies to a kept route", "in format 5, a member refuses what that filter drops",
+        FOREIGN, "current, ledger) | taken", "current, ledger)",
+        test="tests/unit/node/test_filter_rollouts.py::test_member_refuses_a_kept_route_with_a_later_filter_in_format_5",
     ),
     Mutation(
         "revision: any deleted table excuses", "a member that missed an edit does not undo it by a new table",

@@ -104,6 +104,8 @@ class FilePromises:
         """By position and consumer name: the accepting node's table, unless it was overridden."""
         self._binding_tables = {}
         """By node and consumer name: a table that the last change of the filter did not override."""
+        self._binding_on_taken = {}
+        """By node and consumer name: its table, and those of its routes that the last filter was not written for."""
         self._refusing = {}
         """By node and consumer name: an unfiltered table that a process loaded beside a filter.
 
@@ -167,6 +169,10 @@ class FilePromises:
                 served = {*map(_filter_of, self.served_tables(position, name))}
                 if served != {_filter_of(self._in_force[name])}:
                     self.tables[position, name] = table
+        for name in self.recipients[position]:
+            table, taken = self._binding_on_taken.get((attempt.process.name, name), (None, ()))
+            if path in taken and {*self.served_tables(position, name)} == {table}:
+                self.tables[position, name] = table
         for (_, name), (process, table) in self._refusing.items():
             is_promised = process is attempt.process and name in self.recipients[position]
             if is_promised and not self._serves_a_later_filter(position, name):
@@ -230,6 +236,7 @@ class FilePromises:
         self._unsubscribed |= {(table.name, path) for path in lacking}
         for node, file in self._logged.items():
             self._binding_tables.pop((node, table.name), None)
+            self._binding_on_taken.pop((node, table.name), None)
             own = {each for each in file.consumers if each.name == table.name}
             self._overridden |= own
             self._replaced |= own if ledger.format >= COMMAND_HISTORY_SINCE else set()
@@ -310,6 +317,11 @@ class FilePromises:
             old, self._in_force[new.name] = self._in_force.get(new.name), new
             if old == new:
                 continue
+            for (_, name), (_, taken) in self._binding_on_taken.items():
+                if name == new.name:
+                    taken -= {
+                        *(new.routes or taken)
+                    }  # the route has returned, and so gets this filter
             if old is None or _filter_of(old) != _filter_of(new):
                 for node in self._logged:
                     self._binding_tables.pop((node, new.name), None)
@@ -409,12 +421,16 @@ class FilePromises:
         lacks_catch_all = any(
             _receives_all(each) and _has_filter(in_force[each.name]) for each in command.consumers
         )
-        paths = {each.path for each in command.routes}
-        for node, file in self._logged.items():
+        paths, new = {each.path for each in command.routes}, in_force[old.name] if old else None
+        for node, file in self._logged.items() if old else ():
             has_other_route = any(each.path not in paths for each in file.routes)
             is_dependent = has_other_route or lacks_catch_all
             if node in ledger.members and old in file.consumers and is_dependent:
                 self._binding_tables[node, old.name] = old
+            for own in (x for x in file.consumers if x.name == old.name and node in ledger.members):
+                taken = {*(own.routes or (x.path for x in file.routes))} - {*(new.routes or paths)}
+                if new.routes and own not in self._overridden:
+                    self._binding_on_taken[node, old.name] = own, taken
 
     def _is_outdated(self, old, new, ledger, *, is_edit_of_old):
         """Return whether the operator never wrote `new`, or the cluster could know it was replaced."""

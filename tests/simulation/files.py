@@ -431,6 +431,16 @@ class Files:
         edited = last.with_table(name, routes=(rng.choice(last.stored),), keys=None)
         self._cluster.world.after(0.3, self._load_on, [node], edited)
 
+    def _take_route_then_narrow(self, fault, node, rng):
+        """On one machine, take all routes but one from a consumer. Then give it a filter there."""
+        world, last = self._cluster.world, self.editions[-1]
+        name = rng.choice(list(last.consumers))
+        wide = Edition(self._paths, (), last.consumers).with_table(name, routes=(), keys=None)
+        taken = wide.with_table(name, routes=(rng.choice(self._paths),))
+        self._load_on(self._cluster.present(), wide)
+        world.after(0.3, self._load_on, [node], taken)
+        world.after(0.6, self._load_on, [node], taken.with_table(name, keys=[0]))
+
     def _roll_back_destination(self, fault, node, rng):
         """Give a vendor one route. Then replace the vendor and add a route, and undo that on one machine."""
         world, last, nodes = self._cluster.world, self.editions[-1], self._cluster.present()
@@ -836,6 +846,7 @@ FAULTS = {
     "file-lost-filter": Files._lose_filter_after_command,
     "file-two-filters": Files._narrow_two_filters,
     "file-kept-route": Files._take_route_and_filter,
+    "file-later-filter": Files._take_route_then_narrow,
     "file-renamed-route": Files._rename_route_and_widen,
     "file-destination": Files._roll_back_destination,
     "file-replay": Files._move_during_replay,

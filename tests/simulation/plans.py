@@ -150,6 +150,7 @@ TARGETED_KINDS = (
     "file-shorter-terms",
     "file-lost-terms",
     "file-lost-filter",
+    "file-later-filter",
     "file-two-filters",
     *FILES,
 )
@@ -307,6 +308,9 @@ FAMILIES["file-canaries"] = (
     "cut-off",
     "slow-link",
 )
+FAMILIES["file-kept-routes"] = (
+    "file-later-filter", "file-later-filter", "file-kept-route", "restart", "cut-off", "slow-link",
+)  # fmt: skip
 FAMILIES["file-renames"] = (
     "file-consumer-rename", "file-consumer-rename", "file-consumer-rename", "kill", "restart", "cut-off",
     "slow-link", "consumer-gone", "consumer-pause",
@@ -347,6 +351,7 @@ TARGETED_PROFILES = (
     "file-canaries",
     "file-commands",
     "file-discards",
+    "file-kept-routes",
     "file-renames",
     "file-tenants",
     "file-variables",

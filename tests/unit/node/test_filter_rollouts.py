@@ -21,9 +21,10 @@ from crowd.node.file_notes import upgrade_notes
 from tests.unit.delivery.rig import stored
 from tests.unit.delivery.test_filters import Stage, consumer, crm
 from tests.unit.node.configured_cluster import parse
-from tests.unit.node.test_conflicts import NARROW, WIDE
+from tests.unit.node.test_conflicts import NARROW, WIDE, WITHOUT_SHOP, refused
 from tests.unit.node.test_kept_keys import check
 from tests.unit.node.test_revisions import (
+    BOTH,
     RELOAD,
     RESTART,
     UNSUBSCRIBED,
@@ -110,6 +111,27 @@ def test_old_filter_applies_until_the_last_member_has_the_edit(old, new, load):
     cluster = roll_out(start(old), new, "ab", load)
     assert promised(cluster) == [filter_of(old)]
     assert promised(roll_out(cluster, new, "c", load)) == []
+
+
+@pytest.mark.parametrize("edited", ["a", "ab"])
+@pytest.mark.parametrize("steps", [[], [WITHOUT_SHOP]], ids=["edited", "deleted and added"])
+def test_later_filter_is_not_written_for_a_route_that_a_member_keeps(edited, steps):
+    cluster = start(BOTH)
+    for text in (*steps, UNSUBSCRIBED, NARROW):
+        roll_out(cluster, text, "ab" if steps else edited)
+    assert (promised(cluster), list(refused(cluster, "c"))) == ([NO_FILTER], [])
+    assert promised(roll_out(cluster, NARROW)) == []
+
+
+def test_member_serves_a_kept_route_whose_filter_precedes_the_edit_that_took_it():
+    cluster = roll_out(start(BOTH), NARROW.replace(UNSUBSCRIBED, BOTH), "ab")
+    assert (promised(roll_out(cluster, NARROW, "ab")), list(refused(cluster, "c"))) == ([], [])
+
+
+def test_member_refuses_a_kept_route_with_a_later_filter_in_format_5():
+    cluster = roll_out(start(BOTH, first_format=REVISIONS_SINCE), UNSUBSCRIBED, "ab")
+    assert list(refused(cluster, "c")) == []
+    assert (promised(roll_out(cluster, NARROW, "ab")), list(refused(cluster, "c"))) == ([], ["/b"])
 
 
 def test_old_filter_applies_to_a_message_that_was_queued_during_the_last_reload():

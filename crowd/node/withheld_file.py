@@ -167,7 +167,9 @@ def find_objections(
             frozenset({path}),
         )
     for discard in find_discards(config, ledger, since_logged, now):
-        if discard.letter or not is_meant_for_backlog:
+        # An edit after a restore may be an outdated file. It may omit parts, which can end an exposure.
+        is_meant = is_meant_for_backlog and all(omits_parts([each]) for each in discard.options)
+        if discard.letter or not is_meant:
             yield _discard_objection(discard)
 
 

@@ -232,6 +232,20 @@ def test_edit_between_a_restore_and_the_start_applies_to_the_backlog(has_record)
     assert "has a backlog" in objection(cluster, file('transform.c = "json:/c"'))
 
 
+@SOURCES
+@pytest.mark.parametrize(
+    "edited",
+    [file().partition("url =")[0] + 'url = "void:"\n', file("on_status.success = [409]")],
+    ids=["void", "on_status"],
+)
+def test_edit_between_a_restore_and_the_start_discards_no_whole_message(edited, has_record):
+    cluster = rebuild(with_backlog(start(file())), file(), has_record, edited=edited)
+    assert cluster.ledger.consumers[1].definition == parse(file()).consumers[0]
+    assert "has a backlog" in str(cluster.proposers["a"].objections()[0])
+    assert cluster.proposers["a"].holds_delivery()
+    assert not cluster.apply(edited).sync().proposers["a"].holds_delivery()
+
+
 @pytest.mark.parametrize("is_paused", [False, True])
 @pytest.mark.parametrize("leader_checks", [False, True])
 def test_lagging_member_judges_its_file_by_the_backlog_that_it_missed(is_paused, leader_checks):

@@ -124,10 +124,11 @@ def _undone_restrictions(configuration: Configuration, ledger: Ledger) -> Iterat
     in_force = consumers_in_force(ledger)
     paused = [each.definition.name for each in consumers_to_pause(ledger)]
     for name in paused:
+        skips = decode_consumer(in_force[name]).when_full == "skip"
         yield (
             f"consumer {name} starts paused, because its `void:` would discard every message. If its `url` was "
             f"changed since, repeat that with `crowd consumer apply`. Then run `crowd consumer resume {name}`, "
-            "or remove it; once its backlog is full, producers get 503"
+            f"or remove it; once its backlog is full, {'it skips messages' if skips else 'producers get 503'}"
         )
     for each in configuration.consumers:
         if each.name not in paused and is_void(decode_consumer(in_force.get(each.name, each))):

@@ -113,3 +113,19 @@ def test_removal_shows_no_prompt_that_a_user_cannot_answer(node, script):
     shell = ["/bin/bash", "-c", script, "bash"]
     assert TerminalCommand(node, "consumer", "remove", "upstream", shell=shell).end() == 0
     assert TerminalCommand(node, "consumer", "show", "upstream").end() == 1
+
+
+def test_resuming_void_with_a_backlog_needs_a_confirmation(node, tmp_path):
+    def run(*arguments):
+        return TerminalCommand(node, "consumer", *arguments)
+
+    table = tmp_path / "trash.toml"
+    table.write_text('[[consumer]]\nname = "trash"\nurl = "void:"\n')
+    assert (run("apply", str(table)).end(), run("pause", "trash").end()) == (0, 0)
+    node.post("a")
+    resuming = run("resume", "trash")
+    eventually("the prompt", lambda: "Type yes" in resuming.read())
+    resuming.type(b"\n")
+    assert (resuming.end(), "would discard 1 pending message" in resuming.output) == (1, True)
+    resuming = run("resume", "trash", "--yes")
+    assert (resuming.end(), "now discards 1 pending message" in resuming.output) == (0, True)

@@ -38,6 +38,7 @@ from crowd.cli.terminal import (
     ExitStatus,
     is_interactive,
     print_error,
+    print_line,
     require_confirmation,
 )
 from crowd.model.units import format_count
@@ -69,6 +70,7 @@ def add_arguments(command: CommandParser) -> None:
     pause.set_defaults(action="pause")
     resume = add("resume", "resume delivery to a paused consumer", _run_pause_or_resume, "audit")
     resume.set_defaults(action="resume")
+    resume.add_yes_option()
     retry = add(
         "retry",
         "retry a consumer's failed messages now, and probe it if its circuit breaker is open",
@@ -155,14 +157,19 @@ def _run_pause_or_resume(options: argparse.Namespace) -> ExitStatus:
     poller = ClusterChangePoller(options.wait, options.json)
     endpoints = endpoints_from_options(options)
     before = fetch_consumers(endpoints) if action == "resume" else []
+    paused = (each for each in before if each["name"] == name and each["paused"])
+    discarded = sum(each["backlog"] for each in paused if destination_of(each["url"]) is VOID)
+    loss = f"{format_count(discarded, 'pending message')}, because its `url` is `void:`"
+    if discarded and not (options.yes or options.json) and is_interactive():
+        print_line(f"{name} would discard {loss}. If it needs them, first apply its destination")
+        require_confirmation("Resume it anyway? Type yes: ")
     _change_consumer_and_wait(endpoints, poller, name, action)
     poller.print_result(f"consumer {name} {action}d", action, name=name)
-    for each in (x for x in before if x["name"] == name and x["paused"] and x["backlog"]):
-        if destination_of(each["url"]) is VOID:
-            print_error(
-                f"warning: {name} now discards {format_count(each['backlog'], 'pending message')}, because its `url` is `void:`. "
-                "If it needs them, apply its destination, and run `crowd replay` while they are in the log"
-            )
+    if discarded:
+        print_error(
+            f"warning: {name} now discards {loss}. "
+            "If it needs them, apply its destination, and run `crowd replay` while they are in the log"
+        )
     for replay in (x["name"] for x in before if x.get("replay_of") == name and x["paused"]):
         print_error(
             f"warning: this also resumed the replay {replay}; to keep it paused, run `crowd replay pause {replay}`"

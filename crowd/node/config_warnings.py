@@ -195,7 +195,10 @@ def config_mismatch_warnings(
 ) -> list[ConfigWarning]:
     """Return a warning that groups the members by configuration, or [] if all agree."""
     own_hash = local_config.hash_in_log(ledger.format)
-    hashes = {**ledger.config_hash_by_node, local_config.node.name: own_hash}
+    loaded = {
+        x: ledger.withheld_file_of(x) or each for x, each in ledger.config_hash_by_node.items()
+    }
+    hashes = {**loaded, local_config.node.name: own_hash}
     alike: dict[bytes, list[str]] = {}
     for name, file in sorted(hashes.items()):
         alike.setdefault(file, []).append(name)

@@ -10,7 +10,7 @@ from crowd.model.command import FORMAT, PREVIOUS_FORMAT, REVISIONS_SINCE, Remove
 from crowd.model.errors import OutcomeUnknownError, RouteNotReplicatedError
 from crowd.model.units import format_utc_time
 from crowd.model.warning import WarningKind
-from crowd.node.config_warnings import ConfigMonitor
+from crowd.node.config_warnings import ConfigMonitor, config_mismatch_warnings
 from crowd.node.file_notes import upgrade_notes
 from crowd.node.removed_tables import WARNINGS_MAX, members_with_table, removed_table_warnings
 from crowd.replica.status import describe_revisions
@@ -99,6 +99,7 @@ def test_canary_that_returns_with_the_old_file_is_not_shown_with_its_lost_one():
     assert members_with_table("shop", cluster.ledger) == ["a"]
     replace_disk(cluster, "a", old).run(20)
     assert members_with_table("shop", cluster.ledger) == []
+    assert config_mismatch_warnings(cluster.proposers["b"].configuration, cluster.ledger) == []
     (line,) = format_revisions({"configuration": describe_revisions(cluster.ledger)})
     assert line.endswith("files: a 2 (now runs a withheld file), b 1, c 1")
     assert describe_revisions(cluster.remove("shop").sync().ledger)["withheld"] == []

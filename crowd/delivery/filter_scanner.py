@@ -344,6 +344,12 @@ class FilterScanner:
             return False
         return not self._is_written_for_another_route(position, view)
 
+    def _describe_filter_change(self, position: Position, message: Message) -> str:
+        is_current = self._ledger.consumers[self._consumer].filter_history.at(position) is None
+        if is_current and self._old_filters(position, message):
+            return "had not reached every member when the message was accepted, and "
+        return "changed after the message was accepted, and "
+
     def _parsed(self, earlier: FilterText) -> MessageFilter:
         if earlier not in self._earlier_filters:
             self._earlier_filters[earlier] = earlier.parse()
@@ -413,7 +419,7 @@ class FilterScanner:
             except UnreadableBodyError as error:
                 raise UndeliverableError(f"the filter {error}") from None
             if reason:
-                changed = "" if is_dead_letter else "changed after the message was accepted, and "
+                changed = "" if is_dead_letter else self._describe_filter_change(position, message)
                 raise UndeliverableError(f"the filter {changed}excludes it: {reason}"[:1_000])
         if not is_confirmed and self._is_diverted(position, message):
             raise UndeliverableError(_DIVERTED)

@@ -232,6 +232,7 @@ def test_message_with_the_old_name_of_its_producer_becomes_a_dead_letter():
     names = (b"shop", b"store", b"other")
     stage.accept(*(stored(b"", headers=((PRODUCER_HEADER, name),)) for name in names))
     assert stage.outcomes() == ["dead", "delivered", "filtered"]
+    assert "had not reached every member" in stage.ledger.dead_letters[1].detail
 
 
 def test_excluded_producer_is_not_delivered_under_its_old_name():

@@ -552,6 +552,7 @@ class Ledger(LedgerQueries):
         if isinstance(command, RemoveDeliveredDeadLetters):
             delivered = self.dead_letters.remove_delivered(command.consumer, command.letters)
             self.missed.on_final(self, [each.position for each in delivered])
+            self._record_dropped_letters(self._sent_elsewhere(delivered, command.consumer))
             return
         is_expired: ExpiryCheck = self.is_past_own_max_age
         if self.format >= UNCONFIRMED_SINCE:
@@ -563,6 +564,16 @@ class Ledger(LedgerQueries):
             deleted = self.dead_letters.purge(command.letters)
         self.missed.on_dead_letters_deleted(self, deleted)
         self._record_dropped_letters(deleted)
+
+    def _sent_elsewhere(
+        self, delivered: Sequence[DeadLetterEntry], recipient: ConsumerId
+    ) -> list[DeadLetterEntry]:
+        """Return those that their own consumer's destination lacks. A removed one has handed them on."""
+        owners = {each.consumer for each in delivered} & self.consumers.keys() - {recipient}
+        if (target := self.consumers.get(recipient)) is not None:
+            tables = {each: self.consumers[each].definition for each in owners}
+            owners = {x for x in owners if adds_destination(tables[x], target.definition)}
+        return [each for each in delivered if each.consumer in owners]
 
     def _refuses_removal(self, consumer: Consumer, command: RemoveConsumer) -> bool:
         if command.backlog == "refuse" and consumer.backlog:

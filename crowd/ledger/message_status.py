@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 
+from crowd.config.replays import NAME_INFIX
+
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
@@ -91,8 +93,9 @@ def _may_be_dropped_for_former_recipient(
     ledger: LedgerQueries, position: Position, route: RouteId
 ) -> bool:
     """Return whether a consumer that was removed, or has lost the route, may lack a message."""
-    if not ledger.dropped.consumers_with(position) <= ledger.consumers.keys():
-        return True
+    removed = ledger.dropped.consumers_with(position) - ledger.consumers.keys()
+    if not all(x and NAME_INFIX in x.name for x in map(ledger.removed_consumers.get, removed)):
+        return True  # a replay only repeats, so its loss does not count
     return any(
         each.may_be_recipient_of(position) and ledger.has_dropped_messages(each.id)
         for each in _without_route(ledger, position, route)

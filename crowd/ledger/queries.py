@@ -292,6 +292,7 @@ class LedgerQueries:
         dead letter nor ``filtered`` is ``delivered``, or just ``settled`` if that is uncertain:
 
         - the consumer has skipped messages, or has had dead letters purged or expired;
+        - its dead letter was delivered to another destination;
         - the consumer is a replay with a text filter;
         - the message is older than the filtered positions that the ledger still has;
         - the message was compacted, is not the consumer's, or predates its known subscriptions;
@@ -322,7 +323,8 @@ class LedgerQueries:
             is_own = position > known_after and known.is_recipient_of(position)
         except LookupError:
             return "settled"
-        is_doubtful = is_rejected or known.is_filtered or self.has_dropped_messages(consumer)
+        may_lack = self.has_dropped_messages(consumer) or self.dropped.has(consumer, position)
+        is_doubtful = is_rejected or known.is_filtered or may_lack
         return "delivered" if is_own and not is_doubtful else "settled"
 
     def withheld_file_of(self, node: str) -> bytes | None:

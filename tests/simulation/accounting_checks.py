@@ -214,10 +214,16 @@ class DropsAreRecorded(Check):
 
     def letter_removed(self, letter):
         if letter.reason != UNCONFIRMED_REASON:
-            is_dropped = letter.result in {"purged", "expired"}
+            is_dropped = letter.result in {"purged", "expired"} or self._went_elsewhere(letter)
             self._expected[letter.consumer, letter.position] = is_dropped
             if is_dropped:
                 self._dropped_letters.add((letter.consumer, letter.position))
+
+    def _went_elsewhere(self, letter):
+        owner, target = map(self.truth.model.consumers.get, (letter.consumer, letter.target))
+        if letter.result != "delivered" or owner is None:
+            return False
+        return target is None or owner.definition.url != target.definition.url
 
     def entry_applied(self, ledger):
         expected, self._expected = self._expected, {}

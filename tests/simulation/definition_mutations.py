@@ -625,6 +625,15 @@ DEFINITIONS = (
         "x.position) for x in undelivered if self.idempotency.key_id_of(x.position))",
     ),
     Mutation(
+        "dropped: another destination counts", "a dead letter that went elsewhere does not count as received",
+        "crowd/ledger/ledger.py", "self._sent_elsewhere(delivered, command.consumer)", "()",
+    ),
+    Mutation(
+        "restore: an edit discards the backlog", "an outdated file at the first start discards no message",
+        "crowd/node/withheld_file.py", "all(omits_parts([each]) for each in discard.options)", "True",
+        test="tests/unit/node/test_discarded_backlogs.py::test_edit_between_a_restore_and_the_start_discards_no_whole_message",
+    ),
+    Mutation(
         "dropped: a skip is not recorded", "a retry of a skipped write gets no 200",
         "crowd/ledger/ledger.py", "self._record_dropped_backlog(consumer, command.through)", "pass",
     ),

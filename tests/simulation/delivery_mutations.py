@@ -1071,7 +1071,7 @@ DELIVERY = (
     Mutation(
         "report a skipped message as delivered", "a status claims no more than the ledger knows",
         "crowd/ledger/queries.py",
-        "known.is_filtered or self.has_dropped_messages(consumer)", "False",
+        "known.is_filtered or may_lack", "False",
         profile="waiting",
     ),
     Mutation(

@@ -61,7 +61,7 @@ def explain_settlement(
         do = "No action is needed. The client can resend the request with the same idempotency key"
         return WaitReason("rejected", why, do)
     if state == "settled":
-        detail = f"no longer pending for {name}: it was delivered, skipped, purged or filtered (crowd does not record which)"
+        detail = f"no longer pending for {name}: it was delivered, skipped, purged or filtered, or replayed to another consumer (crowd does not record which)"
         return WaitReason("settled", detail, advice)
     return None
 

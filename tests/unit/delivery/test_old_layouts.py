@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from crowd.cli import main
 from crowd.ledger import route_layouts
-from crowd.model.command import PauseOrResumeConsumer, PurgeDeadLetters
+from crowd.ledger.message_status import message_status_of
+from crowd.model.command import PauseOrResumeConsumer, PurgeDeadLetters, ReplayDeadLetters
 from tests.unit.delivery.rig import stored
 from tests.unit.delivery.test_old_messages import Edited, crm
 from tests.unit.node.test_diverted_routes import replay_all
@@ -55,6 +56,18 @@ def test_purged_dead_letter_does_not_count_as_received():
     stage.state = "delivered"  # so that `send` replays the log
     assert stage.load(BULK + crm(SPLIT)).send() == []
     assert (replay_all(stage, force=True), stage.received()) == ("", [1, 2])
+
+
+@pytest.mark.parametrize(("host", "repeated"), [("audit", []), ("crm", [1, 2])])
+def test_dead_letter_that_went_to_another_destination_does_not_count_as_received(host, repeated):
+    other = crm('routes = ["/o"]', host, "audit") + '[[route]]\npath = "/o"\n'
+    stage = Stored(PLAIN + crm() + other, "dead")
+    stage.cluster.append(ReplayDeadLetters(2, (1, 2)))
+    stage.node.pass_s(5)
+    assert sorted(stage.positions("audit")) == [1, 2]
+    assert message_status_of(stage.ledger, 1).state == ("delivered" if repeated else "settled")
+    stage.state = "delivered"  # so that `send` replays the log
+    assert stage.load(BULK + crm(SPLIT) + other).send() == repeated
 
 
 @each_edit

@@ -7,14 +7,17 @@ import pytest
 
 from crowd.config.replays import build_replay_consumer
 from crowd.ledger import Ledger
+from crowd.ledger.message_status import message_status_of
 from crowd.model.command import (
     AllowCompaction,
+    CreateDeadLetters,
     EraseMessages,
     PauseOrResumeConsumer,
+    PurgeDeadLetters,
     RemoveConsumer,
     UpgradeLogFormat,
 )
-from tests.unit.ledger.history import History, consumer, route
+from tests.unit.ledger.history import History, consumer, dead_letter_payload, route
 
 CRM = consumer("crm", "/x", from_="beginning")
 
@@ -36,6 +39,15 @@ def history():
 def begin(history, first, last, *, routes=("/x",), of=CRM, name="crm.replay-1"):
     history.define(build_replay_consumer(of, name, routes, "50/s", first, last))
     return history.ledger.consumers[history.ledger.consumer_id(name)]
+
+
+def test_purged_dead_letter_of_an_ended_replay_leaves_the_message_delivered(history):
+    replay = begin(history, 3, 3)
+    history.apply(CreateDeadLetters(replay.id, (dead_letter_payload(3),)))
+    history.apply(RemoveConsumer(replay.id, "drop"))
+    history.apply(PurgeDeadLetters("operator", (1,)))
+    assert history.ledger.dropped.has(replay.id, 3)
+    assert message_status_of(history.ledger, 3).state == "delivered"
 
 
 def test_replay_covers_only_its_range(history):

@@ -149,8 +149,12 @@ def test_withheld_edit_can_be_withdrawn_by_a_reload(has_record):
 
 
 @pytest.mark.parametrize("data_has_void", [False, True])
-def test_restore_judges_void_by_the_definition_in_force(data_has_void):
+@pytest.mark.parametrize(
+    ("log_format", "warning"),
+    [(REVISIONS_SINCE, "shop discards its messages"), (FORMAT, "shop starts paused")],
+)
+def test_restore_judges_void_by_the_definition_in_force(data_has_void, log_format, warning):
     void, lines = COMMANDS["void"][0], []
     data, file = (void, BOTH) if data_has_void else (BOTH, void)
-    report_definitions(parse(file), start(data).ledger, lines.append)
-    assert any("shop discards its messages" in x for x in lines) == data_has_void
+    report_definitions(parse(file), start(data, first_format=log_format).ledger, lines.append)
+    assert any(warning in x for x in lines) == data_has_void

@@ -134,7 +134,7 @@ def bootstrap_cluster_with_new_id(
     The new cluster drops whatever the `audit` found unreadable.
     """
     tag = secrets.token_hex(4)
-    paused = consumers_to_pause(state.ledger)
+    paused = consumers_to_pause(configuration, state.ledger)
     commands = chain(
         (PauseOrResumeConsumer(each.id, "pause") for each in paused),
         plan_first_commands(node, state.ledger, audit),

@@ -16,6 +16,7 @@ from crowd.config.options import CONSUMER
 from crowd.config.replays import original_name
 from crowd.ledger.conflicts import undelivered_paths
 from crowd.ledger.revisions import consumer_label
+from crowd.ledger.table_changes import discarding_options, unsafe_options, unsafe_selections
 from crowd.model.command import COMMAND_HISTORY_SINCE, REVISIONS_SINCE
 from crowd.model.units import format_count
 from crowd.node.bypassed_consumers import bypassed_tables, bypasses_after_restore
@@ -107,22 +108,27 @@ def _report_bypasses(
     return list(by_consumer)
 
 
-def consumers_to_pause(ledger: Ledger) -> list[Consumer]:
+def consumers_to_pause(configuration: Configuration, ledger: Ledger) -> list[Consumer]:
     """Return the ``void:`` consumers. The data may lack a later command that gave them a destination.
 
-    No file can rule that out, and the nodes may start with another one. Data in an older format is
-    restored unchanged, as its release does.
+    No file can rule that out, and the nodes may start with another one. A survivor's edited file may
+    be outdated too. Data in an older format is restored unchanged, as its release does.
     """
     if ledger.format < COMMAND_HISTORY_SINCE:
         return []
-    return [each for each in ledger.non_replay_consumers() if is_void(each.settings)]
+    at_startup = _definitions_at_startup(configuration, ledger)
+    return [
+        each
+        for each in ledger.non_replay_consumers()
+        if is_void(each.settings) or is_void(decode_consumer(at_startup[each.definition.name]))
+    ]
 
 
 def _undone_restrictions(configuration: Configuration, ledger: Ledger) -> Iterator[str]:
     """Warn of who may get access again: a consumer that was removed, or a producer."""
     listed = {each.name for each in configuration.consumers}
     in_force = consumers_in_force(ledger)
-    paused = [each.definition.name for each in consumers_to_pause(ledger)]
+    paused = [each.definition.name for each in consumers_to_pause(configuration, ledger)]
     for name in paused:
         skips = decode_consumer(in_force[name]).when_full == "skip"
         yield (
@@ -199,6 +205,8 @@ def report_definitions(
     differences = dict(_describe_differences(configuration, at_startup))
     for name, difference in differences.items():
         report(f"WARNING: consumer {name} {difference}.")
+    for warning in _edits_at_startup(ledger, at_startup):
+        report(f"WARNING: {warning}.")
     for name, uses in configuration.consumer_variables:
         if name in differences and (unset := sorted({x.name for x in uses if not x.has_value})):
             report(
@@ -246,7 +254,7 @@ def report_definitions(
         "differing_consumers": list(differences),
         "bypassed_consumers": _report_bypasses(configuration, ledger, report),
         "expired_letters": dict(expired),
-        "paused_consumers": [x.definition.name for x in consumers_to_pause(ledger)],
+        "paused_consumers": [x.definition.name for x in consumers_to_pause(configuration, ledger)],
     }
 
 
@@ -273,8 +281,29 @@ def _describe_differences(
     for table in configuration.consumers:
         if table.name not in definitions:
             yield table.name, "is in the file, but was removed from the cluster"
-        elif changes := changed_options(CONSUMER, definitions[table.name], table):
-            yield table.name, f"differs; the file would change {', '.join(map(str, changes))}"
+        elif changes := _describe_changes(definitions[table.name], table):
+            yield table.name, f"differs; the file would change {changes}"
+
+
+def _edits_at_startup(
+    ledger: Ledger, at_startup: Mapping[str, ConsumerDefinition]
+) -> Iterator[str]:
+    """Warn of the tables that differ from the file with which a survivor last ran, and so apply."""
+    for name, current in consumers_in_force(ledger).items():
+        table = at_startup[name]
+        if unsafe_options(current, table) or unsafe_selections(current, table):
+            yield (
+                f"the table of consumer {name} was edited since this node last ran, and will change "
+                f"{_describe_changes(current, table)}. It applies at the start, also to stored messages. "
+                "If the file is outdated, use the current one"
+            )
+
+
+def _describe_changes(current: ConsumerDefinition, table: ConsumerDefinition) -> str:
+    changes = ", ".join(map(str, changed_options(CONSUMER, current, table)))
+    return changes + (
+        ", which can discard accepted messages" if discarding_options(current, table) else ""
+    )
 
 
 def _count_expired_dead_letters(

@@ -25,6 +25,7 @@ from crowd.node.missed_routes import (
 )
 from crowd.node.outdated_renames import find_outdated_renames
 from crowd.node.partial_rollbacks import OUTSIDE_TABLE_REMEDY, find_partial_rollbacks
+from crowd.node.previous_file import awaits_first_file
 from crowd.node.relaxing_edits import (
     RELAXATION_REMEDY,
     find_relaxing_edits,
@@ -170,7 +171,7 @@ def find_objections(
         # An edit after a restore may be an outdated file. It may omit parts, which can end an exposure.
         is_meant = is_meant_for_backlog and all(omits_parts([each]) for each in discard.options)
         if discard.letter or not is_meant:
-            yield _discard_objection(discard)
+            yield _discard_objection(discard, is_delivering=not awaits_first_file(ledger))
 
 
 def _rename_objections(
@@ -245,7 +246,7 @@ def _outdated_selection_objection(selection: OutdatedSelection) -> Objection:
     )
 
 
-def _discard_objection(discard: Discard) -> Objection:
+def _discard_objection(discard: Discard, *, is_delivering: bool) -> Objection:
     name, keys = discard.consumer, ", ".join(discard.options)
     command = "If the change is meant for them, run `crowd consumer apply` with the table, and then load the file"
     if "forward_headers" in discard.options:
@@ -264,9 +265,14 @@ def _discard_objection(discard: Discard) -> Objection:
             f"deliver or purge them first; `crowd dlq` selects them with --state {state}. {command}",
             awaited_letter=discard.letter,
         )
+    remedy = (
+        "wait until they are delivered"
+        if is_delivering
+        else "restore the previous table, and reload"
+    )
     return Objection(
         f"consumer {name} has a backlog, and its new {keys} could discard those messages or parts of them",
-        f"wait until they are delivered. {command}",
+        f"{remedy}. {command}",
         awaited={name: discard.position},
     )
 

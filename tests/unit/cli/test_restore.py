@@ -320,6 +320,18 @@ def test_void_starts_paused(tmp_path, capsys, url, is_in_file, log_format, is_pa
     assert ledger.format == log_format
 
 
+@pytest.mark.parametrize("url", ["void:", "http://staging"])
+def test_recovery_names_an_edit_that_applies_at_the_start(tmp_path, capsys, url):
+    restore_shop(tmp_path, capsys, shop(), UpgradeLogFormat(6))
+    file = tmp_path / "a.toml"
+    file.write_text(shop().replace(from_text(shop(), "old.toml").consumers[0].url, url))
+    assert main(["recover", "--show", "--json", str(file)]) == 0
+    summary, output = capsys.readouterr()
+    assert "shop was edited since this node last ran, and will change url" in output
+    assert ("can discard accepted messages" in output) == (url == "void:")
+    assert json.loads(summary)["paused_consumers"] == ["shop"] * (url == "void:")
+
+
 def test_removed_consumer_is_reported_with_its_expired_dead_letters(tmp_path, capsys):
     _, output = restore_shop(tmp_path, capsys, shop(), RemoveConsumer(1, "drop"))
     assert "consumer shop is in the file, but was removed from the cluster" in output

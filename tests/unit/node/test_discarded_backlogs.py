@@ -241,7 +241,9 @@ def test_edit_between_a_restore_and_the_start_applies_to_the_backlog(has_record)
 def test_edit_between_a_restore_and_the_start_discards_no_whole_message(edited, has_record):
     cluster = rebuild(with_backlog(start(file())), file(), has_record, edited=edited)
     assert cluster.ledger.consumers[1].definition == parse(file()).consumers[0]
-    assert "has a backlog" in str(cluster.proposers["a"].objections()[0])
+    found = cluster.proposers["a"].objections()[0]
+    assert "has a backlog" in found.cause
+    assert found.remedy.startswith("restore the previous table")
     assert cluster.proposers["a"].holds_delivery()
     assert not cluster.apply(edited).sync().proposers["a"].holds_delivery()
 

@@ -66,7 +66,7 @@ def adds_destination(current: ConsumerDefinition, table: ConsumerDefinition) -> 
 def diverts(old: ConsumerDefinition, new: ConsumerDefinition, *, is_file: bool) -> bool:
     """Return whether the routes that a change takes are diverted. A command confirms other fields."""
     is_limited = any(stored_json(old, x) != stored_json(new, x) for x in _LIMITING_OPTIONS)
-    return adds_destination(old, new) or (is_file and (is_limited or _may_reveal_more(old, new)))
+    return adds_destination(old, new) or (is_file and (is_limited or may_reveal_more(old, new)))
 
 
 def routes_diverted_by(
@@ -108,7 +108,7 @@ def routes_taken_by(
 def restrict_dead_letters(state: _Log, consumer: Consumer, old: ConsumerDefinition) -> None:
     """Keep the dead letters of its taken routes from following a consumer or replay that was `old`."""
     taken_routes = consumer.taken_routes
-    if (taken_routes or consumer.diverted_routes) and _may_reveal_more(old, consumer.definition):
+    if (taken_routes or consumer.diverted_routes) and may_reveal_more(old, consumer.definition):
         if state.has_dead_letters_for(consumer):
             # While a route has a backlog, only a command that confirms the change can make it.
             routes = (1 << x for x in range(taken_routes.bit_length()) if taken_routes >> x & 1)
@@ -133,7 +133,7 @@ def record_destination(
     new = consumer.definition
     if old is not None and _may_rely_on_checks(old, new):
         consumer.redefined_at = state.applied_index
-    moves, previous = old is None or _may_reveal_more(old, new), consumer.destination
+    moves, previous = old is None or may_reveal_more(old, new), consumer.destination
     if moves or (old and _gains_wide_route(old, new)):
         consumer.redefined_at = state.applied_index
         is_command, files = source.file_hash == NO_FILE_HASH, state.promises.files
@@ -174,7 +174,7 @@ def _gains_wide_route(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
     return bool(old.routes) and (not new.routes or any("<" in each for each in gained))
 
 
-def _may_reveal_more(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
+def may_reveal_more(old: ConsumerDefinition, new: ConsumerDefinition) -> bool:
     if old == new:
         return False
     limits = (key for key in _LIMITING_OPTIONS if stored_json(old, key))

@@ -11,16 +11,21 @@ replicated, and lasts only until the ledger is restored from a checkpoint.
 
 from __future__ import annotations
 
+from functools import cache
 from typing import TYPE_CHECKING, Final
 
+from crowd.config.destinations import is_void
 from crowd.config.replays import NAME_INFIX
+from crowd.ledger.diverted_routes import adds_destination, may_reveal_more
 from crowd.ledger.ranges import RangeSet
 from crowd.ledger.snapshot_header import SnapshotFields, decode_ranges, require_consistent_snapshot
 from crowd.model.command import DROPPED_MESSAGES_SINCE
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
+    from crowd.ledger.consumers import Consumer
+    from crowd.ledger.dead_letters import DeadLetterEntry
     from crowd.ledger.snapshot_header import RemovedConsumer, SnapshotHeader
     from crowd.model.message import ConsumerId
 
@@ -90,6 +95,24 @@ class DroppedMessages:
             not any(each.values_after(last, 1) for each in sets),
             part=part,
         )
+
+
+def sent_elsewhere(
+    delivered: Sequence[DeadLetterEntry], consumers: Mapping[ConsumerId, Consumer]
+) -> list[DeadLetterEntry]:
+    """Return the dead letters that ``dlq replay --to`` delivered, and that their own destination lacks."""
+
+    @cache
+    def is_elsewhere(owner_id: ConsumerId, target_id: ConsumerId) -> bool:
+        owner, target = consumers.get(owner_id), consumers.get(target_id)
+        if owner is None:  # this hands a removed consumer's messages to its successor
+            return target is not None and is_void(target.settings)
+        if target is None:
+            return True
+        own, other = owner.definition, target.definition
+        return adds_destination(own, other) or may_reveal_more(other, own)
+
+    return [x for x in delivered if x.target != x.consumer and is_elsewhere(x.consumer, x.target)]
 
 
 def _limit(record: Mapping[ConsumerId, RangeSet]) -> None:

@@ -33,7 +33,7 @@ from crowd.ledger.diverted_routes import (
     restrict_dead_letters,
     routes_diverted_by,
 )
-from crowd.ledger.dropped_messages import EXACT_POSITIONS_MAX
+from crowd.ledger.dropped_messages import EXACT_POSITIONS_MAX, sent_elsewhere
 from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.members import MembershipChange
 from crowd.ledger.queries import LedgerQueries
@@ -552,7 +552,7 @@ class Ledger(LedgerQueries):
         if isinstance(command, RemoveDeliveredDeadLetters):
             delivered = self.dead_letters.remove_delivered(command.consumer, command.letters)
             self.missed.on_final(self, [each.position for each in delivered])
-            self._record_dropped_letters(self._sent_elsewhere(delivered, command.consumer))
+            self._record_dropped_letters(sent_elsewhere(delivered, self.consumers))
             return
         is_expired: ExpiryCheck = self.is_past_own_max_age
         if self.format >= UNCONFIRMED_SINCE:
@@ -564,16 +564,6 @@ class Ledger(LedgerQueries):
             deleted = self.dead_letters.purge(command.letters)
         self.missed.on_dead_letters_deleted(self, deleted)
         self._record_dropped_letters(deleted)
-
-    def _sent_elsewhere(
-        self, delivered: Sequence[DeadLetterEntry], recipient: ConsumerId
-    ) -> list[DeadLetterEntry]:
-        """Return those that their own consumer's destination lacks. A removed one has handed them on."""
-        owners = {each.consumer for each in delivered} & self.consumers.keys() - {recipient}
-        if (target := self.consumers.get(recipient)) is not None:
-            tables = {each: self.consumers[each].definition for each in owners}
-            owners = {x for x in owners if adds_destination(tables[x], target.definition)}
-        return [each for each in delivered if each.consumer in owners]
 
     def _refuses_removal(self, consumer: Consumer, command: RemoveConsumer) -> bool:
         if command.backlog == "refuse" and consumer.backlog:

@@ -177,7 +177,8 @@ def _consumer_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
     if _deletes_a_consumer(old, new):
         yield (
             "this file deletes a consumer; reload every node before `crowd consumer remove`, which otherwise "
-            "asks for a confirmation on a terminal; --yes skips that"
+            "asks for a confirmation on a terminal; --yes skips that. Remove it before `crowd dlq replay --to` "
+            "another destination, or those messages count as `settled`, and waiting clients' retries get 504"
         )
 
 

@@ -221,9 +221,9 @@ class DropsAreRecorded(Check):
 
     def _went_elsewhere(self, letter):
         owner, target = map(self.truth.model.consumers.get, (letter.consumer, letter.target))
-        if letter.result != "delivered" or owner is None:
+        if letter.result != "delivered" or owner is None or owner.gone:
             return False
-        return target is None or owner.definition.url != target.definition.url
+        return target.gone or owner.definition.url != target.definition.url
 
     def entry_applied(self, ledger):
         expected, self._expected = self._expected, {}

@@ -626,7 +626,12 @@ DEFINITIONS = (
     ),
     Mutation(
         "dropped: another destination counts", "a dead letter that went elsewhere does not count as received",
-        "crowd/ledger/ledger.py", "self._sent_elsewhere(delivered, command.consumer)", "()",
+        "crowd/ledger/ledger.py", "sent_elsewhere(delivered, self.consumers)", "()",
+    ),
+    Mutation(
+        "dropped: a part counts as the whole", "a dead letter that went elsewhere does not count as received",
+        "crowd/ledger/dropped_messages.py", " or may_reveal_more(other, own)", "",
+        test="tests/unit/delivery/test_old_layouts.py::test_dead_letter_that_went_elsewhere_does_not_count_as_received",
     ),
     Mutation(
         "restore: an edit discards the backlog", "an outdated file at the first start discards no message",

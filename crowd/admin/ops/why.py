@@ -246,9 +246,11 @@ class MessageDeliveryExplainer:
             )
             for each in attempts
         ]
+        is_dropped = status.state == "settled" and ledger.dropped.has(consumer, position)
+        went_elsewhere = is_dropped and attempts and attempts[-1].replayed_to
         return {
             "name": status.name,
-            "state": state,
+            "state": status.state if went_elsewhere else state,
             "reason": reason.kind,
             "why": reason.why,
             "do": reason.do,

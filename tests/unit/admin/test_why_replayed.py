@@ -15,6 +15,7 @@ from crowd.model.command import (
     ApplyConfig,
     PauseOrResumeConsumer,
     RemoveConsumer,
+    RemoveDeliveredDeadLetters,
     ReplayDeadLetters,
 )
 from tests.unit.delivery.rig import stored
@@ -40,7 +41,21 @@ def explain_after(site, *commands, position=1):
 
 def test_delivery_names_the_consumer_that_has_the_message(site):
     replay = ReplayDeadLetters(site.leader.ledger.consumer_id("audit"), (1,))
-    assert explain_after(site, replay)["why"].startswith("delivered to audit")
+    found = explain_after(site, replay)
+    assert (found["state"], found["why"].startswith("delivered to audit")) == ("settled", True)
+
+
+@pytest.mark.parametrize(("url", "is_dropped"), [("void:", True), ("http://api-2", False)])
+def test_removed_consumers_dead_letter_is_handed_on_except_to_void(site, url, is_dropped):
+    ledger = site.leader.ledger
+    api, table = ledger.consumer_id("api"), f'[[consumer]]\nname = "new"\nurl = "{url}"'
+    added = ApplyConfig("a", NO_FILE_HASH, (), from_text(table, "new.toml").consumers)
+    explain_after(site, added, RemoveConsumer(api, "refuse"))
+    assert site.leader.try_propose(ReplayDeadLetters(ledger.consumer_id("new"), (1,)))
+    site.cluster.run(1)
+    assert site.leader.try_propose(RemoveDeliveredDeadLetters(ledger.consumer_id("new"), (1,)))
+    site.cluster.run(1)
+    assert (1 in ledger.dead_letters, ledger.dropped.has(api, 1)) == (False, is_dropped)
 
 
 def test_removed_consumers_message_is_not_dead_during_its_replay(site):

@@ -58,9 +58,12 @@ def test_purged_dead_letter_does_not_count_as_received():
     assert (replay_all(stage, force=True), stage.received()) == ("", [1, 2])
 
 
-@pytest.mark.parametrize(("host", "repeated"), [("audit", []), ("crm", [1, 2])])
-def test_dead_letter_that_went_to_another_destination_does_not_count_as_received(host, repeated):
-    other = crm('routes = ["/o"]', host, "audit") + '[[route]]\npath = "/o"\n'
+@pytest.mark.parametrize(
+    ("host", "options", "repeated"),
+    [("audit", "", []), ("crm", 'transform.n = "json:/e/0/org"', []), ("crm", "", [1, 2])],
+)
+def test_dead_letter_that_went_elsewhere_does_not_count_as_received(host, options, repeated):
+    other = crm(f'routes = ["/o"]\n{options}', host, "audit") + '[[route]]\npath = "/o"\n'
     stage = Stored(PLAIN + crm() + other, "dead")
     stage.cluster.append(ReplayDeadLetters(2, (1, 2)))
     stage.node.pass_s(5)

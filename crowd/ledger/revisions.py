@@ -206,6 +206,9 @@ class RevisionTable:
             and not self.version_number(digests[label])
             and _may_divert_messages(in_force[label], tables[label])
         }
+        if not edits.has_baseline:
+            # A reload before a disk's first revision may precede the command that replaced its table.
+            withheld |= {x for x in replacing if digests[x] in self.commands.replaced}
         applied = [
             label
             for label in proposed

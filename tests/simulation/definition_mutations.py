@@ -837,6 +837,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_filter_rollouts.py::test_member_refuses_a_kept_route_with_a_later_filter_in_format_5",
     ),
     Mutation(
+        "revision: a new disk's reload undoes a command", "a table that a command replaced does not return from a new disk",
+        REVISIONS, "if digests[x] in self.commands.replaced}", "if False}",
+        test="tests/unit/node/test_abandoned_edits.py::test_reload_before_a_new_disk_joins_does_not_undo_a_command",
+    ),
+    Mutation(
         "revision: any deleted table excuses", "a member that missed an edit does not undo it by a new table",
         "crowd/node/undone_commands.py", "each.tables.get(label) == digest_table(current)", "label in each.tables",
         test=FOREIGN_TESTS + "table_that_was_deleted_before_an_edit_does_not_undo_that_edit",

@@ -18,7 +18,14 @@ from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_conflicts import FORMATS, NARROW, WIDE, keys, refused
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_former_filters import restored
-from tests.unit.node.test_revisions import RESTART, numbers, replace_disk, roll_out, start
+from tests.unit.node.test_revisions import (
+    RESTART,
+    UNSUBSCRIBED,
+    numbers,
+    replace_disk,
+    roll_out,
+    start,
+)
 
 
 def is_in_force(cluster, text):
@@ -52,6 +59,18 @@ def test_new_disk_does_not_undo_another_filter_without_revisions():
 def test_new_disk_does_not_undo_a_command(applied):
     cluster = roll_out(start(WIDE), NARROW, "c").apply(applied)
     assert is_in_force(replace_disk(cluster, "c", WIDE).sync(), applied)
+
+
+def test_reload_before_a_new_disk_joins_does_not_undo_a_command():
+    second, commanded = (UNSUBSCRIBED.replace("//shop", f"//{x}") for x in ("second", "third"))
+    cluster = start(UNSUBSCRIBED)
+    cluster.crash("c")
+    roll_out(cluster, second, "ab").apply(commanded)
+    roll_out(cluster, UNSUBSCRIBED, "a", RESTART)
+    roll_out(cluster, commanded, "a")
+    cluster.wipe("c")
+    cluster.start("c").reload("c", second).run(20)
+    assert is_in_force(cluster, commanded)
 
 
 @FORMATS

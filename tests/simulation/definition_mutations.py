@@ -627,6 +627,7 @@ DEFINITIONS = (
     Mutation(
         "dropped: another destination counts", "a dead letter that went elsewhere does not count as received",
         "crowd/ledger/ledger.py", "sent_elsewhere(delivered, self.consumers)", "()",
+        test="tests/unit/delivery/test_old_layouts.py::test_dead_letter_that_went_elsewhere_does_not_count_as_received",
     ),
     Mutation(
         "dropped: a part counts as the whole", "a dead letter that went elsewhere does not count as received",

@@ -15,8 +15,10 @@ from crowd.config.destinations import is_void
 from crowd.config.options import CONSUMER
 from crowd.config.replays import original_name
 from crowd.ledger.conflicts import undelivered_paths
+from crowd.ledger.filter_history import changes_filter
+from crowd.ledger.filter_rollouts import takes_route
 from crowd.ledger.revisions import consumer_label
-from crowd.ledger.table_changes import discarding_options, unsafe_options, unsafe_selections
+from crowd.ledger.table_changes import discarding_options, unsafe_options
 from crowd.model.command import COMMAND_HISTORY_SINCE, REVISIONS_SINCE
 from crowd.model.units import format_count
 from crowd.node.bypassed_consumers import bypassed_tables, bypasses_after_restore
@@ -291,10 +293,14 @@ def _edits_at_startup(
     """Warn of the tables that differ from the file with which a survivor last ran, and so apply."""
     for name, current in consumers_in_force(ledger).items():
         table = at_startup[name]
-        if unsafe_options(current, table) or unsafe_selections(current, table):
+        if (
+            unsafe_options(current, table)
+            or takes_route(current, table)
+            or changes_filter(current, table)
+        ):
             yield (
                 f"the table of consumer {name} was edited since this node last ran, and will change "
-                f"{_describe_changes(current, table)}. It applies at the start, also to stored messages. "
+                f"{_describe_changes(current, table)}. Unless the node withholds the file, that applies at the start, also to stored messages. "
                 "If the file is outdated, use the current one"
             )
 

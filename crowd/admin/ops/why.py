@@ -246,11 +246,10 @@ class MessageDeliveryExplainer:
             )
             for each in attempts
         ]
-        is_dropped = status.state == "settled" and ledger.dropped.has(consumer, position)
-        went_elsewhere = is_dropped and attempts and attempts[-1].replayed_to
+        is_redirected = attempts and attempts[-1].replayed_to
         return {
             "name": status.name,
-            "state": status.state if went_elsewhere else state,
+            "state": status.state if is_redirected else state,
             "reason": reason.kind,
             "why": reason.why,
             "do": reason.do,

@@ -332,6 +332,17 @@ def test_recovery_names_an_edit_that_applies_at_the_start(tmp_path, capsys, url)
     assert json.loads(summary)["paused_consumers"] == ["shop"] * (url == "void:")
 
 
+def test_recovery_names_a_wider_filter(tmp_path, capsys):
+    def selecting(*values):
+        return shop() + AUDIT.format("http://audit") + f'filter."json:/a" = {[*values]}\n'
+
+    audit = from_text(selecting(1), "old.toml").consumers[-1:]
+    restore_shop(tmp_path, capsys, selecting(1), ApplyConfig("a", NO_FILE_HASH, (), audit))
+    (tmp_path / "a.toml").write_text(selecting(1, 2))
+    assert main(["recover", "--show", "--json", str(tmp_path / "a.toml")]) == 0
+    assert "audit was edited since this node last ran" in capsys.readouterr().err
+
+
 def test_removed_consumer_is_reported_with_its_expired_dead_letters(tmp_path, capsys):
     _, output = restore_shop(tmp_path, capsys, shop(), RemoveConsumer(1, "drop"))
     assert "consumer shop is in the file, but was removed from the cluster" in output

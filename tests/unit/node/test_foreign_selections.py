@@ -93,7 +93,7 @@ def test_outdated_majority_does_not_take_another_operators_value(key, is_new):
 
 
 @pytest.mark.parametrize(("load", "later_edits"), [(RELOAD, 0), (RESTART, 0), (RELOAD, FILES_MAX)])
-def test_majority_adds_a_table_anew_that_it_deleted_while_a_member_was_absent(load, later_edits):
+def test_majority_re_adds_a_table_that_it_deleted_while_a_member_was_absent(load, later_edits):
     cluster = start(NARROW)
     cluster.crash("c")
     roll_out(cluster, WITHOUT_SHOP, "ab")

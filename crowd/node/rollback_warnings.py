@@ -28,7 +28,12 @@ def rollback_warnings(
     logged, in_force = ledger.revisions.digests_of(config.node.name), consumers_in_force(ledger)
     for table in config.consumers:
         current = in_force.get(table.name, table)
-        if current == table or logged.get(consumer_label(table.name)) != digest_consumer(current):
+        own, number_of = logged.get(consumer_label(table.name)), ledger.revisions.version_number
+        has_current = own == digest_consumer(current)
+        # A command's table is in no file, so only the order of the member's own tables shows a rollback.
+        undoes_command = not has_current and ledger.revisions.is_from_command(current)
+        goes_back = 0 < number_of(digest_consumer(table)) < number_of(own)
+        if current == table or not (has_current or (undoes_command and goes_back)):
             continue
         changed = {*unsafe_options(current, table), *unsafe_selections(current, table)}
         keys = sorted(x for x in changed | unsafe_selections(table, current) if not sets_pace(x))
@@ -36,6 +41,7 @@ def rollback_warnings(
             yield (
                 f"consumer {table.name} returns to its table of revision {number}, which undoes the later change of "
                 f"{', '.join(keys)}. If that is not intended, reload the file that this one replaced"
+                + (", and repeat that `crowd consumer apply`" if undoes_command else "")
             )
 
 

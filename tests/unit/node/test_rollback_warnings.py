@@ -44,6 +44,22 @@ def test_earlier_table_with_another_pace_is_announced(old, new):
     assert "revision 1" in warning
 
 
+def test_rollback_that_also_undoes_a_command_that_no_file_has_is_announced():
+    first, second, third = (WIDE.replace("//shop", f"//{x}") for x in ("a", "b", "c"))
+    cluster = roll_out(start(first), second).apply(third)
+    (warning,) = warnings(cluster, first)
+    assert "revision 1" in warning
+    assert "repeat that `crowd consumer apply`" in warning
+    assert is_in_force(roll_out(cluster, first, "a"), first)
+
+
+def test_member_that_catches_up_after_a_command_gets_no_announcement():
+    first, second, third = (WIDE.replace("//shop", f"//{x}") for x in ("a", "b", "c"))
+    cluster = roll_out(start(first), second, "bc").apply(third)
+    assert not warnings(cluster, second)
+    assert is_in_force(roll_out(cluster, second, "a"), third)
+
+
 def test_other_reloads_are_not_announced():
     assert not warnings(start(WIDE), NARROW)
     assert not warnings(start(WIDE).apply(NARROW), WIDE)  # which changes nothing

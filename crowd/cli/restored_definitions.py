@@ -16,7 +16,6 @@ from crowd.config.options import CONSUMER
 from crowd.config.replays import original_name
 from crowd.ledger.conflicts import undelivered_paths
 from crowd.ledger.filter_history import changes_filter
-from crowd.ledger.filter_rollouts import takes_route
 from crowd.ledger.revisions import consumer_label
 from crowd.ledger.table_changes import discarding_options, unsafe_options
 from crowd.model.command import COMMAND_HISTORY_SINCE, REVISIONS_SINCE
@@ -290,19 +289,27 @@ def _describe_differences(
 def _edits_at_startup(
     ledger: Ledger, at_startup: Mapping[str, ConsumerDefinition]
 ) -> Iterator[str]:
-    """Warn of the tables that differ from the file with which a survivor last ran, and so apply."""
-    for name, current in consumers_in_force(ledger).items():
-        table = at_startup[name]
-        if (
-            unsafe_options(current, table)
-            or takes_route(current, table)
-            or changes_filter(current, table)
-        ):
-            yield (
+    """Warn of the tables that apply at the start, and may lose or expose messages."""
+    in_force = consumers_in_force(ledger)
+    for name, table in at_startup.items():
+        if (current := in_force.get(name)) is None:
+            effect = f"the file adds consumer {name}, which the data lacks or has removed, and its `from` may include stored messages"
+        elif unsafe_options(current, table) or _selects_differently(current, table, ledger):
+            effect = (
                 f"the table of consumer {name} was edited since this node last ran, and will change "
-                f"{_describe_changes(current, table)}. Unless the node withholds the file, that applies at the start, also to stored messages. "
-                "If the file is outdated, use the current one"
+                f"{_describe_changes(current, table)}, also for stored messages"
             )
+        else:
+            continue
+        yield f"{effect}. That applies at the start, unless the node withholds the file. If the file is outdated, use the current one"
+
+
+def _selects_differently(
+    current: ConsumerDefinition, table: ConsumerDefinition, ledger: Ledger
+) -> bool:
+    """Ignore a subscription to a route that the file adds too."""
+    before, after = (ledger.routes.keys() & (x.routes or ledger.routes) for x in (current, table))
+    return before != after or changes_filter(current, table)
 
 
 def _describe_changes(current: ConsumerDefinition, table: ConsumerDefinition) -> str:

@@ -332,15 +332,30 @@ def test_recovery_names_an_edit_that_applies_at_the_start(tmp_path, capsys, url)
     assert json.loads(summary)["paused_consumers"] == ["shop"] * (url == "void:")
 
 
-def test_recovery_names_a_wider_filter(tmp_path, capsys):
-    def selecting(*values):
-        return shop() + AUDIT.format("http://audit") + f'filter."json:/a" = {[*values]}\n'
+SECRET = '[[route]]\npath = "/secret"\n'
+PARTNER = AUDIT.format("http://audit")
 
-    audit = from_text(selecting(1), "old.toml").consumers[-1:]
-    restore_shop(tmp_path, capsys, selecting(1), ApplyConfig("a", NO_FILE_HASH, (), audit))
-    (tmp_path / "a.toml").write_text(selecting(1, 2))
+
+@pytest.mark.parametrize(
+    ("before", "after", "warning"),
+    [
+        (PARTNER + 'filter."json:/a" = 1', PARTNER + 'filter."json:/a" = [1, 2]', "change filter"),
+        (PARTNER + 'routes = ["/x"]', PARTNER + 'routes = ["/x", "/secret"]', "change routes"),
+        (PARTNER + 'routes = ["/x"]', PARTNER, "change routes"),
+        ("", PARTNER, "adds consumer audit"),
+        (PARTNER, PARTNER + "concurrency = 3", None),
+        (PARTNER, PARTNER, None),
+    ],
+)
+def test_recovery_names_an_edit_that_sends_more(tmp_path, capsys, before, after, warning):
+    head = shop() + "\n" + SECRET + SECRET.replace("/secret", "/x")
+    old = from_text(head + before, "old.toml")
+    defined = ApplyConfig("a", NO_FILE_HASH, old.routes, old.consumers)
+    restore_shop(tmp_path, capsys, head + before, defined)
+    (tmp_path / "a.toml").write_text(head + after)
     assert main(["recover", "--show", "--json", str(tmp_path / "a.toml")]) == 0
-    assert "audit was edited since this node last ran" in capsys.readouterr().err
+    found = [x for x in capsys.readouterr().err.splitlines() if "consumer audit" in x]
+    assert [warning in each for each in found] == [True] * bool(warning)
 
 
 def test_removed_consumer_is_reported_with_its_expired_dead_letters(tmp_path, capsys):

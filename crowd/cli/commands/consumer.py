@@ -157,8 +157,9 @@ def _run_pause_or_resume(options: argparse.Namespace) -> ExitStatus:
     poller = ClusterChangePoller(options.wait, options.json)
     endpoints = endpoints_from_options(options)
     before = fetch_consumers(endpoints) if action == "resume" else []
-    paused = (each for each in before if each["name"] == name and each["paused"])
-    discarded = sum(each["backlog"] for each in paused if destination_of(each["url"]) is VOID)
+    paused = (x for x in before if name in {x["name"], x.get("replay_of")} and x["paused"])
+    discarding = (each for each in paused if destination_of(each["url"]) is VOID)
+    discarded = sum(each["backlog"] + count_redeliveries(each) for each in discarding)
     loss = f"{format_count(discarded, 'pending message')}, because its `url` is `void:`"
     if discarded and not (options.yes or options.json) and is_interactive():
         print_line(f"{name} would discard {loss}. If it needs them, first apply its destination")

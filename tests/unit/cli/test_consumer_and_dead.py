@@ -208,6 +208,15 @@ def test_resume_says_that_void_discards_the_backlog(run, port, url):
     assert ("discards" in run("consumer", "resume", "audit", errors=True)) == (url == "void:")
 
 
+@pytest.mark.parametrize(("own", "in_replay"), [({"replaying": 2}, 0), ({}, 2)])
+def test_resume_counts_the_redeliveries_that_void_discards(run, port, own, in_replay):
+    port.consumers[0].update(url="void:", paused=True, backlog=0, letters={}, **own)
+    replay = consumer(name="audit-replay", replay_of="audit", paused=True)
+    port.consumers.append(replay | {"url": "void:", "backlog": in_replay, "letters": {}})
+    port.on_change = lambda _: port.consumers[0].update(paused=False)
+    assert "discards 2 pending messages" in run("consumer", "resume", "audit", errors=True)
+
+
 def test_pause_and_resume_wait_until_applied(run, port):
     port.on_change = lambda path: port.consumers[0].update(paused=path.endswith("pause"))
     assert run("consumer", "pause", "audit") == "consumer audit paused\n"

@@ -19,6 +19,7 @@ from crowd.config.replays import NAME_INFIX
 from crowd.ledger.diverted_routes import adds_destination, may_reveal_more
 from crowd.ledger.ranges import RangeSet
 from crowd.ledger.snapshot_header import SnapshotFields, decode_ranges, require_consistent_snapshot
+from crowd.ledger.success_changes import options_widening_success
 from crowd.model.command import DROPPED_MESSAGES_SINCE
 
 if TYPE_CHECKING:
@@ -110,7 +111,8 @@ def sent_elsewhere(
         if target is None:
             return True
         own, other = owner.definition, target.definition
-        return adds_destination(own, other) or may_reveal_more(other, own)
+        accepts_failures = any(options_widening_success(owner.settings, target.settings))
+        return accepts_failures or adds_destination(own, other) or may_reveal_more(other, own)
 
     return [x for x in delivered if x.target != x.consumer and is_elsewhere(x.consumer, x.target)]
 

@@ -635,6 +635,11 @@ DEFINITIONS = (
         test="tests/unit/delivery/test_old_layouts.py::test_dead_letter_that_went_elsewhere_does_not_count_as_received",
     ),
     Mutation(
+        "dropped: another success status counts", "a response that its own consumer rejects is no delivery",
+        "crowd/ledger/dropped_messages.py", "return accepts_failures or ", "return ",
+        test="tests/unit/delivery/test_old_layouts.py::test_dead_letter_that_went_elsewhere_does_not_count_as_received",
+    ),
+    Mutation(
         "restore: an edit discards the backlog", "an outdated file at the first start discards no message",
         "crowd/node/withheld_file.py", "all(omits_parts([each]) for each in discard.options)", "True",
         test="tests/unit/node/test_discarded_backlogs.py::test_edit_between_a_restore_and_the_start_discards_no_whole_message",

@@ -60,7 +60,12 @@ def test_purged_dead_letter_does_not_count_as_received():
 
 @pytest.mark.parametrize(
     ("host", "options", "repeated"),
-    [("audit", "", []), ("crm", 'transform.n = "json:/e/0/org"', []), ("crm", "", [1, 2])],
+    [
+        ("audit", "", []),
+        ("crm", 'transform.n = "json:/e/0/org"', []),
+        ("crm", "on_status.success = [409]", []),
+        ("crm", "", [1, 2]),
+    ],
 )
 def test_dead_letter_that_went_elsewhere_does_not_count_as_received(host, options, repeated):
     other = crm(f'routes = ["/o"]\n{options}', host, "audit") + '[[route]]\npath = "/o"\n'

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from crowd.ledger.command_effects import CommandEffects
 
 _FINISH_ROLLOUT: Final = (
-    "Reload every node with the intended file instead, and remove lost members. While you replace "
+    "Reload every node with the intended file instead, and remove lost members. If a node withholds it, follow `crowd status`. While you replace "
     "machines, apply a table that lists both the old and the new routes and filters"
 )
 

@@ -97,7 +97,7 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
             if messages := describe_drop(effects[name]):
                 # For a recreated consumer, the cluster knows only that a member's table differs.
                 verb = (
-                    "now drops"
+                    "from now on drops"
                     if name in starts
                     else "differs from its table in a member's file, and may drop"
                 )

@@ -227,8 +227,9 @@ class ConfigFileProposer:
         # An edit between a restore and the start is the way to give its backlog another table.
         is_meant = is_first and configuration.file_hash == self._edits.startup_hash
         found = find_objections(
-            configuration, ledger, self._record, files, now, is_meant_for_backlog=is_meant
-        )
+            configuration, ledger, self._record, files, now,
+            is_delivering=not is_first, is_meant_for_backlog=is_meant,
+        )  # fmt: skip
         lost = map(lost_edit_objection, self._revisions.withheld_rollbacks(configuration))
         return [
             x._replace(remedy=x.remedy + _DELIVERY_WAITS) if is_first else x

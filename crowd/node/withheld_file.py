@@ -25,7 +25,6 @@ from crowd.node.missed_routes import (
 )
 from crowd.node.outdated_renames import find_outdated_renames
 from crowd.node.partial_rollbacks import OUTSIDE_TABLE_REMEDY, find_partial_rollbacks
-from crowd.node.previous_file import awaits_first_file
 from crowd.node.relaxing_edits import (
     RELAXATION_REMEDY,
     find_relaxing_edits,
@@ -106,6 +105,7 @@ def find_objections(
     since_logged: Sequence[FileDigests],
     now: Moment,
     *,
+    is_delivering: bool,
     is_meant_for_backlog: bool,
 ) -> Iterator[Objection]:
     """Yield the reasons to withhold `config`. The ledger must have caught up with the cluster."""
@@ -171,7 +171,7 @@ def find_objections(
         # An edit after a restore may be an outdated file. It may omit parts, which can end an exposure.
         is_meant = is_meant_for_backlog and all(omits_parts([each]) for each in discard.options)
         if discard.letter or not is_meant:
-            yield _discard_objection(discard, is_delivering=not awaits_first_file(ledger))
+            yield _discard_objection(discard, is_delivering=is_delivering)
 
 
 def _rename_objections(

@@ -52,6 +52,8 @@ def explain_settlement(
         advice += "" if attempts else ", or been discarded if that was `void:`"
     if state == "delivered" and attempts and attempts[-1].result is DISCARDED:
         do = f"If {name} needs this message, correct its `url`, then run `crowd replay {name} --since ID` while it is in the log"
+        if name != consumer_name:  # a replay covers only the recipient's own routes
+            do = f"If {consumer_name} needs this message, run `crowd replay {consumer_name} --since ID` while it is in the log"
         return WaitReason("delivered", f"discarded, because the `url` of {name} was `void:`", do)
     if state == "delivered":
         answer = f": {describe_result(attempts[-1].result)[:DETAIL_LENGTH_MAX]}" if attempts else ""

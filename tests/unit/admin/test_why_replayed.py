@@ -112,6 +112,9 @@ def test_message_that_void_discarded_is_not_called_delivered_after_a_rollback():
     reason = explain_settlement("crm", "delivered", attempts, {"crm": consumer}.get)
     assert reason.why == "discarded, because the `url` of crm was `void:`"
     assert "`crowd replay crm --since ID`" in reason.do
+    redirected = [replace(each, replayed_to="crm") for each in attempts]
+    reason = explain_settlement("api", "delivered", redirected, {"crm": consumer}.get)
+    assert "`crowd replay api --since ID`" in reason.do
 
 
 def test_delivery_before_a_change_of_the_destination_is_not_attributed_to_the_new_one():

@@ -238,10 +238,18 @@ def test_edit_between_a_restore_and_the_start_applies_to_the_backlog(has_record)
     [file().partition("url =")[0] + 'url = "void:"\n', file("on_status.success = [409]")],
     ids=["void", "on_status"],
 )
-def test_edit_between_a_restore_and_the_start_discards_no_whole_message(edited, has_record):
-    cluster = rebuild(with_backlog(start(file())), file(), has_record, edited=edited)
+@pytest.mark.parametrize("is_alone", [False, True])
+def test_edit_between_a_restore_and_the_start_discards_no_whole_message(
+    edited, has_record, is_alone
+):
+    cluster = with_backlog(start(file()))
+    cluster = rebuild(
+        cluster, file(), has_record, others=file() if is_alone else None, edited=edited
+    )
     assert cluster.ledger.consumers[1].definition == parse(file()).consumers[0]
     found = cluster.proposers["a"].objections()[0]
+    for name in "bc":
+        assert not any("wait until they" in x.remedy for x in cluster.proposers[name].objections())
     assert "has a backlog" in found.cause
     assert found.remedy.startswith("restore the previous table")
     assert cluster.proposers["a"].holds_delivery()

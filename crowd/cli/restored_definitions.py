@@ -206,8 +206,6 @@ def report_definitions(
     differences = dict(_describe_differences(configuration, at_startup))
     for name, difference in differences.items():
         report(f"WARNING: consumer {name} {difference}.")
-    for warning in _edits_at_startup(ledger, at_startup):
-        report(f"WARNING: {warning}.")
     for name, uses in configuration.consumer_variables:
         if name in differences and (unset := sorted({x.name for x in uses if not x.has_value})):
             report(
@@ -229,7 +227,10 @@ def report_definitions(
             f"WARNING: because the file promises more, the new cluster has log format {log_format}, which "
             "rules out a downgrade. To keep the format, use a file with the data's consumers."
         )
-    for warning in _undone_restrictions(configuration, ledger):
+    for warning in (
+        *_edits_at_startup(ledger, at_startup),
+        *_undone_restrictions(configuration, ledger),
+    ):
         report(f"WARNING: {warning}.")
     for each in (
         *refusals_from_ledger(configuration, ledger),

@@ -102,6 +102,8 @@ class RetriesBounded(Check):
         """Start times of first attempts that were aborted, or of messages whose delivery may not
         have been committed.
         """
+        self._failures_before_delivery = {}
+        """The count of each such message, which the next leader continues from the log."""
         self._delivered = {}
         """Number of requests that delivered a message, by pipeline."""
         self._began = {}
@@ -152,6 +154,7 @@ class RetriesBounded(Check):
             key = older.target, older.number, letter.position
         state = self._retry_states.pop(key, None)
         self._cut_off_s.pop(key, None)
+        self._failures_before_delivery.pop(key, None)
         if key[0] in self._exempt or self.cluster.plan.profile == bugs.PROFILE:
             return
         if letter_payload.reason == "operator":  # an unconfirmed delivery, which did not fail
@@ -408,6 +411,7 @@ class RetriesBounded(Check):
                 before = self._retry_states.pop(key, None)  # the log may lack this delivery
                 if before is not None:
                     self._cut_off_s.setdefault(key, before.began_s)
+                    self._failures_before_delivery[key] = before.total
                 continue
             if not isinstance(response, ConsumerResponse) and response.kind is FailureKind.FENCED:
                 continue
@@ -421,6 +425,7 @@ class RetriesBounded(Check):
                 if metadata.attempt == 1:
                     state.aged_s, state.delivered = request.aged_s, began
                 # Otherwise the log has failures from before an uncommitted delivery.
+                state.total = min(self._failures_before_delivery.pop(key, 0), metadata.attempt - 1)
             elif state.pipeline is not pipeline:
                 state.aged_s = None
                 # A leader without replicated retry state treats this as the first attempt.

@@ -298,7 +298,7 @@ def _edits_at_startup(
         elif unsafe_options(current, table) or _selects_differently(current, table, ledger):
             effect = (
                 f"the table of consumer {name} was edited since this node last ran, and will change "
-                f"{_describe_changes(current, table)}, also for stored messages"
+                f"{_describe_changes(current, table)}. It may affect stored messages too"
             )
         else:
             continue

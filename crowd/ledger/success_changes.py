@@ -3,6 +3,8 @@
 A message that such a response kept pending, or made a dead letter, then ends. Removing a rule can do that too:
 it may be an exception to ``"4xx"``, or leave a redirect to ``on_redirect`` or to a guess. A guess keeps a copy,
 but only while there is room.
+
+The result is part of log format 6, because `crowd.ledger.dropped_messages` records it.
 """
 
 from __future__ import annotations

@@ -37,6 +37,7 @@ from crowd.node.config_record import (
     write_predecessor,
 )
 from crowd.node.definition_diff import changed_options
+from crowd.node.earlier_tables import edits_to_earlier_tables
 from crowd.node.previous_file import keeps_message_shape, predecessor_of
 from crowd.node.revoked_access import revocations_after_restore
 from crowd.node.route_warnings import abbreviate_names
@@ -45,13 +46,14 @@ from crowd.node.startup_refusals import refusals_from_ledger
 from crowd.node.table_terms import paths_by_broken_term
 from crowd.node.truncated_files import cuts_on_new_disk
 from crowd.node.withheld_file import (
+    earlier_table_objections,
     filter_objections,
     stale_value_objections,
 )
 from crowd.storage.journal import DiskFileSystem
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping, Sequence
     from pathlib import Path
 
     from crowd.config.configuration import Configuration
@@ -159,12 +161,15 @@ def _undone_restrictions(configuration: Configuration, ledger: Ledger) -> Iterat
         )
 
 
-def _selector_warnings(configuration: Configuration, ledger: Ledger) -> Iterator[str]:
-    """Warn of the selectors that would read another value, and of those that cannot be checked."""
+def _withholding_warnings(configuration: Configuration, ledger: Ledger) -> Iterator[str]:
+    """Warn of the reasons to withhold the file, and of the filters that cannot be checked."""
     recorded = read_recorded_files(DiskFileSystem(), configuration.node.directory)
     predecessor = _predecessor(configuration, ledger)
     routes = compared_after_restore(configuration, ledger, predecessor, recorded)
     for objection in (
+        *earlier_table_objections(
+            configuration, ledger, recorded, _versions(configuration, recorded)
+        ),
         *filter_objections(configuration, ledger, routes),
         *stale_value_objections(configuration, ledger, ()),
     ):
@@ -228,7 +233,7 @@ def report_definitions(
             "rules out a downgrade. To keep the format, use a file with the data's consumers."
         )
     for warning in (
-        *_edits_at_startup(ledger, at_startup),
+        *_edits_at_startup(configuration, ledger, at_startup),
         *_undone_restrictions(configuration, ledger),
     ):
         report(f"WARNING: {warning}.")
@@ -237,7 +242,7 @@ def report_definitions(
         *cuts_on_new_disk(configuration, ledger),
     ):
         report(f"WARNING: the node may not start with this file and environment: {each}.")
-    for warning in _selector_warnings(configuration, ledger):
+    for warning in _withholding_warnings(configuration, ledger):
         report(f"WARNING: {warning}.")
     expired = _count_expired_dead_letters(ledger, at_startup)
     for name, count in expired.items():
@@ -260,12 +265,17 @@ def report_definitions(
     }
 
 
+def _versions(configuration: Configuration, recorded: Sequence[FileDigests]) -> list[FileDigests]:
+    """Return the file with which the node last ran, if there is one, and then this one."""
+    return [*recorded[-1:], digest_tables(configuration, recorded)]
+
+
 def _definitions_at_startup(
     configuration: Configuration, ledger: Ledger
 ) -> dict[str, ConsumerDefinition]:
     """Return the consumers that the new cluster has once it has applied this file."""
     recorded = read_recorded_files(DiskFileSystem(), configuration.node.directory)
-    edited = edited_tables([*recorded[-1:], digest_tables(configuration, recorded)])
+    edited = edited_tables(_versions(configuration, recorded))
     removed = {each.name for each in ledger.removed_consumers.values()}
     definitions = consumers_in_force(ledger)
     for table in configuration.consumers:
@@ -288,21 +298,29 @@ def _describe_differences(
 
 
 def _edits_at_startup(
-    ledger: Ledger, at_startup: Mapping[str, ConsumerDefinition]
+    configuration: Configuration, ledger: Ledger, at_startup: Mapping[str, ConsumerDefinition]
 ) -> Iterator[str]:
     """Warn of the tables that apply at the start, and may lose or expose messages."""
     in_force = consumers_in_force(ledger)
+    recorded = read_recorded_files(DiskFileSystem(), configuration.node.directory)
+    versions = _versions(configuration, recorded)
+    withheld = {
+        x.consumer for x in edits_to_earlier_tables(configuration, ledger, recorded, versions)
+    }
     for name, table in at_startup.items():
         if (current := in_force.get(name)) is None:
             effect = f"the file adds consumer {name}, which the data lacks or has removed, and its `from` may include stored messages"
         elif unsafe_options(current, table) or _selects_differently(current, table, ledger):
             effect = (
-                f"the table of consumer {name} was edited since this node last ran, and will change "
+                f"the table of consumer {name} was edited since this node last ran, and would change "
                 f"{_describe_changes(current, table)}. It may affect stored messages too"
             )
         else:
             continue
-        yield f"{effect}. That applies at the start, unless the node withholds the file. If the file is outdated, use the current one"
+        outcome = "That applies at the start, unless the node withholds the file"
+        if name in withheld:
+            outcome = "It is an earlier table, so the node withholds the file"
+        yield f"{effect}. {outcome}. If the file is outdated, use the current one"
 
 
 def _selects_differently(

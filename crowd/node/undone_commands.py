@@ -5,8 +5,8 @@
 
 Invariant: only an edit of the same option replaces a command's value, unless that only sets the pace.
 An edit of a collection does not take a command's item from it, because it may only add to the file's
-outdated items. `crowd.node.withheld_file` refuses such a file. A table that is new to the file edits
-no option, because it may be an outdated copy.
+outdated items. `crowd.node.withheld_file` refuses such a file. A table that is new to the file, or
+an earlier one, edits no option, because it may be an outdated copy.
 
 The same accident can undo another member's edit, once a majority has edited its outdated table, or has
 added another table with the same name.
@@ -22,6 +22,7 @@ from crowd.ledger.revisions import consumer_label, digest_consumer, route_label
 from crowd.ledger.table_changes import unsafe_options, unsafe_selections, widening_options
 from crowd.node.config_edits import consumers_in_force, digest_options, digest_table, edited_tables
 from crowd.node.config_outdated import has_missed_a_file
+from crowd.node.earlier_tables import precedes_own_table
 from crowd.node.previous_file import edited_consumers
 
 if TYPE_CHECKING:
@@ -54,7 +55,8 @@ def undone_options(
         previous = baseline.tables.get(label)
         if previous == digest_table(current):
             continue
-        undone = undone_keys(current, table, baseline)
+        goes_back = precedes_own_table(table, config.node.name, ledger, recorded)
+        undone = undone_keys(current, table, baseline, is_edit=not goes_back)
         if previous is None and table.name in unchecked_if_new:
             # Without revisions, the definition may be from a file. Only an exposure is refused.
             widening = set[str]() if ledger.revisions.files else widening_options(current, table)
@@ -67,7 +69,11 @@ def undone_options(
 
 
 def undone_keys(
-    current: ConsumerDefinition, table: ConsumerDefinition, baseline: FileDigests
+    current: ConsumerDefinition,
+    table: ConsumerDefinition,
+    baseline: FileDigests,
+    *,
+    is_edit: bool = True,
 ) -> list[str]:
     """Return the options that `table` would reset, although its edit of `baseline` never saw their values."""
     after, in_force = digest_options(table), digest_options(current)
@@ -78,7 +84,7 @@ def undone_keys(
         key
         for key in sorted(losing | unsafe_selections(table, current))
         if before.get(key) != in_force.get(key)
-        and (key in losing & _COLLECTIONS or before.get(key) == after.get(key))
+        and (not is_edit or key in losing & _COLLECTIONS or before.get(key) == after.get(key))
     ]
 
 

@@ -14,6 +14,7 @@ from crowd.node.bypassed_consumers import unconfirmed_bypasses
 from crowd.node.combined_filters import OutdatedSelection, selection_outdated_by_file
 from crowd.node.compared_routes import ComparedRoutes, compared_routes
 from crowd.node.discarding_edits import Discard, Moment, find_discards
+from crowd.node.earlier_tables import edits_to_earlier_tables
 from crowd.node.exposed_routes import Exposure, find_exposures
 from crowd.node.lost_edits import lost_edit_cause, lost_edit_remedy
 from crowd.node.missed_routes import (
@@ -133,6 +134,8 @@ def find_objections(
             "reload before you edit that option again. To replace it, first load this file on a member "
             "whose file has the change, or run `crowd consumer apply --force` with the table",
         )
+    if record.predecessor:
+        yield from earlier_table_objections(config, ledger, record.files, since_logged)
     yield from _rename_objections(config, ledger, since_logged[0])
     if outdated := selection_outdated_by_file(config, ledger, since_logged):
         yield _outdated_selection_objection(outdated)
@@ -172,6 +175,22 @@ def find_objections(
         is_meant = is_meant_for_backlog and all(omits_parts([each]) for each in discard.options)
         if discard.letter or not is_meant:
             yield _discard_objection(discard, is_delivering=is_delivering)
+
+
+def earlier_table_objections(
+    config: Configuration,
+    ledger: Ledger,
+    recorded: Sequence[FileDigests],
+    since_logged: Sequence[FileDigests],
+) -> Iterator[Objection]:
+    """Yield those to the first file after a restore or recovery. `ledger` may be the old cluster's."""
+    for each in edits_to_earlier_tables(config, ledger, recorded, since_logged):
+        current = f"copy the table from `crowd consumer show {each.consumer}`"
+        yield Objection(
+            str(each),
+            f"if this file is outdated, load the current one, or {current if each.options else 'delete the table'}. "
+            "If the rollback is meant, run `crowd consumer apply` with the table",
+        )
 
 
 def _rename_objections(

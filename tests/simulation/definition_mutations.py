@@ -843,6 +843,16 @@ DEFINITIONS = (
         test="tests/unit/node/test_filter_rollouts.py::test_member_refuses_a_kept_route_with_a_later_filter_in_format_5",
     ),
     Mutation(
+        "revision: a rollback undoes a command", "an earlier table does not undo a command that its member never had",
+        "crowd/node/undone_commands.py", "is_edit=not goes_back", "is_edit=True",
+        test="tests/unit/node/test_earlier_tables.py::test_reload_does_not_undo_a_command_that_the_member_never_had",
+    ),
+    Mutation(
+        "revision: a survivor rolls back alone", "an outdated file does not change a recovered cluster",
+        "crowd/node/withheld_file.py", "    if record.predecessor:", "    if False:",
+        test="tests/unit/node/test_earlier_tables.py::test_survivor_with_an_earlier_table_changes_nothing_until_a_command",
+    ),
+    Mutation(
         "revision: a new disk's reload undoes a command", "a table that a command replaced does not return from a new disk",
         REVISIONS, "if digests[x] in self.commands.replaced}", "if False}",
         test="tests/unit/node/test_abandoned_edits.py::test_reload_before_a_new_disk_joins_does_not_undo_a_command",

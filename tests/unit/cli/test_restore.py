@@ -327,7 +327,7 @@ def test_recovery_names_an_edit_that_applies_at_the_start(tmp_path, capsys, url)
     file.write_text(shop().replace(from_text(shop(), "old.toml").consumers[0].url, url))
     assert main(["recover", "--show", "--json", str(file)]) == 0
     summary, output = capsys.readouterr()
-    assert "shop was edited since this node last ran, and will change url" in output
+    assert "shop was edited since this node last ran, and would change url" in output
     assert ("can discard accepted messages" in output) == (url == "void:")
     assert json.loads(summary)["paused_consumers"] == ["shop"] * (url == "void:")
 

@@ -65,7 +65,7 @@ def test_reload_before_a_new_disk_joins_does_not_undo_a_command():
     second, commanded = (UNSUBSCRIBED.replace("//shop", f"//{x}") for x in ("second", "third"))
     cluster = start(UNSUBSCRIBED)
     cluster.crash("c")
-    roll_out(cluster, second, "ab").apply(commanded)
+    roll_out(cluster, second, "ab").apply(commanded).apply(UNSUBSCRIBED)
     roll_out(cluster, UNSUBSCRIBED, "a", RESTART)
     roll_out(cluster, commanded, "a")
     cluster.wipe("c")

@@ -45,8 +45,8 @@ def test_earlier_table_with_another_pace_is_announced(old, new):
 
 
 def test_rollback_that_also_undoes_a_command_that_no_file_has_is_announced():
-    first, second, third = (WIDE.replace("//shop", f"//{x}") for x in ("a", "b", "c"))
-    cluster = roll_out(start(first), second).apply(third)
+    first, second = (WIDE.replace("//shop", f"//{x}") for x in ("a", "b"))
+    cluster = roll_out(start(first), second).apply(second + SLOWER)
     (warning,) = warnings(cluster, first)
     assert "revision 1" in warning
     assert "repeat that `crowd consumer apply`" in warning

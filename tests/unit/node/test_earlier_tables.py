@@ -1,0 +1,65 @@
+"""An earlier table needs a command where nothing shows that it is a rollback."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.node.test_conflicts import WIDE
+from tests.unit.node.test_exposed_routes import objection
+from tests.unit.node.test_outdated_tables import SLOWER, is_in_force
+from tests.unit.node.test_restored_routes import rebuild
+from tests.unit.node.test_revisions import roll_out, start
+from tests.unit.node.test_table_terms import is_ready
+
+FIRST, SECOND, THIRD = (WIDE.replace("//shop", f"//{host}") for host in "abc")
+each_copy = pytest.mark.parametrize("earlier", [FIRST, FIRST + SLOWER], ids=["same", "slower"])
+
+
+@each_copy
+def test_reload_does_not_undo_a_command_that_the_member_never_had(earlier):
+    cluster = roll_out(start(FIRST), SECOND).apply(THIRD)
+    assert "outside this file: url" in objection(cluster, earlier)
+    assert not objection(cluster.apply(earlier), earlier)
+
+
+@each_copy
+def test_restarts_do_not_undo_it_either(earlier):
+    cluster = roll_out(start(FIRST), SECOND).apply(THIRD)
+    for name in "abc":
+        assert not is_ready(cluster.restart(name, earlier).run(5), name)
+    assert is_in_force(cluster, THIRD)
+    assert all(is_ready(cluster.apply(earlier).sync(), name) for name in "abc")
+
+
+def test_rollback_applies_if_the_command_only_set_the_pace():
+    cluster = roll_out(start(FIRST), SECOND).apply(SECOND + SLOWER)
+    assert not objection(cluster, FIRST)
+    assert is_in_force(roll_out(cluster, FIRST, "a"), FIRST)
+
+
+def test_new_value_still_replaces_a_command():
+    assert not objection(start(FIRST).apply(SECOND), THIRD)
+
+
+@each_copy
+def test_survivor_with_an_earlier_table_changes_nothing_until_a_command(earlier):
+    cluster = rebuild(roll_out(start(FIRST), SECOND), earlier, has_record=True).run(5)
+    assert is_in_force(cluster, SECOND)
+    assert not is_ready(cluster, "a")
+    assert "revision 1" in str(*cluster.proposers["a"].objections())
+    assert is_ready(cluster.apply(earlier).sync(), "a")
+
+
+def test_survivor_recreates_no_removed_consumer():
+    removed = '\n[[consumer]]\nname = "old"\nurl = "http://old"\n'
+    cluster = roll_out(start(FIRST + removed), FIRST).remove("old")
+    cluster = rebuild(cluster, FIRST + removed, has_record=True).run(5)
+    assert cluster.ledger.consumer_id("old") is None
+    assert "undoes the later removal" in str(*cluster.proposers["a"].objections())
+    assert is_ready(cluster.reload("a", FIRST).run(5), "a")
+
+
+@pytest.mark.parametrize("edited", [THIRD, SECOND + SLOWER], ids=["destination", "pace"])
+def test_survivor_applies_a_new_table(edited):
+    cluster = rebuild(roll_out(start(FIRST), SECOND), edited, has_record=True).sync()
+    assert is_in_force(cluster, edited)

@@ -126,16 +126,7 @@ def find_objections(
             f"together with the routes, and rename it only in a later edit{removal}",
             frozenset(each.path for each in bypasses),
         )
-    for name, keys in undone_options(config, ledger, record.files, since_logged):
-        yield Objection(
-            f"the edited table of consumer {name} would also undo a change that was made outside "
-            f"this file: {', '.join(keys)}",
-            f"to keep that change, copy it from `crowd consumer show {name}` into the table, and "
-            "reload before you edit that option again. To replace it, first load this file on a member "
-            "whose file has the change, or run `crowd consumer apply --force` with the table",
-        )
-    if record.predecessor:
-        yield from earlier_table_objections(config, ledger, record.files, since_logged)
+    yield from _undoing_objections(config, ledger, record, since_logged)
     yield from _rename_objections(config, ledger, since_logged[0])
     if outdated := selection_outdated_by_file(config, ledger, since_logged):
         yield _outdated_selection_objection(outdated)
@@ -175,6 +166,21 @@ def find_objections(
         is_meant = is_meant_for_backlog and all(omits_parts([each]) for each in discard.options)
         if discard.letter or not is_meant:
             yield _discard_objection(discard, is_delivering=is_delivering)
+
+
+def _undoing_objections(
+    config: Configuration, ledger: Ledger, record: ConfigRecord, since_logged: Sequence[FileDigests]
+) -> Iterator[Objection]:
+    for name, keys in undone_options(config, ledger, record.files, since_logged):
+        yield Objection(
+            f"the edited table of consumer {name} would also undo a change that was made outside "
+            f"this file: {', '.join(keys)}",
+            f"to keep that change, copy it from `crowd consumer show {name}` into the table, and "
+            "reload before you edit that option again. To replace it, first load this file on a member "
+            "whose file has the change, or run `crowd consumer apply --force` with the table",
+        )
+    if record.predecessor:
+        yield from earlier_table_objections(config, ledger, record.files, since_logged)
 
 
 def earlier_table_objections(

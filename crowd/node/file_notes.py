@@ -93,7 +93,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
             "`crowd consumer apply` with either one ends that. It refuses a copy of the definition that was "
             "written for other producers, claims or `bulk`, until you apply that with --force, and a renamed table that is outdated, until you apply that"
         )
-        yield "from log format 6, a restore or recovery pauses each `void:` consumer; `crowd consumer resume --yes` lets it discard again"
+        yield "from log format 6, a restore or recovery pauses each `void:` consumer; `crowd consumer resume --yes` lets it discard again. On a terminal, `crowd dlq replay` and `crowd replay resume` need --yes for that too"
         yield "after a restore or recovery, a node withholds an edit that returns to an earlier table; `crowd consumer apply` makes that rollback"
     if is_upgrade and files[-1].file_hash != configuration.file_hash:
         yield "the previous release recorded too little to check this edit, and the node may refuse it; upgrade with the unchanged file, and edit it afterwards"

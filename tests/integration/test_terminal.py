@@ -2,6 +2,7 @@
 
 import os
 import pty
+import re
 import sys
 
 import pytest
@@ -129,3 +130,45 @@ def test_resuming_void_with_a_backlog_needs_a_confirmation(node, tmp_path):
     assert (resuming.end(), "would discard 1 pending message" in resuming.output) == (1, True)
     resuming = run("resume", "trash", "--yes")
     assert (resuming.end(), "now discards 1 pending message" in resuming.output) == (0, True)
+
+
+def test_replaying_dead_letters_to_void_needs_a_confirmation(node, tmp_path):
+    def run(*arguments):
+        return TerminalCommand(node, *arguments)
+
+    table = tmp_path / "trash.toml"
+    table.write_text(
+        '[[consumer]]\nname = "trash"\nurl = "http://127.0.0.1:9"\nfilter."json:/a" = 1\n'
+    )
+    assert run("consumer", "apply", str(table)).end() == 0
+    node.post("a", body=b"not JSON")
+    eventually("the dead letter", lambda: run("dlq", "show", "1").end() == 0)
+    table.write_text('[[consumer]]\nname = "trash"\nurl = "void:"\n')
+    assert run("consumer", "apply", str(table)).end() == 0
+    for selection in (["1"], ["--consumer", "trash", "--all"], ["1", "--to", "trash"]):
+        replaying = run("dlq", "replay", *selection)
+        eventually("the prompt", lambda command=replaying: "Type yes" in command.read())
+        replaying.type(b"\n")
+        assert (replaying.end(), run("dlq", "show", "1").end()) == (1, 0)
+    assert run("dlq", "replay", "1", "--yes").end() == 0
+
+
+def test_resuming_a_replay_to_void_needs_a_confirmation(node, tmp_path):
+    def run(*arguments):
+        return TerminalCommand(node, *arguments)
+
+    table = tmp_path / "trash.toml"
+    table.write_text('[[consumer]]\nname = "trash"\nurl = "void:"\n')
+    for _ in range(5):
+        node.post("a")
+    assert run("consumer", "apply", str(table)).end() == 0
+    starting = run("replay", "trash", "--since", "1h ago", "--rate", "1/min", "--yes", "--detach")
+    assert starting.end() == 0
+    name = re.search(r"(\S+) started", starting.output)[1]
+    assert run("replay", "pause", name).end() == 0
+    resuming = run("replay", "resume", name)
+    eventually("the prompt", lambda: "Type yes" in resuming.read())
+    resuming.type(b"\n")
+    assert resuming.end() == 1
+    resuming = run("replay", "resume", name, "--yes")
+    assert (resuming.end(), "now discards" in resuming.output) == (0, True)

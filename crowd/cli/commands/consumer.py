@@ -36,14 +36,12 @@ from crowd.cli.output import fetch_and_print
 from crowd.cli.redelivery_guard import require_protected_redeliveries
 from crowd.cli.terminal import (
     ExitStatus,
-    is_interactive,
     print_error,
-    print_line,
     require_confirmation,
 )
+from crowd.cli.void_guard import may_prompt, resuming
 from crowd.model.units import format_count
 lazy from crowd.cli.consumer_apply import apply_consumer_file
-lazy from crowd.config.destinations import VOID, destination_of
 
 if TYPE_CHECKING:
     import argparse
@@ -157,20 +155,9 @@ def _run_pause_or_resume(options: argparse.Namespace) -> ExitStatus:
     poller = ClusterChangePoller(options.wait, options.json)
     endpoints = endpoints_from_options(options)
     before = fetch_consumers(endpoints) if action == "resume" else []
-    paused = (x for x in before if name in {x["name"], x.get("replay_of")} and x["paused"])
-    discarding = (each for each in paused if destination_of(each["url"]) is VOID)
-    discarded = sum(each["backlog"] + count_redeliveries(each) for each in discarding)
-    loss = f"{format_count(discarded, 'pending message')}, because its `url` is `void:`"
-    if discarded and not (options.yes or options.json) and is_interactive():
-        print_line(f"{name} would discard {loss}. If it needs them, first apply its destination")
-        require_confirmation("Resume it anyway? Type yes: ")
-    _change_consumer_and_wait(endpoints, poller, name, action)
-    poller.print_result(f"consumer {name} {action}d", action, name=name)
-    if discarded:
-        print_error(
-            f"warning: {name} now discards {loss}. "
-            "If it needs them, apply its destination, and run `crowd replay` while they are in the log"
-        )
+    with resuming(name, before, prompts=action == "resume" and may_prompt(options)):
+        _change_consumer_and_wait(endpoints, poller, name, action)
+        poller.print_result(f"consumer {name} {action}d", action, name=name)
     for replay in (x["name"] for x in before if x.get("replay_of") == name and x["paused"]):
         print_error(
             f"warning: this also resumed the replay {replay}; to keep it paused, run `crowd replay pause {replay}`"
@@ -235,7 +222,7 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
     endpoints = endpoints_from_options(options)
     poller = ClusterChangePoller(options.wait, options.json)
     name, drop = options.name, options.backlog == "drop"
-    if not (options.yes or options.json) and is_interactive():
+    if may_prompt(options):
         confirm_removal_from_files(fetch_consumer(endpoints, name))
     consumer = fetch_consumer(endpoints, name)  # its backlog can grow during the prompt
     replays = [each for each in fetch_consumers(endpoints) if each.get("replay_of") == name]

@@ -16,6 +16,7 @@ from crowd.cli.admin_client import (
 )
 from crowd.cli.arguments import LIMIT_DEFAULT, CommandParser, normalize_rate_text
 from crowd.cli.change_poller import ClusterChangePoller, awaiting_result
+from crowd.cli.consumer_queries import fetch_consumers
 from crowd.cli.dead_letter_queries import DeadLetterFilters, fetch_dead_letters
 from crowd.cli.formatting import format_message, format_time, without_credentials_of
 from crowd.cli.freshness import (
@@ -34,6 +35,7 @@ from crowd.cli.terminal import (
     print_error,
     require_confirmation,
 )
+from crowd.cli.void_guard import confirm_discard, may_prompt, void_consumers
 from crowd.model.errors import CrowdError, UsageError
 from crowd.model.printable import escape_unprintable
 from crowd.model.units import format_count
@@ -76,7 +78,7 @@ def add_arguments(command: CommandParser) -> None:
     replay.add_name_argument("--to", "consumers", help=to_help)
     force_help = "include restricted dead letters, which the consumer may not be meant to receive"
     replay.add_argument("--force", action="store_true", help=force_help)
-    replay.add_argument("--yes", action="store_true", help="no effect: there is no prompt")
+    replay.add_yes_option()
     purge = add("purge", "delete dead letters permanently", _run_purge, "7 8")
     purge.add_yes_option()
     for subcommand in (replay, purge):
@@ -176,7 +178,20 @@ def _run_replay(options: argparse.Namespace) -> ExitStatus:
         selection["to"] = options.to
     if options.force:
         selection["force"] = True
+    if may_prompt(options) and (name := _void_recipient(options)):
+        confirm_discard(name, "the selected dead letters")
     return _run_replay_or_purge(options, "replay", selection)
+
+
+def _void_recipient(options: argparse.Namespace) -> str | None:
+    endpoints = endpoints_from_options(options)
+    if not (names := {each["name"] for each in void_consumers(fetch_consumers(endpoints))}):
+        return None
+    if name := options.to or options.consumer:
+        return name if name in names else None
+    shown = (get_json_with_node_failover(endpoints, f"/api/dead/{x}")[0] for x in options.numbers)
+    owners = (each["letter"]["consumer"] for each in shown)
+    return next((each for each in owners if each in names), None)
 
 
 def _run_purge(options: argparse.Namespace) -> ExitStatus:

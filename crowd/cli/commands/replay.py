@@ -23,7 +23,7 @@ from crowd.cli.admin_client import (
 from crowd.cli.arguments import CommandParser, normalize_rate_text
 from crowd.cli.change_poller import ClusterChangePoller
 from crowd.cli.cluster_status import select_leader_or_freshest_node
-from crowd.cli.consumer_queries import fetch_consumers_from_node
+from crowd.cli.consumer_queries import fetch_consumers, fetch_consumers_from_node
 from crowd.cli.formatting import format_log_start_time, format_time
 from crowd.cli.freshness import (
     check_if_node_is_stale,
@@ -41,6 +41,7 @@ from crowd.cli.terminal import (
     print_line,
     require_confirmation,
 )
+from crowd.cli.void_guard import may_prompt, resuming
 from crowd.config.replays import original_name
 from crowd.model.errors import CrowdError, UsageError
 from crowd.model.units import format_count, format_duration
@@ -111,7 +112,10 @@ def run_replay(options: argparse.Namespace) -> ExitStatus:
     if options.target == "list":
         return print_output(options, fetch)
     if is_action:
-        return pause_resume_or_cancel_replay(endpoints, options.replay, options.target)
+        before = fetch_consumers(endpoints) if options.target == "resume" else []
+        replays = (each for each in before if each.get("replay_of"))
+        with resuming(options.replay, replays, prompts=may_prompt(options)):
+            return pause_resume_or_cancel_replay(endpoints, options.replay, options.target)
     request = {
         "consumer": options.target, "since": options.since, "until": options.until,
         "routes": options.route or [], "rate": options.rate,

@@ -14,7 +14,6 @@ from __future__ import annotations
 from functools import cache
 from typing import TYPE_CHECKING, Final
 
-from crowd.config.destinations import is_void
 from crowd.config.replays import NAME_INFIX
 from crowd.ledger.diverted_routes import adds_destination, may_reveal_more
 from crowd.ledger.ranges import RangeSet
@@ -106,9 +105,7 @@ def sent_elsewhere(
     @cache
     def is_elsewhere(owner_id: ConsumerId, target_id: ConsumerId) -> bool:
         owner, target = consumers.get(owner_id), consumers.get(target_id)
-        if owner is None:  # this hands a removed consumer's messages to its successor
-            return target is not None and is_void(target.settings)
-        if target is None:
+        if owner is None or target is None:
             return True
         own, other = owner.definition, target.definition
         accepts_failures = any(options_widening_success(owner.settings, target.settings))

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from crowd.config.codec import decode_consumer
+from crowd.config.destinations import is_void
 from crowd.config.placeholders import is_placeholder
 from crowd.ledger.command_effects import CommandEffects, effects_of_command
 from crowd.ledger.diverted_routes import (
@@ -552,7 +553,7 @@ class Ledger(LedgerQueries):
         if isinstance(command, RemoveDeliveredDeadLetters):
             delivered = self.dead_letters.remove_delivered(command.consumer, command.letters)
             self.missed.on_final(self, [each.position for each in delivered])
-            self._record_dropped_letters(sent_elsewhere(delivered, self.consumers))
+            self._record_handovers(command.consumer, sent_elsewhere(delivered, self.consumers))
             return
         is_expired: ExpiryCheck = self.is_past_own_max_age
         if self.format >= UNCONFIRMED_SINCE:
@@ -564,6 +565,15 @@ class Ledger(LedgerQueries):
             deleted = self.dead_letters.purge(command.letters)
         self.missed.on_dead_letters_deleted(self, deleted)
         self._record_dropped_letters(deleted)
+
+    def _record_handovers(self, recipient: ConsumerId, letters: Sequence[DeadLetterEntry]) -> None:
+        self._record_dropped_letters(letters)
+        if (
+            letters
+            and recipient in self.consumers
+            and not is_void(self.consumers[recipient].settings)
+        ):
+            self.handovers.add(self.format, recipient, (each.position for each in letters))
 
     def _refuses_removal(self, consumer: Consumer, command: RemoveConsumer) -> bool:
         if command.backlog == "refuse" and consumer.backlog:
@@ -586,6 +596,7 @@ class Ledger(LedgerQueries):
             del removed[oldest]
             self.dead_letters.drop_consumer_counters(oldest)
             self.dropped.forget_consumer(oldest)
+            self.handovers.forget_consumer(oldest)
         self._record_dropped_backlog(consumer, self.last_position)
         if consumer.replay_of is None:
             self.producer_names.record_exclusions(consumer, self.consumers)
@@ -836,7 +847,10 @@ class Ledger(LedgerQueries):
         parts: SnapshotFields
         parts = [self.erasures.snapshot_state(), origins, self._rejections.snapshot_state()]
         missed = self.missed.replicated.snapshot_state()
-        if dropped := self.dropped.snapshot_state():
+        dropped = self.dropped.snapshot_state()
+        if handovers := self.handovers.snapshot_state():
+            return [*parts[:2], parts[2] or None, missed or None, dropped, handovers]
+        if dropped:
             return [*parts[:2], parts[2] or None, missed or None, dropped]
         if missed:
             return [*parts[:2], parts[2] or None, missed]
@@ -921,6 +935,7 @@ class Ledger(LedgerQueries):
         self._rejections.restore(header)
         self.missed.replicated.restore(header)
         self.dropped.restore(header)
+        self.handovers.restore(header)
         if header.format < DROPPED_MESSAGES_SINCE:
             self._add_unrecorded_removals(header.format)
         self.ids = MessageIdCodec(header.tag or "", header.accepted.predecessors)

@@ -16,6 +16,7 @@ from crowd.ledger.dead_letters import DeadLetterEntry, DeadLetterTable
 from crowd.ledger.definitions import Route, RoutesAndConsumers
 from crowd.ledger.dropped_messages import DroppedMessages
 from crowd.ledger.erasures import ErasureTracker
+from crowd.ledger.handovers import Handovers
 from crowd.ledger.idempotency import IdempotencyTable
 from crowd.ledger.members import MemberState, MemberTable
 from crowd.ledger.missed_messages import MissedMessageTracker
@@ -100,7 +101,7 @@ class LedgerQueries:
         self.idempotency = IdempotencyTable()
         self.erasures = ErasureTracker(self.position_index)
         self.missed = MissedMessageTracker()
-        self.dropped = DroppedMessages()
+        self.dropped, self.handovers = DroppedMessages(), Handovers()
         self._rejections = ConsumerRejectedMessages()
         self._batch_hash = bytes(32)  # hash chain over every accepted batch
         self._watermark_bytes = (Position(0), 0)  # cache: a watermark and the bytes up to it

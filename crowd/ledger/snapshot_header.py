@@ -148,6 +148,9 @@ _MissedMessages = tuple[
     Annotated[tuple[tuple[_Id, bytes], ...], Meta(max_length=CONSUMERS_MAX)],
     tuple[tuple[_Id, Annotated[RouteId, _POSITIVE], _Position], ...],
 ]
+_PositionsByConsumer = Annotated[
+    tuple[tuple[_Id, bytes], ...], Meta(max_length=CONSUMERS_MAX + REMOVED_CONSUMERS_MAX)
+]
 
 
 class AcceptedMessageTotalsSnapshot(CborStruct, frozen=True):
@@ -157,7 +160,7 @@ class AcceptedMessageTotalsSnapshot(CborStruct, frozen=True):
     - ``predecessors``: the clusters that this one was restored from.
     - ``rejected``: the state of `ConsumerRejectedMessages`, from log format 3 on.
     - ``missed``: the state of `MissedMessageRecord`, from log format 4 on.
-    - ``dropped``: the state of `DroppedMessages`, from log format 6 on.
+    - ``dropped``, ``handovers``: the state of `DroppedMessages` and `Handovers`, from log format 6 on.
     """
 
     last_position: _Position
@@ -168,9 +171,8 @@ class AcceptedMessageTotalsSnapshot(CborStruct, frozen=True):
     predecessors: Annotated[tuple[PredecessorCluster, ...], Meta(max_length=PREDECESSORS_MAX)] = ()
     rejected: tuple[_Position, bytes] | None = None
     missed: _MissedMessages | None = None
-    dropped: Annotated[
-        tuple[tuple[_Id, bytes], ...], Meta(max_length=CONSUMERS_MAX + REMOVED_CONSUMERS_MAX)
-    ] = ()
+    dropped: _PositionsByConsumer = ()
+    handovers: _PositionsByConsumer = ()
 
 
 class RelocationSnapshot(CborStruct, frozen=True):

@@ -179,7 +179,7 @@ def _consumer_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
         yield (
             "this file deletes a consumer; reload every node before `crowd consumer remove`, which otherwise "
             "asks for a confirmation on a terminal; --yes skips that. Remove it before `crowd dlq replay --to` "
-            "another destination, or those messages count as `settled`, and waiting clients' retries get 504"
+            "another destination, or those messages count as `settled`"
         )
 
 

@@ -3,7 +3,8 @@
     1. A write fails at `v1`, and becomes a dead letter. That is purged, or its route moves to `v2`.
     2. The client retries with its key. Its API has nothing pending, but that is no reason for a 200.
 
-Invariant: the retry gets the state of the write at the original's API, without its response.
+Invariant: the retry gets the state of the write at the original's API, without its response. If that
+lacks the write, only a delivery of its dead letter to the retry's own API gives a 200.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ def retry_result(
         state = "settled"
     if any(ledger.dead_letters.has_undelivered(each, position) for each in former):
         return DEAD_WITHOUT_RESPONSE
-    if any(_may_be_dropped(ledger, each, position) for each in candidates):
+    is_handed_over = api in ledger.handovers.recipients_of(position)
+    if not is_handed_over and any(_may_be_dropped(ledger, each, position) for each in candidates):
         return ERASED if ledger.erasures.is_erased(position) else MAY_BE_DROPPED
     return WaitingClientResult(state) if marked in former else None
 

@@ -204,7 +204,7 @@ class DropsAreRecorded(Check):
 
     def __init__(self, checks):
         super().__init__(checks)
-        self._expected, self._dropped_letters = {}, set()
+        self._expected, self._dropped_letters, self._handovers = {}, set(), set()
 
     def skipped(self, consumer, position):
         self._expected[consumer.id, position] = not consumer.replay_of
@@ -218,12 +218,19 @@ class DropsAreRecorded(Check):
             self._expected[letter.consumer, letter.position] = is_dropped
             if is_dropped:
                 self._dropped_letters.add((letter.consumer, letter.position))
+            if letter.result == "delivered":
+                self._handovers.add((letter.target, letter.position))
 
     def _went_elsewhere(self, letter):
         owner, target = map(self.truth.model.consumers.get, (letter.consumer, letter.target))
-        if letter.result != "delivered" or owner is None or owner.gone:
+        if letter.result != "delivered" or letter.target == letter.consumer:
             return False
-        return target.gone or owner.definition.url != target.definition.url
+        return (
+            owner is None
+            or owner.gone
+            or target.gone
+            or owner.definition.url != target.definition.url
+        )
 
     def entry_applied(self, ledger):
         expected, self._expected = self._expected, {}
@@ -235,3 +242,9 @@ class DropsAreRecorded(Check):
             is_required = (consumer, position) in letters or ledger.idempotency.key_id_of(position)
             if is_wrong and is_required:
                 self.fail(f"{position} must have dropped={is_dropped} for consumer {consumer}")
+        for _, position in letters:
+            for recipient in ledger.handovers.recipients_of(position):
+                if (recipient, position) not in self._handovers:
+                    self.fail(
+                        f"{position} counts as handed to consumer {recipient}, which lacks it"
+                    )

@@ -630,6 +630,17 @@ DEFINITIONS = (
         test="tests/unit/delivery/test_old_layouts.py::test_dead_letter_that_went_elsewhere_does_not_count_as_received",
     ),
     Mutation(
+        "dropped: any recipient is the successor", "a handover counts only for the API that received it",
+        "crowd/waiting/retry_results.py", "= api in ledger.handovers.recipients_of(position)",
+        "= ledger.handovers.recipients_of(position)",
+        test="tests/unit/node/test_retry_results.py::test_handover_counts_only_for_the_api_that_received_it",
+    ),
+    Mutation(
+        "dropped: a handover to void: counts", "a discarded dead letter reaches no API",
+        "crowd/ledger/ledger.py", "not is_void(self.consumers[recipient].settings)", "True",
+        test="tests/unit/node/test_retry_results.py::test_handover_to_void_counts_for_no_api",
+    ),
+    Mutation(
         "dropped: a part counts as the whole", "a dead letter that went elsewhere does not count as received",
         "crowd/ledger/dropped_messages.py", " or may_reveal_more(other, own)", "",
         test="tests/unit/delivery/test_old_layouts.py::test_dead_letter_that_went_elsewhere_does_not_count_as_received",

@@ -42,11 +42,18 @@ def former_recipient_notes(
 def _find_notes(
     ledger: Ledger, position: Position, route: RouteId, listed: Container[str]
 ) -> Iterator[tuple[str, str]]:
+    handed_to = ledger.handovers.recipients_of(position) & ledger.consumers.keys()
+    recipients = sorted(ledger.consumers[each].settings.name for each in handed_to)
     for removed in ledger.removed_consumers.values():
         name = removed.name
         if name in listed or NAME_INFIX in name:
             continue
-        if ledger.dropped.has(removed.id, position):
+        is_dropped = ledger.dropped.has(removed.id, position)
+        if is_dropped and recipients:
+            delivery = f"A dead letter of it was delivered to {abbreviate_names(recipients)}"
+            yield name, f"the removed consumer {name} lacks it. {delivery}"
+            continue
+        if is_dropped:
             cause = f"the removed consumer {name} may lack it, because its backlog or dead letter was dropped"
         elif _is_in_gap(ledger, removed, position, route):
             cause = f"{name} was removed before it arrived, and added again later, so only a replay delivers it"

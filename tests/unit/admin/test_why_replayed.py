@@ -45,8 +45,8 @@ def test_delivery_names_the_consumer_that_has_the_message(site):
     assert (found["state"], found["why"].startswith("delivered to audit")) == ("settled", True)
 
 
-@pytest.mark.parametrize(("url", "is_dropped"), [("void:", True), ("http://api-2", False)])
-def test_removed_consumers_dead_letter_is_handed_on_except_to_void(site, url, is_dropped):
+@pytest.mark.parametrize(("url", "is_received"), [("void:", False), ("http://api-2", True)])
+def test_removed_consumers_dead_letter_is_handed_on_except_to_void(site, url, is_received):
     ledger = site.leader.ledger
     api, table = ledger.consumer_id("api"), f'[[consumer]]\nname = "new"\nurl = "{url}"'
     added = ApplyConfig("a", NO_FILE_HASH, (), from_text(table, "new.toml").consumers)
@@ -55,7 +55,8 @@ def test_removed_consumers_dead_letter_is_handed_on_except_to_void(site, url, is
     site.cluster.run(1)
     assert site.leader.try_propose(RemoveDeliveredDeadLetters(ledger.consumer_id("new"), (1,)))
     site.cluster.run(1)
-    assert (1 in ledger.dead_letters, ledger.dropped.has(api, 1)) == (False, is_dropped)
+    assert (1 in ledger.dead_letters, ledger.dropped.has(api, 1)) == (False, True)
+    assert (ledger.consumer_id("new") in ledger.handovers.recipients_of(1)) == is_received
 
 
 def test_removed_consumers_message_is_not_dead_during_its_replay(site):

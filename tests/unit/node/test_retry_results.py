@@ -5,12 +5,18 @@ from __future__ import annotations
 import pytest
 from twisted.python.failure import Failure
 
+from crowd.admin.ops.former_recipients import former_recipient_notes
 from crowd.ledger import Ledger
 from crowd.ledger.dropped_messages import RANGES_MAX, DroppedMessages
+from crowd.ledger.handovers import RANGES_MAX as HANDOVERS_MAX
+from crowd.ledger.handovers import Handovers
 from crowd.model.command import (
+    FORMAT,
     EraseMessages,
     MarkMessagesFilteredOut,
     PurgeDeadLetters,
+    RemoveDeliveredDeadLetters,
+    ReplayDeadLetters,
     SkipMessages,
     UpgradeLogFormat,
 )
@@ -148,3 +154,49 @@ def test_removal_below_format_6_outlasts_a_restart_and_a_later_purge(marked, is_
     ledger = restored((commit(cluster, UpgradeLogFormat(6)) if is_raised else cluster).ledger)
     ledger.dropped.add(ledger.format, [(1, 9, 9)])
     assert retry_result(ledger, 1, 2, marked, is_rejectable=False).status == 504
+
+
+def handed_over(recipient, *, is_removed):
+    """The write fails at v1, and its dead letter is delivered to another consumer."""
+    cluster = start(file("v1", "audit"))
+    write(cluster, "a")
+    roll_out(cluster.make_letters(1), file("v2", "audit"))
+    if is_removed:
+        cluster.remove("v1")
+    target = cluster.ledger.consumer_id(recipient)
+    commit(cluster, ReplayDeadLetters(target, (1,)))
+    return commit(cluster, RemoveDeliveredDeadLetters(target, (1,)))
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+@pytest.mark.parametrize(("recipient", "status"), [("v2", 0), ("audit", 504)])
+def test_handover_counts_only_for_the_api_that_received_it(recipient, status, is_removed):
+    cluster = handed_over(recipient, is_removed=is_removed)
+    assert retry(cluster) == ("settled", status)
+    ledger = restored(cluster.ledger)
+    for marked in (1, None):
+        result = retry_result(ledger, 1, ledger.consumer_id("v2"), marked, is_rejectable=False)
+        assert (result.status if result else 0) == status
+
+
+def test_handover_to_void_counts_for_no_api():
+    cluster = start(file("v1"))
+    write(cluster, "a")
+    roll_out(cluster.make_letters(1), file("v2")).remove("v1")
+    cluster.apply('[[consumer]]\nname = "v2"\nurl = "void:"\n')
+    commit(cluster, ReplayDeadLetters(2, (1,)))
+    commit(cluster, RemoveDeliveredDeadLetters(2, (1,)))
+    assert retry_result(cluster.ledger, 1, 2, 1, is_rejectable=False).status == 504
+
+
+def test_why_names_the_recipient_of_a_removed_consumers_dead_letter():
+    ledger = handed_over("v2", is_removed=True).ledger
+    (note,) = former_recipient_notes(ledger, 1, ledger.route_id("/o"), ())
+    assert note == "the removed consumer v1 lacks it. A dead letter of it was delivered to v2"
+
+
+def test_full_record_forgets_the_oldest_handovers():
+    record = Handovers()
+    record.add(FORMAT, 1, range(2, 2 * (HANDOVERS_MAX + 3), 2))
+    newest = 2 * (HANDOVERS_MAX + 2)
+    assert [record.recipients_of(each) for each in (2, newest - 1, newest)] == [set(), set(), {1}]

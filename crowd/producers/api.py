@@ -64,6 +64,7 @@ from crowd.producers.bulk_request import (
     first_message_id,
     pack_event_idempotency_keys,
 )
+from crowd.producers.delivery_loops import LOOP_HOPS_MAX, namespace_for_hops, repeats_own_message
 from crowd.producers.forwarded_headers import UntrustedProxyHeaderFilter
 from crowd.producers.idempotency import (
     EventSender,
@@ -83,7 +84,7 @@ from crowd.producers.route_admission import AdmissionChecksByRoute
 from crowd.producers.route_table import OPTIONS_SUFFIX, READS_SUFFIX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Mapping, Sequence
+    from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 
     from twisted.internet.defer import Deferred
     from twisted.python.failure import Failure
@@ -117,11 +118,6 @@ _JWT_NOT_ENABLED: Final = (
     "the route's jwt needs log format {}, which the cluster adopts once every "
     "member is reachable and supports it"
 )
-
-LOOP_HOPS_MAX: Final = 4
-"""A request that crowd has already delivered this many times is rejected as a loop. Clusters may be
-chained, but a consumer URL that points back to crowd would create new messages forever.
-"""
 
 _LOOP: Final = problem_reply(LOOP, "A consumer's url points back to crowd; change that url")
 
@@ -548,6 +544,7 @@ class _IngestRequestHandler:
             return
         sender_hash = self._idempotency_sender_hash(admitted, unsplit_message.client)
         key_namespace = _idempotency_key_namespace(admitted, may_get_consumer_response=False)
+        key_namespace = namespace_for_hops(key_namespace, responder.request.fields.crowd_hops)
         keys = pack_event_idempotency_keys(
             self.path, key_namespace, admitted.event_ids, sender_hash
         )
@@ -579,6 +576,7 @@ class _IngestRequestHandler:
         relay = self.response_relay
         may_relay = wait is not None or (relay is not None and self.path in relay.timeouts_s)
         key_namespace = _idempotency_key_namespace(admitted, may_get_consumer_response=may_relay)
+        key_namespace = namespace_for_hops(key_namespace, request.fields.crowd_hops)
         sender_hash = self._idempotency_sender_hash(admitted, client_ip)
         if idempotency_key:
             return pack_key_and_request_digests(
@@ -643,6 +641,8 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         encodings, headers = self.request.fields.encodings, self.cors_headers
         accepted = ACCEPTED_GZIP if encodings and accepts_gzip(encodings) else ACCEPTED
         if isinstance(result, DuplicateOfStoredMessage):
+            if self._refuse_if_loop([(result.position, 1)]):
+                return
             result, headers = result.position, (_REPLAYED, *headers)
         message_id = self.message_log.message_id_codec.id_for_position(result).encode("ascii")
         self.request.message_id = message_id
@@ -650,6 +650,8 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         self.request.reply(reply, ((_ID, message_id), *headers))
 
     def acknowledge_bulk_request(self, result: BulkRequestResult) -> None:
+        if result.replayed and self._refuse_if_loop((x, count) for _, count, x in result.replayed):
+            return
         ids, fields = self.message_log.message_id_codec, self.request.fields
         message_id = self.request.message_id = first_message_id(ids, result)
         headers: tuple[Header, ...] = ((_ID, message_id), *self.cors_headers)
@@ -665,6 +667,8 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
     ) -> None:
         """Delay the response until the consumer has responded, or `wait` times out."""
         if isinstance(store_result, DuplicateOfStoredMessage):
+            if self._refuse_if_loop([(store_result.position, 1)]):
+                return
             position, replayed = store_result.position, [_REPLAYED]
         else:
             position, replayed = store_result, []
@@ -686,6 +690,14 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         wait.start(
             self.request, position, message_id, headers, acknowledge, is_duplicate=bool(replayed)
         )
+
+    def _refuse_if_loop(self, originals: Iterable[tuple[int, int]]) -> bool:
+        request = self.request
+        if is_loop := repeats_own_message(
+            request.fields, self.message_log.message_id_codec, originals
+        ):
+            request.reply(_LOOP, self.cors_headers)
+        return is_loop
 
     def send_error(self, failure: Failure) -> None:
         error = failure_value(failure)

@@ -66,9 +66,11 @@ def encode_batch_http_head(
     """Return a batch's request line and headers, including the final empty line.
 
     Replayed dead letters are batched separately and marked ``Crowd-Replay``. The Crowd-Position
-    headers give the lowest and highest position, whatever the order of `items`.
+    headers give the lowest and highest position, whatever the order of `items`. The first message's
+    id names the cluster, so that a node can recognize its own batch (`crowd.producers.delivery_loops`).
     """
     positions = [metadata.position for _, metadata in items]
+    first = items[positions.index(min(positions))][1]
     replay = [b"Crowd-Replay: 1"] if all(metadata.replay for _, metadata in items) else []
     lines = [
         b"POST %b HTTP/1.1" % batch_request_target(batch_format, destination),
@@ -79,7 +81,8 @@ def encode_batch_http_head(
         b"Via: 1.1 crowd",
         *replay,
         b"Crowd-Batch: %d" % len(items),
-        b"Crowd-Position-First: %d" % min(positions),
+        b"Crowd-Message-Id-First: " + first.id.encode("ascii"),
+        b"Crowd-Position-First: %d" % first.position,
         b"Crowd-Position-Last: %d" % max(positions),
         b"Crowd-Attempt: %d\r\n\r\n" % max([metadata.attempt for _, metadata in items]),
     ]

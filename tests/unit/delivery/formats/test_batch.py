@@ -103,6 +103,7 @@ def test_request_head_byte_for_byte():
         b"Content-Length: 6\r\n"
         b"Via: 1.1 crowd\r\n"
         b"Crowd-Batch: 3\r\n"
+        b"Crowd-Message-Id-First: 0123abcd-0000000000000001\r\n"
         b"Crowd-Position-First: 1\r\n"
         b"Crowd-Position-Last: 3\r\n"
         b"Crowd-Attempt: 3\r\n"

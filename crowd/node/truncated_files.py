@@ -71,6 +71,12 @@ def removed_marker_warnings(previous: WrittenKeys, config: Configuration) -> Ite
         yield f"the file no longer ends with `{END_MARKER}`, so the node no longer requires that line. Unless you removed it, the file is truncated: load the complete one"
 
 
+def table_order_notes(checked: CheckedConfiguration) -> Iterator[str]:
+    """No marker helps there, because such a node does not find the record of its previous file."""
+    if tables := ", ".join(f"[{each}]" for each in checked.outline.late_tables):
+        yield f"move {tables} above the routes and consumers: a node whose file is cut before that point starts without its data"
+
+
 def _describe_cut(found: str) -> str:
     return (
         f"found {found}, so the file may be truncated; expected the complete file. "

@@ -35,6 +35,7 @@ from crowd.node.file_warnings import (
 from crowd.node.guard_notes import script_name_warnings
 from crowd.node.short_secrets import short_secret_warnings
 from crowd.node.startup_refusals import missing_data_refusal
+from crowd.node.truncated_files import table_order_notes
 from crowd.storage.journal.filesystem import ReadOnlyFileSystem
 lazy from crowd.node.credential_warnings import credential_warnings
 lazy from crowd.node.dry_run import find_guard_gaps
@@ -129,7 +130,8 @@ def run_check(options: argparse.Namespace) -> ExitStatus:
             for each in verdict.nodes
             for note in find(each.configuration)
         )
-        for note in dict.fromkeys(notes):
+        order = (note for each in verdict.nodes for note in table_order_notes(each))
+        for note in dict.fromkeys((*notes, *order)):
             print_error(f"NOTE: {file}: {note}")
     if options.strict and warning_count:
         problems.append(f"--strict: found {format_count(warning_count, 'warning')}; expected none")

@@ -46,6 +46,7 @@ from crowd.node.startup_refusals import refusals_from_ledger
 from crowd.node.table_terms import paths_by_broken_term
 from crowd.node.truncated_files import cuts_on_new_disk
 from crowd.node.withheld_file import (
+    deleted_table_objections,
     earlier_table_objections,
     filter_objections,
     stale_value_objections,
@@ -170,6 +171,7 @@ def _withholding_warnings(configuration: Configuration, ledger: Ledger) -> Itera
         *earlier_table_objections(
             configuration, ledger, recorded, _versions(configuration, recorded)
         ),
+        *deleted_table_objections(configuration, ledger, recorded),
         *filter_objections(configuration, ledger, routes),
         *stale_value_objections(configuration, ledger, ()),
     ):

@@ -390,6 +390,7 @@ class Ledger(LedgerQueries):
             self.idempotency.limits,
             self._definitions.tables_served_by_all(others or self.members),
             [x for node, x in self.config_hash_by_node.items() if node not in self.revisions.files],
+            orders_removals=self.format >= COMMAND_HISTORY_SINCE,
         )
         plan = self.revisions.plan(proposal, in_force, len(self.members))
         if self.format < FORMER_FILTERS_SINCE:

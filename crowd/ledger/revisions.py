@@ -21,6 +21,7 @@ Even by a reload, a member that missed an edit needs a majority for a new versio
 a narrower filter, which may be left from its outdated table. For other options, and for an earlier
 version, the member proposes its reload as a restart instead (`crowd.ledger.table_changes`).
 A table that returns to a file, as after a truncation, is ignored if a member has a later version.
+From log format 6 on, a consumer's removal counts as such a version: restarts recreate it only as a majority.
 A member on a new disk has no previous file, so it only adds what the cluster never had. The exception
 is a narrower filter that only its lost disk had. If it returns with the table that all others still
 serve, that is a rollback: no file is left that could undo the edit. The same holds for any member's
@@ -96,6 +97,8 @@ class DefinitionsInForce(NamedTuple):
     """Digests of the tables that all other members serve, or else the only one, and that no command overrode."""
     files_before_revisions: Collection[bytes] = ()
     """Hashes of the files that members have logged only in an older format."""
+    orders_removals: bool = False
+    """Whether a consumer's removal counts as a later version of its table."""
 
 
 class RevisionPlan(NamedTuple):
@@ -209,6 +212,9 @@ class RevisionTable:
         if not edits.has_baseline:
             # A reload before a disk's first revision may precede the command that replaced its table.
             withheld |= {x for x in replacing if digests[x] in self.commands.replaced}
+        if definitions.orders_removals:
+            removed = (x for x in differing if x not in in_force)
+            withheld |= set(filter(edits.is_minority_restart_with_known_table, removed))
         applied = [
             label
             for label in proposed
@@ -514,6 +520,13 @@ class _Edits:
             return False
         is_outdated = max(map(number, others), default=0) > number(self._previous.get(label))
         return is_outdated and 2 * (1 + others.count(digest)) <= self._member_count
+
+    def is_minority_restart_with_known_table(self, label: str) -> bool:
+        digest = self._digests[label]
+        if self._proposal.reloaded_after == self._table.last_number:
+            return False
+        holders = 1 + sum(each.get(label) == digest for each in self._other_digests)
+        return bool(self._table.version_number(digest)) and 2 * holders <= self._member_count
 
     def may_apply_table(self, label: str) -> bool:
         number = self._table.version_number

@@ -48,7 +48,12 @@ from crowd.node.route_gate import (
 from crowd.node.undefined_producers import first_file_warnings
 from crowd.node.unset_variables import new_default_warnings, proxies_with_new_default
 from crowd.node.value_warnings import changed_value_warnings
-from crowd.node.withheld_file import Objection, find_objections, lost_edit_objection
+from crowd.node.withheld_file import (
+    Objection,
+    find_objections,
+    lost_edit_objection,
+    startup_objections,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -231,9 +236,11 @@ class ConfigFileProposer:
             is_delivering=not is_first, is_meant_for_backlog=is_meant,
         )  # fmt: skip
         lost = map(lost_edit_objection, self._revisions.withheld_rollbacks(configuration))
+        is_start = self._revisions.is_startup_file(configuration)
+        at_start = startup_objections(configuration, ledger, self._record.files, files)
         return [
             x._replace(remedy=x.remedy + _DELIVERY_WAITS) if is_first else x
-            for x in (*found, *lost)
+            for x in (*found, *lost, *(at_start if is_start else ()))
         ]
 
     def require_log_format_supports_config(self, configuration: Configuration) -> None:

@@ -2,11 +2,12 @@
 
 Such a table is a rollback or an outdated copy, and its content does not show which. It applies on a member
 that had the definition in force, because that member goes back (`crowd.node.rollback_warnings`). It needs a
-command as confirmation in two other cases:
+command as confirmation in these cases:
 
 - A command replaced the member's own table (`crowd.node.undone_commands`).
 - The node is the first of a restored or recovered cluster. A rollback by restarts takes a majority, so that
   one machine with an old image changes nothing, but that node alone is a majority.
+- A node starts with it, and the ledger would take it for a new table, which needs no majority.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.ledger.table_changes import sets_pace, unsafe_options, unsafe_selections
+from crowd.model.command import COMMAND_HISTORY_SINCE
 from crowd.node.config_edits import consumers_in_force, digest_options, edited_tables
 
 if TYPE_CHECKING:
@@ -45,12 +47,9 @@ def as_earlier_table(
     recorded: Sequence[FileDigests],
 ) -> EarlierTable | None:
     """Return None if `table` was never in force, or differs from `current` only in the pace."""
-    keys: list[str] = []
-    if current is not None:
-        selections = unsafe_selections(current, table) | unsafe_selections(table, current)
-        keys = sorted(x for x in {*unsafe_options(current, table), *selections} if not sets_pace(x))
-        if not keys:
-            return None
+    keys = [] if current is None else _changes_beyond_pace(current, table)
+    if current is not None and not keys:
+        return None
     number = _last_revision_with(table, ledger, recorded)
     return EarlierTable(table.name, number, keys) if number else None
 
@@ -74,6 +73,46 @@ def edits_to_earlier_tables(
     for table in (x for x in config.consumers if consumer_label(x.name) in edited):
         if earlier := as_earlier_table(table, in_force.get(table.name), ledger, recorded):
             yield earlier
+
+
+def is_unrecognized_rollback(
+    table: ConsumerDefinition, node: str, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> bool:
+    """Return whether the ledger would apply an earlier table that only one member starts with.
+
+    It does if the pace differs. Below log format 6, it also does for a removed consumer.
+    """
+    revisions = ledger.revisions
+    if len(ledger.members) < 2 or node not in revisions.files:
+        return False
+    is_known = revisions.was_in_force(table)
+    if ledger.consumer_id(table.name) is not None:
+        return not is_known and precedes_own_table(table, node, ledger, recorded)
+    returns = consumer_label(table.name) not in revisions.digests_of(node)
+    return returns and not (is_known and ledger.format >= COMMAND_HISTORY_SINCE)
+
+
+def reverted_options(
+    table: ConsumerDefinition,
+    current: ConsumerDefinition,
+    ledger: Ledger,
+    recorded: Sequence[FileDigests],
+) -> list[str]:
+    """Return the options that an edit of others also returns to a value of this node's earlier files."""
+    label = consumer_label(table.name)
+    in_force, after = digest_options(current), digest_options(table)
+    changed = _changes_beyond_pace(current, table)
+    logged = (x for x in recorded if x.file_hash in ledger.revisions.history and label in x.options)
+    for options in (each.options[label] for each in logged):
+        differing = [x for x in changed if options.get(x) != in_force.get(x)]
+        if differing and all(options.get(x) == after.get(x) for x in differing):
+            return differing
+    return []
+
+
+def _changes_beyond_pace(current: ConsumerDefinition, table: ConsumerDefinition) -> list[str]:
+    selections = unsafe_selections(current, table) | unsafe_selections(table, current)
+    return sorted(x for x in {*unsafe_options(current, table), *selections} if not sets_pace(x))
 
 
 def _last_revision_with(

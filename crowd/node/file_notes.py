@@ -154,7 +154,7 @@ def _consumer_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
     if _edits_a_consumer(old, new):
         yield (
             "this file edits a consumer, so reload it on every node; the node refuses it if it undoes "
-            "a command or an edit that it missed, leaves messages to a table that is not in force (so does `crowd consumer apply`), or exposes or misreads a route that the consumer still gets, and may respond 503 if it missed an edit, or if a restart undoes an edit that discards messages; a reload does that at once. `crowd consumer apply --force` applies it, but can "
+            "a command or an edit that it missed, leaves messages to a table that is not in force (so does `crowd consumer apply`), or exposes or misreads a route that the consumer still gets, and may respond 503 if it missed an edit, or if a restart undoes an edit that discards messages, or returns to an earlier table with another pace; a reload does that at once. `crowd consumer apply --force` applies it, but can "
             "drop messages that a reload would keep. A route that the edit takes from the consumer keeps its "
             "old filter; `crowd replay --filtered --route` delivers what only the new one passes. A member that keeps such a route "
             "with a wider filter gets dead letters or responds 503 there, until its reload or `crowd consumer apply`. Dead letters of a "
@@ -174,12 +174,12 @@ def _consumer_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
     if new.consumer_variables and (old.file_hash != new.file_hash or old.unset_variables is None):
         yield "`crowd consumer apply` changes no option from a shell that lacks its variable, and a node refuses a new variable without a value if that changes a table; to use the default, set the variable to that value"
     if any(consumer_label(x.name) not in old.tables for x in new.consumers):
-        yield "this file adds a consumer; if a command defined it, a node refuses a table that differs in more than the pace, so apply it first, or copy it from `crowd consumer show` and change that in a later edit. It inherits the exclusions of removed producers; `crowd dlq replay --force` delivers those messages. If members have different routes or producers, reload the one with the revision in force first; if it has an `exclude` or selects a renamed producer, give every member its routes in an earlier edit. Until then, `crowd consumer apply` may need --force"
+        yield "this file adds a consumer; to recreate a removed one at once, reload instead of restarting. If a command defined it, a node refuses a table that differs in more than the pace, so apply it first, or copy it from `crowd consumer show` and change that in a later edit. It inherits the exclusions of removed producers; `crowd dlq replay --force` delivers those messages. If members have different routes or producers, reload the one with the revision in force first; if it has an `exclude` or selects a renamed producer, give every member its routes in an earlier edit. Until then, `crowd consumer apply` may need --force"
     if _deletes_a_consumer(old, new):
         yield (
             "this file deletes a consumer; reload every node before `crowd consumer remove`, which otherwise "
             "asks for a confirmation on a terminal; --yes skips that. Remove it before `crowd dlq replay --to` "
-            "another destination, or those messages count as `settled`"
+            "another destination, or those messages count as `settled`. If it has no `routes`, remove it before you add a route, or keep its table"
         )
 
 

@@ -111,6 +111,11 @@ class RevisionProposer:
             self._engine.proposer.replace_session()
         self._log_end_marker()
 
+    def is_startup_file(self, configuration: Configuration) -> bool:
+        """Return whether the node started with this file, and has not loaded another one since."""
+        is_loaded = configuration.file_hash == self._configuration.file_hash
+        return is_loaded and self._reloaded_after is None
+
     def build_command(self, configuration: Configuration) -> ProposeRevision:
         engine = self._engine
         edited, overridden = ((), ()) if self.logged_file else self._first_labels()

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.node.config_edits import consumers_in_force
-from crowd.node.earlier_tables import as_earlier_table, precedes_own_table
+from crowd.node.earlier_tables import as_earlier_table, precedes_own_table, reverted_options
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -26,15 +26,19 @@ def rollback_warnings(
     """Call before `config` is logged. Options that only set the pace are not compared."""
     node, in_force = config.node.name, consumers_in_force(ledger)
     logged = ledger.revisions.digests_of(node)
+    remedy = "If that is not intended, reload the file that this one replaced"
     for table in config.consumers:
-        current = in_force.get(table.name, table)
-        if not (earlier := as_earlier_table(table, current, ledger, recorded)):
-            continue
-        warning = f"{earlier}. If that is not intended, reload the file that this one replaced"
-        if logged.get(consumer_label(table.name)) == digest_consumer(current):
-            yield warning
-        # A command's table is in no file, so only the order of the member's own tables shows a rollback.
-        elif ledger.revisions.is_from_command(current) and precedes_own_table(
-            table, node, ledger, recorded
-        ):
-            yield f"{warning}, and repeat that `crowd consumer apply`"
+        current, own = in_force.get(table.name), logged.get(consumer_label(table.name))
+        earlier = as_earlier_table(table, current, ledger, recorded)
+        if current is None:
+            if earlier and logged and own is None:
+                yield f"{earlier}. {remedy}, and repeat `crowd consumer remove {table.name}`"
+        elif own != digest_consumer(current):
+            # A command's table is in no file, so only the order of the member's own tables shows a rollback.
+            is_command = earlier and ledger.revisions.is_from_command(current)
+            if is_command and precedes_own_table(table, node, ledger, recorded):
+                yield f"{earlier}. {remedy}, and repeat that `crowd consumer apply`"
+        elif earlier:
+            yield f"{earlier}. {remedy}"
+        elif keys := reverted_options(table, current, ledger, recorded):
+            yield f"the edit of consumer {table.name} also returns {', '.join(keys)} to an earlier value, as an outdated copy would. {remedy}"

@@ -13,8 +13,13 @@ from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
 from crowd.node.combined_filters import OutdatedSelection, selection_outdated_by_file
 from crowd.node.compared_routes import ComparedRoutes, compared_routes
+from crowd.node.deleted_tables import find_routes_for_deleted_tables
 from crowd.node.discarding_edits import Discard, Moment, find_discards
-from crowd.node.earlier_tables import edits_to_earlier_tables
+from crowd.node.earlier_tables import (
+    EarlierTable,
+    edits_to_earlier_tables,
+    is_unrecognized_rollback,
+)
 from crowd.node.exposed_routes import Exposure, find_exposures
 from crowd.node.lost_edits import lost_edit_cause, lost_edit_remedy
 from crowd.node.missed_routes import (
@@ -128,6 +133,7 @@ def find_objections(
         )
     yield from _undoing_objections(config, ledger, record, since_logged)
     yield from _rename_objections(config, ledger, since_logged[0])
+    yield from deleted_table_objections(config, ledger, record.files)
     if outdated := selection_outdated_by_file(config, ledger, since_logged):
         yield _outdated_selection_objection(outdated)
     for name, path in dict(extended_subscriptions(config, ledger)).items():
@@ -190,12 +196,41 @@ def earlier_table_objections(
     since_logged: Sequence[FileDigests],
 ) -> Iterator[Objection]:
     """Yield those to the first file after a restore or recovery. `ledger` may be the old cluster's."""
+    return map(_rollback_objection, edits_to_earlier_tables(config, ledger, recorded, since_logged))
+
+
+def startup_objections(
+    config: Configuration,
+    ledger: Ledger,
+    recorded: Sequence[FileDigests],
+    since_logged: Sequence[FileDigests],
+) -> Iterator[Objection]:
+    """Yield those that a reload of the same file would not meet."""
+    tables = {each.name: each for each in config.consumers}
     for each in edits_to_earlier_tables(config, ledger, recorded, since_logged):
-        current = f"copy the table from `crowd consumer show {each.consumer}`"
+        if is_unrecognized_rollback(tables[each.consumer], config.node.name, ledger, recorded):
+            yield _rollback_objection(each)
+
+
+def _rollback_objection(table: EarlierTable) -> Objection:
+    current = f"copy the table from `crowd consumer show {table.consumer}`"
+    return Objection(
+        str(table),
+        f"if this file is outdated, load the current one, or {current if table.options else 'delete the table'}. "
+        "If the rollback is meant, run `crowd consumer apply` with the table",
+    )
+
+
+def deleted_table_objections(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> Iterator[Objection]:
+    for name, paths in find_routes_for_deleted_tables(config, ledger, recorded):
         yield Objection(
-            str(each),
-            f"if this file is outdated, load the current one, or {current if each.options else 'delete the table'}. "
-            "If the rollback is meant, run `crowd consumer apply` with the table",
+            f"consumer {name} would receive the new route {abbreviate_names(paths)}: its table was deleted, "
+            "but it has no `routes`, and delivers until it is removed",
+            f"first run `crowd consumer remove {name}`. If it should receive the route, "
+            f"add the table from `crowd consumer show {name}` to this file",
+            frozenset(paths),
         )
 
 

@@ -97,9 +97,11 @@ def with_bypassed_consumers(
     """Subscribe each deleted consumer whose route `file` may rename, as the manual requires.
 
     That includes one whose table returns with the new name, while a node's file lacks the table.
+    A new file that adds a route also lists each deleted consumer that has no `routes`.
     """
     latest = {name: each for old in history for name, each in old.consumers.items()}
-    for old in (each for each in loaded if file.stored - each.stored):
+    lacking = [each for each in loaded if file.stored - each.stored]
+    for old in lacking:
         added, renamed = file.stored - old.stored, old.stored - file.stored
         for name, each in latest.items():
             if (table := file.consumers.get(name)) is None:
@@ -109,6 +111,9 @@ def with_bypassed_consumers(
                 is_bypassed = is_moved and name not in old.consumers
             if is_bypassed:
                 file = file.with_consumer(name, replace(each, routes=frozenset()))
+    for name, each in latest.items() if lacking and file not in history else ():
+        if not (each.routes or name in file.consumers):
+            file = file.with_consumer(name, each)
     return file
 
 

@@ -859,6 +859,26 @@ DEFINITIONS = (
         test="tests/unit/node/test_earlier_tables.py::test_reload_does_not_undo_a_command_that_the_member_never_had",
     ),
     Mutation(
+        "revision: one restart undoes a removal", "restarts recreate a removed consumer only as a majority",
+        REVISIONS, "if definitions.orders_removals:", "if False:",
+        test="tests/unit/node/test_earlier_tables.py::test_restarts_recreate_a_removed_consumer_only_as_a_majority",
+    ),
+    Mutation(
+        "revision: another pace hides a rollback", "one restart does not return to an earlier table",
+        "crowd/node/config_sync.py", "at_start if is_start else ()", "()",
+        test="tests/unit/node/test_earlier_tables.py::test_edit_of_the_pace_does_not_make_an_outdated_file_current",
+    ),
+    Mutation(
+        "revision: a deleted table gains a route", "a consumer gets no route that no file sent to it",
+        "crowd/node/deleted_tables.py", "if is_deleted and not", "if False and not",
+        test="tests/unit/node/test_deleted_tables.py::test_new_route_waits_for_the_removal",
+    ),
+    Mutation(
+        "loop: a message is its own duplicate", "a delivery that returns to crowd does not count",
+        "crowd/producers/delivery_loops.py", "return any(start <= last", "return False and any(start <= last",
+        test="tests/unit/producers/test_idempotency.py::test_delivery_that_repeats_its_own_message_gets_508",
+    ),
+    Mutation(
         "revision: a survivor rolls back alone", "an outdated file does not change a recovered cluster",
         "crowd/node/withheld_file.py", "    if record.predecessor:", "    if False:",
         test="tests/unit/node/test_earlier_tables.py::test_survivor_with_an_earlier_table_changes_nothing_until_a_command",

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.node.test_conflicts import WIDE
+from crowd.model.command import FORMAT, REVISIONS_SINCE
+from tests.unit.node.test_conflicts import WIDE, refused
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_outdated_tables import SLOWER, is_in_force
 from tests.unit.node.test_restored_routes import rebuild
@@ -63,3 +64,48 @@ def test_survivor_recreates_no_removed_consumer():
 def test_survivor_applies_a_new_table(edited):
     cluster = rebuild(roll_out(start(FIRST), SECOND), edited, has_record=True).sync()
     assert is_in_force(cluster, edited)
+
+
+WITH_OLD = FIRST + '\n[[consumer]]\nname = "old"\nurl = "http://old"\n'
+
+
+def without_old(**options):
+    return roll_out(start(WITH_OLD, **options), FIRST).remove("old")
+
+
+def test_restarts_recreate_a_removed_consumer_only_as_a_majority():
+    cluster = without_old().restart("c", WITH_OLD).sync()
+    assert cluster.ledger.consumer_id("old") is None
+    assert refused(cluster, "c")
+    assert is_ready(cluster, "c"), "the rolling restart must proceed"
+    assert cluster.restart("b", WITH_OLD).sync().ledger.consumer_id("old")
+    assert not refused(cluster.run(1), "c")
+
+
+def test_current_file_ends_the_refusals_of_that_member():
+    cluster = without_old().restart("c", WITH_OLD).sync()
+    assert not refused(roll_out(cluster, FIRST, "c"), "c")
+    assert cluster.ledger.consumer_id("old") is None
+
+
+@pytest.mark.parametrize(
+    ("log_format", "file"), [(REVISIONS_SINCE, WITH_OLD), (FORMAT, WITH_OLD + SLOWER)]
+)
+def test_start_that_the_ledger_would_apply_is_withheld(log_format, file):
+    cluster = without_old(first_format=log_format).restart("c", file).run(5)
+    assert cluster.ledger.consumer_id("old") is None
+    assert not is_ready(cluster, "c")
+    assert roll_out(cluster, file, "a").ledger.consumer_id("old")
+    assert is_ready(cluster, "c")
+
+
+def test_edit_of_the_pace_does_not_make_an_outdated_file_current():
+    cluster = roll_out(start(FIRST), SECOND).restart("c", FIRST + SLOWER).run(5)
+    assert is_in_force(cluster, SECOND)
+    assert not is_ready(cluster, "c")
+    assert is_ready(cluster.apply(FIRST + SLOWER).sync(), "c")
+
+
+def test_single_node_rolls_back_by_any_restart():
+    cluster = roll_out(start(FIRST, 1), SECOND, "a").restart("a", FIRST + SLOWER).sync()
+    assert is_in_force(cluster, FIRST + SLOWER)

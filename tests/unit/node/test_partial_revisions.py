@@ -36,7 +36,7 @@ def test_move_on_an_outdated_node_keeps_the_old_filter(outdated, load, log_forma
 
 def test_move_to_an_earlier_version_keeps_the_old_filter():
     cluster = roll_out(start(MOVED), BEFORE)
-    assert promised(roll_out(cluster, MOVED + 'rate = "9/s"', "a", RESTART)) == [filter_of(BEFORE)]
+    assert promised(roll_out(cluster, MOVED + 'path = "/v2"', "a", RESTART)) == [filter_of(BEFORE)]
 
 
 def test_move_to_a_consumer_that_lacks_the_route_keeps_the_old_filter():

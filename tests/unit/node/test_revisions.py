@@ -124,10 +124,10 @@ def test_lagging_member_does_not_undo_an_operators_command():
     assert roll_out(cluster, file(crm=2, audit=2), "bc").in_force() == {"crm": 9}
 
 
-@pytest.mark.parametrize("load", [RELOAD, RESTART])
-def test_removed_consumer_returns_with_the_same_table(load):
+@pytest.mark.parametrize(("load", "names"), [(RELOAD, "b"), (RESTART, "bc")])
+def test_removed_consumer_returns_with_the_same_table(load, names):
     cluster = roll_out(start(file()), file(audit=None)).remove("audit")
-    assert roll_out(cluster, file(), "b", load).in_force() == {"crm": 1, "audit": 1}
+    assert roll_out(cluster, file(), names, load).in_force() == {"crm": 1, "audit": 1}
 
 
 @pytest.mark.parametrize("old_crm", [1, 7])

@@ -66,3 +66,16 @@ def test_other_reloads_are_not_announced():
     assert not warnings(roll_out(start(WIDE), WIDE + SLOWER), WIDE)
     skipping = WIDE + 'when_full = "skip"\n'
     assert not warnings(start(skipping), skipping + SLOWER)
+
+
+def test_return_of_a_removed_consumer_is_announced():
+    with_old = WIDE + '\n[[consumer]]\nname = "old"\nurl = "http://old"\n'
+    (warning,) = warnings(roll_out(start(with_old), WIDE).remove("old"), with_old)
+    assert "undoes the later removal" in warning
+
+
+def test_edit_of_an_outdated_copy_names_the_option_that_it_reverts():
+    edited = NARROW + 'headers.X-A = "b"\n'
+    (warning,) = warnings(roll_out(start(NARROW), WIDE), edited)
+    assert "also returns filter to an earlier value" in warning
+    assert not warnings(start(WIDE), edited)

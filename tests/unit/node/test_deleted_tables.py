@@ -1,0 +1,29 @@
+"""A consumer whose table was deleted gets no route that a later file adds."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.node.test_exposed_routes import objection
+from tests.unit.node.test_revisions import roll_out, start
+
+LEADS, ORDERS = (f'[[route]]\npath = "/{each}"\n' for each in ("leads", "orders"))
+CRM, AGENCY = (f'[[consumer]]\nname = "{x}"\nurl = "http://{x}"\n' for x in ("crm", "agency"))
+EDITED = LEADS + ORDERS + CRM
+
+
+@pytest.mark.parametrize("deleted_on", ["", "a", "abc"])
+def test_new_route_waits_for_the_removal(deleted_on):
+    cluster = roll_out(start(LEADS + CRM + AGENCY), LEADS + CRM, deleted_on)
+    assert "agency would receive the new route /orders" in objection(cluster, EDITED)
+    assert not objection(cluster, EDITED + AGENCY)
+    assert not objection(cluster.remove("agency"), EDITED)
+
+
+def test_consumer_with_listed_routes_gains_none():
+    assert not objection(start(LEADS + CRM + AGENCY + 'routes = ["/leads"]'), EDITED)
+
+
+def test_consumer_of_a_command_or_another_members_file_receives_new_routes():
+    assert not objection(start(LEADS + CRM).apply(LEADS + AGENCY), EDITED)
+    assert not objection(roll_out(start(LEADS + CRM), LEADS + CRM + AGENCY, "b"), EDITED)

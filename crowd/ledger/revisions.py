@@ -522,11 +522,12 @@ class _Edits:
         return is_outdated and 2 * (1 + others.count(digest)) <= self._member_count
 
     def is_minority_restart_with_known_table(self, label: str) -> bool:
-        digest = self._digests[label]
-        if self._proposal.reloaded_after == self._table.last_number:
-            return False
+        digest, table = self._digests[label], self._table
+        is_restart = self._proposal.reloaded_after != table.last_number
         holders = 1 + sum(each.get(label) == digest for each in self._other_digests)
-        return bool(self._table.version_number(digest)) and 2 * holders <= self._member_count
+        return (
+            is_restart and table.was_digest_in_force(digest) and 2 * holders <= self._member_count
+        )
 
     def may_apply_table(self, label: str) -> bool:
         number = self._table.version_number

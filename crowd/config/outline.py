@@ -22,7 +22,6 @@ _SETTINGS: Final = "settings"
 """The first entry of a file that ends with the marker, which has `Outline.settings`."""
 
 _NAME_KEYS: Final = {"route": "path", "consumer": "name"}
-_IDENTITY_TABLES: Final = {"node", "nodes", "cluster"}
 _DOTTED_KEY: Final = r"""(?:[\w.\- \t]|"[^"\n]*"|'[^'\n]*')++"""
 _TEXT: Final = (
     r'"{3}(?:[^"\\]|\\[\s\S]|"(?!""))*+"{3,5}|"(?:[^"\\\n]|\\.)*+"'
@@ -41,8 +40,8 @@ class Outline(NamedTuple):
     """What the file ends in: a route, a consumer or `END_MARKER`. Empty for any other table."""
     settings: str = ""
     """A digest of the tables other than routes and consumers, most of which the file's hash omits."""
-    late_tables: tuple[str, ...] = ()
-    """The tables that name the node's data directory and cluster, if they follow a route or consumer."""
+    late_table: str = ""
+    """``cluster``, or without that ``node``, if it follows a route or consumer."""
 
     def changes_marked_settings(self, previous: WrittenKeys) -> bool:
         return any(each != self.settings for each in previous.get(_SETTINGS, ()))
@@ -81,8 +80,8 @@ def outline_of(text: str, content: dict[str, Any]) -> Outline:
         keys, label = {_SETTINGS: [settings], **keys, END_MARKER: []}, END_MARKER
         if sum(each.strip() == END_MARKER for each in text.splitlines()) > 1:
             keys[INNER_MARKER] = []
-    after_routes = dropwhile(lambda name: name not in _NAME_KEYS, content)
-    late = tuple(name for name in after_routes if name in _IDENTITY_TABLES)
+    identity = "cluster" if "cluster" in content else "node"
+    late = identity if identity in dropwhile(lambda name: name not in _NAME_KEYS, content) else ""
     return Outline({x: tuple(keys[x]) for x in keys if x}, label, settings, late)
 
 

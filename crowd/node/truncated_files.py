@@ -73,8 +73,8 @@ def removed_marker_warnings(previous: WrittenKeys, config: Configuration) -> Ite
 
 def table_order_notes(checked: CheckedConfiguration) -> Iterator[str]:
     """No marker helps there, because such a node does not find the record of its previous file."""
-    if tables := ", ".join(f"[{each}]" for each in checked.outline.late_tables):
-        yield f"move {tables} above the routes and consumers: a node whose file is cut before that point starts without its data"
+    if table := checked.outline.late_table:
+        yield f"move [{table}] above the routes and consumers: a file that is cut before that table can start a separate cluster"
 
 
 def _describe_cut(found: str) -> str:

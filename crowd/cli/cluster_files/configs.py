@@ -139,8 +139,11 @@ def node_table(node: NewNodeAddress) -> dict[str, Any]:
 
 
 def _with_common_tables(generated: dict[str, Any], settings: NewClusterSettings) -> dict[str, Any]:
-    """Put the node's own tables first. A file that is cut before them would start another cluster."""
-    return dict.fromkeys(generated) | deep_merge(_common_tables(settings), generated)
+    """Put ``[cluster]`` before the routes, and the node's tables after them.
+
+    A file that is cut in between is then invalid. With only its routes, it would start another cluster.
+    """
+    return {"cluster": None} | deep_merge(_common_tables(settings), generated)
 
 
 def _common_tables(settings: NewClusterSettings) -> dict[str, Any]:

@@ -125,8 +125,7 @@ def test_variables_are_not_expanded_in_settings_that_may_be_secret(check, monkey
 def test_every_node_of_a_shared_file_is_checked(check, capsys):
     assert main(["init", "made", "--single-file"]) == 0
     capsys.readouterr()
-    text = Path("made/cluster.toml").read_text().replace("[nodes.c]", "[nodes.c]\nworkers = -1")
-    text += "[limits]\nbacklog = 1"
+    text = Path("made/cluster.toml").read_text() + "workers = -1\n[limits]\nbacklog = 1"
     status, _, err = check(text)
     assert status == 1
     assert [line.split(": ")[1] for line in err.splitlines()] == [
@@ -137,10 +136,15 @@ def test_every_node_of_a_shared_file_is_checked(check, capsys):
 
 
 @pytest.mark.parametrize(("flags", "name"), [([], "a.toml"), (["--single-file"], "cluster.toml")])
-def test_cut_in_the_routes_of_a_generated_file_keeps_its_cluster(tmp_path, flags, name):
+def test_generated_file_that_is_cut_in_its_routes_is_invalid(tmp_path, capsys, flags, name):
     assert main(["init", str(tmp_path / "made"), "--upstream", "http://a", *flags]) == 0
-    _, _, rest = (tmp_path / "made" / name).read_text().partition("[[")
-    assert ("[cluster]" in rest, "data_dir" in rest) == (False, False)
+    file = tmp_path / "made" / name
+    assert main(["check", str(file)]) == 0
+    assert "above the routes" not in capsys.readouterr().err
+    text = file.read_text()
+    for table in ("[[route]]", "[[consumer]]", "[node]"):
+        file.write_text(text.partition(table)[0])
+        assert main(["check", str(file)]) == 1
 
 
 def test_node_table_after_the_routes_gets_a_note(check):

@@ -143,6 +143,14 @@ def belongs_to_whole_request(name: bytes) -> bool:
     return is_id or is_signature or describes_body(name) or name == b"content-length"
 
 
+_OWN_VIA: Final = re.compile(rb"(?i) crowd *(?=,|\Z)")
+
+
+def count_crowd_hops(via: bytes) -> int:
+    """Return how often crowd has delivered or proxied a request, according to one Via header."""
+    return len(_OWN_VIA.findall(via))
+
+
 ALWAYS_FORWARDED: Final = frozenset({
     b"content-type", b"content-encoding", b"content-range", b"host", b"via", b"x-forwarded-host",
     b"x-forwarded-proto", b"if-match", b"if-none-match", b"if-unmodified-since",

@@ -13,6 +13,7 @@ from crowd.delivery.formats import elasticsearch
 from crowd.delivery.formats.cloudevents import encode_event_json
 from crowd.delivery.formats.json_body import compact_json, wrap_body_as_base64
 from crowd.model.cloudevent import BATCH_MEDIA_TYPE
+from crowd.model.header_classes import count_crowd_hops
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -59,9 +60,21 @@ def batch_id(items: BatchItems) -> bytes:
     return b"batch-" + hashlib.sha256(ids.encode("ascii")).hexdigest()[:32].encode("ascii")
 
 
+def most_crowd_hops(items: BatchItems) -> int:
+    """Return the highest count of any message, so that a loop through a batch ends too."""
+    most = 0
+    for message, _ in items:
+        hops = 0
+        for name, value in message.headers:
+            if len(name) == 3 and name.lower() == b"via":  # the length spares most names a copy
+                hops += count_crowd_hops(value)
+        most = max(most, hops)
+    return most
+
+
 def encode_batch_http_head(
     batch_format: str, destination: HTTPAddress, items: BatchItems, content_length: int,
-    extra_headers: Sequence[tuple[bytes, bytes]],
+    extra_headers: Sequence[tuple[bytes, bytes]], earlier_hops: int,
 ) -> bytes:  # fmt: skip
     """Return a batch's request line and headers, including the final empty line.
 
@@ -78,7 +91,7 @@ def encode_batch_http_head(
         b"Content-Type: " + MEDIA_TYPES[batch_format],
         b"Content-Length: %d" % content_length,
         *[b"%b: %b" % pair for pair in extra_headers],
-        b"Via: 1.1 crowd",
+        b"Via: 1.1 crowd" + b", 1.1 crowd" * earlier_hops,
         *replay,
         b"Crowd-Batch: %d" % len(items),
         b"Crowd-Message-Id-First: " + first.id.encode("ascii"),

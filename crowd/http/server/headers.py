@@ -19,6 +19,7 @@ from crowd.model.cloudevent import EVENT_MEDIA_TYPE
 from crowd.model.header_classes import (
     IDEMPOTENCY_KEY,
     REQUEST_HOP_BY_HOP,
+    count_crowd_hops,
     is_reserved,
     overrides_method,
 )
@@ -102,8 +103,6 @@ _FORWARDING_NAMES: Final = re.compile(rb"forwarded\Z|x-real-ip\Z|x-forwarded-")
 
 # CGI-style servers would frame a message by these spellings, but llhttp would not.
 _FRAMING: Final = re.compile(rb"(?:content[^a-z0-9-]length|transfer[^a-z0-9-]encoding)\Z")
-
-_OWN_VIA: Final = re.compile(rb"(?i) crowd *(?=,|\Z)")
 
 _ZERO_QUALITY: Final = re.compile(rb"q\s*=\s*0(?:\.0{0,3})?")
 
@@ -275,7 +274,7 @@ def _classify_uncommon_header(  # noqa: PLR0912  one branch for each kind
     elif kind is HeaderKind.PREFER:
         fields.prefers = True
     elif kind is HeaderKind.VIA:
-        fields.crowd_hops += len(_OWN_VIA.findall(value))
+        fields.crowd_hops += count_crowd_hops(value)
     elif kind is HeaderKind.METHOD_OVERRIDE:
         fields.method_overrides += (value,)
     elif kind is HeaderKind.CONDITION:

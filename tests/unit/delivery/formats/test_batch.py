@@ -420,3 +420,10 @@ def test_rejected_document_does_not_change_the_action():
     error = {"type": "illegal_argument_exception", "reason": "mapper [a] cannot be changed"}
     assert bulk_result(encoder, "index", 400, **error).status == 400
     assert bulk_actions(encoder) == ["index"]
+
+
+def test_batch_counts_the_hops_of_its_messages():
+    """Otherwise a loop through a batch would never end, or would end as a duplicate."""
+    chained = items(b"1", extra=[(b"via", b"1.1 crowd, 2.0 Caddy"), (b"Via", b"1.0 crowd")])
+    made = form("ndjson").encode_batch([*items(b"2"), *chained])
+    assert b"\r\nVia: 1.1 crowd, 1.1 crowd, 1.1 crowd\r\n" in made.head

@@ -53,7 +53,7 @@ def test_documented_batch_bodies_match_encoder(form):
 
 def test_documented_batch_headers_match_encoder():
     destination = parse_destination("http://es:9200/in", None)
-    head = encode_batch_http_head("ndjson", destination, ITEMS, 6, ())
+    head = encode_batch_http_head("ndjson", destination, ITEMS, 6, (), 0)
     assert head.decode().splitlines()[:-1] in BLOCKS
     for form, media_type in MEDIA_TYPES.items():
         name = RENAMED_VALUES["consumer.batch.format"].get(form, form)

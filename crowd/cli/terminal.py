@@ -57,8 +57,8 @@ def is_interactive() -> bool:
         return False
     try:
         return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
-    except OSError:  # not the controlling terminal
-        return False
+    except OSError:  # not the controlling terminal, as under `su -c`, so a read cannot stop it
+        return True
 
 
 def prompt_confirmation(question: str) -> bool:

@@ -3,6 +3,7 @@
 import os
 import pty
 import re
+import shutil
 import sys
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from tests.integration.cluster import Nodes, eventually, free_ports
 
 GREEN, PLAIN = "\x1b[32m", "\x1b[m"
+SETSID = shutil.which("setsid")
 
 
 @pytest.fixture
@@ -172,3 +174,12 @@ def test_resuming_a_replay_to_void_needs_a_confirmation(node, tmp_path):
     assert resuming.end() == 1
     resuming = run("replay", "resume", name, "--yes")
     assert (resuming.end(), "now discards" in resuming.output) == (0, True)
+
+
+@pytest.mark.skipif(SETSID is None, reason="needs setsid")
+def test_terminal_of_another_session_gets_the_prompt(node):
+    """As under `su -c`."""
+    removing = TerminalCommand(node, "consumer", "remove", "upstream", shell=[SETSID, "--wait"])
+    eventually("the prompt", lambda: "Type yes" in removing.read())
+    removing.type(b"\n")
+    assert removing.end() == 1

@@ -348,7 +348,7 @@ def _explain_pause(settings: ConsumerSettings) -> WaitReason:
         do = f"Resuming {name} discards this message, because its `url` is `void:`. If it needs a destination, apply that first"
         return WaitReason("paused", f"{name} is paused", do)
     do = f"Resume delivery with `crowd consumer resume {name}`"
-    return WaitReason("paused", f"an operator paused {name}", do)
+    return WaitReason("paused", f"{name} is paused", do)
 
 
 def _was_delivered(attempts: Sequence[AttemptRecord], logged_state: str) -> bool:

@@ -67,7 +67,7 @@ def test_removed_consumers_message_is_not_dead_during_its_replay(site):
     found = explain_after(
         site, PauseOrResumeConsumer(audit, "pause"), ReplayDeadLetters(audit, (1,))
     )
-    assert (found["state"], found["why"]) == ("retrying", "an operator paused audit")
+    assert (found["state"], found["why"]) == ("retrying", "audit is paused")
 
 
 def test_dead_letter_of_a_blocked_key_names_the_first_one(site):

@@ -21,7 +21,8 @@ Even by a reload, a member that missed an edit needs a majority for a new versio
 a narrower filter, which may be left from its outdated table. For other options, and for an earlier
 version, the member proposes its reload as a restart instead (`crowd.ledger.table_changes`).
 A table that returns to a file, as after a truncation, is ignored if a member has a later version.
-From log format 6 on, a consumer's removal counts as such a version: restarts recreate it only as a majority.
+From log format 6 on, a consumer's removal counts as such a version: restarts with the earlier table, and
+any edit on a member that missed its deletion, recreate the consumer only as a majority.
 A member on a new disk has no previous file, so it only adds what the cluster never had. The exception
 is a narrower filter that only its lost disk had. If it returns with the table that all others still
 serve, that is a rollback: no file is left that could undo the edit. The same holds for any member's
@@ -214,7 +215,7 @@ class RevisionTable:
             withheld |= {x for x in replacing if digests[x] in self.commands.replaced}
         if definitions.orders_removals:
             removed = (x for x in differing if x not in in_force)
-            withheld |= set(filter(edits.is_minority_restart_with_known_table, removed))
+            withheld |= set(filter(edits.may_undo_removal_alone, removed))
         applied = [
             label
             for label in proposed
@@ -521,13 +522,14 @@ class _Edits:
         is_outdated = max(map(number, others), default=0) > number(self._previous.get(label))
         return is_outdated and 2 * (1 + others.count(digest)) <= self._member_count
 
-    def is_minority_restart_with_known_table(self, label: str) -> bool:
+    def may_undo_removal_alone(self, label: str) -> bool:
+        """Return whether a minority has a removed consumer's table, which may be left from an outdated file."""
         digest, table = self._digests[label], self._table
+        others = [each.get(label) for each in self._other_digests]
         is_restart = self._proposal.reloaded_after != table.last_number
-        holders = 1 + sum(each.get(label) == digest for each in self._other_digests)
-        return (
-            is_restart and table.was_digest_in_force(digest) and 2 * holders <= self._member_count
-        )
+        missed_deletion = label in self._previous and None in others
+        is_doubtful = missed_deletion or (is_restart and table.was_digest_in_force(digest))
+        return is_doubtful and 2 * (1 + others.count(digest)) <= self._member_count
 
     def may_apply_table(self, label: str) -> bool:
         number = self._table.version_number

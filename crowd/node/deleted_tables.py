@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from crowd.config.destinations import is_void
+from crowd.ledger.renames import possible_new_names
 from crowd.ledger.revisions import consumer_label
-from crowd.node.renamed_consumers import has_successor
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -34,5 +34,9 @@ def find_routes_for_deleted_tables(
             continue
         is_in_a_file = any(label in revisions.digests_of(node) for node in revisions.files)
         is_deleted = not is_in_a_file or any(label in file.tables for file in recorded)
-        if is_deleted and not (is_void(each.settings) or has_successor(table.name, config, ledger)):
-            yield table.name, paths
+        if is_deleted and not is_void(each.settings):
+            # Its destination is meant to get the routes of a table that may be its new name.
+            renamed = possible_new_names(each.settings, config.consumer_settings)
+            meant = {path for x in renamed for path in x.routes or paths}
+            if exposed := [path for path in paths if path not in meant]:
+                yield table.name, exposed

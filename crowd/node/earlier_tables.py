@@ -88,8 +88,9 @@ def is_unrecognized_rollback(
     is_known = revisions.was_in_force(table)
     if ledger.consumer_id(table.name) is not None:
         return not is_known and precedes_own_table(table, node, ledger, recorded)
-    returns = consumer_label(table.name) not in revisions.digests_of(node)
-    return returns and not (is_known and ledger.format >= COMMAND_HISTORY_SINCE)
+    label = consumer_label(table.name)
+    is_deleted = any(label not in revisions.digests_of(each) for each in revisions.files)
+    return is_deleted and not (is_known and ledger.format >= COMMAND_HISTORY_SINCE)
 
 
 def reverted_options(

@@ -864,6 +864,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_earlier_tables.py::test_restarts_recreate_a_removed_consumer_only_as_a_majority",
     ),
     Mutation(
+        "revision: an outdated edit undoes a removal", "a member that missed a deletion recreates no consumer alone",
+        REVISIONS, "is_doubtful = missed_deletion or ", "is_doubtful = ",
+        test="tests/unit/node/test_earlier_tables.py::test_member_that_missed_the_deletion_recreates_no_consumer_alone",
+    ),
+    Mutation(
         "revision: another pace hides a rollback", "one restart does not return to an earlier table",
         "crowd/node/config_sync.py", "at_start if is_start else ()", "()",
         test="tests/unit/node/test_earlier_tables.py::test_edit_of_the_pace_does_not_make_an_outdated_file_current",

@@ -27,3 +27,11 @@ def test_consumer_with_listed_routes_gains_none():
 def test_consumer_of_a_command_or_another_members_file_receives_new_routes():
     assert not objection(start(LEADS + CRM).apply(LEADS + AGENCY), EDITED)
     assert not objection(roll_out(start(LEADS + CRM), LEADS + CRM + AGENCY, "b"), EDITED)
+
+
+def test_renamed_consumer_may_gain_only_the_routes_of_its_new_name():
+    renamed = CRM.replace('"crm"', '"sales"')
+    cluster = start(LEADS + CRM)
+    assert not objection(cluster, LEADS + ORDERS + renamed)
+    limited = LEADS + ORDERS + AGENCY + renamed + 'routes = ["/leads"]'
+    assert "crm would receive the new route /orders" in objection(cluster, limited)

@@ -9,7 +9,7 @@ from tests.unit.node.test_conflicts import WIDE, refused
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_outdated_tables import SLOWER, is_in_force
 from tests.unit.node.test_restored_routes import rebuild
-from tests.unit.node.test_revisions import roll_out, start
+from tests.unit.node.test_revisions import RELOAD, RESTART, roll_out, start
 from tests.unit.node.test_table_terms import is_ready
 
 FIRST, SECOND, THIRD = (WIDE.replace("//shop", f"//{host}") for host in "abc")
@@ -109,3 +109,27 @@ def test_edit_of_the_pace_does_not_make_an_outdated_file_current():
 def test_single_node_rolls_back_by_any_restart():
     cluster = roll_out(start(FIRST, 1), SECOND, "a").restart("a", FIRST + SLOWER).sync()
     assert is_in_force(cluster, FIRST + SLOWER)
+
+
+def missed_removal(**options):
+    return roll_out(start(WITH_OLD, **options), FIRST, "ab").remove("old")
+
+
+@pytest.mark.parametrize("load", [RELOAD, RESTART])
+@pytest.mark.parametrize("edit", [SLOWER, 'headers.X-A = "b"\n'])
+def test_member_that_missed_the_deletion_recreates_no_consumer_alone(edit, load):
+    cluster = load(missed_removal(), "c", WITH_OLD + edit).run(5)
+    assert cluster.ledger.consumer_id("old") is None
+    assert refused(cluster, "c") or not is_ready(cluster, "c")
+    assert roll_out(cluster, WITH_OLD + edit, "a").ledger.consumer_id("old")
+
+
+def test_edit_of_the_pace_there_is_withheld_in_an_older_format():
+    cluster = missed_removal(first_format=REVISIONS_SINCE).restart("c", WITH_OLD + SLOWER).run(5)
+    assert cluster.ledger.consumer_id("old") is None
+
+
+@pytest.mark.parametrize("load", [RELOAD, RESTART])
+def test_edit_recreates_a_consumer_that_every_file_has_kept(load):
+    cluster = start(WITH_OLD).remove("old")
+    assert roll_out(cluster, WITH_OLD + SLOWER, "c", load).ledger.consumer_id("old")

@@ -32,7 +32,7 @@ from crowd.config import (
 )
 from crowd.config.configuration import CATCH_ALL_PATH, Configuration
 from crowd.config.files import parse_toml, read_config_text, read_toml_file
-from crowd.config.outline import Outline, outline_of
+from crowd.config.outline import CLUSTER_MARKER, Outline, needs_cluster, outline_of
 from crowd.config.schema_fields import fields_by_schema
 from crowd.config.shared_file import NO_SELECTION, NodeSelection
 from crowd.config.suggestions import advise_on_unknown_key
@@ -90,6 +90,13 @@ def load_with_defaults_and_warnings(
     report.secret_warning = secret_warning
     text = read_config_text(Path(path))
     content = parse_toml(text, str(path))
+    if needs_cluster(text) and "cluster" not in content:
+        raise ConfigurationError(
+            (
+                f"{path}: found no [cluster] table, which the first line requires, so the file may be truncated; "
+                f"expected the complete file. For a single node, delete the line `{CLUSTER_MARKER}`",
+            )
+        )
     checked, outline = _check(content, selection, report), outline_of(text, content)
     configuration = msgspec.structs.replace(checked.configuration, last_table=outline.last_table)
     return checked._replace(configuration=configuration, outline=outline)

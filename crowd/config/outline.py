@@ -18,6 +18,9 @@ END_MARKER: Final = "# end"
 INNER_MARKER: Final = f"inner {END_MARKER}"
 """The entry of a file that ends with the marker, and also has it on an earlier line."""
 
+CLUSTER_MARKER: Final = "# needs [cluster]"
+"""A first line that makes a file invalid without that table. With only its routes, it would start another cluster."""
+
 _SETTINGS: Final = "settings"
 """The first entry of a file that ends with the marker, which has `Outline.settings`."""
 
@@ -41,7 +44,7 @@ class Outline(NamedTuple):
     settings: str = ""
     """A digest of the tables other than routes and consumers, most of which the file's hash omits."""
     late_table: str = ""
-    """``cluster``, or without that ``node``, if it follows a route or consumer."""
+    """``cluster``, or without that ``node``, if it follows a route or consumer, and no marker requires it."""
 
     def changes_marked_settings(self, previous: WrittenKeys) -> bool:
         return any(each != self.settings for each in previous.get(_SETTINGS, ()))
@@ -66,6 +69,10 @@ def split_end_marker(text: str) -> tuple[str, str]:
     return (body + newline, f"{END_MARKER}\n") if last.strip() == END_MARKER else (text, "")
 
 
+def needs_cluster(text: str) -> bool:
+    return text.lstrip().startswith(CLUSTER_MARKER)
+
+
 def outline_of(text: str, content: dict[str, Any]) -> Outline:
     """`content` is the parsed `text`, and must be a valid configuration."""
     keys: dict[str, list[str]] = {}
@@ -81,7 +88,8 @@ def outline_of(text: str, content: dict[str, Any]) -> Outline:
         if sum(each.strip() == END_MARKER for each in text.splitlines()) > 1:
             keys[INNER_MARKER] = []
     identity = "cluster" if "cluster" in content else "node"
-    late = identity if identity in dropwhile(lambda name: name not in _NAME_KEYS, content) else ""
+    is_late = identity in dropwhile(lambda name: name not in _NAME_KEYS, content)
+    late = identity if is_late and not needs_cluster(text) else ""
     return Outline({x: tuple(keys[x]) for x in keys if x}, label, settings, late)
 
 

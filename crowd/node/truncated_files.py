@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from crowd.config.codec import decode_consumer
 from crowd.config.consumer_table import non_default_keys
-from crowd.config.outline import END_MARKER, INNER_MARKER
+from crowd.config.outline import CLUSTER_MARKER, END_MARKER, INNER_MARKER
 from crowd.config.policy import ANY_METHOD
 from crowd.config.stored_values import has_producers, layouts_of
 from crowd.ledger.revisions import consumer_label, digest_consumer, digest_routes, route_label
@@ -72,9 +72,12 @@ def removed_marker_warnings(previous: WrittenKeys, config: Configuration) -> Ite
 
 
 def table_order_notes(checked: CheckedConfiguration) -> Iterator[str]:
-    """No marker helps there, because such a node does not find the record of its previous file."""
+    """The last line does not help there, because such a node does not find the record of its previous file."""
     if table := checked.outline.late_table:
-        yield f"move [{table}] above the routes and consumers: a file that is cut before that table can start a separate cluster"
+        marker = (
+            f", or begin the file with the line `{CLUSTER_MARKER}`" if table == "cluster" else ""
+        )
+        yield f"move [{table}] above the routes and consumers{marker}: a file that is cut before that table can start a separate cluster"
 
 
 def _describe_cut(found: str) -> str:

@@ -111,7 +111,7 @@ def build_node_config(
         "ca_file": "authority.pem",
     }
     generated = {"node": {"name": node.name, **own}, "cluster": cluster}
-    return _with_common_tables(generated, settings)
+    return deep_merge(_common_tables(settings), generated)
 
 
 def build_shared_config(
@@ -122,7 +122,7 @@ def build_shared_config(
         "node": {"admin_token": f"file:{TOKEN_FILE}"},
         "nodes": {node.name: node_table(node) for node in nodes},
     }
-    return _with_common_tables(generated, settings)
+    return deep_merge(_common_tables(settings), generated)
 
 
 def node_table(node: NewNodeAddress) -> dict[str, Any]:
@@ -136,14 +136,6 @@ def node_table(node: NewNodeAddress) -> dict[str, Any]:
         "certificate": f"{node.name}.pem",
         "private_key": f"{node.name}.key",
     }
-
-
-def _with_common_tables(generated: dict[str, Any], settings: NewClusterSettings) -> dict[str, Any]:
-    """Put ``[cluster]`` before the routes, and the node's tables after them.
-
-    A file that is cut in between is then invalid. With only its routes, it would start another cluster.
-    """
-    return {"cluster": None} | deep_merge(_common_tables(settings), generated)
 
 
 def _common_tables(settings: NewClusterSettings) -> dict[str, Any]:

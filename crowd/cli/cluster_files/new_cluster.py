@@ -27,6 +27,7 @@ from crowd.cli.toml_text import format_toml
 from crowd.config.loader import (
     from_text,
 )
+from crowd.config.outline import CLUSTER_MARKER
 from crowd.config.shared_file import NodeSelection
 from crowd.peers.certificates import create_cluster_ca, create_node_certificate
 
@@ -63,7 +64,7 @@ def write_cluster_files(
         if free_bytes >= 2 * limits.backlog_bytes:
             # Set under [node], not [limits]: users append a [limits] table to these files.
             content["node"].setdefault("retain", f"{limits.backlog_bytes // 2 >> 20} MiB")
-        texts[name] = format_toml(content)
+        texts[name] = f"{CLUSTER_MARKER}\n\n{format_toml(content)}"
     authority, authority_key = create_cluster_ca(settings.cluster)
     files: dict[str, bytes] = {"authority.pem": authority, CA_KEY_FILE: authority_key}
     for node in nodes:

@@ -28,7 +28,7 @@ from crowd.config.files import read_toml_file
 from crowd.config.loader import (
     from_text,
 )
-from crowd.config.outline import split_end_marker
+from crowd.config.outline import CLUSTER_MARKER, split_end_marker
 from crowd.config.shared_file import PEER_ADDRESS, NodeSelection, node_names
 from crowd.config.value_types import parse_listener, split_address
 from crowd.model.errors import DataDirectoryError
@@ -90,7 +90,7 @@ def write_new_node_files(
     content["cluster"]["peers"] = peers | {name: node.peer_address}
     path = directory / f"{name}.toml"
     _, marker = split_end_marker(decode_text_file(paths[0].read_bytes()))
-    text = format_toml(content) + marker
+    text = f"{CLUSTER_MARKER}\n\n{format_toml(content)}{marker}"
     from_text(text, str(path), directory)
     files = issue_node_certificate(directory, settings.cluster, name, host)
     create_files(directory, files | {path.name: text.encode()})

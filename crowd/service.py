@@ -51,6 +51,7 @@ from crowd.model.errors import (
     SecretUnreadableError,
 )
 from crowd.node import gc_tuning, reactor_patch
+from crowd.node.abandoned_data import require_no_abandoned_data
 from crowd.node.config_record import ConfigRecord, read_written_keys
 from crowd.node.config_sync import ConfigFileProposer
 from crowd.node.config_warnings import ConfigMonitor
@@ -147,6 +148,7 @@ def makeService(options: PluginOptions) -> Service:  # noqa: N802  Twisted's nam
         require_newest_copy(checked.configuration.node.directory)
         require_safe_start(checked.configuration, DiskFileSystem())
         if path is not None:
+            require_no_abandoned_data(path, checked.configuration.node.directory)
             require_complete_since_last_load(checked, DiskFileSystem())
         peer_certificates, producer_tls = load_credentials(checked.configuration, reactor)
         node_log = NodeLog.for_file(options.log_file(), checked.configuration.node.directory)

@@ -91,12 +91,11 @@ def load_with_defaults_and_warnings(
     text = read_config_text(Path(path))
     content = parse_toml(text, str(path))
     if needs_cluster(text) and "cluster" not in content:
-        raise ConfigurationError(
-            (
-                f"{path}: found no [cluster] table, which the first line requires, so the file may be truncated; "
-                f"expected the complete file. For a single node, delete the line `{CLUSTER_MARKER}`",
-            )
+        problem = (
+            f"{path}: found no [cluster] table, which the first line requires, so the file may be truncated; "
+            f"expected the complete file. For a single node, delete the line `{CLUSTER_MARKER}`"
         )
+        raise ConfigurationError((problem,))
     checked, outline = _check(content, selection, report), outline_of(text, content)
     configuration = msgspec.structs.replace(checked.configuration, last_table=outline.last_table)
     return checked._replace(configuration=configuration, outline=outline)

@@ -108,7 +108,8 @@ NODE: Final = TableSchema()
 NODE.add_field("name", NAME, lambda context: REQUIRED if context["in_cluster"] else "single", """
     Name of this node. Required with `[cluster]`, unless `--node` is given; otherwise the default is `"single"`. The data directory is
     permanently tied to this name.""")
-NODE.add_field("data_dir", value_types.OUTPUT_PATH, "crowd-data", """
+DEFAULT_DATA_DIR: Final = "crowd-data"
+NODE.add_field("data_dir", value_types.OUTPUT_PATH, DEFAULT_DATA_DIR, """
     Data directory, which holds the log, checkpoints and [admin token](admin-api.md#admin-token). Only one process can
     use it at a time. A single node that starts with an empty directory issues new message IDs.""", "directory")
 INITIAL_STATE: Final = NODE.add_option("initial_state", enum_type("new", "existing"), "new", """

@@ -72,7 +72,7 @@ def removed_marker_warnings(previous: WrittenKeys, config: Configuration) -> Ite
 
 
 def table_order_notes(checked: CheckedConfiguration) -> Iterator[str]:
-    """The last line does not help there, because such a node does not find the record of its previous file."""
+    """Advise even if the file has the last line, because a node without its data does not require that."""
     if table := checked.outline.late_table:
         marker = (
             f", or begin the file with the line `{CLUSTER_MARKER}`" if table == "cluster" else ""

@@ -25,6 +25,7 @@ from crowd.config.value_types import split_address
 from crowd.model.errors import ConfigurationError, UsageError
 from crowd.model.units import format_count
 from crowd.model.work_budget import WORK_MAX, WORK_PER_SECOND
+from crowd.node.abandoned_data import require_no_abandoned_data
 from crowd.node.file_notes import refusal_notes, upgrade_notes
 from crowd.node.file_warnings import (
     access_log_warnings,
@@ -176,6 +177,10 @@ def check_file(file: str, node: str | None = None, *, loads_secrets: bool = Fals
         warnings |= dict.fromkeys(shared_port_warnings(each.configuration.node))
         setting = each.configuration.node.access_log
         warnings |= dict.fromkeys(access_log_warnings(setting, is_on_node=loads_secrets))
+        try:
+            require_no_abandoned_data(Path(file).absolute(), each.configuration.node.directory)
+        except ConfigurationError as error:
+            warnings[f"the node would not start: {error}"] = None
         if loads_secrets:
             if refusal := missing_data_refusal(each.configuration, ReadOnlyFileSystem()):
                 warnings[f"the node would not start: {refusal}"] = None

@@ -143,7 +143,7 @@ def test_generated_file_that_is_cut_in_its_routes_is_invalid(tmp_path, capsys, f
     assert "above the routes" not in capsys.readouterr().err
     text = file.read_text()
     for table in ("[[route]]", "[[consumer]]", "[node]", "[cluster]"):
-        file.write_text(text.partition(table)[0])
+        file.write_text(text.partition(f"\n{table}")[0])
         assert main(["check", str(file)]) == 1
 
 

@@ -64,7 +64,12 @@ from crowd.producers.bulk_request import (
     first_message_id,
     pack_event_idempotency_keys,
 )
-from crowd.producers.delivery_loops import LOOP_HOPS_MAX, namespace_for_hops, repeats_own_message
+from crowd.producers.delivery_loops import (
+    LOOP_HOPS_MAX,
+    delivered_message_id,
+    namespace_for_hops,
+    repeats_own_message,
+)
 from crowd.producers.forwarded_headers import UntrustedProxyHeaderFilter
 from crowd.producers.idempotency import (
     EventSender,
@@ -549,7 +554,7 @@ class _IngestRequestHandler:
             self.path, key_namespace, admitted.event_ids, sender_hash
         )
         if keys and (
-            sender := self._event_sender(admitted, unsplit_message.target, unsplit_message.body)
+            sender := self._event_sender(responder.request, admitted, unsplit_message.body)
         ):
             keys = sender.bind_each(keys)
         if idempotency_key:
@@ -594,18 +599,20 @@ class _IngestRequestHandler:
         if not event_id:
             return NO_KEY
         digests = pack_event_id_digests(self.path, key_namespace, source, event_id, sender_hash)
-        sender = self._event_sender(admitted, request.uri, body)
+        sender = self._event_sender(request, admitted, body)
         return sender.bind(digests) if sender else digests
 
     def _event_sender(
-        self, admitted: AdmittedRequest, target: bytes, body: bytes
+        self, request: Request, admitted: AdmittedRequest, body: bytes
     ) -> EventSender | None:
         """Return what sets apart two events with one id; None if the log format is too old."""
         is_supported = self.message_log.log_format_version >= SENDER_BINDING_SINCE
         if not (is_supported and self.admission):
             return None
         array = self.admission.bulk_selector
-        sender = EventSender.of(admitted, target, body, array, self.node_hosts)
+        sender = EventSender.of(admitted, request.uri, body, array, self.node_hosts)
+        if request.fields.crowd_hops and (message_id := delivered_message_id(request.fields)):
+            sender = sender.of_delivery(message_id)
         return sender if self.compares_users else sender._replace(credential_hash=array.encode())
 
     def _user_hash(self, headers: Sequence[Header], idempotency_key: bytes) -> bytes:

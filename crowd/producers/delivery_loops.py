@@ -22,6 +22,12 @@ chained, but a consumer URL that points back to crowd would create new messages 
 """
 
 
+def delivered_message_id(fields: ParsedRequestHeaders) -> bytes:
+    """Return the id of the single message that a request delivers, or b""."""
+    ids = (value for name, value in fields.received if name.lower() == b"crowd-message-id")
+    return next(ids, b"").strip()
+
+
 def repeats_own_message(
     fields: ParsedRequestHeaders, ids: MessageIdCodec, originals: Iterable[tuple[int, int]]
 ) -> bool:
@@ -31,7 +37,7 @@ def repeats_own_message(
     gets its own duplicate a 508.
     """
     sent = {name.lower(): value for name, value in fields.received}
-    if (sent_id := sent.get(b"crowd-message-id") or sent.get(b"crowd-message-id-first")) is None:
+    if not (sent_id := delivered_message_id(fields) or sent.get(b"crowd-message-id-first")):
         return False
     try:
         if (first := ids.position_for_id(sent_id.strip().decode("ascii"))) is None:

@@ -170,6 +170,13 @@ class EventSender(NamedTuple):
         content.update(body)
         return cls(sha256(pack(credential)).digest(), content.digest())
 
+    def of_delivery(self, message_id: bytes) -> EventSender:
+        """Count each message that crowd delivers as another sender.
+
+        The items of a bulk request share its headers and query, and two routes may have the same ids.
+        """
+        return self._replace(credential_hash=sha256(self.credential_hash + message_id).digest())
+
     def bind(self, digests: bytes) -> bytes:
         """Bind the result of `pack_event_id_digests`. The key salts the credential's short hash."""
         salted = sha256(digests[:KEY_ID_BYTES] + self.credential_hash).digest()

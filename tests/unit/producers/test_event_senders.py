@@ -158,3 +158,14 @@ def test_item_is_no_duplicate_of_an_unsplit_batch(tmp_path, post, option):
         for x in ("false", "'json:/batch'")
     )
     assert Events(log_format=FORMAT, key=whole).is_stored(item)
+
+
+def test_messages_of_another_cluster_that_share_an_id_are_kept(event):
+    """Each item of a bulk request is delivered with that request's headers and query."""
+
+    def delivery(number, content):
+        return event(b"a", content, b"Via: 1.1 crowd", b"Crowd-Message-Id: 99999999-%016x" % number)
+
+    events = Events(log_format=FORMAT, key=delivery(1, 1))
+    assert [events.is_stored(delivery(each, each)) for each in (2, 3, 2)] == [True, True, False]
+    assert not events.is_stored(delivery(4, 1)), "a sender's retry that the first cluster stored"

@@ -118,9 +118,10 @@ def build_shared_config(
     settings: NewClusterSettings, nodes: tuple[NewNodeAddress, ...]
 ) -> dict[str, Any]:
     generated = {
-        "cluster": {"name": settings.cluster, "ca_file": "authority.pem"},
         "node": {"admin_token": f"file:{TOKEN_FILE}"},
         "nodes": {node.name: node_table(node) for node in nodes},
+        # Last, because a file that is cut after one node's table would make that node a cluster.
+        "cluster": {"name": settings.cluster, "ca_file": "authority.pem"},
     }
     return deep_merge(_common_tables(settings), generated)
 

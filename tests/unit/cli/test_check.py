@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 from pathlib import Path
 
@@ -125,7 +126,8 @@ def test_variables_are_not_expanded_in_settings_that_may_be_secret(check, monkey
 def test_every_node_of_a_shared_file_is_checked(check, capsys):
     assert main(["init", "made", "--single-file"]) == 0
     capsys.readouterr()
-    text = Path("made/cluster.toml").read_text() + "workers = -1\n[limits]\nbacklog = 1"
+    text = Path("made/cluster.toml").read_text().replace("[nodes.c]", "[nodes.c]\nworkers = -1")
+    text += "[limits]\nbacklog = 1"
     status, _, err = check(text)
     assert status == 1
     assert [line.split(": ")[1] for line in err.splitlines()] == [
@@ -136,14 +138,14 @@ def test_every_node_of_a_shared_file_is_checked(check, capsys):
 
 
 @pytest.mark.parametrize(("flags", "name"), [([], "a.toml"), (["--single-file"], "cluster.toml")])
-def test_generated_file_that_is_cut_in_its_routes_is_invalid(tmp_path, capsys, flags, name):
+def test_generated_file_that_is_cut_before_any_table_is_invalid(tmp_path, capsys, flags, name):
     assert main(["init", str(tmp_path / "made"), "--upstream", "http://a", *flags]) == 0
     file = tmp_path / "made" / name
     assert main(["check", str(file)]) == 0
     assert "above the routes" not in capsys.readouterr().err
     text = file.read_text()
-    for table in ("[[route]]", "[[consumer]]", "[node]", "[cluster]"):
-        file.write_text(text.partition(f"\n{table}")[0])
+    for table in re.finditer(r"(?m)^\[", text):
+        file.write_text(text[: table.start()])
         assert main(["check", str(file)]) == 1
 
 

@@ -61,6 +61,7 @@ from crowd.node.file_warnings import secret_warning, startup_warnings
 from crowd.node.first_requests import FirstRequestGate
 from crowd.node.history import ThroughputHistory
 from crowd.node.log_writer import ACCESS_LOG_BYTES_MAX, STDOUT_FD, FileOutput, LogWriter
+from crowd.node.new_consumers import skipped_message_warnings
 from crowd.node.node_log import NodeLog
 from crowd.node.notifier import WebhookNotifier
 from crowd.node.notify_url import with_resolved_url
@@ -553,6 +554,7 @@ class Node(Service):
             recorded_files=lambda: self._record.files, record_keys=self._record.set_written_keys,
             record_problems=self._record.set_reload_problems, is_record_saved=lambda: not self._record.is_saving,
             rebuild_routes=self._rebuild_routes, member_refusals=self._config_monitor.refusals_of_members_with,
+            skipped_messages=lambda file: skipped_message_warnings(file, self.engine.ledger),
             rollbacks=lambda file: rollback_warnings(file, self.engine.ledger, self._record.files),
             allow_bootstrap=self.engine.peers.allow_bootstrap,
         )  # fmt: skip

@@ -169,6 +169,8 @@ class ConfigReloader:
     """Warns of the 503s that the committed file causes on the members which have the given one."""
     rollbacks: Callable[[Configuration], Iterable[str]] = lambda _: ()
     """Warns of the earlier tables that a file returns to, before it is applied."""
+    skipped_messages: Callable[[Configuration], Iterable[str]] = lambda _: ()
+    """Warns of the messages that a file's new consumers skip, before it is applied."""
     allow_bootstrap: Callable[..., None] = lambda **_: None
     """Applies ``node.initial_state``, the only key of its section that needs no restart."""
 
@@ -250,7 +252,7 @@ class ConfigReloader:
             )
             effective = inherit_kept_keys(old, effective)
             raises_format = self.prevents_downgrade(effective)
-            rollbacks = list(self.rollbacks(effective))
+            rollbacks, skipped = [*self.rollbacks(effective)], [*self.skipped_messages(effective)]
             is_edited = (read.file_hash, read.has_end_marker) != (old.file_hash, old.has_end_marker)
             is_edited |= read.variables != old.variables  # even with the same values
             # Secrets are in separate files, which can change while the configuration does not.
@@ -275,6 +277,7 @@ class ConfigReloader:
             *found.selectors,
             *replaced_apis,
             *rollbacks,
+            *skipped,
             *found.credentials,
             *found.short_secrets,
             *found.defaults,

@@ -1,7 +1,7 @@
 """Detects a new route that would reach a consumer whose table was deleted. No I/O.
 
 Deleting a table removes no consumer, and one without ``routes`` receives every route. So it would get
-messages that no file ever sent to it. `crowd.node.withheld_file` refuses such a file.
+messages that no file ever sent to it. So would one that a rollback recreates. `crowd.node.withheld_file` refuses such a file.
 """
 
 from __future__ import annotations
@@ -40,3 +40,15 @@ def find_routes_for_deleted_tables(
             meant = {path for x in renamed for path in x.routes or paths}
             if exposed := [path for path in paths if path not in meant]:
                 yield table.name, exposed
+
+
+def routes_of_other_members(config: Configuration, ledger: Ledger) -> list[str]:
+    """Return the routes that `config` lacks, and another member stores. One that runs it too stores none."""
+    others = 0
+    for node, file in ledger.promises.files.items():
+        if node != config.node.name and ledger.withheld_file_of(node) != config.file_hash:
+            others |= file.stored
+    own = {each.path for each in config.routes}
+    return sorted(
+        x for x, route in ledger.routes.items() if others >> route.id & 1 and x not in own
+    )

@@ -879,6 +879,16 @@ DEFINITIONS = (
         test="tests/unit/node/test_deleted_tables.py::test_new_route_waits_for_the_removal",
     ),
     Mutation(
+        "revision: a recreated consumer gains a route", "a consumer gets no route that no file sent to it",
+        "crowd/node/withheld_file.py", "if is_recreated and (", "if False and (",
+        test="tests/unit/node/test_deleted_tables.py::test_rollback_recreates_no_consumer_for_a_later_route",
+    ),
+    Mutation(
+        "chain: items with one id are duplicates", "each message that crowd delivers to itself is stored",
+        "crowd/producers/api.py", "sender = sender.of_delivery(message_id)", "pass",
+        test="tests/unit/producers/test_event_senders.py::test_messages_of_another_cluster_that_share_an_id_are_kept",
+    ),
+    Mutation(
         "loop: a message is its own duplicate", "a delivery that returns to crowd does not count",
         "crowd/producers/delivery_loops.py", "return any(start <= last", "return False and any(start <= last",
         test="tests/unit/producers/test_idempotency.py::test_delivery_that_repeats_its_own_message_gets_508",

@@ -35,3 +35,23 @@ def test_renamed_consumer_may_gain_only_the_routes_of_its_new_name():
     assert not objection(cluster, LEADS + ORDERS + renamed)
     limited = LEADS + ORDERS + AGENCY + renamed + 'routes = ["/leads"]'
     assert "crm would receive the new route /orders" in objection(cluster, limited)
+
+
+def removed_before_the_route():
+    cluster = roll_out(start(LEADS + CRM + AGENCY), LEADS + CRM).remove("agency")
+    return roll_out(cluster, EDITED)
+
+
+def test_rollback_recreates_no_consumer_for_a_later_route():
+    cluster, first = removed_before_the_route(), LEADS + CRM + AGENCY
+    assert "agency would return, and receive /orders" in objection(cluster, first)
+    assert not objection(cluster, first + 'routes = ["/leads"]')
+    assert not objection(roll_out(cluster, LEADS + CRM), first)
+
+
+def test_that_rollback_applies_once_every_member_has_restarted_with_it():
+    cluster = removed_before_the_route()
+    for name in "abc":
+        assert cluster.ledger.consumer_id("agency") is None
+        cluster.restart(name, LEADS + CRM + AGENCY).run(5)
+    assert cluster.sync().ledger.consumer_id("agency")

@@ -10,10 +10,16 @@ The ledger cannot decide that at step 2, because each node's file names the API.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from itertools import chain
+from typing import TYPE_CHECKING
 
 from crowd.ledger.ranges import RangeSet
-from crowd.ledger.snapshot_header import SnapshotFields, decode_ranges, require_consistent_snapshot
+from crowd.ledger.snapshot_header import (
+    HANDOVER_RANGES_MAX,
+    SnapshotFields,
+    decode_ranges,
+    require_consistent_snapshot,
+)
 from crowd.model.command import DROPPED_MESSAGES_SINCE
 
 if TYPE_CHECKING:
@@ -22,45 +28,49 @@ if TYPE_CHECKING:
     from crowd.ledger.snapshot_header import SnapshotHeader
     from crowd.model.message import ConsumerId
 
-RANGES_MAX: Final = 16_384
-"""Maximum ranges of all consumers together, as for the dropped messages that they excuse."""
+type _Record = dict[tuple[ConsumerId, ConsumerId], RangeSet]
 
 
 class Handovers:
-    """Positions by recipient."""
+    """Positions by the dead letter's owner and its recipient. No set is empty."""
 
     def __init__(self) -> None:
-        self._replicated: dict[ConsumerId, RangeSet] = {}
-        self._local: dict[ConsumerId, RangeSet] = {}
+        self._replicated: _Record = {}
+        self._local: _Record = {}
 
-    def recipients_of(self, position: int) -> set[ConsumerId]:
-        records = self._replicated, self._local
-        return {x for each in records for x, positions in each.items() if position in positions}
+    def recipients_of(self, position: int, owner: ConsumerId | None = None) -> set[ConsumerId]:
+        """Without `owner`, any consumer's dead letter counts."""
+        pairs = chain(self._replicated.items(), self._local.items())
+        return {to for (of, to), each in pairs if owner in {None, of} and position in each}
 
-    def add(self, log_format: int, recipient: ConsumerId, positions: Iterable[int]) -> None:
+    def add(
+        self, log_format: int, owner: ConsumerId, recipient: ConsumerId, positions: Iterable[int]
+    ) -> None:
         record = self._replicated if log_format >= DROPPED_MESSAGES_SINCE else self._local
         for position in positions:
-            record.setdefault(recipient, RangeSet()).add(position, position)
-        while sum(map(len, record.values())) > RANGES_MAX:
-            largest = max((record[each] for each in sorted(record)), key=len)
-            ranges = list(largest)
-            largest.discard(ranges[0][0], ranges[len(ranges) // 2][1])  # the older half
+            record.setdefault((owner, recipient), RangeSet()).add(position, position)
+        while sum(map(len, record.values())) > HANDOVER_RANGES_MAX:
+            pair = max(sorted(record), key=lambda each: len(record[each]))
+            ranges = list(record[pair])
+            record[pair].discard(ranges[0][0], ranges[len(ranges) // 2][1])  # the older half
+            if not record[pair]:
+                del record[pair]
 
     def forget_consumer(self, consumer: ConsumerId) -> None:
-        self._replicated.pop(consumer, None)
-        self._local.pop(consumer, None)
+        for record in (self._replicated, self._local):
+            for pair in [each for each in record if consumer in each]:
+                del record[pair]
 
     def snapshot_state(self) -> SnapshotFields:
-        record = self._replicated
-        return [[each, record[each].to_bytes()] for each in sorted(record) if record[each]]
+        return [[*pair, self._replicated[pair].to_bytes()] for pair in sorted(self._replicated)]
 
     def restore(self, header: SnapshotHeader) -> None:
-        part, last = "handovers", header.accepted.last_position
-        self._replicated = {each: decode_ranges(x, part) for each, x in header.accepted.handovers}
+        part, last, rows = "handovers", header.accepted.last_position, header.accepted.handovers
+        self._replicated = {(of, to): decode_ranges(x, part) for of, to, x in rows}
         sets = self._replicated.values()
         require_consistent_snapshot(
             not sets or header.format >= DROPPED_MESSAGES_SINCE,
-            sum(map(len, sets)) <= RANGES_MAX,
-            not any(each.values_after(last, 1) for each in sets),
+            sum(map(len, sets)) <= HANDOVER_RANGES_MAX,
+            all(each and not each.values_after(last, 1) for each in sets),
             part=part,
         )

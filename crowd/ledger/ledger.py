@@ -574,7 +574,9 @@ class Ledger(LedgerQueries):
             and recipient in self.consumers
             and not is_void(self.consumers[recipient].settings)
         ):
-            self.handovers.add(self.format, recipient, (each.position for each in letters))
+            for owner in sorted({each.consumer for each in letters}):
+                positions = (each.position for each in letters if each.consumer == owner)
+                self.handovers.add(self.format, owner, recipient, positions)
 
     def _refuses_removal(self, consumer: Consumer, command: RemoveConsumer) -> bool:
         if command.backlog == "refuse" and consumer.backlog:

@@ -94,21 +94,24 @@ def _may_be_dropped_for_former_recipient(
 ) -> bool:
     """Return whether a consumer that was removed, or has lost the route, may lack a message."""
     removed = ledger.dropped.consumers_with(position) - ledger.consumers.keys()
-    # A replay only repeats, so its loss does not count.
-    is_dropped = not all(
-        x and NAME_INFIX in x.name for x in map(ledger.removed_consumers.get, removed)
-    )
-    if is_dropped and not _has_successor(ledger, position, route):
-        return True
+    for each in removed:
+        tombstone = ledger.removed_consumers.get(each)
+        is_replay = (
+            tombstone and NAME_INFIX in tombstone.name
+        )  # it only repeats, so its loss does not count
+        if not (is_replay or _has_successor(ledger, each, position, route)):
+            return True
     return any(
         each.may_be_recipient_of(position) and ledger.has_dropped_messages(each.id)
         for each in _without_route(ledger, position, route)
     )
 
 
-def _has_successor(ledger: LedgerQueries, position: Position, route: RouteId) -> bool:
-    """Return whether a consumer of the route has received another one's dead letter of the message."""
-    recipients = ledger.handovers.recipients_of(position) & ledger.consumers.keys()
+def _has_successor(
+    ledger: LedgerQueries, owner: ConsumerId, position: Position, route: RouteId
+) -> bool:
+    """Return whether a consumer of the route has received the dead letter of `owner`."""
+    recipients = ledger.handovers.recipients_of(position, owner) & ledger.consumers.keys()
     return any(ledger.consumers[each].route_mask >> route & 1 for each in recipients)
 
 

@@ -57,6 +57,9 @@ REMOVED_CONSUMERS_MAX: Final = 1_024
 EARLIER_FILTERS_MAX: Final = 8
 """Maximum replaced filters remembered for one backlog: at most 64 KiB per consumer."""
 
+HANDOVER_RANGES_MAX: Final = 16_384
+"""Maximum ranges in `crowd.ledger.handovers`, as for the dropped messages that they excuse."""
+
 REVISIONS_MAX: Final = 128
 """Maximum configuration revisions remembered. It exceeds the members, whose files always are."""
 
@@ -148,9 +151,6 @@ _MissedMessages = tuple[
     Annotated[tuple[tuple[_Id, bytes], ...], Meta(max_length=CONSUMERS_MAX)],
     tuple[tuple[_Id, Annotated[RouteId, _POSITIVE], _Position], ...],
 ]
-_PositionsByConsumer = Annotated[
-    tuple[tuple[_Id, bytes], ...], Meta(max_length=CONSUMERS_MAX + REMOVED_CONSUMERS_MAX)
-]
 
 
 class AcceptedMessageTotalsSnapshot(CborStruct, frozen=True):
@@ -171,8 +171,12 @@ class AcceptedMessageTotalsSnapshot(CborStruct, frozen=True):
     predecessors: Annotated[tuple[PredecessorCluster, ...], Meta(max_length=PREDECESSORS_MAX)] = ()
     rejected: tuple[_Position, bytes] | None = None
     missed: _MissedMessages | None = None
-    dropped: _PositionsByConsumer = ()
-    handovers: _PositionsByConsumer = ()
+    dropped: Annotated[
+        tuple[tuple[_Id, bytes], ...], Meta(max_length=CONSUMERS_MAX + REMOVED_CONSUMERS_MAX)
+    ] = ()
+    handovers: Annotated[
+        tuple[tuple[_Id, _Id, bytes], ...], Meta(max_length=HANDOVER_RANGES_MAX)
+    ] = ()
 
 
 class RelocationSnapshot(CborStruct, frozen=True):

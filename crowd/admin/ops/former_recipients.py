@@ -42,15 +42,15 @@ def former_recipient_notes(
 def _find_notes(
     ledger: Ledger, position: Position, route: RouteId, listed: Container[str]
 ) -> Iterator[tuple[str, str]]:
-    handed_to = ledger.handovers.recipients_of(position) & ledger.consumers.keys()
-    recipients = sorted(ledger.consumers[each].settings.name for each in handed_to)
     for removed in ledger.removed_consumers.values():
         name = removed.name
         if name in listed or NAME_INFIX in name:
             continue
         is_dropped = ledger.dropped.has(removed.id, position)
-        if is_dropped and recipients:
-            delivery = f"A dead letter of it was delivered to {abbreviate_names(recipients)}"
+        handed_to = ledger.handovers.recipients_of(position, removed.id) if is_dropped else set()
+        if current := handed_to & ledger.consumers.keys():
+            recipients = sorted(ledger.consumers[each].settings.name for each in current)
+            delivery = f"Its dead letter was delivered to {abbreviate_names(recipients)}"
             yield name, f"the removed consumer {name} lacks it. {delivery}"
             continue
         if is_dropped:

@@ -8,11 +8,13 @@ from twisted.python.failure import Failure
 from crowd.admin.ops.former_recipients import former_recipient_notes
 from crowd.ledger import Ledger
 from crowd.ledger.dropped_messages import RANGES_MAX, DroppedMessages
-from crowd.ledger.handovers import RANGES_MAX as HANDOVERS_MAX
 from crowd.ledger.handovers import Handovers
+from crowd.ledger.message_status import message_status_of
+from crowd.ledger.snapshot_header import HANDOVER_RANGES_MAX
 from crowd.model.command import (
     FORMAT,
     EraseMessages,
+    MarkMessagesDelivered,
     MarkMessagesFilteredOut,
     PurgeDeadLetters,
     RemoveDeliveredDeadLetters,
@@ -192,11 +194,26 @@ def test_handover_to_void_counts_for_no_api():
 def test_why_names_the_recipient_of_a_removed_consumers_dead_letter():
     ledger = handed_over("v2", is_removed=True).ledger
     (note,) = former_recipient_notes(ledger, 1, ledger.route_id("/o"), ())
-    assert note == "the removed consumer v1 lacks it. A dead letter of it was delivered to v2"
+    assert note == "the removed consumer v1 lacks it. Its dead letter was delivered to v2"
 
 
 def test_full_record_forgets_the_oldest_handovers():
     record = Handovers()
-    record.add(FORMAT, 1, range(2, 2 * (HANDOVERS_MAX + 3), 2))
-    newest = 2 * (HANDOVERS_MAX + 2)
+    record.add(FORMAT, 2, 1, range(2, 2 * (HANDOVER_RANGES_MAX + 3), 2))
+    newest = 2 * (HANDOVER_RANGES_MAX + 2)
     assert [record.recipients_of(each) for each in (2, newest - 1, newest)] == [set(), set(), {1}]
+
+
+@pytest.mark.parametrize(("audit_lacks_it", "state"), [(False, "delivered"), (True, "settled")])
+def test_handover_excuses_only_its_own_consumer(audit_lacks_it, state):
+    cluster = start(listing("v1", "audit", "v2"))
+    write(cluster, "a")
+    cluster.make_letters(1).run(1)
+    for consumer in [3] if audit_lacks_it else [2, 3]:
+        commit(cluster, MarkMessagesDelivered(consumer=consumer, ranges=((1, 1),)))
+    cluster.remove("audit").remove("v1")
+    commit(cluster, ReplayDeadLetters(3, (1,)))
+    ledger = commit(cluster, RemoveDeliveredDeadLetters(3, (1,))).ledger
+    assert message_status_of(ledger, 1).state == state
+    notes = former_recipient_notes(ledger, 1, ledger.route_id("/o"), ())
+    assert any("audit may lack it" in each for each in notes) == audit_lacks_it

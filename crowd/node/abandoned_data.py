@@ -1,7 +1,8 @@
 """Refusal to start empty beside the data of the same configuration file.
 
 An emptied or truncated file has lost ``data_dir``. The node then finds no record of its previous file, and
-would serve as a new single node, whose messages nothing delivers once the file is repaired.
+would serve as a new single node, whose messages nothing delivers once the file is repaired. A directory
+that an operator has set aside does not count.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from pathlib import Path
 from crowd.config.options import DEFAULT_DATA_DIR
 from crowd.model.errors import ConfigurationError
 from crowd.node.config_record import read_config_path
+from crowd.storage.copied_directory import is_moved
 from crowd.storage.journal import DiskFileSystem
 
 
@@ -25,7 +27,7 @@ def require_no_abandoned_data(file: Path, data_dir: str) -> None:
         siblings = sorted(each for each in file.parent.iterdir() if each.is_dir())
     for each in siblings:
         recorded = read_config_path(DiskFileSystem(), str(each))
-        if recorded and Path(recorded).resolve() == file.resolve():
+        if recorded and Path(recorded).resolve() == file.resolve() and not is_moved(each):
             problem = (
                 f"node.data_dir: found the default, but this file last ran with {each}, so it may be truncated; "
                 f"expected the complete file, or that directory. To start empty, create the directory {default}"

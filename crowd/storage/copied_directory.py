@@ -56,6 +56,11 @@ def record_location(directory: str) -> None:
         _log.warn("cannot write {path}: {error}", path=own / FILE_NAME, error=error)
 
 
+def is_moved(directory: Path) -> bool:
+    """Return whether a node last ran with this data at another path."""
+    return _read(directory).path not in {b"", bytes(directory.resolve())}
+
+
 def forget_location(directory: Path) -> None:
     """Call when a directory gets other data than its record describes."""
     (directory / FILE_NAME).unlink(missing_ok=True)

@@ -1,7 +1,7 @@
 """Detects a new route that would reach a consumer whose table was deleted. No I/O.
 
 Deleting a table removes no consumer, and one without ``routes`` receives every route. So it would get
-messages that no file ever sent to it. So would one that a rollback recreates. `crowd.node.withheld_file` refuses such a file.
+messages that no file ever sent to it. So would one that an outdated file recreates. `crowd.node.withheld_file` refuses such a file.
 """
 
 from __future__ import annotations
@@ -9,8 +9,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from crowd.config.destinations import is_void
-from crowd.ledger.renames import possible_new_names
+from crowd.ledger.renames import Fingerprint
 from crowd.ledger.revisions import consumer_label
+from crowd.node.config_edits import edited_tables
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -28,18 +29,42 @@ def find_routes_for_deleted_tables(
     paths = sorted({each.path for each in config.routes} - ledger.routes.keys())
     if not paths or config.file_hash in revisions.history:
         return
-    for each in ledger.non_replay_consumers():
-        table, label = each.definition, consumer_label(each.definition.name)
-        if table.routes or table.name in listed or revisions.is_from_command(table):
-            continue
-        is_in_a_file = any(label in revisions.digests_of(node) for node in revisions.files)
-        is_deleted = not is_in_a_file or any(label in file.tables for file in recorded)
-        if is_deleted and not is_void(each.settings):
-            # Its destination is meant to get the routes of a table that may be its new name.
-            renamed = possible_new_names(each.settings, config.consumer_settings)
-            meant = {path for x in renamed for path in x.routes or paths}
-            if exposed := [path for path in paths if path not in meant]:
-                yield table.name, exposed
+    in_files = {label for node in revisions.files for label in revisions.digests_of(node)}
+    had = {label for file in recorded for label in file.tables}
+    deleted = [
+        each
+        for each in ledger.non_replay_consumers()
+        if not (each.definition.routes or each.definition.name in listed)
+        and ((label := consumer_label(each.definition.name)) in had or label not in in_files)
+        and not (revisions.is_from_command(each.definition) or is_void(each.settings))
+    ]
+    # A destination is meant to get the routes of a table that may be its new name.
+    meant = _new_routes_by_address(config, paths) if deleted else {}
+    for each in deleted:
+        own = Fingerprint.of(each.settings)
+        found = (x for address, x in meant.items() if own.has_address_of(address))
+        if exposed := sorted({*paths}.difference(*found)):
+            yield each.definition.name, exposed
+
+
+def _new_routes_by_address(
+    config: Configuration, paths: Sequence[str]
+) -> dict[Fingerprint, set[str]]:
+    found: dict[Fingerprint, set[str]] = {}
+    for table in config.consumer_settings:
+        if routes := {*paths}.intersection(table.routes or paths):
+            found.setdefault(Fingerprint.of(table), set()).update(routes)
+    return found
+
+
+def find_recreated_for_all_routes(
+    config: Configuration, ledger: Ledger, since_logged: Sequence[FileDigests]
+) -> list[str]:
+    """Return the removed consumers that an edit brings back without ``routes``."""
+    removed = {each.name for each in ledger.removed_consumers.values()}
+    returning = (x.name for x in config.consumers if x.name in removed and not x.routes)
+    edited = edited_tables(since_logged)
+    return [x for x in returning if consumer_label(x) in edited and ledger.consumer_id(x) is None]
 
 
 def routes_of_other_members(config: Configuration, ledger: Ledger) -> list[str]:

@@ -13,7 +13,11 @@ from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
 from crowd.node.combined_filters import OutdatedSelection, selection_outdated_by_file
 from crowd.node.compared_routes import ComparedRoutes, compared_routes
-from crowd.node.deleted_tables import find_routes_for_deleted_tables, routes_of_other_members
+from crowd.node.deleted_tables import (
+    find_recreated_for_all_routes,
+    find_routes_for_deleted_tables,
+    routes_of_other_members,
+)
 from crowd.node.discarding_edits import Discard, Moment, find_discards
 from crowd.node.earlier_tables import (
     EarlierTable,
@@ -187,18 +191,16 @@ def _undoing_objections(
         )
     if record.predecessor:
         yield from earlier_table_objections(config, ledger, record.files, since_logged)
-    on_all_routes = {x.name for x in config.consumers if not x.routes}
-    for each in edits_to_earlier_tables(config, ledger, record.files, since_logged):
-        is_recreated = each.consumer in on_all_routes and not each.options
-        if is_recreated and (paths := routes_of_other_members(config, ledger)):
-            yield Objection(
-                f"the removed consumer {each.consumer} would return, and receive {abbreviate_names(paths)} from "
-                "the other members, because its table has no `routes`",
-                "if this file is outdated, load the current one. Otherwise list the `routes` that it may receive, "
-                "or first give every member this file without that table",
-                frozenset(paths),
-                ends_with_rollout=True,
-            )
+    recreated = find_recreated_for_all_routes(config, ledger, since_logged)
+    if recreated and (paths := routes_of_other_members(config, ledger)):
+        yield Objection(
+            f"the removed consumer {abbreviate_names(recreated)} would return, and receive {abbreviate_names(paths)} from "
+            "the other members, because its table has no `routes`",
+            "if this file is outdated, load the current one. Otherwise list the `routes` that it may receive, "
+            "or first give every member this file without that table",
+            frozenset(paths),
+            ends_with_rollout=True,
+        )
 
 
 def earlier_table_objections(

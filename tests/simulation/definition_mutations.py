@@ -875,12 +875,12 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a deleted table gains a route", "a consumer gets no route that no file sent to it",
-        "crowd/node/deleted_tables.py", "if is_deleted and not", "if False and not",
+        "crowd/node/deleted_tables.py", "    for each in deleted:", "    for each in ():",
         test="tests/unit/node/test_deleted_tables.py::test_new_route_waits_for_the_removal",
     ),
     Mutation(
         "revision: a recreated consumer gains a route", "a consumer gets no route that no file sent to it",
-        "crowd/node/withheld_file.py", "if is_recreated and (", "if False and (",
+        "crowd/node/withheld_file.py", "if recreated and (", "if False and (",
         test="tests/unit/node/test_deleted_tables.py::test_rollback_recreates_no_consumer_for_a_later_route",
     ),
     Mutation(

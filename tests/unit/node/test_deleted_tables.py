@@ -45,6 +45,7 @@ def removed_before_the_route():
 def test_rollback_recreates_no_consumer_for_a_later_route():
     cluster, first = removed_before_the_route(), LEADS + CRM + AGENCY
     assert "agency would return, and receive /orders" in objection(cluster, first)
+    assert "agency would return" in objection(cluster, first + 'headers.X-A = "b"')
     assert not objection(cluster, first + 'routes = ["/leads"]')
     assert not objection(roll_out(cluster, LEADS + CRM), first)
 

@@ -52,7 +52,8 @@ def namespace_for_hops(namespace: str, hops: int) -> str:
     """Return the namespace of a key that has been delivered or proxied `hops` times.
 
     A request that returns through another route or cluster has another message's id. It becomes a new
-    message instead, so that `LOOP_HOPS_MAX` ends the loop. A real retry always has the same hops. One hop
-    still matches none, so that a sender can move behind a second cluster.
+    message instead, so that `LOOP_HOPS_MAX` ends the loop. A retry has the same hops, unless a batch joins
+    it with a message that has more; then it is only stored twice. One hop still matches none, so that a
+    sender can move behind a second cluster.
     """
     return namespace if hops < 2 else f"{namespace}\n\n{hops}"

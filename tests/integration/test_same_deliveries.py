@@ -86,6 +86,9 @@ CORRECTIONS = {
         is_removed(each, "content-range")
         and each.consumer.get("format") == "cloudevents-structured"
     ),
+    "new header `Crowd-Message-Id-First`": lambda each: (
+        (each.part, each.old) == ("crowd-message-id-first", None)
+    ),
 }
 """By a phrase of its entry in the changelog: whether a difference is that correction."""
 

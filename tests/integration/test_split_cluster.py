@@ -6,6 +6,7 @@ import re
 import shutil
 
 from crowd.cli import main
+from crowd.config.outline import CLUSTER_MARKER
 from tests.integration.cluster import Nodes, eventually, free_ports
 from tests.integration.test_backup import delivered_ids, membership_states, post
 
@@ -55,7 +56,8 @@ def test_member_that_runs_as_a_single_node_is_named(cluster, capsys):
     file = directory / "a.toml"
     cluster.term("a")
     shutil.rmtree(directory / "a")
-    file.write_text(re.sub(r"(?ms)^\[cluster\].*|^peer = .*?\n", "", file.read_text()))
+    text = file.read_text().removeprefix(CLUSTER_MARKER)
+    file.write_text(re.sub(r"(?ms)^\[cluster\].*|^peer = .*?\n", "", text))
     cluster.start()
 
     def is_reported():

@@ -53,7 +53,7 @@ def namespace_for_hops(namespace: str, hops: int) -> str:
 
     A request that returns through another route or cluster has another message's id. It becomes a new
     message instead, so that `LOOP_HOPS_MAX` ends the loop. A retry has the same hops, unless a batch joins
-    it with a message that has more; then it is only stored twice. One hop still matches none, so that a
-    sender can move behind a second cluster.
+    it with a message that has more; then it is only stored twice. Zero hops and one hop share a
+    namespace, so that a sender can move behind a second cluster.
     """
     return namespace if hops < 2 else f"{namespace}\n\n{hops}"

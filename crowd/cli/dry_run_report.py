@@ -22,9 +22,10 @@ from crowd.model.header_classes import IDEMPOTENCY_KEY
 from crowd.model.message import Message, Position
 from crowd.model.message_view import MessageView
 from crowd.model.printable import escape_unprintable
+from crowd.model.route_trace import trace_entry
 from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
 from crowd.model.units import format_count
-from crowd.node.dry_run import SAMPLE_IDS
+from crowd.node.dry_run import SAMPLE_IDS, SAMPLE_ROUTE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -84,7 +85,8 @@ def _describe_message(
     view = MessageView.from_message(message, route)
     mask = CredentialMask(source for each in configuration.policies for source in each.key_from)
     to_text = _redacting_decoder(policy, mask, message)
-    metadata = DeliveryMetadata(SAMPLE_IDS.id_for_position(position), position, attempt=1)
+    trace = trace_entry(SAMPLE_IDS.tag, SAMPLE_ROUTE)
+    metadata = DeliveryMetadata(SAMPLE_IDS.id_for_position(position), position, 1, trace=trace)
     return {
         "deduplication_key": accepted.deduplication_key.hex() or None,
         "deduplication_source": to_text(_describe_key_source(policy, view).encode()),

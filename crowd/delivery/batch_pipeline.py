@@ -129,11 +129,12 @@ class BatchPipeline(DeliveryPipeline):
         repeatable = self.scheduler.settings.idempotent
         positions, items = [attempt.position for attempt in batch], []
         for position, attempt in zip(positions, batch, strict=True):
-            message_id = ids.id_for_position(position)
+            message_id, message = ids.id_for_position(position), messages.pop(position)
             metadata = DeliveryMetadata(
-                message_id, position, attempt.number, self.is_replay, False, repeatable
-            )
-            items.append((messages.pop(position), metadata))
+                message_id, position, attempt.number, self.is_replay, False, repeatable,
+                trace=self._tracer.entry_for(position, message),
+            )  # fmt: skip
+            items.append((message, metadata))
         self.waiting.before_send_batch(items)
         size = sum(len(message.body) for message, _ in items)
         received_us = [message.received_us for message, _ in items]

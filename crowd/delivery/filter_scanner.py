@@ -35,7 +35,7 @@ from crowd.delivery.message_reader import (
     READ_BYTES_MAX,
     REPAIR_WAIT_S,
     WORK_PER_READ_BYTE,
-    likely_route,
+    route_of_message,
     work_s_of,
 )
 from crowd.delivery.old_messages import OldMessageGuard
@@ -53,7 +53,6 @@ from crowd.ledger.route_layouts import differing_values
 from crowd.model.command import FORMER_FILTERS_SINCE, MarkMessagesFilteredOut
 from crowd.model.message_filter import MessageFilter
 from crowd.model.message_view import MessageView
-from crowd.model.request_path import decode_path
 from crowd.model.selector import UnreadableBodyError
 
 if TYPE_CHECKING:
@@ -62,7 +61,7 @@ if TYPE_CHECKING:
     from crowd.delivery.waiting_hooks import PipelineWaits
     from crowd.ledger.dead_letters import DeadLetterEntry
     from crowd.ledger.queries import LedgerQueries
-    from crowd.model.message import ConsumerId, Message, Position, RouteId
+    from crowd.model.message import ConsumerId, Message, Position
 
 SCAN_MESSAGES_MAX: Final = 128
 """Messages examined per poll: one or two milliseconds, while other work waits."""
@@ -219,17 +218,10 @@ class FilterScanner:
         self._recheck_through = position
         return None
 
-    def _route_of(self, position: Position, message: Message) -> RouteId | None:
-        try:
-            return self._ledger.log_span_containing(position).route
-        except LookupError:  # a dead letter outlives its log entry
-            path = decode_path(MessageView.from_message(message).path)
-            return self._ledger.route_id(likely_route(self._ledger, message.method, path))
-
     def _is_diverted(self, position: Position, message: Message) -> bool:
         if not (mask := self._ledger.consumers[self._consumer].diverted_routes):
             return False
-        route = self._route_of(position, message)
+        route = route_of_message(self._ledger, position, message)
         return route is None or bool(mask >> route & 1)
 
     def _overrides_taken_route(self, letter: DeadLetterEntry) -> bool:
@@ -240,7 +232,7 @@ class FilterScanner:
     def _former_filters(self, position: Position, message: Message) -> list[FilterText]:
         if not (filters := self._ledger.consumers[self._consumer].former_filters):
             return []
-        route = self._route_of(position, message)
+        route = route_of_message(self._ledger, position, message)
         former = [FORGOTTEN] if route is None else filters.of_route(route)
         # After a plain rename it equals the current filter, which is evaluated only once.
         return [x for x in former if x == FORGOTTEN or self._parsed(x) != self._filter]
@@ -300,7 +292,7 @@ class FilterScanner:
 
     def _may_misread(self, position: Position, message: Message) -> bool:
         """Return whether ``filter`` reads a value that the message's route has stored in several ways."""
-        route = self._route_of(position, message) if self._values else None
+        route = route_of_message(self._ledger, position, message) if self._values else None
         if route is None:
             return False
         path, uses = self._ledger.route_path(route), self._ledger.route_layouts.uses

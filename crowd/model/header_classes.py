@@ -15,6 +15,8 @@ import re
 from functools import lru_cache
 from typing import Final
 
+from crowd.model.route_trace import TRACE_NAME
+
 _NORMALIZED: Final = bytes(
     bytes([byte]).lower()[0] if bytes([byte]).isalnum() else ord("-") for byte in range(256)
 )
@@ -143,17 +145,9 @@ def belongs_to_whole_request(name: bytes) -> bool:
     return is_id or is_signature or describes_body(name) or name == b"content-length"
 
 
-_OWN_VIA: Final = re.compile(rb"(?i) crowd *(?=,|\Z)")
-
-
-def count_crowd_hops(via: bytes) -> int:
-    """Return how often crowd has delivered or proxied a request, according to one Via header."""
-    return len(_OWN_VIA.findall(via))
-
-
 ALWAYS_FORWARDED: Final = frozenset({
     b"content-type", b"content-encoding", b"content-range", b"host", b"via", b"x-forwarded-host",
-    b"x-forwarded-proto", b"if-match", b"if-none-match", b"if-unmodified-since",
+    b"x-forwarded-proto", b"if-match", b"if-none-match", b"if-unmodified-since", TRACE_NAME,
 })  # fmt: skip
 """Headers that ``forward_headers`` need not list: they describe the body or the route, not the user.
 Without its precondition, a conditional write would overwrite a newer version and report success.

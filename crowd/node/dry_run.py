@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from crowd.producers.router import KleinRouter
 
 SAMPLE_IDS: Final = MessageIdCodec("00000000")
+SAMPLE_ROUTE: Final = RouteId(1)
 
 _FRAMING_HEADERS: Final = FRAMING | {b"expect"}
 
@@ -160,7 +161,7 @@ class _MemoryLog:
         self.messages: list[AcceptedMessage] = []
 
     def route_id(self, _path: str, /) -> RouteId:
-        return RouteId(1)
+        return SAMPLE_ROUTE
 
     def accept(
         self, _route: RouteId, encoded: bytes, digests: bytes, _received_s: float, /

@@ -64,12 +64,7 @@ from crowd.producers.bulk_request import (
     first_message_id,
     pack_event_idempotency_keys,
 )
-from crowd.producers.delivery_loops import (
-    LOOP_HOPS_MAX,
-    delivered_message_id,
-    namespace_for_hops,
-    repeats_own_message,
-)
+from crowd.producers.delivery_loops import is_endless, may_repeat_own_message
 from crowd.producers.forwarded_headers import UntrustedProxyHeaderFilter
 from crowd.producers.idempotency import (
     EventSender,
@@ -89,7 +84,7 @@ from crowd.producers.route_admission import AdmissionChecksByRoute
 from crowd.producers.route_table import OPTIONS_SUFFIX, READS_SUFFIX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Container, Mapping, Sequence
 
     from twisted.internet.defer import Deferred
     from twisted.python.failure import Failure
@@ -408,7 +403,10 @@ class _IngestRequestHandler:
         if route is None:
             raise RouteNotReplicatedError(_ROUTE_NOT_COMMITTED)
         fields, admission = request.fields, self.admission
-        if not is_origin_form(request.uri) or fields.crowd_hops >= LOOP_HOPS_MAX:
+        is_delivery = fields.crowd_hops or fields.trace
+        if not is_origin_form(request.uri) or (
+            is_delivery and is_endless(fields, self.message_log.message_id_codec, route)
+        ):
             cors = () if admission is None else admission.cors_headers(fields.forwarded)
             request.reply(_LOOP if is_origin_form(request.uri) else NO_PATH_REPLY, cors)
             return
@@ -422,7 +420,7 @@ class _IngestRequestHandler:
         if isinstance(verdict, AdmittedRequest):
             self._store_admitted_request(route, request, body, client, scheme, verdict, received_s)
         else:
-            self._reject_or_resume_when_validated(request, body, verdict)
+            self._reject_or_resume_when_validated(route, request, body, verdict)
 
     def _store_admitted_request(
         self, route: RouteId, request: Request, body: bytes, client_ip: bytes, scheme: bytes,
@@ -444,7 +442,9 @@ class _IngestRequestHandler:
         method, target, replies = request.method, request.uri, self.replies
         if replies is not DEFAULT_REPLIES:
             replies = replies.applicable_to_request(method, fields.forwarded)
-        responder = _ProducerReplySender(request, verdict.cors_headers, replies, self.message_log)
+        responder = _ProducerReplySender(
+            request, verdict.cors_headers, replies, self.message_log, route
+        )
         if verdict.elements is not None:
             message = Message(
                 method, target, tuple(headers), body, self.wall_us(), client_ip, scheme
@@ -508,8 +508,9 @@ class _IngestRequestHandler:
         return admissions.check_request(admission, candidate)
 
     def _reject_or_resume_when_validated(
-        self, request: Request, body: bytes, verdict: RequestRejection | Deferred[AdmissionResult]
-    ) -> None:
+        self, route: RouteId, request: Request, body: bytes,
+        verdict: RequestRejection | Deferred[AdmissionResult],
+    ) -> None:  # fmt: skip
         """Send the rejection, or resume the request when its deferred admission check completes."""
         assert self.admission is not None, "only admission checks reject or defer a request"
         cors_headers = self.admission.cors_headers(request.fields.forwarded)
@@ -525,7 +526,7 @@ class _IngestRequestHandler:
             request.body = body
             self.store_request(request, checked, received_s)
 
-        responder = _ProducerReplySender(request, cors_headers, replies, self.message_log)
+        responder = _ProducerReplySender(request, cors_headers, replies, self.message_log, route)
         verdict.addCallback(resume).addErrback(responder.send_error)
 
     def _store_bulk_request(
@@ -549,7 +550,6 @@ class _IngestRequestHandler:
             return
         sender_hash = self._idempotency_sender_hash(admitted, unsplit_message.client)
         key_namespace = _idempotency_key_namespace(admitted, may_get_consumer_response=False)
-        key_namespace = namespace_for_hops(key_namespace, responder.request.fields.crowd_hops)
         keys = pack_event_idempotency_keys(
             self.path, key_namespace, admitted.event_ids, sender_hash
         )
@@ -581,7 +581,6 @@ class _IngestRequestHandler:
         relay = self.response_relay
         may_relay = wait is not None or (relay is not None and self.path in relay.timeouts_s)
         key_namespace = _idempotency_key_namespace(admitted, may_get_consumer_response=may_relay)
-        key_namespace = namespace_for_hops(key_namespace, request.fields.crowd_hops)
         sender_hash = self._idempotency_sender_hash(admitted, client_ip)
         if idempotency_key:
             return pack_key_and_request_digests(
@@ -611,8 +610,8 @@ class _IngestRequestHandler:
             return None
         array = self.admission.bulk_selector
         sender = EventSender.of(admitted, request.uri, body, array, self.node_hosts)
-        if request.fields.crowd_hops and (message_id := delivered_message_id(request.fields)):
-            sender = sender.of_delivery(message_id)
+        if (fields := request.fields).message_id and (fields.crowd_hops or fields.trace):
+            sender = sender.of_delivery(fields.message_id)
         return sender if self.compares_users else sender._replace(credential_hash=array.encode())
 
     def _user_hash(self, headers: Sequence[Header], idempotency_key: bytes) -> bytes:
@@ -643,12 +642,13 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
     cors_headers: tuple[Header, ...]
     replies: ConfiguredProducerReplies
     message_log: MessageLog
+    route: RouteId
 
     def acknowledge_message(self, result: Position | DuplicateOfStoredMessage) -> None:
         encodings, headers = self.request.fields.encodings, self.cors_headers
         accepted = ACCEPTED_GZIP if encodings and accepts_gzip(encodings) else ACCEPTED
         if isinstance(result, DuplicateOfStoredMessage):
-            if self._refuse_if_loop([(result.position, 1)]):
+            if self._refuse_if_loop([range(result.position, result.position + 1)]):
                 return
             result, headers = result.position, (_REPLAYED, *headers)
         message_id = self.message_log.message_id_codec.id_for_position(result).encode("ascii")
@@ -657,7 +657,9 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         self.request.reply(reply, ((_ID, message_id), *headers))
 
     def acknowledge_bulk_request(self, result: BulkRequestResult) -> None:
-        if result.replayed and self._refuse_if_loop((x, count) for _, count, x in result.replayed):
+        if result.replayed and self._refuse_if_loop(
+            [range(x, x + n) for _, n, x in result.replayed]
+        ):
             return
         ids, fields = self.message_log.message_id_codec, self.request.fields
         message_id = self.request.message_id = first_message_id(ids, result)
@@ -674,7 +676,7 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
     ) -> None:
         """Delay the response until the consumer has responded, or `wait` times out."""
         if isinstance(store_result, DuplicateOfStoredMessage):
-            if self._refuse_if_loop([(store_result.position, 1)]):
+            if self._refuse_if_loop([range(store_result.position, store_result.position + 1)]):
                 return
             position, replayed = store_result.position, [_REPLAYED]
         else:
@@ -698,10 +700,10 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
             self.request, position, message_id, headers, acknowledge, is_duplicate=bool(replayed)
         )
 
-    def _refuse_if_loop(self, originals: Iterable[tuple[int, int]]) -> bool:
+    def _refuse_if_loop(self, originals: Sequence[range]) -> bool:
         request = self.request
-        if is_loop := repeats_own_message(
-            request.fields, self.message_log.message_id_codec, originals
+        if is_loop := may_repeat_own_message(
+            request.fields, self.message_log.message_id_codec, self.route, originals
         ):
             request.reply(_LOOP, self.cors_headers)
         return is_loop

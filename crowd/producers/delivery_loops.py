@@ -1,59 +1,60 @@
-"""Detects a consumer's URL that leads back to crowd. No I/O.
+"""Detects a consumer's URL that leads back to a route that its message came from. No I/O.
 
-Without a key, each round stores a new message, until ``Via`` has `LOOP_HOPS_MAX` entries. With a key or
-event id, the delivery is a duplicate of the message that it carries, and a 200 would end that message.
+Without a key, each round stores a new message, until a limit ends the loop. With a key or event id, the
+delivery is a duplicate of a message that it carries, and a 200 would end that message.
 
-Invariant: no delivery is acknowledged as a duplicate of its own message.
+Invariant: no delivery is acknowledged as a duplicate of a message from which it descends.
+A sender can forge the headers, but that only gets its own message a 508.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from crowd.model.route_trace import trace_entry
+
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Sequence
 
     from crowd.http.server.headers import ParsedRequestHeaders
-    from crowd.model.message import MessageIdCodec
+    from crowd.model.message import MessageIdCodec, RouteId
 
 LOOP_HOPS_MAX: Final = 4
-"""A request that crowd has already delivered this many times is rejected as a loop. Clusters may be
-chained, but a consumer URL that points back to crowd would create new messages forever.
+"""A request whose ``Via`` names crowd this many times is a loop. Fewer hops may be a chain of clusters."""
+
+LOOP_ROUNDS_MAX: Final = 8
+"""A request that has left one route this many times is a loop, although a batch or a proxy has reset
+``Via``. Fewer rounds may be an API that calls itself through crowd, with the headers that it received.
 """
 
 
-def delivered_message_id(fields: ParsedRequestHeaders) -> bytes:
-    """Return the id of the single message that a request delivers, or b""."""
-    ids = (value for name, value in fields.received if name.lower() == b"crowd-message-id")
-    return next(ids, b"").strip()
+def is_endless(fields: ParsedRequestHeaders, ids: MessageIdCodec, route: RouteId) -> bool:
+    return fields.crowd_hops >= LOOP_HOPS_MAX or _rounds(fields, ids, route) >= LOOP_ROUNDS_MAX
 
 
-def repeats_own_message(
-    fields: ParsedRequestHeaders, ids: MessageIdCodec, originals: Iterable[tuple[int, int]]
+def may_repeat_own_message(
+    fields: ParsedRequestHeaders,
+    ids: MessageIdCodec,
+    route: RouteId,
+    originals: Sequence[range],
 ) -> bool:
-    """Return whether a request delivers one of the messages of which it is a duplicate.
+    """Return whether a duplicate may descend from one of its `originals`, which are positions."""
+    if (delivered := _delivered_position(fields, ids)) is not None:
+        if any(delivered in each for each in originals):
+            return True  # a leader of 0.5.0 adds no trace
+        if all(delivered < each.start for each in originals):
+            return False  # an earlier attempt stored them
+    return _rounds(fields, ids, route) > 0
 
-    `originals` are their first positions and counts. The sender can forge the headers, but that only
-    gets its own duplicate a 508.
-    """
-    sent = {name.lower(): value for name, value in fields.received}
-    if not (sent_id := delivered_message_id(fields) or sent.get(b"crowd-message-id-first")):
-        return False
+
+def _rounds(fields: ParsedRequestHeaders, ids: MessageIdCodec, route: RouteId) -> int:
+    return fields.trace.count(trace_entry(ids.tag, route))
+
+
+def _delivered_position(fields: ParsedRequestHeaders, ids: MessageIdCodec) -> int | None:
+    if not fields.message_id:
+        return None
     try:
-        if (first := ids.position_for_id(sent_id.strip().decode("ascii"))) is None:
-            return False
-        last = int(sent.get(b"crowd-position-last", first))
+        return ids.position_for_id(fields.message_id.decode("ascii"))
     except ValueError:
-        return False
-    return any(start <= last and first < start + count for start, count in originals)
-
-
-def namespace_for_hops(namespace: str, hops: int) -> str:
-    """Return the namespace of a key that has been delivered or proxied `hops` times.
-
-    A request that returns through another route or cluster has another message's id. It becomes a new
-    message instead, so that `LOOP_HOPS_MAX` ends the loop. A retry has the same hops, unless a batch joins
-    it with a message that has more; then it is only stored twice. Zero hops and one hop share a
-    namespace, so that a sender can move behind a second cluster.
-    """
-    return namespace if hops < 2 else f"{namespace}\n\n{hops}"
+        return None

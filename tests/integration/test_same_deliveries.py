@@ -86,9 +86,7 @@ CORRECTIONS = {
         is_removed(each, "content-range")
         and each.consumer.get("format") == "cloudevents-structured"
     ),
-    "new header `Crowd-Message-Id-First`": lambda each: (
-        (each.part, each.old) == ("crowd-message-id-first", None)
-    ),
+    "new header `X-Crowd-Trace`": lambda each: (each.part, each.old) == ("x-crowd-trace", None),
 }
 """By a phrase of its entry in the changelog: whether a difference is that correction."""
 

@@ -885,13 +885,23 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: items with one id are duplicates", "each message that crowd delivers to itself is stored",
-        "crowd/producers/api.py", "sender = sender.of_delivery(message_id)", "pass",
+        "crowd/producers/api.py", "sender = sender.of_delivery(fields.message_id)", "pass",
         test="tests/unit/producers/test_event_senders.py::test_messages_of_another_cluster_that_share_an_id_are_kept",
     ),
     Mutation(
         "loop: a message is its own duplicate", "a delivery that returns to crowd does not count",
-        "crowd/producers/delivery_loops.py", "return any(start <= last", "return False and any(start <= last",
-        test="tests/unit/producers/test_idempotency.py::test_delivery_that_repeats_its_own_message_gets_508",
+        "crowd/producers/delivery_loops.py", "return True  # a leader", "return False  # a leader",
+        test="tests/unit/producers/test_delivery_loops.py::test_duplicate_of_an_ancestor_gets_508",
+    ),
+    Mutation(
+        "loop: the trace is ignored", "a delivery that returns through another route does not count",
+        "crowd/producers/delivery_loops.py", "return _rounds(fields, ids, route) > 0", "return False",
+        test="tests/unit/producers/test_delivery_loops.py::test_duplicate_of_an_ancestor_gets_508",
+    ),
+    Mutation(
+        "loop: a batch forgets earlier routes", "a loop through a batch is detected",
+        "crowd/model/route_trace.py", 'earlier += b"," + value', "pass",
+        test="tests/unit/producers/test_delivery_loops.py::test_batch_has_the_most_rounds_of_each_route",
     ),
     Mutation(
         "revision: a survivor rolls back alone", "an outdated file does not change a recovered cluster",

@@ -13,7 +13,7 @@ from crowd.delivery.formats import elasticsearch
 from crowd.delivery.formats.cloudevents import encode_event_json
 from crowd.delivery.formats.json_body import compact_json, wrap_body_as_base64
 from crowd.model.cloudevent import BATCH_MEDIA_TYPE
-from crowd.model.header_classes import count_crowd_hops
+from crowd.model.route_trace import TRACE_HEADER, merge_traces
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -60,42 +60,29 @@ def batch_id(items: BatchItems) -> bytes:
     return b"batch-" + hashlib.sha256(ids.encode("ascii")).hexdigest()[:32].encode("ascii")
 
 
-def most_crowd_hops(items: BatchItems) -> int:
-    """Return the highest count of any message, so that a loop through a batch ends too."""
-    most = 0
-    for message, _ in items:
-        hops = 0
-        for name, value in message.headers:
-            if len(name) == 3 and name.lower() == b"via":  # the length spares most names a copy
-                hops += count_crowd_hops(value)
-        most = max(most, hops)
-    return most
-
-
 def encode_batch_http_head(
     batch_format: str, destination: HTTPAddress, items: BatchItems, content_length: int,
-    extra_headers: Sequence[tuple[bytes, bytes]], earlier_hops: int,
+    extra_headers: Sequence[tuple[bytes, bytes]],
 ) -> bytes:  # fmt: skip
     """Return a batch's request line and headers, including the final empty line.
 
     Replayed dead letters are batched separately and marked ``Crowd-Replay``. The Crowd-Position
-    headers give the lowest and highest position, whatever the order of `items`. The first message's
-    id names the cluster, so that a node can recognize its own batch (`crowd.producers.delivery_loops`).
+    headers give the lowest and highest position, whatever the order of `items`.
     """
     positions = [metadata.position for _, metadata in items]
-    first = items[positions.index(min(positions))][1]
     replay = [b"Crowd-Replay: 1"] if all(metadata.replay for _, metadata in items) else []
+    trace = merge_traces([(message, metadata.trace) for message, metadata in items])
     lines = [
         b"POST %b HTTP/1.1" % batch_request_target(batch_format, destination),
         b"Host: " + destination.authority,
         b"Content-Type: " + MEDIA_TYPES[batch_format],
         b"Content-Length: %d" % content_length,
         *[b"%b: %b" % pair for pair in extra_headers],
-        b"Via: 1.1 crowd" + b", 1.1 crowd" * earlier_hops,
+        b"Via: 1.1 crowd",
+        *([TRACE_HEADER + b": " + trace] if trace else []),
         *replay,
         b"Crowd-Batch: %d" % len(items),
-        b"Crowd-Message-Id-First: " + first.id.encode("ascii"),
-        b"Crowd-Position-First: %d" % first.position,
+        b"Crowd-Position-First: %d" % min(positions),
         b"Crowd-Position-Last: %d" % max(positions),
         b"Crowd-Attempt: %d\r\n\r\n" % max([metadata.attempt for _, metadata in items]),
     ]

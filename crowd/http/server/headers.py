@@ -19,10 +19,10 @@ from crowd.model.cloudevent import EVENT_MEDIA_TYPE
 from crowd.model.header_classes import (
     IDEMPOTENCY_KEY,
     REQUEST_HOP_BY_HOP,
-    count_crowd_hops,
     is_reserved,
     overrides_method,
 )
+from crowd.model.route_trace import TRACE_NAME, parse_trace
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -51,6 +51,8 @@ class HeaderKind(enum.Enum):
     VIA = 17
     THROUGH = 18
     METHOD_OVERRIDE = 19
+    TRACE = 20
+    MESSAGE_ID = 21
 
 
 # Looking up an enum member takes three times as long as looking up a module global.
@@ -75,6 +77,7 @@ _KINDS: Final = dict.fromkeys(REQUEST_HOP_BY_HOP, HeaderKind.DROPPED) | {
     IDEMPOTENCY_KEY: HeaderKind.IDEMPOTENCY,
     b"prefer": HeaderKind.PREFER,
     b"via": HeaderKind.VIA,
+    TRACE_NAME: HeaderKind.TRACE,
     b"content-type": HeaderKind.TYPE,
     b"ce-specversion": HeaderKind.EVENT,
     b"if-match": HeaderKind.CONDITION,
@@ -82,6 +85,11 @@ _KINDS: Final = dict.fromkeys(REQUEST_HOP_BY_HOP, HeaderKind.DROPPED) | {
     b"if-unmodified-since": HeaderKind.CONDITION,
     # llhttp treats this header as keep-alive in any HTTP version, so the parser must check it.
     b"proxy-connection": HeaderKind.PROXY,
+}
+
+_RESERVED_KINDS: Final = {
+    b"crowd-through": HeaderKind.THROUGH,
+    b"crowd-message-id": HeaderKind.MESSAGE_ID,
 }
 
 # A CGI-style server reads X_Forwarded_For and X_Real_IP as the real headers. No proxy uses that
@@ -103,6 +111,8 @@ _FORWARDING_NAMES: Final = re.compile(rb"forwarded\Z|x-real-ip\Z|x-forwarded-")
 
 # CGI-style servers would frame a message by these spellings, but llhttp would not.
 _FRAMING: Final = re.compile(rb"(?:content[^a-z0-9-]length|transfer[^a-z0-9-]encoding)\Z")
+
+_OWN_VIA: Final = re.compile(rb"(?i) crowd *(?=,|\Z)")
 
 _ZERO_QUALITY: Final = re.compile(rb"q\s*=\s*0(?:\.0{0,3})?")
 
@@ -136,7 +146,7 @@ def classify_header_name(name: bytes) -> HeaderKind:
 
 def _classify_lower_case_name(lowered: bytes) -> HeaderKind:
     if is_reserved(lowered):
-        return HeaderKind.THROUGH if lowered == b"crowd-through" else HeaderKind.DROPPED
+        return _RESERVED_KINDS.get(lowered, HeaderKind.DROPPED)
     if _FRAMING.match(lowered):
         return HeaderKind.FRAMING_LOOKALIKE
     if _PROXY_ONLY_NAMES.match(lowered):
@@ -173,6 +183,7 @@ class ParsedRequestHeaders(msgspec.Struct, gc=False):
     - `method_overrides`: the values of X-HTTP-Method-Override and its synonyms.
     - `script_name`: SCRIPT_NAME, which Gunicorn cuts from the path. Differing values are joined.
     - `crowd_hops`: how often crowd has already delivered or proxied the request, according to Via.
+    - `trace`: the entries of X-Crowd-Trace. `message_id`: Crowd-Message-Id, which is not `forwarded`.
     - `has_through`: there is a Crowd-Through header, which is not among those `forwarded`.
     - `unusual`: there is a hop-by-hop header, a second host or an `error`, which the parser checks.
       A plain ``Connection: keep-alive`` does not count, and is not recorded in `connection`.
@@ -200,6 +211,8 @@ class ParsedRequestHeaders(msgspec.Struct, gc=False):
     error: str = ""
     method_overrides: tuple[bytes, ...] = ()
     script_name: bytes = b""
+    trace: tuple[bytes, ...] = ()
+    message_id: bytes = b""
 
 
 def classify_headers(headers: Sequence[Header]) -> ParsedRequestHeaders:
@@ -248,6 +261,9 @@ def _classify_uncommon_header(  # noqa: PLR0912  one branch for each kind
     if kind is _DROPPED or kind is _THROUGH:
         fields.has_through |= kind is _THROUGH
         return
+    if kind is HeaderKind.MESSAGE_ID:
+        fields.message_id = value.strip()
+        return
     if kind is HeaderKind.IDEMPOTENCY:
         fields.idempotency = (*fields.idempotency, value)
     elif kind is _PROXY_ONLY:
@@ -274,7 +290,9 @@ def _classify_uncommon_header(  # noqa: PLR0912  one branch for each kind
     elif kind is HeaderKind.PREFER:
         fields.prefers = True
     elif kind is HeaderKind.VIA:
-        fields.crowd_hops += count_crowd_hops(value)
+        fields.crowd_hops += len(_OWN_VIA.findall(value))
+    elif kind is HeaderKind.TRACE:
+        fields.trace += tuple(parse_trace(value))
     elif kind is HeaderKind.METHOD_OVERRIDE:
         fields.method_overrides += (value,)
     elif kind is HeaderKind.CONDITION:

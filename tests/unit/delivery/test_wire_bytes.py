@@ -1,4 +1,4 @@
-"""Seeded property test: consumers get the same bytes as from crowd 0.4.0 (I9)."""
+"""Seeded property test: consumers get the same bytes as from crowd 0.4.0 (I9), and the trace."""
 
 from __future__ import annotations
 
@@ -35,5 +35,6 @@ def test_requests_equal_those_of_0_4_0(tmp_path):
     for new, old in zip(writes_of(Path(__file__).parents[3]), writes_of(tmp_path), strict=True):
         assert len({port for port, _ in old}) == len(wire.CONSUMERS)
         assert len(old) > wire.MESSAGES * len(wire.CONSUMERS)
-        for request, expected in zip(new, old, strict=True):
-            assert request == expected
+        for (port, request), expected in zip(new, old, strict=True):
+            before, after = request.split("X-Crowd-Trace: 0123abcd/1\r\n")
+            assert [port, before + after] == expected

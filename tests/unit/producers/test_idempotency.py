@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.http.server.headers import classify_headers
 from crowd.model.errors import KeyReusedError
 from crowd.model.idempotency import (
     DIGEST_BYTES,
@@ -17,8 +16,6 @@ from crowd.model.idempotency import (
     DuplicateOfStoredMessage,
 )
 from crowd.model.key_scope import parse_idempotency_key
-from crowd.model.message import MessageIdCodec
-from crowd.producers.delivery_loops import repeats_own_message
 from crowd.producers.idempotency import idempotency_sender_hash, pack_key_and_request_digests
 
 UUID = b"8e03978e-40d5-43dd-bc93-6894a57f9324"
@@ -196,42 +193,3 @@ def test_key_named_in_connection_is_used_but_not_forwarded(server, post):
         pack_key_and_request_digests("/leads", "", b"k", b"POST", b"/leads", b"x")
     ]
     assert b"Idempotency-Key" not in dict(server.message_log.messages[0].headers)
-
-
-OWN_ID, FOREIGN_ID = b"0123abcd-0000000000000012", b"99999999-0000000000000012"
-
-
-@pytest.mark.parametrize(
-    ("sent_id", "original", "status"),
-    [
-        (OWN_ID, 18, 508),
-        (OWN_ID, 19, 200),  # the redelivery of a message that goes to another route
-        (FOREIGN_ID, 18, 200),
-        (b"\xff", 18, 200),
-    ],
-)
-def test_delivery_that_repeats_its_own_message_gets_508(server, post, sent_id, original, status):
-    """A 200 would count as its delivery, although no consumer has it."""
-    producer = server.connect()
-    producer.send(post(b"/leads", b"x", b"Idempotency-Key: k", b"crowd-message-ID: " + sent_id))
-    server.message_log.submitted[0][2].callback(DuplicateOfStoredMessage(original))
-    server.turn()
-    assert producer.responses[0].status == status
-
-
-def test_key_that_returns_through_another_cluster_is_no_duplicate(server, post):
-    for hops in range(4):
-        via = [b"Via: 1.1 crowd"] * hops
-        server.connect().send(post(b"/leads", b"x", b"Idempotency-Key: k", *via))
-    direct, chained, *returned = server.message_log.digests
-    assert direct == chained
-    assert len({direct[:16], *(each[:16] for each in returned)}) == 3
-
-
-@pytest.mark.parametrize(
-    ("original", "is_loop"), [(16, False), (17, True), (20, True), (21, False)]
-)
-def test_batch_that_repeats_any_of_its_messages_is_a_loop(original, is_loop):
-    sent = [(b"Crowd-Message-Id-First", OWN_ID), (b"Crowd-Position-Last", b"20")]
-    ids = MessageIdCodec("0123abcd")
-    assert repeats_own_message(classify_headers(sent), ids, [(original, 2)]) == is_loop

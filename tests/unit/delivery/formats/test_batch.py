@@ -103,7 +103,6 @@ def test_request_head_byte_for_byte():
         b"Content-Length: 6\r\n"
         b"Via: 1.1 crowd\r\n"
         b"Crowd-Batch: 3\r\n"
-        b"Crowd-Message-Id-First: 0123abcd-0000000000000001\r\n"
         b"Crowd-Position-First: 1\r\n"
         b"Crowd-Position-Last: 3\r\n"
         b"Crowd-Attempt: 3\r\n"
@@ -420,10 +419,3 @@ def test_rejected_document_does_not_change_the_action():
     error = {"type": "illegal_argument_exception", "reason": "mapper [a] cannot be changed"}
     assert bulk_result(encoder, "index", 400, **error).status == 400
     assert bulk_actions(encoder) == ["index"]
-
-
-def test_batch_counts_the_hops_of_its_messages():
-    """Otherwise a loop through a batch would never end, or would end as a duplicate."""
-    chained = items(b"1", extra=[(b"via", b"1.1 crowd, 2.0 Caddy"), (b"Via", b"1.0 crowd")])
-    made = form("ndjson").encode_batch([*items(b"2"), *chained])
-    assert b"\r\nVia: 1.1 crowd, 1.1 crowd, 1.1 crowd\r\n" in made.head

@@ -32,7 +32,9 @@ METADATA = DeliveryMetadata(message_id("0123abcd", Position(7)), Position(7), 1)
 ITEMS = [
     (
         Message(b"POST", b"/", (JSON,), body, 1, b"", b"http"),
-        DeliveryMetadata(message_id("0123abcd", Position(number)), Position(number), 1),
+        DeliveryMetadata(
+            message_id("0123abcd", Position(number)), Position(number), 1, trace=b"0123abcd/1"
+        ),
     )
     for number, body in enumerate((b'{ "a": 1 }', b"[2, 3]", b"plain"), 1)
 ]
@@ -53,7 +55,7 @@ def test_documented_batch_bodies_match_encoder(form):
 
 def test_documented_batch_headers_match_encoder():
     destination = parse_destination("http://es:9200/in", None)
-    head = encode_batch_http_head("ndjson", destination, ITEMS, 6, (), 0)
+    head = encode_batch_http_head("ndjson", destination, ITEMS, 6, ())
     assert head.decode().splitlines()[:-1] in BLOCKS
     for form, media_type in MEDIA_TYPES.items():
         name = RENAMED_VALUES["consumer.batch.format"].get(form, form)

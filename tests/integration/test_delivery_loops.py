@@ -1,0 +1,57 @@
+"""Real nodes keep the messages of a consumer whose URL leads back to them, until it is corrected."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from crowd.cli import main
+from tests.integration.cluster import Nodes, eventually, free_ports
+
+ORDERS = 10
+BATCH = {"batch": {"format": "ndjson"}}
+
+
+def delivered_positions(log):
+    positions = set()
+    for line in log.read_text().splitlines():
+        sent = dict(json.loads(line)["headers"])
+        first = sent.get("Crowd-Position") or sent["Crowd-Position-First"]
+        positions.update(range(int(first), int(sent.get("Crowd-Position-Last", first)) + 1))
+    return positions
+
+
+@pytest.mark.parametrize("back", [{}, BATCH, {"forward_headers": []}], ids=str)
+def test_loop_through_a_second_cluster_loses_nothing(tmp_path, back):
+    port = free_ports(3) + 35
+    sink, log = f"http://127.0.0.1:{port}", tmp_path / "sink.log"
+    route = {"path": "/orders", "bulk": True, "idempotency": "json:/id"}
+    clusters = []
+
+    def start(name, consumer):
+        (tmp_path / name).mkdir()
+        table = {"name": "next", "path": "/orders", "retry": {"max_interval": "1 s"}} | consumer
+        extra = {"route": [route], "consumer": [table]}
+        clusters.append(Nodes(tmp_path / name, size=1, extra=extra))
+        return clusters[-1]
+
+    def redirect(nodes, old, new):
+        file = nodes.directory / "nodes" / "a.toml"
+        file.write_text(file.read_text().replace(old, new))
+        assert main(["reload", "--directory", str(file.parent)]) == 0
+
+    try:
+        first = start("first", {"url": sink})
+        second = start("second", {"url": first.nodes["a"].http} | back)
+        redirect(first, sink, second.nodes["a"].http)
+        for number in range(ORDERS):
+            assert first.post("a", json.dumps({"id": number}).encode(), "/orders")[0] == 200
+        eventually("a refused loop", lambda: "508" in second.log("a"))
+
+        second.sink(port, "--log", str(log))
+        redirect(second, first.nodes["a"].http, sink)
+        eventually("every order", lambda: delivered_positions(log) == set(range(1, ORDERS + 1)))
+    finally:
+        for each in clusters:
+            each.close()

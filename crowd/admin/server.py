@@ -154,6 +154,7 @@ class AdminServer:
                     lambda: config.route_shapes,
                     lambda old, new: misfits_of_command(config.configuration, old, new),
                     lambda: config.configuration,
+                    node.config_monitor.safe_to_drop,
                 ),
                 auth,
                 refresh,

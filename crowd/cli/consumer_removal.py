@@ -1,7 +1,8 @@
-"""Removal of a consumer without dropping a message, and the warnings about a removal.
+"""Removal of a consumer without dropping a promised message, and the warnings about a removal.
 
 The ledger refuses a removal if the consumer has a backlog when it commits. Under traffic, even a healthy
-consumer has one most of the time, so the command repeats its request whenever the backlog is empty.
+consumer has one most of the time, so the command repeats its request whenever the backlog is empty,
+or the node reports that it is safe to drop (`crowd.node.consumer_warnings`).
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from urllib.parse import quote
 
 from crowd.cli.admin_client import AdminClientError, AdminResponseError
 from crowd.cli.change_poller import awaiting_result
-from crowd.cli.consumer_queries import count_redeliveries, fetch_consumers_from_node
+from crowd.cli.consumer_queries import count_redeliveries
 from crowd.cli.terminal import print_line, require_confirmation
 from crowd.model.errors import CrowdError
 from crowd.model.units import format_count
@@ -85,14 +86,15 @@ class IdleRemoval:
         self._endpoint, self._name, self._poller, self._now_s = endpoint, name, poller, now_s
         self._started_s = self._progress_s = now_s()
         self._watermark: int | None = None
-        self._is_requested = False
+        self._is_requested = self._may_drop = False
+        self._dropped = 0
 
-    def run(self) -> None:
-        """Return once the consumer is removed. Raises CrowdError."""
+    def run(self) -> int:
+        """Remove the consumer, and return how many messages that left out. Raises CrowdError."""
         polls = self._poller.poll(_POLL_INTERVAL_S)
         with awaiting_result():
             if any(self.step() for _ in polls) or (consumer := self._fetch()) is None:
-                return
+                return self._dropped if self._may_drop else 0
         if consumer["backlog"] and not self._is_pending(consumer):
             raise self._backlog_error(consumer)
         hint = f"the cluster has a leader, and that {self._name} gets no new messages or replayed dead letters, which cancel its removal"
@@ -104,7 +106,8 @@ class IdleRemoval:
             return True
         if self._is_pending(consumer):
             return False
-        if not consumer["backlog"]:
+        # Up to 0.5.0, a node does not report that.
+        if consumer.get("safe_to_drop") or not consumer["backlog"]:
             self._request(consumer)
             return False
         now_s = self._now_s()
@@ -121,25 +124,35 @@ class IdleRemoval:
 
     def _request(self, consumer: JsonObject) -> None:
         path = f"/api/consumers/{quote(self._name, '')}/remove"
+        body = {"backlog": "drop_if_safe"} if consumer.get("safe_to_drop") else None
         try:
-            self._endpoint.request("POST", path, None, token=self._endpoint.read_token())
+            self._endpoint.request("POST", path, body, token=self._endpoint.read_token())
         except AdminResponseError as error:
-            if error.status != HTTPStatus.CONFLICT or not self._has_new_message(consumer):
+            if error.status != HTTPStatus.CONFLICT or not self._was_overtaken(consumer):
                 raise
         else:
             self._is_requested = True
+            self._may_drop |= body is not None
 
-    def _has_new_message(self, before: JsonObject) -> bool:
+    def _was_overtaken(self, before: JsonObject) -> bool:
+        """Return whether the state in which the removal was requested has ended."""
         after = self._fetch() or before
+        if before.get("safe_to_drop"):
+            return not after.get("safe_to_drop")
         return bool(after["backlog"] or after["watermark"] != before["watermark"])
 
     def _fetch(self) -> JsonObject | None:
-        consumers = fetch_consumers_from_node(self._endpoint)
-        return next((each for each in consumers if each["name"] == self._name), None)
+        """Return the consumer, and record what the last removal of its name dropped."""
+        report = self._endpoint.request(
+            "GET", "/api/consumers", token=self._endpoint.read_token_if_available()
+        )
+        dropped = {each["consumer"]: each["dropped"] for each in report.get("removals", ())}
+        self._dropped = dropped.get(self._name, 0)
+        return next((each for each in report["consumers"] if each["name"] == self._name), None)
 
     def _backlog_error(self, consumer: JsonObject) -> CrowdError:
         return CrowdError(
             f"removing {self._name} would drop {format_count(consumer['backlog'], 'pending message')}, so nothing was changed; "
             "try again once its backlog is delivered, or pass --backlog drop. Under steady traffic, a healthy consumer always "
-            "has a few of the newest messages pending; once no file has its table, `crowd status` says when dropping those is safe"
+            "has a few of the newest messages pending; once no file has its table, `crowd status` says what else to do first"
         )

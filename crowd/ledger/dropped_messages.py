@@ -49,6 +49,9 @@ class DroppedMessages:
     def has(self, consumer: ConsumerId, position: int) -> bool:
         return any(position in each for each in self._sets_of(consumer))
 
+    def has_any_after(self, consumer: ConsumerId, position: int) -> bool:
+        return any(each.values_after(position, 1) for each in self._sets_of(consumer))
+
     def consumers_with(self, position: int) -> set[ConsumerId]:
         records = self._replicated, self._local
         return {x for each in records for x, positions in each.items() if position in positions}

@@ -76,6 +76,14 @@ class ConfigMonitor:
         keys = cluster_key_warnings(own, (x.settings for x in ledger.non_replay_consumers()))
         return [*refusals, *kept, *about_routes, *keys, *about_consumers, *overridden]
 
+    def safe_to_drop(self) -> set[str]:
+        """Return the consumers whose backlog no file has promised them, and other consumers get."""
+        engine = self._engine
+        # An absent member's file may have changed since it was logged.
+        if not all(map(engine.membership.is_connected, engine.ledger.members)):
+            return set()
+        return self._consumers.safe_to_drop(self._file.configuration)
+
     def _producer_warnings(self) -> Sequence[ConfigWarning]:
         unlisted = self._consumers.missing_from(self._file.configuration)
         return self._producers.current(self._engine.ledger, self._file.route_shapes, unlisted)

@@ -21,7 +21,12 @@ from crowd.ledger.filter_history import NO_FILTER, FilterText
 from crowd.ledger.route_coverage import routes_without_consumer
 from crowd.model.command import NO_FILE_HASH
 from crowd.model.warning import ConfigWarning, WarningKind
-from crowd.node.duplicate_consumers import duplicate_warnings, orphan_backlog_advice
+from crowd.node.duplicate_consumers import (
+    duplicate_warnings,
+    duplicates_that_need_backlog,
+    is_backlog_left_to,
+    judge_orphan_backlog,
+)
 from crowd.node.route_warnings import abbreviate_names
 from crowd.storage.atomic_file import Durability, replace_file
 
@@ -93,17 +98,49 @@ class ConsumerWarningTracker:
             for each in consumers
             if (warning := sqs_over_http_warning(each.settings))
         ]
-        hashes = ledger.config_hash_by_node
-        if all(hashes.get(member) == local_config.file_hash for member in ledger.members):
-            orphans = self.missing_from(local_config)
+        if orphans := self._orphans(local_config):
             # A duplicate's warning has stricter advice, which also keeps the order at its destination.
             advice = {
-                name: "" if name in duplicates else orphan_backlog_advice(each, ledger)
+                name: "" if name in duplicates else judge_orphan_backlog(each, ledger).advice
                 for each in consumers
                 if (name := each.settings.name) in orphans
             }
-            found += _orphan_warnings(advice, consumers, local_config.routes) if orphans else ()
+            found += _orphan_warnings(advice, consumers, local_config.routes)
         return found
+
+    def safe_to_drop(self, local_config: Configuration) -> set[str]:
+        """Return the orphans whose backlog may be dropped without an operator's decision.
+
+        Their warnings permit that, and leave nothing for an operator to check.
+        """
+        ledger, orphans = self._ledger, self._orphans(local_config)
+        # A withheld file may have the table, and the ledger knows only its hash.
+        if not orphans or ledger.withheld_files.by_member:
+            return set()
+        consumers, named = (
+            [*ledger.non_replay_consumers()],
+            {x.name for x in local_config.consumers},
+        )
+        others = [each for each in consumers if each.settings.name not in orphans]
+        candidates = orphans - duplicates_that_need_backlog(
+            consumers, self._from_file, named, ledger
+        )
+        return {
+            each.settings.name
+            for each in consumers
+            if each.settings.name in candidates
+            and not each.paused
+            # This node's record misses a command that it received in a snapshot.
+            and not ledger.revisions.is_from_command(each.definition)
+            and judge_orphan_backlog(each, ledger).is_unpromised
+            and is_backlog_left_to(others, each, ledger)
+        }
+
+    def _orphans(self, local_config: Configuration) -> set[str]:
+        """Return no consumer until all members have the same configuration file."""
+        hashes, members = self._ledger.config_hash_by_node, self._ledger.members
+        is_shared = all(hashes.get(member) == local_config.file_hash for member in members)
+        return self.missing_from(local_config) if is_shared else set()
 
     def missing_from(self, config: Configuration) -> set[str]:
         """Return the consumers that came from a file, and for which `config` has no table."""

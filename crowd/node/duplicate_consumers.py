@@ -10,7 +10,7 @@ from collections import defaultdict
 from functools import reduce
 from itertools import chain
 from operator import or_
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.destinations import describe_merging, is_void
 from crowd.ledger.filter_history import may_exclude_more
@@ -30,30 +30,57 @@ if TYPE_CHECKING:
 _FINISH_REPLAYS: Final = ". First let its replays finish, because that cancels them"
 
 
+class _Duplicate(NamedTuple):
+    kept: Consumer
+    surplus: Consumer
+    obstacle: str
+    """What to do before the backlog of ``surplus`` may be dropped, or ""."""
+
+
 def duplicate_warnings(
     consumers: list[Consumer], from_file: Container[int], named: Container[str], ledger: Ledger
 ) -> list[ConfigWarning]:
     """`from_file` has the IDs of the consumers that came from any file, and `named` the names in this node's."""
-    pairs = *_duplicate_pairs(consumers), *_replaced_pairs(consumers, from_file, ledger)
-    # During a rename, an outdated file has only the name that is to be removed.
-    file = ledger.promises.files.get(current_member(ledger))
-    current = file.by_consumer if file else named
+    current = _current_names(named, ledger)
+    duplicates = _find_duplicates(consumers, from_file, current, ledger)
     configured = (x for x in consumers if x.settings.name in current)
-    covered = _routes_by_destination(configured) if pairs else {}
-    roles = [_kept_and_surplus(*each, current, ledger) for each in pairs]
-    # A split consumer has a warning for each part. They share its routes, and any can rule out the drop.
-    routes = defaultdict[int, int](int)
-    for kept, surplus in roles:
-        routes[surplus.id] |= kept.route_mask
-    obstacles = [_obstacle_to_drop(x, kept, routes[x.id], ledger) for kept, x in roles]
-    by_surplus = {x.id: text for (_, x), text in zip(roles, obstacles, strict=True) if text}
+    covered = _routes_by_destination(configured) if duplicates else {}
+    by_surplus = {x.surplus.id: x.obstacle for x in duplicates if x.obstacle}
     warnings = []
-    for (kept, surplus), own in zip(roles, obstacles, strict=True):
+    for kept, surplus, own in duplicates:
         advice = own or by_surplus.get(surplus.id) or _drop_advice(surplus, kept)
         warnings.append(
             _duplicate_consumer_warning(kept, surplus, advice, current, covered, ledger)
         )
     return warnings
+
+
+def duplicates_that_need_backlog(
+    consumers: list[Consumer], from_file: Container[int], named: Container[str], ledger: Ledger
+) -> set[str]:
+    """Return the consumers whose warning in `duplicate_warnings` rules out dropping the backlog."""
+    duplicates = _find_duplicates(consumers, from_file, _current_names(named, ledger), ledger)
+    return {each.surplus.settings.name for each in duplicates if each.obstacle}
+
+
+def _current_names(named: Container[str], ledger: Ledger) -> Container[str]:
+    # During a rename, an outdated file has only the name that is to be removed.
+    file = ledger.promises.files.get(current_member(ledger))
+    return file.by_consumer if file else named
+
+
+def _find_duplicates(
+    consumers: list[Consumer], from_file: Container[int], current: Container[str], ledger: Ledger
+) -> list[_Duplicate]:
+    pairs = *_duplicate_pairs(consumers), *_replaced_pairs(consumers, from_file, ledger)
+    roles = [_kept_and_surplus(*each, current, ledger) for each in pairs]
+    # A split consumer has a warning for each part. They share its routes, and any can rule out the drop.
+    routes = defaultdict[int, int](int)
+    for kept, surplus in roles:
+        routes[surplus.id] |= kept.route_mask
+    return [
+        _Duplicate(kept, x, _obstacle_to_drop(x, kept, routes[x.id], ledger)) for kept, x in roles
+    ]
 
 
 def _duplicate_pairs(consumers: list[Consumer]) -> Iterator[tuple[Consumer, Consumer]]:
@@ -198,17 +225,55 @@ def _drop_advice(surplus: Consumer, kept: Consumer) -> str:
     return f". If it has a backlog, add `--backlog drop`: {other} also gets {selected}. Then resume {other}"
 
 
-def orphan_backlog_advice(orphan: Consumer, ledger: Ledger) -> str:
-    """Say when a consumer without a duplicate can go. If it is slower than the traffic, its backlog never ends."""
+class OrphanBacklog(NamedTuple):
+    is_unpromised: bool
+    """Whether all that it has yet to receive is known to be newer than the last file with its table."""
+    advice: str
+
+
+def judge_orphan_backlog(orphan: Consumer, ledger: Ledger) -> OrphanBacklog:
+    """Say when a consumer that no file has can go. If it is slower than the traffic, its backlog never ends."""
     if any(each.backlog for each in ledger.replays_of(orphan.settings.name)):
-        return _FINISH_REPLAYS
-    if ledger.dead_letters.dead_letters_to_redeliver(orphan.id, 0, 1):
-        return ". First let it deliver the dead letters in `crowd dlq list --state pending`"
-    if not ledger.retired_files.by_hash:
-        return ""
-    if end := orphan.end_of_backlog_on(-1, through=_end_of_promise(orphan, ledger)):
-        return f". First let it deliver its backlog through position {end}; `crowd status` then says how to drop the rest"
-    return ". To remove it with a backlog, add `--backlog drop`: those messages arrived after the last file lost its table"
+        advice = _FINISH_REPLAYS
+    elif ledger.dead_letters.dead_letters_to_redeliver(orphan.id, 0, 1):
+        advice = ". First let it deliver the dead letters in `crowd dlq list --state pending`"
+    elif not ledger.retired_files.by_hash:
+        advice = ""  # below log format 6, the ledger does not record when a file was replaced
+    elif end := orphan.end_of_backlog_on(-1, through=_end_of_promise(orphan, ledger)):
+        advice = f". First let it deliver its backlog through position {end}; `crowd status` then says how to drop the rest"
+    else:
+        advice = ". If the removal refuses a backlog, add `--backlog drop`: those messages arrived after the last file lost its table"
+        return OrphanBacklog(is_unpromised=True, advice=advice)
+    return OrphanBacklog(is_unpromised=False, advice=advice)
+
+
+def is_backlog_left_to(others: Iterable[Consumer], orphan: Consumer, ledger: Ledger) -> bool:
+    """Return whether one of `others` is known to get each pending message of `orphan`, and each later one."""
+    first = orphan.watermark + 1
+    if orphan.filter_history.at(first) is not None:
+        return False
+    stored = reduce(or_, (each.stored for each in ledger.promises.files.values()), 0)
+    uncovered = orphan.route_mask_with_backlog & stored
+    for other in others:
+        if uncovered & other.route_mask and _gets_messages_from(first, other, orphan, ledger):
+            uncovered &= ~other.route_mask
+    return not uncovered
+
+
+def _gets_messages_from(first: int, other: Consumer, orphan: Consumer, ledger: Ledger) -> bool:
+    """Return whether `other` gets all that `orphan` selects on their common routes, from position `first` on."""
+    is_subscribed = max(other.from_position, other.position_of_last_route_change) < first
+    may_filter = (
+        may_exclude_more(orphan.definition, other.definition)
+        or other.filter_history.at(first) is not None
+        or other.has_restricted_routes
+    )
+    may_discard = (
+        is_void(other.settings)
+        or other.settings.when_full == "skip"
+        or ledger.dropped.has_any_after(other.id, first - 1)
+    )
+    return is_subscribed and not (may_filter or may_discard)
 
 
 def _has_result_after(consumer: Consumer, position: int, ledger: Ledger) -> bool:

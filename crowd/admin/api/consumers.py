@@ -32,7 +32,7 @@ class SkipMessagesRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
 
 
 class RemoveConsumerRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    backlog: Literal["drop"] | None = None
+    backlog: Literal["drop", "drop_if_safe"] | None = None
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,10 @@ class ConsumerApi:
     @route("GET", "/api/consumers")
     def list_consumers(self, request: Any) -> Deferred[Reply]:
         def render(_: None) -> Reply:
-            report = {"consumers": self.consumers.describe_consumers()}
+            report = {
+                "consumers": self.consumers.describe_consumers(),
+                "removals": self.consumers.describe_removals(),
+            }
             return json_response(200, self.auth.redact_consumer_secrets(request, report))
 
         return self.refresh_delivery_progress().addCallback(render)
@@ -99,7 +102,10 @@ class ConsumerApi:
                 result["through"] = self.consumers.skip_messages(name, through)
             case "remove":
                 backlog = self.auth.read_json_body(request, RemoveConsumerRequest).backlog
-                self.consumers.remove(name, drop=backlog == "drop")
+                if backlog == "drop_if_safe":
+                    self.consumers.remove_if_safe_to_drop(name)
+                else:
+                    self.consumers.remove(name, drop=backlog == "drop")
                 if backlog is not None:
                     result["backlog"] = backlog
             case _:

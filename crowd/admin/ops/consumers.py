@@ -13,7 +13,8 @@ from crowd.admin.ops.proposals import require_cluster_bootstrapped
 from crowd.config.codec import decode_consumer
 from crowd.config.definition_json import definition_to_json
 from crowd.config.loader import read_consumer
-from crowd.ledger.removal_gaps import gap_of, last_gap_in_log
+from crowd.config.replays import NAME_INFIX
+from crowd.ledger.removal_gaps import RemovalGap, gap_of, last_gap_in_log
 from crowd.ledger.route_coverage import count_messages_no_consumer_will_get
 from crowd.model.command import (
     NO_FILE_HASH,
@@ -38,7 +39,7 @@ from crowd.node.undefined_producers import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 
     from crowd.admin.ops.proposals import OperatorCommandProposer
     from crowd.config.configuration import Configuration
@@ -68,6 +69,7 @@ class ConsumerAdmin:
 
     `own_routes` returns the routes in this node's configuration file, and `own_shapes` their producers.
     `find_misfits` compares an old and a new table with its schemas. `own_file` returns that file.
+    `safe_to_drop` returns the consumers whose backlog a removal may leave out.
     """
 
     commands: OperatorCommandProposer
@@ -79,13 +81,14 @@ class ConsumerAdmin:
         [ConsumerSettings, ConsumerSettings], tuple[list[Misfit], list[Misfit]]
     ] = lambda *_: ([], [])
     own_file: Callable[[], Configuration | None] = lambda: None
+    safe_to_drop: Callable[[], Container[str]] = set
     _requests: deque[_Request] = field(
         default_factory=lambda: deque(maxlen=_REQUESTS_MAX), init=False
     )
 
     def describe_consumers(self) -> list[dict[str, Any]]:
         delivering = {progress.consumer: progress for progress in self.delivery_progress()}
-        ledger = self.commands.ledger
+        ledger, safe_to_drop = self.commands.ledger, self.safe_to_drop()
         return [
             describe_consumer(ledger, consumer, delivering.get(consumer.id))
             | {
@@ -93,9 +96,15 @@ class ConsumerAdmin:
                 "ended_requests": self._ended_requests(consumer.settings.name),
                 "in_files": members_with_table(consumer.settings.name, ledger),
                 "removing": self.commands.is_proposing(_removal_of(consumer.settings.name)),
+                "safe_to_drop": consumer.settings.name in safe_to_drop,
             }
             for consumer in ledger.consumers.values()
         ]
+
+    def describe_removals(self) -> list[dict[str, Any]]:
+        """Return a `RemovalGap` for each removed consumer other than a replay, oldest first."""
+        removed = self.commands.ledger.removed_consumers.values()
+        return [msgspec.to_builtins(RemovalGap.of(x)) for x in removed if NAME_INFIX not in x.name]
 
     def describe_definition(self, name: str) -> dict[str, Any]:
         return {"definition": definition_to_json(self._get_consumer_or_raise(name).definition)}
@@ -238,6 +247,26 @@ class ConsumerAdmin:
         # Messages may arrive before this commits, so "refuse" makes the ledger check again.
         command = RemoveConsumer(consumer=consumer.id, backlog="drop" if drop else "refuse")
         self.commands.propose(_removal_of(name), command)
+
+    def remove_if_safe_to_drop(self, name: str) -> None:
+        """Propose removing a consumer with its backlog, for as long as it is in `safe_to_drop`.
+
+        The ledger does not check that. Instead, the leader drops the proposal if a member's file or a
+        consumer may have changed since this node's last check. Raises BacklogNotEmptyError.
+        """
+        consumer = self._get_consumer_or_raise(name)
+
+        def is_unsafe() -> bool:
+            return name not in self.safe_to_drop()
+
+        if is_unsafe():
+            raise BacklogNotEmptyError(
+                f"the backlog of {name} is not known to be safe to drop; see `crowd status`",
+                backlog=consumer.backlog,
+            )
+        require_no_expiring_redelivery(self.commands, consumer)
+        command = RemoveConsumer(consumer=consumer.id, backlog="drop")
+        self.commands.propose(_removal_of(name), command, is_unsafe, is_checked=True)
 
     def _get_consumer_or_raise(self, name: str) -> Consumer:
         known = self.commands.consumers

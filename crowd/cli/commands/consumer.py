@@ -96,7 +96,7 @@ def add_arguments(command: CommandParser) -> None:
     remove.add_argument(
         "--backlog",
         choices=["drop"],
-        help="drop the consumer's pending messages; required if there are any",
+        help="drop the consumer's pending messages, even if that may lose them",
     )
     remove.add_yes_option()
     apply = add(
@@ -228,14 +228,22 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
     replays = [each for each in fetch_consumers(endpoints) if each.get("replay_of") == name]
     endpoint = select_newest_current_node(endpoints)
     earlier_warnings = configuration_warnings(endpoint)
+    left_out = 0
     if drop:
         _change_consumer_and_wait([endpoint], poller, name, "remove", {"backlog": "drop"})
     else:
         names = {each["name"] for each in (consumer, *replays)}
         require_protected_redeliveries(endpoint, names, "pass --backlog drop")
-        IdleRemoval(endpoint, name, poller).run()
+        left_out = IdleRemoval(endpoint, name, poller).run()
     hint = "if a configuration file still has its table, delete that and reload, or its next edit recreates the consumer"
+    if left_out:
+        hint = (
+            f"this left out {format_count(left_out, 'pending message')}. That is safe: its backlog arrived "
+            "after the last file lost its table, and also goes to other consumers"
+        )
     poller.print_result(f"consumer {name} removed; {hint}", "remove", name=name)
+    if left_out and options.json:
+        print_error(hint)
     if drop and consumer["backlog"]:
         count = format_count(consumer["backlog"], "pending message")
         print_error(f"warning: this dropped its backlog, which had {count} when the command began")

@@ -28,6 +28,9 @@ class Consumers:
     def describe_consumers(self):
         return [{"name": "audit", "backlog": 12}]
 
+    def describe_removals(self):
+        return []
+
     def describe_definition(self, name):
         self.known(name)
         table = {"name": name, "url": "http://h/token", "retry": {"most": "10 min"}}
@@ -59,6 +62,9 @@ class Consumers:
             raise BacklogNotEmptyError("found 12 messages", backlog=12)
         self.calls.append(("remove", name))
 
+    def remove_if_safe_to_drop(self, name):
+        self.calls.append(("remove if safe", name))
+
     def known(self, name):
         if name != "audit":
             raise UnknownConsumerError(f"found no consumer {name!r}; expected one of audit")
@@ -80,7 +86,10 @@ def post(send, path, body=b"", headers=(BEARER, JSON)):
 
 def test_consumers_are_listed_without_a_token(send):
     status, headers, body = send("/api/consumers")
-    assert (status, json.loads(body)) == (200, {"consumers": [{"name": "audit", "backlog": 12}]})
+    assert (status, json.loads(body)) == (
+        200,
+        {"consumers": [{"name": "audit", "backlog": 12}], "removals": []},
+    )
     assert headers[b"cache-control"] == b"no-store"
     assert send("/api/consumers", "HEAD")[::2] == (200, b"")
 
@@ -109,7 +118,10 @@ def test_url_paths_users_and_header_values_are_redacted_without_a_token(send, co
         assert seen["definition"]["options"]["auth.password"] == "env:P"
         headers_seen = seen["definition"]["options"]["headers"]
         assert headers_seen == {"X-Team": "… (requires the admin token)", "X-Key": "env:K"}
-    assert json.loads(send("/api/consumers", headers=(BEARER,))[2]) == {"consumers": [full]}
+    assert json.loads(send("/api/consumers", headers=(BEARER,))[2]) == {
+        "consumers": [full],
+        "removals": [],
+    }
 
 
 def test_consumer_definition_is_applied(send, consumers):
@@ -229,3 +241,9 @@ def test_table_has_the_manuals_names_and_secrets_only_with_the_token(send):
     assert table() == ([public], True)
     assert table(headers=[BEARER]) == ([public | {"url": "http://h/token"}], False)
     assert send("/api/consumers/other")[0] == 404
+
+
+def test_drop_if_safe_is_no_unconditional_drop(send, consumers):
+    body = b'{"backlog": "drop_if_safe"}'
+    status, _, _ = post(send, "/api/consumers/audit/remove", body)
+    assert (status, consumers.calls) == (202, [("remove if safe", "audit")])

@@ -13,6 +13,9 @@ from crowd.model.errors import CrowdError
 
 IDLE = {"name": "audit", "backlog": 0, "watermark": 1, "paused": False, "removing": False}
 BUSY, PENDING = IDLE | {"backlog": 1}, IDLE | {"backlog": 1, "removing": True}
+SAFE = BUSY | {"safe_to_drop": True}
+REMOVALS = [{"consumer": x, "dropped": n} for x, n in (("audit", 9), ("audit", 3), ("crm", 7))]
+DROP_IF_SAFE = {"backlog": "drop_if_safe"}
 CONFLICT = AdminResponseError("would delete messages", status=409)
 
 
@@ -24,6 +27,7 @@ class ScriptedNode:
     def __init__(self, states, errors=()):
         self._states, self._errors = iter(states), iter(errors)
         self.now_s = self.removals = 0
+        self.bodies = []
 
     def read_token(self):
         return "token"
@@ -33,8 +37,10 @@ class ScriptedNode:
     def request(self, method, path, body=None, *, token):
         if method == "GET":
             self.now_s += 1
-            return {"consumers": [*filter(None, [next(self._states)])]}
-        assert (path, body) == ("/api/consumers/audit/remove", None)
+            consumers = [*filter(None, [next(self._states)])]
+            return {"consumers": consumers, "removals": REMOVALS}
+        assert path == "/api/consumers/audit/remove"
+        self.bodies.append(body)
         self.removals += 1
         if error := next(self._errors, None):
             raise error
@@ -51,7 +57,21 @@ class ScriptedNode:
 
 
 def test_removal_waits_for_a_moment_without_a_backlog():
-    assert ScriptedNode([BUSY, IDLE, None]).remove() == 1
+    node = ScriptedNode([BUSY, IDLE, None])
+    assert (node.removal(60).run(), node.bodies) == (0, [None])
+
+
+def test_removal_waits_until_the_backlog_is_safe_to_drop_and_counts_it():
+    node = ScriptedNode([BUSY, SAFE, SAFE | {"removing": True}, None])
+    assert (node.removal(60).run(), node.bodies) == (3, [DROP_IF_SAFE])
+
+
+@pytest.mark.parametrize("errors", [[], [CONFLICT]], ids=["cancelled", "refused"])
+def test_backlog_that_is_no_longer_safe_to_drop_is_refused(errors):
+    node = ScriptedNode(itertools.chain([SAFE], itertools.repeat(BUSY)), errors)
+    with pytest.raises(CrowdError, match="nothing was changed"):
+        node.remove()
+    assert node.bodies == [DROP_IF_SAFE]
 
 
 def test_removal_that_a_new_message_cancelled_is_repeated():
@@ -62,9 +82,10 @@ def test_message_that_overtakes_the_request_is_no_error():
     assert ScriptedNode([IDLE, BUSY, IDLE, None], [CONFLICT]).remove() == 2
 
 
-def test_other_refusal_ends_the_command():
+@pytest.mark.parametrize("state", [IDLE, SAFE])
+def test_other_refusal_ends_the_command(state):
     with pytest.raises(AdminResponseError, match="would delete"):
-        ScriptedNode([IDLE, IDLE], [CONFLICT]).remove()
+        ScriptedNode([state, state], [CONFLICT]).remove()
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from crowd.model.redirect_location import label_in_detail
 from crowd.model.struct import INTEGER_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from crowd.admin.ops.dead_letter_jobs import DeadLetterJobRunner
     from crowd.admin.ops.search_filter import State
@@ -258,8 +258,27 @@ class DeadLetterAdmin:
                     "To select one of them, pass --since and --until, or their numbers."
                 )
         if to is not None and owners - {recipient := get_consumer_id_or_raise(ledger, to)}:
-            found += other_recipient_warnings(ledger.consumers[recipient].settings)
+            settings = ledger.consumers[recipient].settings
+            are_on_routes = not settings.routes or self._are_on_routes(letters, settings.routes)
+            found += other_recipient_warnings(settings, are_on_routes=are_on_routes)
         return found
+
+    def _are_on_routes(self, letters: DeadLetterSelection, paths: Sequence[str]) -> bool:
+        """Return False also if that is unknown: beyond `SCANNED_MAX` dead letters, or after compaction."""
+        ledger = self._ledger
+        if isinstance(letters, DeadLetterFilter):
+            numbers = ledger.dead_letters.numbers_sorted_by_position(self._owners_of(letters))
+            is_selected = self._build_filter_predicate(letters)
+        else:
+            numbers, is_selected = list(letters), lambda _: True
+        if len(numbers) > SCANNED_MAX:
+            return False
+        selected = filter(is_selected, (ledger.dead_letters[each] for each in numbers))
+        mask, locate = ledger.route_bitmask_for_paths(paths), ledger.position_index.locate
+        try:
+            return all(mask >> locate(each.position).route & 1 for each in selected)
+        except LookupError:  # a dead letter does not record its route
+            return False
 
     def discard_warnings(self, letters: DeadLetterSelection, to: str | None) -> list[str]:
         """Warn of each recipient of a replay that keeps no message."""

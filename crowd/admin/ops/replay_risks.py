@@ -66,10 +66,10 @@ def void_warning(consumer_name: str) -> str:
     )
 
 
-def other_recipient_warnings(recipient: ConsumerSettings) -> list[str]:
-    """Warn of ``dlq replay --to``. The ledger has no dead letter's route or key, so this cannot count them."""
+def other_recipient_warnings(recipient: ConsumerSettings, *, are_on_routes: bool) -> list[str]:
+    """Warn of ``dlq replay --to``. `are_on_routes` means that all are known to be on the recipient's routes."""
     name, found = recipient.name, []
-    if recipient.routes:
+    if recipient.routes and not are_on_routes:
         found.append(
             f"{name} receives these messages even if they are not on its routes ({abbreviate_names(recipient.routes)}). "
             f"To stop that, run `crowd consumer pause {name}`, and redirect them with --state pending and --to."

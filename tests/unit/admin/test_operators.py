@@ -12,11 +12,12 @@ from twisted.internet.task import Clock
 
 from crowd.admin.ops.consumers import ConsumerAdmin
 from crowd.admin.ops.dead_letter_jobs import BATCH_MAX, JOBS_MAX, DeadLetterJob, DeadLetterJobRunner
-from crowd.admin.ops.dead_letters import WAITING_MAX, DeadLetterAdmin, DeadLetterFilter
+from crowd.admin.ops.dead_letters import SCANNED_MAX, WAITING_MAX, DeadLetterAdmin, DeadLetterFilter
 from crowd.admin.ops.proposals import PROPOSAL_TIMEOUT_S, OperatorCommandProposer
 from crowd.config.loader import read_consumer
 from crowd.ledger import Ledger
 from crowd.ledger.definitions import max_routes_and_consumers
+from crowd.ledger.position_chunk import CHUNK_ROWS
 from crowd.model.command import (
     NO_FILE_HASH,
     AcceptMessages,
@@ -49,6 +50,7 @@ from crowd.model.message import ConsumerId, Position, RouteId
 from crowd.replica.format_version import LogFormatNegotiator
 
 LEADS = RouteDefinition("/leads", ("POST",), "refuse", None)
+OTHER = RouteDefinition("/other", ("POST",), "refuse", None)
 
 
 def definition(name, **keys):
@@ -82,15 +84,19 @@ class Node:
     def current_log_timestamp_us(self):
         return self.now_us
 
-    def accept(self, count):
+    def accept(self, count, route=1):
         self.entries += 1
         self.apply(
-            AcceptMessages(SessionId(4), self.entries, 1, (RouteId(1),) * count, (b"m",) * count)
+            AcceptMessages(
+                SessionId(4), self.entries, 1, (RouteId(route),) * count, (b"m",) * count
+            )
         )
 
-    def make_letters(self, number, consumer=1, state="dead", reason="answer", log_time_us=0):
+    def make_letters(
+        self, number, consumer=1, state="dead", reason="answer", log_time_us=0, route=1
+    ):
         """Accept a message and turn it into a letter, which must get this number."""
-        self.accept(1)
+        self.accept(1, route)
         letter_payload = DeadLetterPayload(
             self.ledger.last_position, state, reason, 422, "no", 1, 1, 2, b"m"
         )
@@ -726,7 +732,7 @@ def test_replay_that_overtakes_a_removal_prevents_it(clock, log_format, remains)
 @pytest.mark.parametrize("selection", [(1,), DeadLetterFilter(consumer="first")])
 @pytest.mark.parametrize(
     ("options", "warning"),
-    [({"routes": ["/leads"]}, "not on its routes"), ({"order": "json:/id"}, "after newer ones")],
+    [({"routes": ["/other"]}, "not on its routes"), ({"order": "json:/id"}, "after newer ones")],
 )
 def test_replay_to_a_recreated_consumer_warns_of_what_it_ignores(
     clock, selection, options, warning
@@ -735,8 +741,9 @@ def test_replay_to_a_recreated_consumer_warns_of_what_it_ignores(
         Node("second"),
         ApplyConfig("a", NO_FILE_HASH, (), (definition("first", **options),)),
     )
-    node.apply(table)
+    node.apply(ApplyConfig("a", b"i" * 32, (LEADS, OTHER), (definition("first"),)))
     node.make_letters(1, consumer=2)
+    node.apply(table)
     letters = DeadLetterAdmin(clock, node, None)
     assert not any(letters.job_warnings(selection, to) for to in (None, "first", "second"))
     node.apply(RemoveConsumer(2, "drop"))
@@ -800,3 +807,46 @@ def test_job_warns_of_several_removed_consumers_of_one_name(clock):
         node.apply(ApplyConfig("a", NO_FILE_HASH, (), (definition("first"),)))
     (text,) = letters.job_warnings(selection, None)
     assert text.startswith("2 removed consumers named first")
+
+
+@pytest.fixture
+def letters_on_two_routes(clock):
+    """`first` has dead letter 1 on /leads, and 2 on /other. `leads` subscribes only to /leads."""
+    node = Node("first")
+    node.apply(
+        ApplyConfig("a", b"i" * 32, (LEADS, OTHER), (definition("leads", routes=["/leads"]),))
+    )
+    node.make_letters(1)
+    node.make_letters(2, reason="age", route=2)
+    return node, DeadLetterAdmin(clock, node, None)
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+@pytest.mark.parametrize(
+    ("selection", "warns"),
+    [
+        ((1,), False),
+        ((1, 2), True),
+        (DeadLetterFilter(consumer="first", reason="answer"), False),
+        (DeadLetterFilter(consumer="first"), True),
+    ],
+)
+def test_replay_warns_only_of_messages_outside_the_recipients_routes(
+    letters_on_two_routes, is_removed, selection, warns
+):
+    node, letters = letters_on_two_routes
+    if is_removed:
+        node.apply(RemoveConsumer(1, "drop"))
+    assert bool(letters.job_warnings(selection, "leads")) == warns
+
+
+def test_replay_warns_if_a_route_is_unknown(letters_on_two_routes):
+    node, letters = letters_on_two_routes
+    for number in range(3, SCANNED_MAX + 3):
+        node.make_letters(number)
+    assert letters.job_warnings(DeadLetterFilter(consumer="first", reason="answer"), "leads")
+    assert not letters.job_warnings((1,), "leads")
+    for _ in range(CHUNK_ROWS):  # the index forgets only whole chunks
+        node.accept(1)
+    node.ledger.position_index.drop_log_entries_below(node.ledger.applied_index)
+    assert letters.job_warnings((1,), "leads")

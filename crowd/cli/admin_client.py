@@ -87,7 +87,8 @@ class AdminEndpoint(msgspec.Struct, frozen=True):
                     raise
         if self.token_file is None:
             raise CrowdError(
-                "this command requires the admin token; pass --token-file, or --directory with the node's data directory"
+                f"this command requires the admin token; pass --token-file DIR/{TOKEN_FILE}, where DIR is the "
+                "node's data directory, or set $CROWD_TOKEN_FILE to that file"
             )
         return read_token(self.token_file)
 

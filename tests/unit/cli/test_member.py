@@ -204,8 +204,9 @@ def test_no_change_is_sent_without_a_reachable_node_or_a_token(nodes, tmp_path):
     nowhere = AdminEndpoint("http://127.0.0.1:1", tmp_path / "token")
     with pytest.raises(CrowdError, match="no node is reachable: http"):
         change_membership([nowhere], change, ClusterChangePoller(0))
-    with pytest.raises(CrowdError, match="requires the admin token; pass --token-file"):
+    with pytest.raises(CrowdError, match="requires the admin token; pass --token-file") as error:
         change_membership([AdminEndpoint(nodes[1].admin, None)], change, ClusterChangePoller(0))
+    assert "--directory" not in str(error.value)  # it conflicts with --admin
     with pytest.raises(DataDirectoryError, match="cannot read the admin token from"):
         change_membership(
             [AdminEndpoint(nodes[1].admin, tmp_path / "none")], change, ClusterChangePoller(0)

@@ -2,7 +2,8 @@
 
 The ledger refuses a removal if the consumer has a backlog when it commits. Under traffic, even a healthy
 consumer has one most of the time, so the command repeats its request whenever the backlog is empty,
-or the node reports that it is safe to drop (`crowd.node.consumer_warnings`).
+or the node reports that it is safe to drop (`crowd.node.consumer_warnings`). Either way, the consumer has
+every message from before the command: its table may have been deleted by accident, long ago.
 """
 
 from __future__ import annotations
@@ -86,6 +87,7 @@ class IdleRemoval:
         self._endpoint, self._name, self._poller, self._now_s = endpoint, name, poller, now_s
         self._started_s = self._progress_s = now_s()
         self._watermark: int | None = None
+        self._start_position: int | None = None
         self._is_requested = self._may_drop = False
         self._dropped = 0
 
@@ -106,8 +108,7 @@ class IdleRemoval:
             return True
         if self._is_pending(consumer):
             return False
-        # Up to 0.5.0, a node does not report that.
-        if consumer.get("safe_to_drop") or not consumer["backlog"]:
+        if self._is_droppable(consumer) or not consumer["backlog"]:
             self._request(consumer)
             return False
         now_s = self._now_s()
@@ -118,13 +119,18 @@ class IdleRemoval:
             raise self._backlog_error(consumer)
         return False
 
+    def _is_droppable(self, consumer: JsonObject) -> bool:
+        if self._start_position is None:  # up to 0.5.0, a node reports neither fact
+            return False
+        return bool(consumer.get("safe_to_drop") and consumer["watermark"] >= self._start_position)
+
     def _is_pending(self, consumer: JsonObject) -> bool:
         # Up to 0.5.0, a node does not say whether the ledger has decided.
         return bool(consumer.get("removing", self._is_requested))
 
     def _request(self, consumer: JsonObject) -> None:
         path = f"/api/consumers/{quote(self._name, '')}/remove"
-        body = {"backlog": "drop_if_safe"} if consumer.get("safe_to_drop") else None
+        body = {"backlog": "drop_if_safe"} if self._is_droppable(consumer) else None
         try:
             self._endpoint.request("POST", path, body, token=self._endpoint.read_token())
         except AdminResponseError as error:
@@ -137,15 +143,17 @@ class IdleRemoval:
     def _was_overtaken(self, before: JsonObject) -> bool:
         """Return whether the state in which the removal was requested has ended."""
         after = self._fetch() or before
-        if before.get("safe_to_drop"):
+        if self._is_droppable(before):
             return not after.get("safe_to_drop")
         return bool(after["backlog"] or after["watermark"] != before["watermark"])
 
     def _fetch(self) -> JsonObject | None:
-        """Return the consumer, and record what the last removal of its name dropped."""
+        """Return the consumer. Record where the log ended at first, and what the last removal dropped."""
         report = self._endpoint.request(
             "GET", "/api/consumers", token=self._endpoint.read_token_if_available()
         )
+        if self._start_position is None:
+            self._start_position = report.get("last_position")
         dropped = {each["consumer"]: each["dropped"] for each in report.get("removals", ())}
         self._dropped = dropped.get(self._name, 0)
         return next((each for each in report["consumers"] if each["name"] == self._name), None)

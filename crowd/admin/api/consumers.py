@@ -49,6 +49,7 @@ class ConsumerApi:
             report = {
                 "consumers": self.consumers.describe_consumers(),
                 "removals": self.consumers.describe_removals(),
+                "last_position": self.consumers.last_position,
             }
             return json_response(200, self.auth.redact_consumer_secrets(request, report))
 

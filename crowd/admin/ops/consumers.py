@@ -86,6 +86,10 @@ class ConsumerAdmin:
         default_factory=lambda: deque(maxlen=_REQUESTS_MAX), init=False
     )
 
+    @property
+    def last_position(self) -> int:
+        return self.commands.ledger.last_position
+
     def describe_consumers(self) -> list[dict[str, Any]]:
         delivering = {progress.consumer: progress for progress in self.delivery_progress()}
         ledger, safe_to_drop = self.commands.ledger, self.safe_to_drop()

@@ -239,7 +239,7 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
     if left_out:
         hint = (
             f"this left out {format_count(left_out, 'pending message')}. That is safe: its backlog arrived "
-            "after the last file lost its table, and also goes to other consumers"
+            "during this command, when no file had its table, and also goes to other consumers"
         )
     poller.print_result(f"consumer {name} removed; {hint}", "remove", name=name)
     if left_out and options.json:

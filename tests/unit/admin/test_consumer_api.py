@@ -25,6 +25,8 @@ class Consumers:
     def __init__(self):
         self.calls = []
 
+    last_position = 12
+
     def describe_consumers(self):
         return [{"name": "audit", "backlog": 12}]
 
@@ -88,7 +90,7 @@ def test_consumers_are_listed_without_a_token(send):
     status, headers, body = send("/api/consumers")
     assert (status, json.loads(body)) == (
         200,
-        {"consumers": [{"name": "audit", "backlog": 12}], "removals": []},
+        {"consumers": [{"name": "audit", "backlog": 12}], "removals": [], "last_position": 12},
     )
     assert headers[b"cache-control"] == b"no-store"
     assert send("/api/consumers", "HEAD")[::2] == (200, b"")

@@ -98,14 +98,22 @@ def test_unknown_or_compacted_message_returns_a_problem_with_advice(send, known,
 def test_consumer_list_waits_for_the_leaders_response():
 
     class Consumers:
+        last_position = 0
+
         def describe_consumers(self):
             return []
+
+        describe_removals = describe_consumers
 
     waiting = [Deferred(), succeed(None)]
     client = http_client(admin_site(ConsumerApi(Consumers(), AUTH, lambda: waiting.pop(0))))
     with pytest.raises(IndexError):
         client("/api/consumers")  # no response has been written yet
-    assert json.loads(client("/api/consumers")[2]) == {"consumers": []}
+    assert json.loads(client("/api/consumers")[2]) == {
+        "consumers": [],
+        "removals": [],
+        "last_position": 0,
+    }
 
 
 def test_client_with_the_token_is_not_asked_for_it(send, known):

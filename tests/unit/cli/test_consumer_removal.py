@@ -38,7 +38,7 @@ class ScriptedNode:
         if method == "GET":
             self.now_s += 1
             consumers = [*filter(None, [next(self._states)])]
-            return {"consumers": consumers, "removals": REMOVALS}
+            return {"consumers": consumers, "removals": REMOVALS, "last_position": self.now_s}
         assert path == "/api/consumers/audit/remove"
         self.bodies.append(body)
         self.removals += 1
@@ -64,6 +64,13 @@ def test_removal_waits_for_a_moment_without_a_backlog():
 def test_removal_waits_until_the_backlog_is_safe_to_drop_and_counts_it():
     node = ScriptedNode([BUSY, SAFE, SAFE | {"removing": True}, None])
     assert (node.removal(60).run(), node.bodies) == (3, [DROP_IF_SAFE])
+
+
+def test_message_from_before_the_command_is_never_left_out():
+    node = ScriptedNode(itertools.repeat(SAFE | {"watermark": 0}))
+    with pytest.raises(CrowdError, match="nothing was changed"):
+        node.remove()
+    assert node.bodies == []
 
 
 @pytest.mark.parametrize("errors", [[], [CONFLICT]], ids=["cancelled", "refused"])

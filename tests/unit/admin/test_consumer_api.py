@@ -123,6 +123,7 @@ def test_url_paths_users_and_header_values_are_redacted_without_a_token(send, co
     assert json.loads(send("/api/consumers", headers=(BEARER,))[2]) == {
         "consumers": [full],
         "removals": [],
+        "last_position": 12,
     }
 
 

@@ -894,6 +894,10 @@ DEFINITIONS = (
         test="tests/unit/producers/test_delivery_loops.py::test_duplicate_of_an_ancestor_gets_508",
     ),
     Mutation(
+        "loop: a trace keeps the first route", "a delivery names its own message's route",
+        "crowd/delivery/route_tracer.py", "if position not in self._span:", "if not self._span:",
+    ),
+    Mutation(
         "loop: the trace is ignored", "a delivery that returns through another route does not count",
         "crowd/producers/delivery_loops.py", "return _rounds(fields, ids, route) > 0", "return False",
         test="tests/unit/producers/test_delivery_loops.py::test_duplicate_of_an_ancestor_gets_508",

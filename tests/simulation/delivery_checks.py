@@ -151,7 +151,7 @@ class ModelAgrees(Check):
 
 
 class AtLeastOnce(Check):
-    """I4: ids are stable, settled messages are not sent, and only one node delivers."""
+    """I4: ids are stable, traces name the route, settled messages are not sent, and only one node delivers."""
 
     def __init__(self, checks):
         super().__init__(checks)
@@ -163,6 +163,9 @@ class AtLeastOnce(Check):
         for _, metadata in request.items:
             if metadata.id != message_id(self._tag, metadata.position):
                 self.fail(f"position {metadata.position} has the wrong id {metadata.id}")
+            route = ledger.route_id(self.truth.model.messages[metadata.position - 1][0])
+            if metadata.trace.decode() != f"{self._tag}/{route}":
+                self.fail(f"position {metadata.position} has the wrong trace {metadata.trace}")
             if not request.letter and ledger.is_settled(request.consumer, metadata.position):
                 self.fail(f"{process.name} attempts {metadata.position}, which it knows is settled")
         for other in self.cluster.processes():

@@ -161,6 +161,17 @@ class IdleRemoval:
     def _backlog_error(self, consumer: JsonObject) -> CrowdError:
         return CrowdError(
             f"removing {self._name} would drop {format_count(consumer['backlog'], 'pending message')}, so nothing was changed; "
-            "try again once its backlog is delivered, or pass --backlog drop. Under steady traffic, a healthy consumer always "
-            "has a few of the newest messages pending; once no file has its table, `crowd status` says what else to do first"
+            f"{self._obstacle(consumer)}. Otherwise try again once its backlog is delivered, or pass --backlog drop"
+        )
+
+    def _obstacle(self, consumer: JsonObject) -> str:
+        if nodes := consumer.get("in_files"):
+            return f"its table is still loaded on {', '.join(nodes)}, so delete that and reload"
+        if consumer["paused"]:
+            return "it is paused, so resume it"
+        if consumer["watermark"] < (self._start_position or 0):
+            return "it has not received all messages from before this command; `crowd status` shows its health"
+        return (
+            "under steady traffic, all members must be connected and have one file, and other consumers must get "
+            "the same messages; after a rename, pause the new consumer meanwhile"
         )

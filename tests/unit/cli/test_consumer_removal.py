@@ -66,6 +66,20 @@ def test_removal_waits_until_the_backlog_is_safe_to_drop_and_counts_it():
     assert (node.removal(60).run(), node.bodies) == (3, [DROP_IF_SAFE])
 
 
+@pytest.mark.parametrize(
+    ("state", "obstacle"),
+    [
+        ({"in_files": ["a", "c"]}, "still loaded on a, c"),
+        ({"paused": True}, "it is paused"),
+        ({"watermark": 0}, "from before this command"),
+        ({}, "all members must be connected"),
+    ],
+)
+def test_refusal_names_its_obstacle(state, obstacle):
+    with pytest.raises(CrowdError, match=obstacle):
+        ScriptedNode(itertools.repeat(BUSY | state)).remove()
+
+
 def test_message_from_before_the_command_is_never_left_out():
     node = ScriptedNode(itertools.repeat(SAFE | {"watermark": 0}))
     with pytest.raises(CrowdError, match="nothing was changed"):

@@ -522,6 +522,9 @@ COMPARE_USERS: Final = ADMISSION.add_option("compare_users", FLAG, True, """
     Whether a request that repeats an `Idempotency-Key` gets 422 if it [may come from another user](http-api.md#duplicates-from-another-user).
     It also keeps apart the [provider IDs](http-api.md#provider-ids) of a producer's credentials.
     Set it to `false` only if no two users choose the same key or ID. Duplicates that wait for your API are always compared.""")
+ALLOW_LOOPS: Final = ADMISSION.add_option("allow_loops", FLAG, False, """
+    Whether the route accepts a message that crowd has delivered from it, and that [returns](http-api.md#loops). Otherwise that gets 508.
+    Set it if two clusters forward to each other, or if your API calls its own route with the headers that it received.""")
 SCRIPT_NAMES: Final = ADMISSION.add_option("script_names", policy_types.SCRIPT_NAMES, None, """
     Exact values of the header [`SCRIPT_NAME`](http-api.md#apis-under-a-prefix) that a trusted proxy may send on this route. Others get 400.
     `"*"` forwards any value unchecked. If not set, it is `[]` where another route has a guard that this one lacks, and otherwise `"*"`.""")

@@ -91,6 +91,7 @@ def drop_settings_that_need_storage(route: TableReader, policy: AdmissionPolicy)
         "bulk",
         "idempotency",
         "compare_users",
+        "allow_loops",
         "response_from",
         "wait",
         "redirect",

@@ -38,7 +38,11 @@ SKIP_LOG_EVERY_S: Final = 60.0
 _AUTO_RETRY: Final = ". Pending messages are retried automatically"
 _CREDENTIALS: Final = "credentials", "Check the `auth` and `headers` of {name}" + _AUTO_RETRY
 _ROUTING: Final = "misplaced", "Check the `url` and `path` of {name}" + _AUTO_RETRY
-_LOOP: Final = "misplaced", "Check that the `url` of {name} does not point to crowd" + _AUTO_RETRY
+_LOOP: Final = (
+    "misplaced",
+    "Check that the `url` of {name} does not lead back to its route, or set `allow_loops` there"
+    + _AUTO_RETRY,
+)
 _THROTTLED: Final = (
     "asked_to_wait",
     "No action is needed unless the throttling persists; then scale up {name} or lower its `rate`",

@@ -43,6 +43,7 @@ from crowd.node.undefined_producers import first_file_warnings
 from crowd.node.unreceived_producers import unreceived_producer_notes
 from crowd.node.unset_variables import new_default_warnings
 from crowd.node.value_warnings import changed_value_warnings
+from crowd.producers.delivery_loops import routes_that_allow_loops
 from crowd.producers.idempotency import routes_that_compare_users
 from crowd.storage.journal import DiskFileSystem
 from crowd.waiting.api_choice import upstream_paths
@@ -109,18 +110,9 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     if files and _compares_event_senders(files[-1], configuration, is_upgrade=is_upgrade):
         yield (
             "an event with a known ID is stored if both its credential and its content differ, so a changed retry "
-            "can arrive twice while you rotate a key or secret; to discard it, as 0.5.0 did, set compare_users = false on its route"
+            "can arrive twice while you rotate a key or secret, or through another cluster; to discard it, as 0.5.0 did, set compare_users = false on its route"
         )
-    if is_upgrade:
-        yield (
-            "a node responds 503 on a route once a command takes its last consumer, while the node's file still has "
-            "one there; to keep storing its messages, as 0.5.0 did, first reload a file without that subscription"
-        )
-    if is_upgrade and upstream_paths(configuration):
-        yield (
-            'a route with response_from = "upstream" responds 503 once a command removes its last consumer; '
-            "to keep storing its messages, as 0.5.0 did, pause the consumer instead, or remove that option"
-        )
+    yield from _response_notes(configuration) if is_upgrade else ()
     if files:
         yield from _route_edit_notes(files[-1], configuration)
         yield from _revocation_notes(files[-1], configuration)
@@ -257,6 +249,24 @@ def _may_restrict_old_messages(previous: FileDigests, configuration: Configurati
     index, stored = OverlapIndex(shapes), frozenset(each.path for each in configuration.routes)
     subscriptions = {frozenset(each.routes) or stored for each in consumers}
     return any(not own.issuperset(index.overlapping(x)) for own in subscriptions for x in own)
+
+
+def _response_notes(configuration: Configuration) -> Iterator[str]:
+    """Yield the requests that 0.5.0 accepted, and that are now refused."""
+    yield (
+        "a node responds 503 on a route once a command takes its last consumer, while the node's file still has "
+        "one there; to keep storing its messages, as 0.5.0 did, first reload a file without that subscription"
+    )
+    if upstream_paths(configuration):
+        yield (
+            'a route with response_from = "upstream" responds 503 once a command removes its last consumer; '
+            "to keep storing its messages, as 0.5.0 did, pause the consumer instead, or remove that option"
+        )
+    if not routes_that_allow_loops(configuration):
+        yield (
+            "a delivery that returns to its route gets 508; if two clusters forward to each other, or your API calls "
+            "its own route with the headers that it received, set allow_loops = true on that route for the result of 0.5.0"
+        )
 
 
 def _compares_event_senders(old: FileDigests, new: Configuration, *, is_upgrade: bool) -> bool:

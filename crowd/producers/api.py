@@ -21,7 +21,6 @@ from crowd.config.route_methods import READ_METHODS
 from crowd.http.server.headers import accepts_gzip, preflight_method
 from crowd.http.server.problems import (
     BODY_TOO_LARGE,
-    LOOP,
     NO_QUORUM,
     Problem,
     failure_value,
@@ -64,7 +63,7 @@ from crowd.producers.bulk_request import (
     first_message_id,
     pack_event_idempotency_keys,
 )
-from crowd.producers.delivery_loops import is_endless, may_repeat_own_message
+from crowd.producers.delivery_loops import loop_reply
 from crowd.producers.forwarded_headers import UntrustedProxyHeaderFilter
 from crowd.producers.idempotency import (
     EventSender,
@@ -119,7 +118,6 @@ _JWT_NOT_ENABLED: Final = (
     "member is reachable and supports it"
 )
 
-_LOOP: Final = problem_reply(LOOP, "A consumer's url points back to crowd; change that url")
 
 _log = Logger()
 
@@ -215,13 +213,15 @@ class ProducerAPI:
         node_hosts: Container[bytes] = (),
         selection_marks: Mapping[str, bytes] | None = None,
         doubtful_routes: Container[str] = (),
+        looping_routes: Container[str] = (),
     ) -> None:
         """Register the handlers of `routes`. Raises ValueError for an invalid upstream.
 
         Without `upstreams`, reads are rejected. Without `response_relay`, producers cannot wait for
         a consumer's response. `replies` and `handshakes` are by route path. `compared_routes` is the
         result of `routes_that_compare_users`. For `node_hosts`, see `hash_user`.
-        `doubtful_routes` is the result of `doubtful_proxied_routes`.
+        `doubtful_routes` is the result of `doubtful_proxied_routes`, and `looping_routes` of
+        `routes_that_allow_loops`.
         """
         self.app = Klein()
         self._message_log, self._doubtful_routes = message_log, doubtful_routes
@@ -239,6 +239,7 @@ class ProducerAPI:
                 header_filter, (replies or {}).get(route.path, DEFAULT_REPLIES), response_relay,
                 compares_users=route.path in compared_routes, node_hosts=node_hosts,
                 selection_mark=(selection_marks or {}).get(route.path, b""),
+                allows_loops=route.path in looping_routes,
             )  # fmt: skip
             proxy = None
             if upstreams is not None and route.reads == "proxy":
@@ -340,6 +341,7 @@ class _IngestRequestHandler:
     compares_users: bool
     node_hosts: Container[bytes]
     selection_mark: bytes
+    allows_loops: bool
     _has_logged_large_bulk: bool = False
 
     def intercept_webhook_challenges(
@@ -403,12 +405,13 @@ class _IngestRequestHandler:
         if route is None:
             raise RouteNotReplicatedError(_ROUTE_NOT_COMMITTED)
         fields, admission = request.fields, self.admission
-        is_delivery = fields.crowd_hops or fields.trace
-        if not is_origin_form(request.uri) or (
-            is_delivery and is_endless(fields, self.message_log.message_id_codec, route)
-        ):
+        refusal = None if is_origin_form(request.uri) else NO_PATH_REPLY
+        if refusal is None and (fields.crowd_hops or fields.trace):
+            ids = self.message_log.message_id_codec
+            refusal = loop_reply(fields, ids, route, allows_loops=self.allows_loops)
+        if refusal is not None:
             cors = () if admission is None else admission.cors_headers(fields.forwarded)
-            request.reply(_LOOP if is_origin_form(request.uri) else NO_PATH_REPLY, cors)
+            request.reply(refusal, cors)
             return
         connection, body = request.connection, request.body
         request.body = b""  # the encoded message has a copy; do not hold the body twice
@@ -420,7 +423,7 @@ class _IngestRequestHandler:
         if isinstance(verdict, AdmittedRequest):
             self._store_admitted_request(route, request, body, client, scheme, verdict, received_s)
         else:
-            self._reject_or_resume_when_validated(route, request, body, verdict)
+            self._reject_or_resume_when_validated(request, body, verdict)
 
     def _store_admitted_request(
         self, route: RouteId, request: Request, body: bytes, client_ip: bytes, scheme: bytes,
@@ -442,9 +445,7 @@ class _IngestRequestHandler:
         method, target, replies = request.method, request.uri, self.replies
         if replies is not DEFAULT_REPLIES:
             replies = replies.applicable_to_request(method, fields.forwarded)
-        responder = _ProducerReplySender(
-            request, verdict.cors_headers, replies, self.message_log, route
-        )
+        responder = _ProducerReplySender(request, verdict.cors_headers, replies, self.message_log)
         if verdict.elements is not None:
             message = Message(
                 method, target, tuple(headers), body, self.wall_us(), client_ip, scheme
@@ -508,9 +509,8 @@ class _IngestRequestHandler:
         return admissions.check_request(admission, candidate)
 
     def _reject_or_resume_when_validated(
-        self, route: RouteId, request: Request, body: bytes,
-        verdict: RequestRejection | Deferred[AdmissionResult],
-    ) -> None:  # fmt: skip
+        self, request: Request, body: bytes, verdict: RequestRejection | Deferred[AdmissionResult]
+    ) -> None:
         """Send the rejection, or resume the request when its deferred admission check completes."""
         assert self.admission is not None, "only admission checks reject or defer a request"
         cors_headers = self.admission.cors_headers(request.fields.forwarded)
@@ -526,7 +526,7 @@ class _IngestRequestHandler:
             request.body = body
             self.store_request(request, checked, received_s)
 
-        responder = _ProducerReplySender(request, cors_headers, replies, self.message_log, route)
+        responder = _ProducerReplySender(request, cors_headers, replies, self.message_log)
         verdict.addCallback(resume).addErrback(responder.send_error)
 
     def _store_bulk_request(
@@ -642,14 +642,11 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
     cors_headers: tuple[Header, ...]
     replies: ConfiguredProducerReplies
     message_log: MessageLog
-    route: RouteId
 
     def acknowledge_message(self, result: Position | DuplicateOfStoredMessage) -> None:
         encodings, headers = self.request.fields.encodings, self.cors_headers
         accepted = ACCEPTED_GZIP if encodings and accepts_gzip(encodings) else ACCEPTED
         if isinstance(result, DuplicateOfStoredMessage):
-            if self._refuse_if_loop([range(result.position, result.position + 1)]):
-                return
             result, headers = result.position, (_REPLAYED, *headers)
         message_id = self.message_log.message_id_codec.id_for_position(result).encode("ascii")
         self.request.message_id = message_id
@@ -657,10 +654,6 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         self.request.reply(reply, ((_ID, message_id), *headers))
 
     def acknowledge_bulk_request(self, result: BulkRequestResult) -> None:
-        if result.replayed and self._refuse_if_loop(
-            [range(x, x + n) for _, n, x in result.replayed]
-        ):
-            return
         ids, fields = self.message_log.message_id_codec, self.request.fields
         message_id = self.request.message_id = first_message_id(ids, result)
         headers: tuple[Header, ...] = ((_ID, message_id), *self.cors_headers)
@@ -676,8 +669,6 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
     ) -> None:
         """Delay the response until the consumer has responded, or `wait` times out."""
         if isinstance(store_result, DuplicateOfStoredMessage):
-            if self._refuse_if_loop([range(store_result.position, store_result.position + 1)]):
-                return
             position, replayed = store_result.position, [_REPLAYED]
         else:
             position, replayed = store_result, []
@@ -699,14 +690,6 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         wait.start(
             self.request, position, message_id, headers, acknowledge, is_duplicate=bool(replayed)
         )
-
-    def _refuse_if_loop(self, originals: Sequence[range]) -> bool:
-        request = self.request
-        if is_loop := may_repeat_own_message(
-            request.fields, self.message_log.message_id_codec, self.route, originals
-        ):
-            request.reply(_LOOP, self.cors_headers)
-        return is_loop
 
     def send_error(self, failure: Failure) -> None:
         error = failure_value(failure)

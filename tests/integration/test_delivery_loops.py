@@ -13,6 +13,12 @@ ORDERS = 10
 BATCH = {"batch": {"format": "ndjson"}}
 
 
+def redirect(nodes, old, new):
+    file = nodes.directory / "nodes" / "a.toml"
+    file.write_text(file.read_text().replace(f'url = "{old}"', f'url = "{new}"'))
+    assert main(["reload", "--directory", str(file.parent)]) == 0
+
+
 def delivered_positions(log):
     positions = set()
     for line in log.read_text().splitlines():
@@ -36,11 +42,6 @@ def test_loop_through_a_second_cluster_loses_nothing(tmp_path, back):
         clusters.append(Nodes(tmp_path / name, size=1, extra=extra))
         return clusters[-1]
 
-    def redirect(nodes, old, new):
-        file = nodes.directory / "nodes" / "a.toml"
-        file.write_text(file.read_text().replace(old, new))
-        assert main(["reload", "--directory", str(file.parent)]) == 0
-
     try:
         first = start("first", {"url": sink})
         second = start("second", {"url": first.nodes["a"].http} | back)
@@ -55,3 +56,29 @@ def test_loop_through_a_second_cluster_loses_nothing(tmp_path, back):
     finally:
         for each in clusters:
             each.close()
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        {"transform": {"ID": "json:/id"}},
+        {"transform": {"id": "json:/id"}, "filter": {"json:/kind": "order"}},
+    ],
+    ids=["transformed twice", "filtered"],
+)
+def test_loop_to_the_own_route_leaves_the_message_intact(tmp_path, table):
+    port = free_ports(3) + 35
+    sink, log = f"http://127.0.0.1:{port}", tmp_path / "sink.log"
+    consumer = {"name": "api", "url": sink, "retry": {"max_interval": "1 s"}} | table
+    nodes = Nodes(tmp_path, size=1, extra={"consumer": [consumer]})
+    try:
+        redirect(nodes, sink, nodes.nodes["a"].http)
+        for number in range(ORDERS):
+            assert nodes.post("a", json.dumps({"id": number, "kind": "order"}).encode())[0] == 200
+        eventually("a refused loop", lambda: "508" in nodes.log("a"))
+
+        nodes.sink(port, "--log", str(log))
+        redirect(nodes, nodes.nodes["a"].http, sink)
+        eventually("every original", lambda: delivered_positions(log) == set(range(1, ORDERS + 1)))
+    finally:
+        nodes.close()

@@ -889,18 +889,18 @@ DEFINITIONS = (
         test="tests/unit/producers/test_event_senders.py::test_messages_of_another_cluster_that_share_an_id_are_kept",
     ),
     Mutation(
-        "loop: a message is its own duplicate", "a delivery that returns to crowd does not count",
-        "crowd/producers/delivery_loops.py", "return True  # a leader", "return False  # a leader",
-        test="tests/unit/producers/test_delivery_loops.py::test_duplicate_of_an_ancestor_gets_508",
-    ),
-    Mutation(
         "loop: a trace keeps the first route", "a delivery names its own message's route",
         "crowd/delivery/route_tracer.py", "if position not in self._span:", "if not self._span:",
     ),
     Mutation(
-        "loop: the trace is ignored", "a delivery that returns through another route does not count",
-        "crowd/producers/delivery_loops.py", "return _rounds(fields, ids, route) > 0", "return False",
-        test="tests/unit/producers/test_delivery_loops.py::test_duplicate_of_an_ancestor_gets_508",
+        "loop: the trace is ignored", "a delivery that returns to its route does not count",
+        "crowd/producers/delivery_loops.py", "if rounds and not allows_loops:", "if False:",
+        test="tests/unit/producers/test_delivery_loops.py::test_request_that_returns_to_its_route_is_refused",
+    ),
+    Mutation(
+        "loop: a restore hides it", "a restored cluster recognizes its predecessor's deliveries",
+        "crowd/producers/delivery_loops.py", "(ids.tag, *ids.last_position_by_predecessor)", "(ids.tag,)",
+        test="tests/unit/producers/test_delivery_loops.py::test_restored_cluster_refuses_what_its_predecessor_delivered",
     ),
     Mutation(
         "loop: a batch forgets earlier routes", "a loop through a batch is detected",

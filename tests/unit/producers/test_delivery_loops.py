@@ -4,37 +4,40 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.model.idempotency import DuplicateOfStoredMessage
-from crowd.model.message import Message
+from crowd.cli import main
+from crowd.model.message import Message, MessageIdCodec, PredecessorCluster
 from crowd.model.route_trace import BATCH_ENTRIES_MAX, merge_traces
+from tests.unit.node.test_kept_keys import check
+from tests.unit.producers.access_control import Node
+from tests.unit.producers.conftest import Producer
 
-OWN_ID = b"crowd-message-ID: 0123abcd-0000000000000012"
-FOREIGN_ID = b"Crowd-Message-Id: 99999999-0000000000000012"
 FROM_THIS_ROUTE = b"x-crowd-trace: 0123abcd/1,99999999/1"
 FROM_OTHER_ROUTES = b"X-Crowd-Trace: 0123abcd/11, 99999999/1"
 
 
 @pytest.mark.parametrize(
-    ("headers", "original", "status"),
+    ("trace", "is_stored"),
     [
-        ([OWN_ID], 18, 508),
-        ([OWN_ID, FROM_THIS_ROUTE], 17, 508),  # through a second route
-        ([FOREIGN_ID, FROM_THIS_ROUTE], 30, 508),  # through a second cluster
-        ([FROM_THIS_ROUTE], 30, 508),  # in a batch
-        ([OWN_ID, FROM_THIS_ROUTE], 19, 200),  # an API repeats a call to its own route
-        ([OWN_ID, FROM_OTHER_ROUTES], 17, 200),
-        ([FOREIGN_ID, FROM_OTHER_ROUTES], 18, 200),
-        ([FROM_OTHER_ROUTES], 18, 200),
-        ([b"Crowd-Message-Id: \xff", b"X-Crowd-Trace: \xff"], 18, 200),
+        ([FROM_THIS_ROUTE], False),
+        ([FROM_OTHER_ROUTES, FROM_THIS_ROUTE], False),
+        ([FROM_OTHER_ROUTES] * 9, True),
+        ([b"X-Crowd-Trace: \xff"], True),
     ],
 )
-def test_duplicate_of_an_ancestor_gets_508(server, post, headers, original, status):
-    """A 200 would count as its delivery, although no consumer has it."""
+def test_request_that_returns_to_its_route_is_refused(server, post, trace, is_stored):
+    """A 200 would count as its delivery, although no consumer may ever get the copy."""
     producer = server.connect()
-    producer.send(post(b"/leads", b"x", b"Idempotency-Key: k", *headers))
-    server.message_log.submitted[0][2].callback(DuplicateOfStoredMessage(original))
-    server.turn()
-    assert producer.responses[0].status == status
+    producer.send(post(b"/leads", b"x", *trace))
+    assert len(server.message_log.messages) == is_stored
+    assert producer.statuses == ([] if is_stored else [508])
+
+
+def test_restored_cluster_refuses_what_its_predecessor_delivered(server, post):
+    origins = (PredecessorCluster(7, "99999999", 20),)
+    server.message_log.message_id_codec = MessageIdCodec("0123abcd", origins)
+    producer = server.connect()
+    producer.send(post(b"/leads", b"x", FROM_OTHER_ROUTES))
+    assert producer.statuses == [508]
 
 
 def test_retry_matches_whatever_its_path_through_a_chain(server, post):
@@ -45,19 +48,23 @@ def test_retry_matches_whatever_its_path_through_a_chain(server, post):
     assert retries == [first] * 3
 
 
-@pytest.mark.parametrize(
-    ("trace", "is_stored"),
-    [
-        ([FROM_THIS_ROUTE] * 7, True),
-        ([FROM_THIS_ROUTE] * 8, False),
-        ([FROM_OTHER_ROUTES] * 9, True),
-    ],
-)
-def test_loop_without_via_ends_after_eight_rounds(server, post, trace, is_stored):
-    producer = server.connect()
-    producer.send(post(b"/leads", b"x", *trace))
-    assert len(server.message_log.messages) == is_stored
+@pytest.mark.parametrize(("rounds", "is_stored"), [(1, True), (7, True), (8, False)])
+def test_allowed_loop_ends_after_eight_rounds(tmp_path, post, rounds, is_stored):
+    node = Node(tmp_path, "allow_loops = true\n")
+    producer = Producer(node.server.buildProtocol(None))
+    producer.send(post(b"/leads", b"x", *[FROM_THIS_ROUTE] * rounds))
+    node.reactor.advance(0)
+    assert len(node.log.messages) == is_stored
     assert producer.statuses == ([] if is_stored else [508])
+
+
+@pytest.mark.parametrize("record", [{}, {"options": {}}], ids=["current", "0.5.0"])
+@pytest.mark.parametrize("option", ["", "allow_loops = true\n"])
+def test_check_notes_the_change_at_an_upgrade(tmp_path, capsys, record, option):
+    text = f'[[route]]\npath = "/a"\n{option}[[consumer]]\nname = "api"\nurl = "http://api.test"\n'
+    check(tmp_path, text, text, **record)
+    assert main(["check", str(tmp_path / "node.toml")]) == 0
+    assert ("allow_loops" in capsys.readouterr().err) == bool(record and not option)
 
 
 def traced(*values):

@@ -25,6 +25,7 @@ from crowd.node.config_edits import consumers_in_force, digest_options
 from crowd.node.config_record import FileDigests, RouteShape
 from crowd.node.previous_file import (
     UNKNOWN_FILE,
+    is_file_in_force,
     is_first_file,
     logged_file,
     replaced_shapes,
@@ -148,7 +149,7 @@ def unconfirmed_bypasses(
     ]
     replaced = replace(previous, routes=replaced_shapes(previous, config, ledger))
     own = _unconfirmed(consumers, replaced, config, ledger, is_promised)
-    if _is_accepted(config, ledger):
+    if is_file_in_force(config, ledger):
         # The member that came first may have had another version of a table that this file deletes.
         deleted = previous.tables.keys() - map(consumer_label, listed)
         return [each for each in own if consumer_label(each.consumer) in deleted]
@@ -182,7 +183,7 @@ def bypasses_after_restore(
 
     Only the restored node has a `predecessor`. If it is removed before it logs a file, the others assume the worst.
     """
-    if _is_accepted(config, ledger):
+    if is_file_in_force(config, ledger):
         return []
 
     def is_promised(bypass: Bypass, table: ConsumerDefinition) -> bool:
@@ -334,10 +335,3 @@ def _is_promised(
         not route & file.stored & ~file.by_consumer.get(bypass.consumer, 0) if file else if_unknown
         for file in map(ledger.promises.files.get, members)
     )
-
-
-def _is_accepted(config: Configuration, ledger: Ledger) -> bool:
-    """Return whether this node only follows a member that has put the file in force."""
-    hashes, in_force = ledger.config_hash_by_node, ledger.revisions.in_force
-    accepted = {in_force.file_hash} if in_force else hashes.values()
-    return config.file_hash in accepted or config.legacy_file_hash in accepted

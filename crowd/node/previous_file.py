@@ -55,6 +55,13 @@ def is_accepted_file(config: Configuration, ledger: Ledger) -> bool:
     return not accepted.isdisjoint({config.file_hash, config.legacy_file_hash})
 
 
+def is_file_in_force(config: Configuration, ledger: Ledger) -> bool:
+    """Return whether this node only follows a member that has put the file in force."""
+    hashes, in_force = ledger.config_hash_by_node, ledger.revisions.in_force
+    accepted = {in_force.file_hash} if in_force else hashes.values()
+    return config.file_hash in accepted or config.legacy_file_hash in accepted
+
+
 def replaces_or_joins(node: str, ledger: Ledger) -> bool:
     """Return False for the first file of a new cluster's founder, which may differ from the others'."""
     if node in ledger.config_hash_by_node:

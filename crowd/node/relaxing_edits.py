@@ -6,6 +6,9 @@
 
 An edit like that is withheld. A superseded file must be logged, because a rollback needs a majority,
 so its node responds 503 instead. `crowd.node.restricting_edits` covers the opposite direction.
+
+A node that missed two edits may see them as one. It follows the file in force, whose requests that
+consumer already gets from the other members.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from crowd.node.config_edits import digest_tables
 from crowd.node.config_record import RouteShape
 from crowd.node.exposed_routes import promised_by_others
 from crowd.node.partial_rollbacks import OUTSIDE_TABLE_REMEDY, may_rely_on
-from crowd.node.previous_file import edited_consumers, logged_file, shapes_of
+from crowd.node.previous_file import edited_consumers, is_file_in_force, logged_file, shapes_of
 from crowd.node.restricted_routes import (
     possibly_restricted_routes,
     relaxed_routes,
@@ -70,7 +73,7 @@ def find_relaxing_edits(
     """Yield each consumer and path that `config` relaxes and unsubscribes, while the subscription lasts."""
     node = config.node.name
     previous, promises = logged_file(node, ledger, recorded), ledger.promises.files.get(node)
-    if previous is None or promises is None:
+    if previous is None or promises is None or is_file_in_force(config, ledger):
         return
     own = digest_tables(config)
     routes, merged = (

@@ -22,7 +22,7 @@ from crowd.model.header_classes import IDEMPOTENCY_KEY
 from crowd.model.message import Message, Position
 from crowd.model.message_view import MessageView
 from crowd.model.printable import escape_unprintable
-from crowd.model.route_trace import trace_entry
+from crowd.model.route_trace import delivery_trace
 from crowd.model.selector import MessageFieldSelector, UnreadableBodyError
 from crowd.model.units import format_count
 from crowd.node.dry_run import SAMPLE_IDS, SAMPLE_ROUTE
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
     from crowd.cli.admin_client import JsonObject
     from crowd.config.configuration import Configuration
+    from crowd.config.settings import ConsumerSettings
     from crowd.delivery.preview import DeliveryPreview
     from crowd.node.dry_run import AcceptedMessage, DryRunResult
 
@@ -85,14 +86,18 @@ def _describe_message(
     view = MessageView.from_message(message, route)
     mask = CredentialMask(source for each in configuration.policies for source in each.key_from)
     to_text = _redacting_decoder(policy, mask, message)
-    trace = trace_entry(SAMPLE_IDS.tag, SAMPLE_ROUTE)
-    metadata = DeliveryMetadata(SAMPLE_IDS.id_for_position(position), position, 1, trace=trace)
+
+    def preview(consumer: ConsumerSettings) -> DeliveryPreview:
+        trace = delivery_trace(SAMPLE_IDS.tag, SAMPLE_ROUTE, consumer.name)
+        metadata = DeliveryMetadata(SAMPLE_IDS.id_for_position(position), position, 1, trace=trace)
+        return preview_delivery(consumer, message, route, metadata)
+
     return {
         "deduplication_key": accepted.deduplication_key.hex() or None,
         "deduplication_source": to_text(_describe_key_source(policy, view).encode()),
         "consumers": [
             {"name": each.name, "url": url_origin(each.url)}
-            | _describe_preview(preview_delivery(each, message, route, metadata), mask, to_text)
+            | _describe_preview(preview(each), mask, to_text)
             for each in configuration.consumer_settings
             if not each.routes or route in each.routes
         ],

@@ -40,7 +40,7 @@ _CREDENTIALS: Final = "credentials", "Check the `auth` and `headers` of {name}" 
 _ROUTING: Final = "misplaced", "Check the `url` and `path` of {name}" + _AUTO_RETRY
 _LOOP: Final = (
     "misplaced",
-    "Check that the `url` of {name} does not lead back to its route, or set `allow_loops` there"
+    "Check that the `url` of {name} does not lead back to crowd; see Loops in the HTTP API reference"
     + _AUTO_RETRY,
 )
 _THROTTLED: Final = (

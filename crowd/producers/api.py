@@ -63,7 +63,7 @@ from crowd.producers.bulk_request import (
     first_message_id,
     pack_event_idempotency_keys,
 )
-from crowd.producers.delivery_loops import loop_reply
+from crowd.producers.delivery_loops import LoopGuard
 from crowd.producers.forwarded_headers import UntrustedProxyHeaderFilter
 from crowd.producers.idempotency import (
     EventSender,
@@ -213,15 +213,14 @@ class ProducerAPI:
         node_hosts: Container[bytes] = (),
         selection_marks: Mapping[str, bytes] | None = None,
         doubtful_routes: Container[str] = (),
-        looping_routes: Container[str] = (),
+        loop_guards: Mapping[str, LoopGuard] | None = None,
     ) -> None:
         """Register the handlers of `routes`. Raises ValueError for an invalid upstream.
 
         Without `upstreams`, reads are rejected. Without `response_relay`, producers cannot wait for
         a consumer's response. `replies` and `handshakes` are by route path. `compared_routes` is the
         result of `routes_that_compare_users`. For `node_hosts`, see `hash_user`.
-        `doubtful_routes` is the result of `doubtful_proxied_routes`, and `looping_routes` of
-        `routes_that_allow_loops`.
+        `doubtful_routes` is the result of `doubtful_proxied_routes`.
         """
         self.app = Klein()
         self._message_log, self._doubtful_routes = message_log, doubtful_routes
@@ -239,7 +238,7 @@ class ProducerAPI:
                 header_filter, (replies or {}).get(route.path, DEFAULT_REPLIES), response_relay,
                 compares_users=route.path in compared_routes, node_hosts=node_hosts,
                 selection_mark=(selection_marks or {}).get(route.path, b""),
-                allows_loops=route.path in looping_routes,
+                loop_guard=(loop_guards or {}).get(route.path, LoopGuard()),
             )  # fmt: skip
             proxy = None
             if upstreams is not None and route.reads == "proxy":
@@ -341,7 +340,7 @@ class _IngestRequestHandler:
     compares_users: bool
     node_hosts: Container[bytes]
     selection_mark: bytes
-    allows_loops: bool
+    loop_guard: LoopGuard
     _has_logged_large_bulk: bool = False
 
     def intercept_webhook_challenges(
@@ -407,8 +406,7 @@ class _IngestRequestHandler:
         fields, admission = request.fields, self.admission
         refusal = None if is_origin_form(request.uri) else NO_PATH_REPLY
         if refusal is None and (fields.crowd_hops or fields.trace):
-            ids = self.message_log.message_id_codec
-            refusal = loop_reply(fields, ids, route, allows_loops=self.allows_loops)
+            refusal = self.loop_guard.rejection(fields, self.message_log.message_id_codec, route)
         if refusal is not None:
             cors = () if admission is None else admission.cors_headers(fields.forwarded)
             request.reply(refusal, cors)

@@ -1,19 +1,21 @@
-"""Detects a consumer's URL that leads back to a route that its message came from. No I/O.
+"""Detects a consumer's URL that leads back to that consumer, or to a route that its message came from. No I/O.
 
 A 200 for such a delivery would end its message. The copy may be a duplicate of that message, fail the
 consumer's filter, or lose fields to a second ``transform``. So the first return is refused, and the
 message stays as it is until the URL is corrected.
 
-A sender can forge the headers, but that only gets its own message a 508.
+A sender can forge the headers, which gets its own message a 508, and any batch that contains it.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections import Counter
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.options import ALLOW_LOOPS
 from crowd.http.server.problems import LOOP, problem_reply
-from crowd.model.route_trace import trace_entry
+from crowd.model.route_trace import trace_entries
 
 if TYPE_CHECKING:
     from crowd.config.configuration import Configuration
@@ -29,23 +31,50 @@ LOOP_ROUNDS_MAX: Final = 8
 
 _RETURNED: Final = problem_reply(
     LOOP,
-    "A consumer's url points back to a route that this message came from; change that url. "
-    "If messages are meant to return, set allow_loops = true on the route",
+    "A consumer's url points back to that consumer, or to a route that this message came from; change that url. "
+    "If messages are meant to return, set allow_loops = true on the route, which then discards those that it deduplicates",
 )
 _ENDLESS: Final = problem_reply(LOOP, "A consumer's url points back to crowd; change that url")
 
 
+class LoopGuard(NamedTuple):
+    """The rule of one route. `consumers` are those that subscribe to it in the node's file."""
+
+    consumers: tuple[str, ...] = ()
+    allows_loops: bool = False
+
+    def rejection(
+        self, fields: ParsedRequestHeaders, ids: MessageIdCodec, route: RouteId
+    ) -> Reply | None:
+        # A restored cluster has a new tag, but the keys, routes and consumers of its predecessors.
+        tags = ids.tag, *ids.last_position_by_predecessor
+        own = _own_entries(tags, route, self.consumers)
+        if own.isdisjoint(fields.trace):
+            rounds = 0
+        elif self.allows_loops:
+            rounds = max(Counter(filter(own.__contains__, fields.trace)).values())
+        else:
+            return _RETURNED
+        return _ENDLESS if rounds >= LOOP_ROUNDS_MAX or fields.crowd_hops >= LOOP_HOPS_MAX else None
+
+
+@lru_cache(maxsize=256)  # Holds the routes that receive deliveries.
+def _own_entries(
+    tags: tuple[str, ...], route: RouteId, consumers: tuple[str, ...]
+) -> frozenset[bytes]:
+    return frozenset(each for tag in tags for each in trace_entries(tag, route, consumers))
+
+
+def loop_guards(configuration: Configuration) -> dict[str, LoopGuard]:
+    """Return the rules by route path."""
+    allowed, consumers = routes_that_allow_loops(configuration), configuration.consumers
+    return {
+        path: LoopGuard(
+            tuple(x.name for x in consumers if not x.routes or path in x.routes), path in allowed
+        )
+        for path in (route.path for route in configuration.routes)
+    }
+
+
 def routes_that_allow_loops(configuration: Configuration) -> set[str]:
     return {each.path for each in configuration.policies if ALLOW_LOOPS.value_or_default(each)}
-
-
-def loop_reply(
-    fields: ParsedRequestHeaders, ids: MessageIdCodec, route: RouteId, *, allows_loops: bool
-) -> Reply | None:
-    """Return the rejection of a request that is in a loop, or None."""
-    # A restored cluster has a new tag, but the keys, routes and consumers of its predecessors.
-    own = {trace_entry(tag, route) for tag in (ids.tag, *ids.last_position_by_predecessor)}
-    rounds = sum(each in own for each in fields.trace)
-    if rounds and not allows_loops:
-        return _RETURNED
-    return _ENDLESS if rounds >= LOOP_ROUNDS_MAX or fields.crowd_hops >= LOOP_HOPS_MAX else None

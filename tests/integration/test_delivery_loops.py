@@ -63,14 +63,16 @@ def test_loop_through_a_second_cluster_loses_nothing(tmp_path, back):
     [
         {"transform": {"ID": "json:/id"}},
         {"transform": {"id": "json:/id"}, "filter": {"json:/kind": "order"}},
+        {"transform": {"id": "json:/id"}, "filter": {"json:/kind": "order"}, "path": "/other"},
     ],
-    ids=["transformed twice", "filtered"],
+    ids=["transformed twice", "filtered", "filtered on another route"],
 )
-def test_loop_to_the_own_route_leaves_the_message_intact(tmp_path, table):
+def test_loop_to_the_own_consumer_leaves_the_message_intact(tmp_path, table):
     port = free_ports(3) + 35
     sink, log = f"http://127.0.0.1:{port}", tmp_path / "sink.log"
     consumer = {"name": "api", "url": sink, "retry": {"max_interval": "1 s"}} | table
-    nodes = Nodes(tmp_path, size=1, extra={"consumer": [consumer]})
+    routes = [{"path": "/leads"}, {"path": "/other"}]
+    nodes = Nodes(tmp_path, size=1, extra={"route": routes, "consumer": [consumer]})
     try:
         redirect(nodes, sink, nodes.nodes["a"].http)
         for number in range(ORDERS):

@@ -889,23 +889,33 @@ DEFINITIONS = (
         test="tests/unit/producers/test_event_senders.py::test_messages_of_another_cluster_that_share_an_id_are_kept",
     ),
     Mutation(
+        "revision: catching up counts as an edit", "a member that missed two edits serves the file in force",
+        "crowd/node/relaxing_edits.py", " or is_file_in_force(config, ledger):", ":",
+        test="tests/unit/node/test_catching_up.py::test_member_serves_the_file_in_force_after_missed_edits",
+    ),
+    Mutation(
         "loop: a trace keeps the first route", "a delivery names its own message's route",
         "crowd/delivery/route_tracer.py", "if position not in self._span:", "if not self._span:",
     ),
     Mutation(
         "loop: the trace is ignored", "a delivery that returns to its route does not count",
-        "crowd/producers/delivery_loops.py", "if rounds and not allows_loops:", "if False:",
+        "crowd/producers/delivery_loops.py", "elif self.allows_loops:", "elif True:",
         test="tests/unit/producers/test_delivery_loops.py::test_request_that_returns_to_its_route_is_refused",
     ),
     Mutation(
         "loop: a restore hides it", "a restored cluster recognizes its predecessor's deliveries",
-        "crowd/producers/delivery_loops.py", "(ids.tag, *ids.last_position_by_predecessor)", "(ids.tag,)",
+        "crowd/producers/delivery_loops.py", "ids.tag, *ids.last_position_by_predecessor", "(ids.tag,)",
         test="tests/unit/producers/test_delivery_loops.py::test_restored_cluster_refuses_what_its_predecessor_delivered",
     ),
     Mutation(
         "loop: a batch forgets earlier routes", "a loop through a batch is detected",
-        "crowd/model/route_trace.py", 'earlier += b"," + value', "pass",
-        test="tests/unit/producers/test_delivery_loops.py::test_batch_has_the_most_rounds_of_each_route",
+        "crowd/model/route_trace.py", 'found += b"," + value', "pass",
+        test="tests/unit/producers/test_delivery_loops.py::test_batch_passes_on_only_what_its_messages_share",
+    ),
+    Mutation(
+        "loop: a consumer feeds itself", "a delivery to another route of its consumer does not count",
+        "crowd/producers/delivery_loops.py", "_own_entries(tags, route, self.consumers)", "_own_entries(tags, route, ())",
+        test="tests/unit/producers/test_delivery_loops.py::test_delivery_to_another_route_of_its_consumer_is_refused",
     ),
     Mutation(
         "revision: a survivor rolls back alone", "an outdated file does not change a recovered cluster",
@@ -1000,7 +1010,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "a removal expires redeliveries", "only --backlog drop lets a removal delete a pending message",
-        "crowd/admin/ops/consumers.py", "require_no_expiring_redelivery(self.commands, consumer)", "pass",
+        "crowd/admin/ops/consumers.py", "    require_no_expiring_redelivery(self.commands, consumer)\n        # Messages", "    pass\n        # Messages",
         test="tests/unit/admin/test_operators.py::test_removal_that_would_delete_an_old_redelivery_requires_drop",
     ),
     Mutation(

@@ -164,7 +164,7 @@ class AtLeastOnce(Check):
             if metadata.id != message_id(self._tag, metadata.position):
                 self.fail(f"position {metadata.position} has the wrong id {metadata.id}")
             route = ledger.route_id(self.truth.model.messages[metadata.position - 1][0])
-            if metadata.trace.decode() != f"{self._tag}/{route}":
+            if not metadata.trace.decode().startswith(f"{self._tag}/{route}, {self._tag}/c"):
                 self.fail(f"position {metadata.position} has the wrong trace {metadata.trace}")
             if not request.letter and ledger.is_settled(request.consumer, metadata.position):
                 self.fail(f"{process.name} attempts {metadata.position}, which it knows is settled")

@@ -13,7 +13,7 @@ from crowd.delivery.formats import elasticsearch
 from crowd.delivery.formats.cloudevents import encode_event_json
 from crowd.delivery.formats.json_body import compact_json, wrap_body_as_base64
 from crowd.model.cloudevent import BATCH_MEDIA_TYPE
-from crowd.model.route_trace import TRACE_HEADER, merge_traces
+from crowd.model.route_trace import batch_trace_lines
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -71,7 +71,6 @@ def encode_batch_http_head(
     """
     positions = [metadata.position for _, metadata in items]
     replay = [b"Crowd-Replay: 1"] if all(metadata.replay for _, metadata in items) else []
-    trace = merge_traces([(message, metadata.trace) for message, metadata in items])
     lines = [
         b"POST %b HTTP/1.1" % batch_request_target(batch_format, destination),
         b"Host: " + destination.authority,
@@ -79,7 +78,7 @@ def encode_batch_http_head(
         b"Content-Length: %d" % content_length,
         *[b"%b: %b" % pair for pair in extra_headers],
         b"Via: 1.1 crowd",
-        *([TRACE_HEADER + b": " + trace] if trace else []),
+        *batch_trace_lines([(message, metadata.trace) for message, metadata in items]),
         *replay,
         b"Crowd-Batch: %d" % len(items),
         b"Crowd-Position-First: %d" % min(positions),

@@ -22,7 +22,7 @@ from crowd.model.header_classes import (
     is_reserved,
     overrides_method,
 )
-from crowd.model.route_trace import TRACE_NAME, parse_trace
+from crowd.model.route_trace import PARTIAL_TRACE_HEADER, TRACE_NAME, parse_trace
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -53,6 +53,7 @@ class HeaderKind(enum.Enum):
     METHOD_OVERRIDE = 19
     TRACE = 20
     MESSAGE_ID = 21
+    PARTIAL_TRACE = 22
 
 
 # Looking up an enum member takes three times as long as looking up a module global.
@@ -90,6 +91,7 @@ _KINDS: Final = dict.fromkeys(REQUEST_HOP_BY_HOP, HeaderKind.DROPPED) | {
 _RESERVED_KINDS: Final = {
     b"crowd-through": HeaderKind.THROUGH,
     b"crowd-message-id": HeaderKind.MESSAGE_ID,
+    PARTIAL_TRACE_HEADER.lower(): HeaderKind.PARTIAL_TRACE,
 }
 
 # A CGI-style server reads X_Forwarded_For and X_Real_IP as the real headers. No proxy uses that
@@ -183,7 +185,7 @@ class ParsedRequestHeaders(msgspec.Struct, gc=False):
     - `method_overrides`: the values of X-HTTP-Method-Override and its synonyms.
     - `script_name`: SCRIPT_NAME, which Gunicorn cuts from the path. Differing values are joined.
     - `crowd_hops`: how often crowd has already delivered or proxied the request, according to Via.
-    - `trace`: the entries of X-Crowd-Trace. `message_id`: Crowd-Message-Id, which is not `forwarded`.
+    - `trace`: the entries of X-Crowd-Trace and Crowd-Batch-Trace. `message_id`: Crowd-Message-Id.
     - `has_through`: there is a Crowd-Through header, which is not among those `forwarded`.
     - `unusual`: there is a hop-by-hop header, a second host or an `error`, which the parser checks.
       A plain ``Connection: keep-alive`` does not count, and is not recorded in `connection`.
@@ -263,6 +265,9 @@ def _classify_uncommon_header(  # noqa: PLR0912  one branch for each kind
         return
     if kind is HeaderKind.MESSAGE_ID:
         fields.message_id = value.strip()
+        return
+    if kind is HeaderKind.PARTIAL_TRACE:
+        fields.trace += tuple(parse_trace(value))
         return
     if kind is HeaderKind.IDEMPOTENCY:
         fields.idempotency = (*fields.idempotency, value)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -13,6 +14,7 @@ import pytest
 from tests import released
 from tests.unit.delivery import wire
 
+TRACE = re.compile(r"X-Crowd-Trace: 0123abcd/1, 0123abcd/c[0-9a-f]{8}\r\n")
 SEEDS = range(5)
 SECRETS = {"TOKEN": "t" * 40, "SIGNING_SECRET": "whsec_" + "QUJD" * 8}
 
@@ -36,5 +38,5 @@ def test_requests_equal_those_of_0_4_0(tmp_path):
         assert len({port for port, _ in old}) == len(wire.CONSUMERS)
         assert len(old) > wire.MESSAGES * len(wire.CONSUMERS)
         for (port, request), expected in zip(new, old, strict=True):
-            before, after = request.split("X-Crowd-Trace: 0123abcd/1\r\n")
+            before, after = TRACE.split(request)
             assert [port, before + after] == expected

@@ -6,7 +6,7 @@ import pytest
 
 from crowd.cli import main
 from crowd.model.message import Message, MessageIdCodec, PredecessorCluster
-from crowd.model.route_trace import BATCH_ENTRIES_MAX, merge_traces
+from crowd.model.route_trace import BATCH_ENTRIES_MAX, batch_trace_lines, delivery_trace
 from tests.unit.node.test_kept_keys import check
 from tests.unit.producers.access_control import Node
 from tests.unit.producers.conftest import Producer
@@ -20,6 +20,7 @@ FROM_OTHER_ROUTES = b"X-Crowd-Trace: 0123abcd/11, 99999999/1"
     [
         ([FROM_THIS_ROUTE], False),
         ([FROM_OTHER_ROUTES, FROM_THIS_ROUTE], False),
+        ([b"Crowd-Batch-Trace: 0123abcd/1"], False),
         ([FROM_OTHER_ROUTES] * 9, True),
         ([b"X-Crowd-Trace: \xff"], True),
     ],
@@ -72,18 +73,36 @@ def traced(*values):
     return Message(b"POST", b"/", headers, b"", 0, b"", b"http")
 
 
-def test_batch_has_the_most_rounds_of_each_route():
+def test_batch_passes_on_only_what_its_messages_share():
     items = [
-        (traced(), b"0123abcd/1"),
-        (traced(b"99999999/4", b"0123abcd/1, 99999999/4"), b"0123abcd/1"),
-        (traced(b"99999999/4, no entry"), b"0123abcd/2"),
+        (traced(b"99999999/4", b"99999999/4, 0123abcd/3"), b"0123abcd/1"),
+        (traced(b"99999999/4, no entry, 99999999/4, 99999999/4"), b"0123abcd/2"),
     ]
-    assert merge_traces(items) == b"0123abcd/1, 0123abcd/1, 0123abcd/2, 99999999/4, 99999999/4"
+    assert batch_trace_lines(items) == [
+        b"X-Crowd-Trace: 99999999/4, 99999999/4, 0123abcd/1, 0123abcd/2",
+        b"Crowd-Batch-Trace: 0123abcd/3",
+    ]
 
 
-@pytest.mark.parametrize("forged", [b"99999999/%d", b"0123abcd/1 %d"])
-def test_forged_entries_neither_enlarge_a_batch_nor_displace_its_routes(forged):
-    flood = traced(b", ".join(forged % number for number in range(900)))
-    entries = merge_traces([(flood, b"0123abcd/1"), (traced(), b"0123abcd/2")]).split(b", ")
-    assert len(entries) == BATCH_ENTRIES_MAX
-    assert {b"0123abcd/1", b"0123abcd/2"} <= set(entries)
+def test_entries_of_some_messages_are_not_stored_with_the_others(server, post):
+    server.connect().send(post(b"/leads", b"x", b"Crowd-Batch-Trace: 0123abcd/3"))
+    assert b"0123abcd/3" not in dict(server.message_log.messages[0].headers).values()
+
+
+@pytest.mark.parametrize(("floods", "looped"), [(1, 1), (40, 2)])
+def test_forged_entries_neither_enlarge_a_batch_nor_displace_others(floods, looped):
+    forged = [b",".join(b"%08d/%d" % (x, number) for number in range(900)) for x in range(floods)]
+    messages = [*map(traced, forged), *[traced(b"0123abcd/7")] * looped]
+    _, partial = batch_trace_lines([(each, b"0123abcd/1") for each in messages])
+    assert b"0123abcd/7" in partial
+    assert partial.count(b"/") <= BATCH_ENTRIES_MAX
+
+
+@pytest.mark.parametrize(("routes", "is_stored"), [("", False), ('routes = ["/other"]', True)])
+def test_delivery_to_another_route_of_its_consumer_is_refused(tmp_path, post, routes, is_stored):
+    more = f'[[route]]\npath = "/other"\n[[consumer]]\nname = "api"\nurl = "http://api"\n{routes}\n'
+    node = Node(tmp_path, more)
+    trace = b"X-Crowd-Trace: " + delivery_trace("0123abcd", 9, "api")
+    Producer(node.server.buildProtocol(None)).send(post(b"/leads", b"x", trace))
+    node.reactor.advance(0)
+    assert len(node.log.messages) == is_stored

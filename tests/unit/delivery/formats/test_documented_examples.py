@@ -33,7 +33,10 @@ ITEMS = [
     (
         Message(b"POST", b"/", (JSON,), body, 1, b"", b"http"),
         DeliveryMetadata(
-            message_id("0123abcd", Position(number)), Position(number), 1, trace=b"0123abcd/1"
+            message_id("0123abcd", Position(number)),
+            Position(number),
+            1,
+            trace=b"0123abcd/1, 0123abcd/c5c3a9e07",
         ),
     )
     for number, body in enumerate((b'{ "a": 1 }', b"[2, 3]", b"plain"), 1)

@@ -67,7 +67,7 @@ def batch_trace_lines(items: Sequence[tuple[Message, bytes]]) -> list[bytes]:
         partial.update({x: count for x in entries[-_MESSAGE_ENTRIES_MAX:] if x not in shared})
     headers = {
         TRACE_HEADER: [
-            *islice(shared.elements(), BATCH_ENTRIES_MAX),
+            *[*shared.elements()][-BATCH_ENTRIES_MAX:],  # crowd's own follow any forged ones
             *islice(own, BATCH_ENTRIES_MAX),
         ],
         PARTIAL_TRACE_HEADER: [entry for entry, _ in partial.most_common(BATCH_ENTRIES_MAX)],

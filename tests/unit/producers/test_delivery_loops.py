@@ -98,6 +98,13 @@ def test_forged_entries_neither_enlarge_a_batch_nor_displace_others(floods, loop
     assert partial.count(b"/") <= BATCH_ENTRIES_MAX
 
 
+def test_long_trace_keeps_its_last_entries():
+    forged = b",".join(b"99999999/%d" % number for number in range(900))
+    (line,) = batch_trace_lines([(traced(forged, b"0123abcd/7"), b"0123abcd/1")])
+    assert line.endswith(b"0123abcd/7, 0123abcd/1")
+    assert line.count(b"/") == BATCH_ENTRIES_MAX + 1
+
+
 @pytest.mark.parametrize(("routes", "is_stored"), [("", False), ('routes = ["/other"]', True)])
 def test_delivery_to_another_route_of_its_consumer_is_refused(tmp_path, post, routes, is_stored):
     more = f'[[route]]\npath = "/other"\n[[consumer]]\nname = "api"\nurl = "http://api"\n{routes}\n'

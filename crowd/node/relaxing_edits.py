@@ -7,8 +7,8 @@
 An edit like that is withheld. A superseded file must be logged, because a rollback needs a majority,
 so its node responds 503 instead. `crowd.node.restricting_edits` covers the opposite direction.
 
-A node that missed two edits may see them as one. It follows the file in force, whose requests that
-consumer already gets from the other members.
+A node that missed two edits may see them as one. It may follow the file in force once most other
+members have it, because that consumer already gets the same requests from them.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def find_relaxing_edits(
     """Yield each consumer and path that `config` relaxes and unsubscribes, while the subscription lasts."""
     node = config.node.name
     previous, promises = logged_file(node, ledger, recorded), ledger.promises.files.get(node)
-    if previous is None or promises is None or is_file_in_force(config, ledger):
+    if previous is None or promises is None or _is_catching_up(config, ledger):
         return
     own = digest_tables(config)
     routes, merged = (
@@ -93,6 +93,13 @@ def find_relaxing_edits(
         paths = {each.path for each in routes if each.selected_by(consumer.settings)}
         paths |= {path for old, path in merged if not consumer.route_mask & mask_of([old])}
         yield from ((name, each) for each in sorted(paths) if kept & mask_of([each]))
+
+
+def _is_catching_up(config: Configuration, ledger: Ledger) -> bool:
+    """Return whether most other members have this file. One of three may have got it by a detour."""
+    others, hashes = ledger.members.keys() - {config.node.name}, ledger.config_hash_by_node
+    having = sum(hashes.get(each) == config.file_hash for each in others)
+    return 2 * having > len(others) and is_file_in_force(config, ledger)
 
 
 def find_widened_consumers(

@@ -890,7 +890,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: catching up counts as an edit", "a member that missed two edits serves the file in force",
-        "crowd/node/relaxing_edits.py", " or is_file_in_force(config, ledger):", ":",
+        "crowd/node/relaxing_edits.py", " or _is_catching_up(config, ledger):", ":",
         test="tests/unit/node/test_catching_up.py::test_member_serves_the_file_in_force_after_missed_edits",
     ),
     Mutation(

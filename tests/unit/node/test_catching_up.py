@@ -51,3 +51,9 @@ def test_member_serves_the_file_in_force_after_missed_edits(edits, is_wiped):
 def test_same_edits_in_one_file_are_refused():
     both = render(FIRST | {"keys": [1, 2], "name": "orders"})
     assert "admits more on /o" in objection(start(render(FIRST)), both)
+
+
+def test_one_member_does_not_excuse_the_others():
+    both = render(FIRST | {"keys": [1, 2], "has_audit": False})
+    cluster = roll_out(start(render(FIRST)), render(FIRST | {"has_audit": False}), "a")
+    assert "takes it from consumer audit" in objection(roll_out(cluster, both, "a"), both, "b")

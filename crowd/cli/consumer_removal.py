@@ -173,5 +173,6 @@ class IdleRemoval:
             return "it has not received all messages from before this command; `crowd status` shows its health"
         return (
             "under steady traffic, all members must be connected and have one file, and other consumers must get "
-            "the same messages; after a rename, pause the new consumer meanwhile"
+            "the same messages; after a rename, pause the new consumer meanwhile. Before `crowd format raise`, "
+            "and for a consumer from `crowd consumer apply`, only an empty backlog is safe"
         )

@@ -36,6 +36,13 @@ BATCH_ENTRIES_MAX: Final = 128
 _MESSAGE_ENTRIES_MAX: Final = 16
 """The last entries of one message in `PARTIAL_TRACE_HEADER`, so that it cannot displace the others'."""
 
+TRACE_BYTES_MAX: Final = 8192
+"""How much of a trace's end is read. That holds both headers of any batch, and limits a forged one's work."""
+
+_BATCH_BYTES: Final = 65_536
+_MESSAGE_BYTES_MIN: Final = 128
+"""The different traces of a batch share `_BATCH_BYTES`, but each keeps its last four hops."""
+
 _ENTRY: Final = re.compile(rb"\b[0-9a-f]{8}/(?:[0-9]{1,6}|c[0-9a-f]{8})\b")
 
 
@@ -52,15 +59,16 @@ def trace_entries(
     return consumers if route is None else [b"%b/%d" % (tag, route), *consumers]
 
 
-def parse_trace(value: bytes) -> list[bytes]:
-    return _ENTRY.findall(value)
+def parse_trace(value: bytes, bytes_max: int = TRACE_BYTES_MAX) -> list[bytes]:
+    return _ENTRY.findall(value, max(0, len(value) - bytes_max))
 
 
 def batch_trace_lines(items: Sequence[tuple[Message, bytes]]) -> list[bytes]:
     """Return a batch's header lines, given each message with its `delivery_trace`."""
-    own = dict.fromkeys(parse_trace(b",".join({trace: None for _, trace in items})))
+    own = dict.fromkeys(_ENTRY.findall(b",".join({trace: None for _, trace in items})))
     values = Counter([_earlier_trace(message) for message, _ in items])
-    earlier = [(parse_trace(value), count) for value, count in values.items()]
+    bytes_max = max(_MESSAGE_BYTES_MIN, min(TRACE_BYTES_MAX, _BATCH_BYTES // len(values)))
+    earlier = [(parse_trace(value, bytes_max), count) for value, count in values.items()]
     shared = reduce(and_, [Counter(entries) for entries, _ in earlier])  # a count is the rounds
     partial = Counter[bytes]()
     for entries, count in earlier:
@@ -80,4 +88,4 @@ def _earlier_trace(message: Message) -> bytes:
     for name, value in message.headers:
         if len(name) == length and name.lower() == TRACE_NAME:  # the length spares most a copy
             found += b"," + value
-    return found
+    return found[-TRACE_BYTES_MAX:]

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.options import ALLOW_LOOPS
 from crowd.http.server.problems import LOOP, problem_reply
-from crowd.model.route_trace import trace_entries
+from crowd.model.route_trace import parse_trace, trace_entries
 
 if TYPE_CHECKING:
     from crowd.config.configuration import Configuration
@@ -48,11 +48,11 @@ class LoopGuard(NamedTuple):
     ) -> Reply | None:
         # A restored cluster has a new tag, but the keys, routes and consumers of its predecessors.
         tags = ids.tag, *ids.last_position_by_predecessor
-        own = _own_entries(tags, route, self.consumers)
-        if own.isdisjoint(fields.trace):
+        own, trace = _own_entries(tags, route, self.consumers), parse_trace(fields.trace)
+        if own.isdisjoint(trace):
             rounds = 0
         elif self.allows_loops:
-            rounds = max(Counter(filter(own.__contains__, fields.trace)).values())
+            rounds = max(Counter(filter(own.__contains__, trace)).values())
         else:
             return _RETURNED
         return _ENDLESS if rounds >= LOOP_ROUNDS_MAX or fields.crowd_hops >= LOOP_HOPS_MAX else None

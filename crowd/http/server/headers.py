@@ -22,7 +22,7 @@ from crowd.model.header_classes import (
     is_reserved,
     overrides_method,
 )
-from crowd.model.route_trace import PARTIAL_TRACE_HEADER, TRACE_NAME, parse_trace
+from crowd.model.route_trace import PARTIAL_TRACE_HEADER, TRACE_NAME
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -185,7 +185,7 @@ class ParsedRequestHeaders(msgspec.Struct, gc=False):
     - `method_overrides`: the values of X-HTTP-Method-Override and its synonyms.
     - `script_name`: SCRIPT_NAME, which Gunicorn cuts from the path. Differing values are joined.
     - `crowd_hops`: how often crowd has already delivered or proxied the request, according to Via.
-    - `trace`: the entries of X-Crowd-Trace and Crowd-Batch-Trace. `message_id`: Crowd-Message-Id.
+    - `trace`: the joined values of X-Crowd-Trace and Crowd-Batch-Trace. `message_id`: Crowd-Message-Id.
     - `has_through`: there is a Crowd-Through header, which is not among those `forwarded`.
     - `unusual`: there is a hop-by-hop header, a second host or an `error`, which the parser checks.
       A plain ``Connection: keep-alive`` does not count, and is not recorded in `connection`.
@@ -213,7 +213,7 @@ class ParsedRequestHeaders(msgspec.Struct, gc=False):
     error: str = ""
     method_overrides: tuple[bytes, ...] = ()
     script_name: bytes = b""
-    trace: tuple[bytes, ...] = ()
+    trace: bytes = b""
     message_id: bytes = b""
 
 
@@ -267,7 +267,7 @@ def _classify_uncommon_header(  # noqa: PLR0912  one branch for each kind
         fields.message_id = value.strip()
         return
     if kind is HeaderKind.PARTIAL_TRACE:
-        fields.trace += tuple(parse_trace(value))
+        fields.trace += b"," + value
         return
     if kind is HeaderKind.IDEMPOTENCY:
         fields.idempotency = (*fields.idempotency, value)
@@ -297,7 +297,7 @@ def _classify_uncommon_header(  # noqa: PLR0912  one branch for each kind
     elif kind is HeaderKind.VIA:
         fields.crowd_hops += len(_OWN_VIA.findall(value))
     elif kind is HeaderKind.TRACE:
-        fields.trace += tuple(parse_trace(value))
+        fields.trace += b"," + value
     elif kind is HeaderKind.METHOD_OVERRIDE:
         fields.method_overrides += (value,)
     elif kind is HeaderKind.CONDITION:

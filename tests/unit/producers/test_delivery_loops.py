@@ -6,7 +6,13 @@ import pytest
 
 from crowd.cli import main
 from crowd.model.message import Message, MessageIdCodec, PredecessorCluster
-from crowd.model.route_trace import BATCH_ENTRIES_MAX, batch_trace_lines, delivery_trace
+from crowd.model.route_trace import (
+    BATCH_ENTRIES_MAX,
+    TRACE_BYTES_MAX,
+    batch_trace_lines,
+    delivery_trace,
+    parse_trace,
+)
 from tests.unit.node.test_kept_keys import check
 from tests.unit.producers.access_control import Node
 from tests.unit.producers.conftest import Producer
@@ -96,6 +102,13 @@ def test_forged_entries_neither_enlarge_a_batch_nor_displace_others(floods, loop
     _, partial = batch_trace_lines([(each, b"0123abcd/1") for each in messages])
     assert b"0123abcd/7" in partial
     assert partial.count(b"/") <= BATCH_ENTRIES_MAX
+
+
+def test_only_the_end_of_a_trace_is_read():
+    padding = b" " * TRACE_BYTES_MAX
+    assert parse_trace(b"99999999/1" + padding + b"99999999/2") == [b"99999999/2"]
+    many = [traced(b"99999999/1" + b" " * 200 + b"99999999/%d" % (x + 2)) for x in range(1000)]
+    assert batch_trace_lines([(x, b"0123abcd/1") for x in many])[0] == b"X-Crowd-Trace: 0123abcd/1"
 
 
 def test_long_trace_keeps_its_last_entries():

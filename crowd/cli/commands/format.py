@@ -30,44 +30,28 @@ def add_arguments(command: CommandParser) -> None:
 
 def upgrade_log_format(options: argparse.Namespace) -> ExitStatus:
     poller = ClusterChangePoller(options.wait, options.json)
-    endpoints = endpoints_from_options(options)
-    if version := _format_if_newest(select_leader_or_freshest_node(endpoints)):
-        text = f"log format is already {version}, the newest that the nodes support"
-    else:
-        if not options.yes:
-            poller.print_progress(
-                "after the log format is upgraded, no node can be downgraded to the previous version"
-            )
-            require_confirmation("Upgrade the log format? Type yes: ")
-        # The leader can change during the prompt.
-        version = _upgrade(select_leader_or_freshest_node(endpoints), poller)
-        text = f"log format is now {version}; a downgrade is no longer possible"
-    poller.print_result(text, "raise", format=version)
+    if not options.yes:
+        poller.print_progress(
+            "after the log format is upgraded, no node can be downgraded to the previous version"
+        )
+        require_confirmation("Upgrade the log format? Type yes: ")
+    endpoint = select_leader_or_freshest_node(endpoints_from_options(options))
+    _require_newest_member(endpoint)
+    version = endpoint.request("POST", "/api/format", token=endpoint.read_token())["format"]
+    poller.wait_until(
+        endpoint,
+        lambda: endpoint.request("GET", "/api/status")["format"]["log"] >= version,
+        "the cluster has a leader and all members are connected",
+    )
+    poller.print_result(
+        f"log format is now {version}; a downgrade is no longer possible", "raise", format=version
+    )
     if version < FORMAT:
         print_error(
             f"WARNING: the nodes run an older version than this command, which supports log format {FORMAT}; "
             "repeat it after you upgrade them"
         )
     return 0
-
-
-def _format_if_newest(endpoint: AdminEndpoint) -> int | None:
-    """Return the log's format if no connected member supports a newer one; None also if that is unknown."""
-    formats = endpoint.request("GET", "/api/status").get("format", {})
-    newest: int | None = max(filter(None, formats.get("members", {}).values()), default=None)
-    return newest if newest == formats.get("log") else None
-
-
-def _upgrade(endpoint: AdminEndpoint, poller: ClusterChangePoller) -> int:
-    """Return the new format, once the log has it."""
-    _require_newest_member(endpoint)
-    version: int = endpoint.request("POST", "/api/format", token=endpoint.read_token())["format"]
-    poller.wait_until(
-        endpoint,
-        lambda: endpoint.request("GET", "/api/status")["format"]["log"] >= version,
-        "the cluster has a leader and all members are connected",
-    )
-    return version
 
 
 def _require_newest_member(endpoint: AdminEndpoint) -> None:

@@ -99,7 +99,12 @@ def test_filter_survives_a_failover_and_can_be_corrected(tmp_path, capsys):
             headers, body = received[charge[2]]
             assert body == preview["body"]
             differing = {name for name, _ in headers.items() ^ dict(preview["headers"]).items()}
-            assert differing == {"Crowd-Message-Id", "Crowd-Position", "Crowd-Replay"}
+            assert differing == {
+                "Crowd-Message-Id",
+                "Crowd-Position",
+                "Crowd-Replay",
+                "X-Crowd-Trace",
+            }
             eventually("the record", lambda: "a replay has delivered" in crowd("why", charge[2]))
         finally:
             nodes.close()

@@ -10,7 +10,8 @@ messages of every member. A definition is *missed* if the node's previous file l
 - If the edit drops a table, its most similar new one is checked as an edit of it (`undone_keys`).
   At another address, only a change that sends more messages or fields counts.
 - A new table may not be an earlier version of a missed definition.
-- No table may gain the messages of a missed definition at its address, and send more of them.
+- No table may gain the messages of a missed definition at its address, and send more of them, unless it
+  has had that definition itself.
 
 A new disk, or a rename in two edits, shows no dropped table, and so has only the last two.
 """
@@ -95,8 +96,14 @@ def find_outdated_renames(
             found = found or _earlier_version(new, missed, baseline, ledger)
         else:
             predecessors, found = [in_force[new.table.name]], None
-        if found := found or _wider_duplicate(new, predecessors, missed, baseline):
+        others = (x for x in missed if not _has_succeeded(new, x, ledger))
+        if found := found or _wider_duplicate(new, predecessors, others, baseline):
             yield found
+
+
+def _has_succeeded(new: _NewName, old: _OldName, ledger: Ledger) -> bool:
+    """Return whether the edited table once equaled that definition, as after a rename that a member missed."""
+    return not new.is_added and bool(ledger.revisions.names_that_had(old.current, [new.table.name]))
 
 
 def _old_names(config: Configuration, ledger: Ledger, baseline: FileDigests) -> Iterator[_OldName]:

@@ -57,3 +57,17 @@ def test_one_member_does_not_excuse_the_others():
     both = render(FIRST | {"keys": [1, 2], "has_audit": False})
     cluster = roll_out(start(render(FIRST)), render(FIRST | {"has_audit": False}), "a")
     assert "takes it from consumer audit" in objection(roll_out(cluster, both, "a"), both, "b")
+
+
+def test_renamed_consumer_can_be_edited_while_a_member_has_its_old_name():
+    def file(name, *shops):
+        table = f'name = "{name}"\nurl = "http://crm"\nfilter = {{ "json:/shop" = {[*shops]} }}'
+        return f'[[route]]\npath = "/o"\n[[consumer]]\n{table}\n# end\n'
+
+    cluster = start(file("crm", "a"))
+    cluster.crash("c")
+    for text in (file("sales", "a"), file("sales", "a", "b"), file("sales", "a", "b", "c")):
+        assert not objection(cluster.sync(), text)
+        roll_out(cluster, text, "ab")
+    cluster.files["c"] = text
+    assert not refused(cluster.start("c").run(5), "c")

@@ -649,7 +649,7 @@ class Node(Service):
                 self._tls,
                 traffic=self._traffic,
             )
-        return WorkerSupervisor(
+        supervisor = WorkerSupervisor(
             self._reactor,
             configuration,
             endpoints,
@@ -661,6 +661,9 @@ class Node(Service):
             node_id=name,
             tls=self._tls,
         )
+        # A new consumer may deliver at once, and a worker must know it to refuse a loop.
+        engine.applier.define_hooks.append(lambda _: supervisor.push_state_to_workers())
+        return supervisor
 
     def _server_endpoint(self, description: str) -> Any:
         make: Any = endpoints.serverFromString  # untyped in Twisted

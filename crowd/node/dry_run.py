@@ -156,6 +156,7 @@ class _MemoryLog:
     log_format_version = FORMAT
     awaits_first_check = False
     closed_paths = frozenset[str]()
+    subscriptions = ()
 
     def __init__(self) -> None:
         self.messages: list[AcceptedMessage] = []

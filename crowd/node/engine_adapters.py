@@ -48,6 +48,11 @@ class LocalMessageLog:
     def closed_paths(self) -> frozenset[str]:
         return self._closed_paths()
 
+    @property
+    def subscriptions(self) -> list[tuple[str, tuple[str, ...]]]:
+        settings = (each.settings for each in self._ledger.non_replay_consumers())
+        return [(each.name, each.routes) for each in settings]
+
     def find_status(
         self, position: Position
     ) -> Deferred[message_status.MessageStatus | NotFoundReason]:

@@ -83,7 +83,7 @@ from crowd.producers.route_admission import AdmissionChecksByRoute
 from crowd.producers.route_table import OPTIONS_SUFFIX, READS_SUFFIX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Mapping, Sequence
+    from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 
     from twisted.internet.defer import Deferred
     from twisted.python.failure import Failure
@@ -164,6 +164,10 @@ class MessageLog(Protocol):
     def closed_paths(self) -> frozenset[str]:
         """The routes on which the node's file admits what the cluster has revoked."""
 
+    @property
+    def subscriptions(self) -> Iterable[tuple[str, Sequence[str]]]:
+        """Each consumer in force, with its ``routes``."""
+
     def route_id(self, path: str) -> RouteId | None:
         """Return the id of the route at `path`; None until the cluster has committed that route."""
 
@@ -213,14 +217,15 @@ class ProducerAPI:
         node_hosts: Container[bytes] = (),
         selection_marks: Mapping[str, bytes] | None = None,
         doubtful_routes: Container[str] = (),
-        loop_guards: Mapping[str, LoopGuard] | None = None,
+        looping_routes: Container[str] = (),
     ) -> None:
         """Register the handlers of `routes`. Raises ValueError for an invalid upstream.
 
         Without `upstreams`, reads are rejected. Without `response_relay`, producers cannot wait for
         a consumer's response. `replies` and `handshakes` are by route path. `compared_routes` is the
         result of `routes_that_compare_users`. For `node_hosts`, see `hash_user`.
-        `doubtful_routes` is the result of `doubtful_proxied_routes`.
+        `doubtful_routes` is the result of `doubtful_proxied_routes`, and `looping_routes` of
+        `routes_that_allow_loops`.
         """
         self.app = Klein()
         self._message_log, self._doubtful_routes = message_log, doubtful_routes
@@ -238,7 +243,7 @@ class ProducerAPI:
                 header_filter, (replies or {}).get(route.path, DEFAULT_REPLIES), response_relay,
                 compares_users=route.path in compared_routes, node_hosts=node_hosts,
                 selection_mark=(selection_marks or {}).get(route.path, b""),
-                loop_guard=(loop_guards or {}).get(route.path, LoopGuard()),
+                loop_guard=LoopGuard(route.path, route.path in looping_routes),
             )  # fmt: skip
             proxy = None
             if upstreams is not None and route.reads == "proxy":
@@ -406,7 +411,7 @@ class _IngestRequestHandler:
         fields, admission = request.fields, self.admission
         refusal = None if is_origin_form(request.uri) else NO_PATH_REPLY
         if refusal is None and (fields.crowd_hops or fields.trace):
-            refusal = self.loop_guard.rejection(fields, self.message_log.message_id_codec, route)
+            refusal = self.loop_guard.rejection(fields, self.message_log, route)
         if refusal is not None:
             cors = () if admission is None else admission.cors_headers(fields.forwarded)
             request.reply(refusal, cors)

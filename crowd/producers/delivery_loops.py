@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from crowd.config.configuration import Configuration
     from crowd.http.server.headers import ParsedRequestHeaders
     from crowd.http.server.response import Reply
-    from crowd.model.message import MessageIdCodec, RouteId
+    from crowd.model.message import RouteId
+    from crowd.producers.api import MessageLog
 
 LOOP_HOPS_MAX: Final = 4
 """A request whose ``Via`` names crowd this many times is a loop. Fewer hops may be a chain of clusters."""
@@ -38,42 +39,35 @@ _ENDLESS: Final = problem_reply(LOOP, "A consumer's url points back to crowd; ch
 
 
 class LoopGuard(NamedTuple):
-    """The rule of one route. `consumers` are those that subscribe to it in the node's file."""
+    """The rule of the route at `path`."""
 
-    consumers: tuple[str, ...] = ()
-    allows_loops: bool = False
+    path: str
+    allows_loops: bool
 
     def rejection(
-        self, fields: ParsedRequestHeaders, ids: MessageIdCodec, route: RouteId
+        self, fields: ParsedRequestHeaders, log: MessageLog, route: RouteId
     ) -> Reply | None:
-        # A restored cluster has a new tag, but the keys, routes and consumers of its predecessors.
-        tags = ids.tag, *ids.last_position_by_predecessor
-        own, trace = _own_entries(tags, route, self.consumers), parse_trace(fields.trace)
-        if own.isdisjoint(trace):
-            rounds = 0
-        elif self.allows_loops:
-            rounds = max(Counter(filter(own.__contains__, trace)).values())
-        else:
+        rounds = self._count_rounds(fields.trace, log, route)
+        if rounds and not self.allows_loops:
             return _RETURNED
         return _ENDLESS if rounds >= LOOP_ROUNDS_MAX or fields.crowd_hops >= LOOP_HOPS_MAX else None
 
+    def _count_rounds(self, trace: bytes, log: MessageLog, route: RouteId) -> int:
+        # A restored cluster has a new tag, but the keys, routes and consumers of its predecessors.
+        ids = log.message_id_codec
+        known = ids.tag, *ids.last_position_by_predecessor
+        if not (tags := tuple(each for each in known if each.encode() in trace)):
+            return 0
+        consumers = (x for x, paths in log.subscriptions if not paths or self.path in paths)
+        own = _own_entries(tags, route, tuple(consumers))
+        return max(Counter(filter(own.__contains__, parse_trace(trace))).values(), default=0)
 
-@lru_cache(maxsize=256)  # Holds the routes that receive deliveries.
+
+@lru_cache(maxsize=256)  # Holds the routes that receive this cluster's deliveries.
 def _own_entries(
     tags: tuple[str, ...], route: RouteId, consumers: tuple[str, ...]
 ) -> frozenset[bytes]:
     return frozenset(each for tag in tags for each in trace_entries(tag, route, consumers))
-
-
-def loop_guards(configuration: Configuration) -> dict[str, LoopGuard]:
-    """Return the rules by route path."""
-    allowed, consumers = routes_that_allow_loops(configuration), configuration.consumers
-    return {
-        path: LoopGuard(
-            tuple(x.name for x in consumers if not x.routes or path in x.routes), path in allowed
-        )
-        for path in (route.path for route in configuration.routes)
-    }
 
 
 def routes_that_allow_loops(configuration: Configuration) -> set[str]:

@@ -34,7 +34,7 @@ from crowd.producers.admission.guards import allowed_script_names
 from crowd.producers.admission.rate_limit import ProducerRateLimiter
 from crowd.producers.admission.signatures import secret_parser_for_scheme
 from crowd.producers.api import ProducerAPI
-from crowd.producers.delivery_loops import loop_guards
+from crowd.producers.delivery_loops import routes_that_allow_loops
 from crowd.producers.handshakes import challenge_responders_by_route
 from crowd.producers.idempotency import node_hosts, routes_that_compare_users
 from crowd.producers.jwks.cache import SigningKeyRegistry
@@ -276,7 +276,7 @@ class RouterBuilder:
                 message_log, routes, wall_us, self._upstreams, admissions, relay, status_api,
                 replies, handshakes, routes_that_compare_users(configuration),
                 node_hosts(configuration), selection_marks(configuration),
-                doubtful_proxied_routes(configuration), loop_guards(configuration),
+                doubtful_proxied_routes(configuration), routes_that_allow_loops(configuration),
             )  # fmt: skip
             for route, policy in _pass_through_routes_and_policies(configuration):
                 proxy = PassThroughRoute(

@@ -141,6 +141,7 @@ class ProposalClient:
         self.log_format_version = 0
         self.awaits_first_check = True
         self.closed_paths = frozenset[str]()
+        self.subscriptions: tuple[tuple[str, tuple[str, ...]], ...] = ()
         self.refused_count = 0
         """Number of requests rejected locally, without contacting the main process."""
         self._exit_error: DrainingError | None = None
@@ -246,6 +247,7 @@ class ProposalClient:
         self.log_format_version = state.log_format
         self.awaits_first_check = state.awaits_first_check
         self.closed_paths = frozenset(state.closed_paths)
+        self.subscriptions = state.subscriptions
         self._routes = {path: route for path, route, _ in state.routes}
         self._refusal, self._refusals = refusal, refusals
 

@@ -148,7 +148,7 @@ class WorkerSupervisor(Service):
         self._ports: list[Any] = []
         self._may_accept: Deferred[None] = succeed(None)
         self._all_exited: Deferred[None] = Deferred()
-        self._push_timer = LoopingCall(self._push_state_to_workers)
+        self._push_timer = LoopingCall(self.push_state_to_workers)
         self._liveness_timer = LoopingCall(self._kill_unresponsive_workers)
         for loop in (self._push_timer, self._liveness_timer):
             loop.clock = clock  # type: ignore[assignment]  # of the interface's type
@@ -214,7 +214,7 @@ class WorkerSupervisor(Service):
             self._configuration = configuration
             for slot in self._slots:
                 slot.worker.send_frame(frame)
-            self._push_state_to_workers()
+            self.push_state_to_workers()
 
         return apply
 
@@ -346,7 +346,7 @@ class WorkerSupervisor(Service):
 
     # --- Periodic tasks ---
 
-    def _push_state_to_workers(self) -> None:
+    def push_state_to_workers(self) -> None:
         if not self._may_accept.called:
             return
         state = self._build_state(self._configuration)
@@ -389,6 +389,7 @@ def build_route_table_update(
         log_format=ledger.format,
         awaits_first_check=log.awaits_first_check,
         closed_paths=tuple(sorted(log.closed_paths)),
+        subscriptions=tuple((name, tuple(paths)) for name, paths in log.subscriptions),
         routes=tuple(routes),
         refusal=None if refusal is None else error_to_wire(refusal),
         refusals=tuple((route, error_to_wire(error)) for route, error in proposer.refusals.items()),

@@ -218,6 +218,7 @@ class RouteTableUpdate(CborStruct, frozen=True, tag=17):
     log_format: Amount = 0
     awaits_first_check: bool = False
     closed_paths: tuple[str, ...] = ()
+    subscriptions: tuple[tuple[str, tuple[str, ...]], ...] = ()
 
 
 class MessagesStored(CborStruct, frozen=True, tag=18):

@@ -48,7 +48,7 @@ def test_loop_through_a_second_cluster_loses_nothing(tmp_path, back):
         redirect(first, sink, second.nodes["a"].http)
         for number in range(ORDERS):
             assert first.post("a", json.dumps({"id": number}).encode(), "/orders")[0] == 200
-        eventually("a refused loop", lambda: "508" in second.log("a"))
+        eventually("a refused loop", lambda: "508 loop" in first.log("a"))
 
         second.sink(port, "--log", str(log))
         redirect(second, first.nodes["a"].http, sink)
@@ -77,10 +77,27 @@ def test_loop_to_the_own_consumer_leaves_the_message_intact(tmp_path, table):
         redirect(nodes, sink, nodes.nodes["a"].http)
         for number in range(ORDERS):
             assert nodes.post("a", json.dumps({"id": number, "kind": "order"}).encode())[0] == 200
-        eventually("a refused loop", lambda: "508" in nodes.log("a"))
+        eventually("a refused loop", lambda: "508 loop" in nodes.log("a"))
 
         nodes.sink(port, "--log", str(log))
         redirect(nodes, nodes.nodes["a"].http, sink)
         eventually("every original", lambda: delivered_positions(log) == set(range(1, ORDERS + 1)))
+    finally:
+        nodes.close()
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_loop_of_a_consumer_outside_the_file_is_refused(tmp_path, workers):
+    extra = {"route": [{"path": "/leads"}, {"path": "/other"}], "node": {"workers": workers}}
+    nodes = Nodes(tmp_path, size=1, extra=extra)
+    table, where = tmp_path / "api.toml", ["--directory", str(tmp_path / "nodes")]
+    try:
+        table.write_text(
+            f'[[consumer]]\nname = "api"\nurl = "{nodes.nodes["a"].http}"\npath = "/other"\n'
+            'filter = { "json:/kind" = "order" }\ntransform = { id = "json:/id" }\n'
+        )
+        assert main(["consumer", "apply", str(table), *where]) == 0
+        assert nodes.post("a", b'{"id": 1, "kind": "order"}')[0] == 200
+        eventually("a refused loop", lambda: "508 loop" in nodes.log("a"))
     finally:
         nodes.close()

@@ -894,12 +894,17 @@ DEFINITIONS = (
         test="tests/unit/node/test_catching_up.py::test_member_serves_the_file_in_force_after_missed_edits",
     ),
     Mutation(
+        "revision: a successor counts as a duplicate", "a renamed consumer can be edited while a member is down",
+        "crowd/node/outdated_renames.py", "if not _has_succeeded(new, x, ledger))", "if True)",
+        test="tests/unit/node/test_catching_up.py::test_renamed_consumer_can_be_edited_while_a_member_has_its_old_name",
+    ),
+    Mutation(
         "loop: a trace keeps the first route", "a delivery names its own message's route",
         "crowd/delivery/route_tracer.py", "if position not in self._span:", "if not self._span:",
     ),
     Mutation(
         "loop: the trace is ignored", "a delivery that returns to its route does not count",
-        "crowd/producers/delivery_loops.py", "elif self.allows_loops:", "elif True:",
+        "crowd/producers/delivery_loops.py", "if rounds and not self.allows_loops:", "if False:",
         test="tests/unit/producers/test_delivery_loops.py::test_request_that_returns_to_its_route_is_refused",
     ),
     Mutation(
@@ -914,7 +919,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "loop: a consumer feeds itself", "a delivery to another route of its consumer does not count",
-        "crowd/producers/delivery_loops.py", "_own_entries(tags, route, self.consumers)", "_own_entries(tags, route, ())",
+        "crowd/producers/delivery_loops.py", "_own_entries(tags, route, tuple(consumers))", "_own_entries(tags, route, ())",
         test="tests/unit/producers/test_delivery_loops.py::test_delivery_to_another_route_of_its_consumer_is_refused",
     ),
     Mutation(

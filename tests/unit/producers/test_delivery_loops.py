@@ -118,11 +118,11 @@ def test_long_trace_keeps_its_last_entries():
     assert line.count(b"/") == BATCH_ENTRIES_MAX + 1
 
 
-@pytest.mark.parametrize(("routes", "is_stored"), [("", False), ('routes = ["/other"]', True)])
-def test_delivery_to_another_route_of_its_consumer_is_refused(tmp_path, post, routes, is_stored):
-    more = f'[[route]]\npath = "/other"\n[[consumer]]\nname = "api"\nurl = "http://api"\n{routes}\n'
-    node = Node(tmp_path, more)
+@pytest.mark.parametrize(
+    ("routes", "is_stored"), [((), False), (("/leads", "/other"), False), (("/other",), True)]
+)
+def test_delivery_to_another_route_of_its_consumer_is_refused(server, post, routes, is_stored):
+    server.message_log.subscriptions = [("api", routes), ("audit", ())]
     trace = b"X-Crowd-Trace: " + delivery_trace("0123abcd", 9, "api")
-    Producer(node.server.buildProtocol(None)).send(post(b"/leads", b"x", trace))
-    node.reactor.advance(0)
-    assert len(node.log.messages) == is_stored
+    server.connect().send(post(b"/leads", b"x", trace))
+    assert len(server.message_log.messages) == is_stored

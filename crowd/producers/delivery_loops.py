@@ -11,18 +11,19 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from crowd.config.options import ALLOW_LOOPS
 from crowd.http.server.problems import LOOP, problem_reply
 from crowd.model.route_trace import parse_trace, trace_entries
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
     from crowd.config.configuration import Configuration
     from crowd.http.server.headers import ParsedRequestHeaders
     from crowd.http.server.response import Reply
-    from crowd.model.message import RouteId
-    from crowd.producers.api import MessageLog
+    from crowd.model.message import MessageIdCodec, RouteId
 
 LOOP_HOPS_MAX: Final = 4
 """A request whose ``Via`` names crowd this many times is a loop. Fewer hops may be a chain of clusters."""
@@ -38,6 +39,16 @@ _RETURNED: Final = problem_reply(
 _ENDLESS: Final = problem_reply(LOOP, "A consumer's url points back to crowd; change that url")
 
 
+class ClusterFacts(Protocol):
+    """The part of `crowd.producers.api.MessageLog` that identifies this cluster's deliveries."""
+
+    @property
+    def message_id_codec(self) -> MessageIdCodec: ...
+
+    @property
+    def subscriptions(self) -> Iterable[tuple[str, Sequence[str]]]: ...
+
+
 class LoopGuard(NamedTuple):
     """The rule of the route at `path`."""
 
@@ -45,14 +56,14 @@ class LoopGuard(NamedTuple):
     allows_loops: bool
 
     def rejection(
-        self, fields: ParsedRequestHeaders, log: MessageLog, route: RouteId
+        self, fields: ParsedRequestHeaders, log: ClusterFacts, route: RouteId
     ) -> Reply | None:
         rounds = self._count_rounds(fields.trace, log, route)
         if rounds and not self.allows_loops:
             return _RETURNED
         return _ENDLESS if rounds >= LOOP_ROUNDS_MAX or fields.crowd_hops >= LOOP_HOPS_MAX else None
 
-    def _count_rounds(self, trace: bytes, log: MessageLog, route: RouteId) -> int:
+    def _count_rounds(self, trace: bytes, log: ClusterFacts, route: RouteId) -> int:
         # A restored cluster has a new tag, but the keys, routes and consumers of its predecessors.
         ids = log.message_id_codec
         known = ids.tag, *ids.last_position_by_predecessor

@@ -96,12 +96,12 @@ def find_outdated_renames(
             found = found or _earlier_version(new, missed, baseline, ledger)
         else:
             predecessors, found = [in_force[new.table.name]], None
-        others = (x for x in missed if not _has_succeeded(new, x, ledger))
+        others = (x for x in missed if not _is_successor(new, x, ledger))
         if found := found or _wider_duplicate(new, predecessors, others, baseline):
             yield found
 
 
-def _has_succeeded(new: _NewName, old: _OldName, ledger: Ledger) -> bool:
+def _is_successor(new: _NewName, old: _OldName, ledger: Ledger) -> bool:
     """Return whether the edited table once equaled that definition, as after a rename that a member missed."""
     return not new.is_added and bool(ledger.revisions.names_that_had(old.current, [new.table.name]))
 

@@ -212,13 +212,13 @@ def test_spam_trap_drops_only_the_form_that_fills_it_in(tmp_path):
 
 
 def test_delivered_request_matches_documented_example(consumers):
-    """Compares line by line, ignoring ports, curl's version, the message id and the trace."""
+    """Compares line by line, ignoring ports, curl's version, the message id and the cluster's tag."""
     request = consumers.api.got[0]
     lines = [request.line, *(f"{name}: {value}" for name, value in request.headers.items())]
     text = "\n".join([*lines, "", request.body.decode(), ""])
     text = replace_ports(text, {consumers.api.server_port: 8080, consumers.node.port: 2104})
     (expected,) = examples("http")
-    changing = re.compile(r"(curl/|Crowd-Message-Id: |Crowd-Accepted-At: |X-Crowd-Trace: ).+")
+    changing = re.compile(r"(curl/|Crowd-Message-Id: |Crowd-Accepted-At: )\S+|\b[0-9a-f]{8}(?=/)")
     assert changing.sub(r"\1", text) == changing.sub(r"\1", expected)
 
 

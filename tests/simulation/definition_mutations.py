@@ -895,7 +895,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a successor counts as a duplicate", "a renamed consumer can be edited while a member is down",
-        "crowd/node/outdated_renames.py", "if not _has_succeeded(new, x, ledger))", "if True)",
+        "crowd/node/outdated_renames.py", "if not _is_successor(new, x, ledger))", "if True)",
         test="tests/unit/node/test_catching_up.py::test_renamed_consumer_can_be_edited_while_a_member_has_its_old_name",
     ),
     Mutation(

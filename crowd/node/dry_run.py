@@ -156,7 +156,7 @@ class _MemoryLog:
     log_format_version = FORMAT
     awaits_first_check = False
     closed_paths = frozenset[str]()
-    subscriptions = ()
+    route_masks = ()
 
     def __init__(self) -> None:
         self.messages: list[AcceptedMessage] = []

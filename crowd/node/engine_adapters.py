@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
     from crowd.model.message import MessageIdCodec, Position
     from crowd.node.config_record import ConfigRecord
+    from crowd.producers.delivery_loops import RouteMasks
     from crowd.replica.engine import RaftEngine
 
 
@@ -28,6 +29,8 @@ class LocalMessageLog:
     ) -> None:
         self._record, self._closed_paths = record, closed_paths
         self._ledger = engine.ledger
+        self._masks: RouteMasks = ()
+        self._masks_token: object = None
         self.accept: Any = engine.proposer.accept_message
         self.accept_bulk_request: Any = engine.proposer.accept_bulk_request
         self.route_id = engine.ledger.route_id
@@ -49,9 +52,12 @@ class LocalMessageLog:
         return self._closed_paths()
 
     @property
-    def subscriptions(self) -> list[tuple[str, tuple[str, ...]]]:
-        settings = (each.settings for each in self._ledger.non_replay_consumers())
-        return [(each.name, each.routes) for each in settings]
+    def route_masks(self) -> RouteMasks:
+        if (token := self._ledger.subscriptions_token) is not self._masks_token:
+            consumers = self._ledger.non_replay_consumers()
+            self._masks = tuple((each.settings.name, each.route_mask) for each in consumers)
+            self._masks_token = token
+        return self._masks
 
     def find_status(
         self, position: Position

@@ -63,7 +63,7 @@ from crowd.producers.bulk_request import (
     first_message_id,
     pack_event_idempotency_keys,
 )
-from crowd.producers.delivery_loops import LoopGuard
+from crowd.producers.delivery_loops import LoopGuard, RouteMasks
 from crowd.producers.forwarded_headers import UntrustedProxyHeaderFilter
 from crowd.producers.idempotency import (
     EventSender,
@@ -83,7 +83,7 @@ from crowd.producers.route_admission import AdmissionChecksByRoute
 from crowd.producers.route_table import OPTIONS_SUFFIX, READS_SUFFIX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Container, Mapping, Sequence
 
     from twisted.internet.defer import Deferred
     from twisted.python.failure import Failure
@@ -165,8 +165,8 @@ class MessageLog(Protocol):
         """The routes on which the node's file admits what the cluster has revoked."""
 
     @property
-    def subscriptions(self) -> Iterable[tuple[str, Sequence[str]]]:
-        """Each consumer in force, with its ``routes``."""
+    def route_masks(self) -> RouteMasks:
+        """The subscriptions in force, including those that only a member's file keeps."""
 
     def route_id(self, path: str) -> RouteId | None:
         """Return the id of the route at `path`; None until the cluster has committed that route."""
@@ -243,7 +243,7 @@ class ProducerAPI:
                 header_filter, (replies or {}).get(route.path, DEFAULT_REPLIES), response_relay,
                 compares_users=route.path in compared_routes, node_hosts=node_hosts,
                 selection_mark=(selection_marks or {}).get(route.path, b""),
-                loop_guard=LoopGuard(route.path, route.path in looping_routes),
+                loop_guard=LoopGuard(allows_loops=route.path in looping_routes),
             )  # fmt: skip
             proxy = None
             if upstreams is not None and route.reads == "proxy":

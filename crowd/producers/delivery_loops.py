@@ -18,8 +18,6 @@ from crowd.http.server.problems import LOOP, problem_reply
 from crowd.model.route_trace import parse_trace, trace_entries
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
     from crowd.config.configuration import Configuration
     from crowd.http.server.headers import ParsedRequestHeaders
     from crowd.http.server.response import Reply
@@ -39,6 +37,10 @@ _RETURNED: Final = problem_reply(
 _ENDLESS: Final = problem_reply(LOOP, "A consumer's url points back to crowd; change that url")
 
 
+type RouteMasks = tuple[tuple[str, int], ...]
+"""Each consumer's name, with one bit for each route that it receives now."""
+
+
 class ClusterFacts(Protocol):
     """The part of `crowd.producers.api.MessageLog` that identifies this cluster's deliveries."""
 
@@ -46,13 +48,12 @@ class ClusterFacts(Protocol):
     def message_id_codec(self) -> MessageIdCodec: ...
 
     @property
-    def subscriptions(self) -> Iterable[tuple[str, Sequence[str]]]: ...
+    def route_masks(self) -> RouteMasks: ...
 
 
 class LoopGuard(NamedTuple):
-    """The rule of the route at `path`."""
+    """The rule of one route."""
 
-    path: str
     allows_loops: bool
 
     def rejection(
@@ -69,15 +70,13 @@ class LoopGuard(NamedTuple):
         known = ids.tag, *ids.last_position_by_predecessor
         if not (tags := tuple(each for each in known if each.encode() in trace)):
             return 0
-        consumers = (x for x, paths in log.subscriptions if not paths or self.path in paths)
-        own = _own_entries(tags, route, tuple(consumers))
+        own = _own_entries(tags, route, log.route_masks)
         return max(Counter(filter(own.__contains__, parse_trace(trace))).values(), default=0)
 
 
 @lru_cache(maxsize=256)  # Holds the routes that receive this cluster's deliveries.
-def _own_entries(
-    tags: tuple[str, ...], route: RouteId, consumers: tuple[str, ...]
-) -> frozenset[bytes]:
+def _own_entries(tags: tuple[str, ...], route: RouteId, masks: RouteMasks) -> frozenset[bytes]:
+    consumers = [name for name, mask in masks if mask >> route & 1]
     return frozenset(each for tag in tags for each in trace_entries(tag, route, consumers))
 
 

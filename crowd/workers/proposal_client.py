@@ -55,6 +55,7 @@ if TYPE_CHECKING:
 
     from crowd.model.clock import Clock, Timer
     from crowd.model.message import RouteId
+    from crowd.producers.delivery_loops import RouteMasks
     from crowd.replica.proposal import AcceptResult
     from crowd.workers.ipc import WorkerIpcConnection
     from crowd.workers.wire import (
@@ -141,7 +142,7 @@ class ProposalClient:
         self.log_format_version = 0
         self.awaits_first_check = True
         self.closed_paths = frozenset[str]()
-        self.subscriptions: tuple[tuple[str, tuple[str, ...]], ...] = ()
+        self.route_masks: RouteMasks = ()
         self.refused_count = 0
         """Number of requests rejected locally, without contacting the main process."""
         self._exit_error: DrainingError | None = None
@@ -247,7 +248,7 @@ class ProposalClient:
         self.log_format_version = state.log_format
         self.awaits_first_check = state.awaits_first_check
         self.closed_paths = frozenset(state.closed_paths)
-        self.subscriptions = state.subscriptions
+        self.route_masks = tuple((name, int(mask, 16)) for name, mask in state.route_masks)
         self._routes = {path: route for path, route, _ in state.routes}
         self._refusal, self._refusals = refusal, refusals
 

@@ -389,7 +389,7 @@ def build_route_table_update(
         log_format=ledger.format,
         awaits_first_check=log.awaits_first_check,
         closed_paths=tuple(sorted(log.closed_paths)),
-        subscriptions=tuple((name, tuple(paths)) for name, paths in log.subscriptions),
+        route_masks=tuple((name, hex(mask)) for name, mask in log.route_masks),
         routes=tuple(routes),
         refusal=None if refusal is None else error_to_wire(refusal),
         refusals=tuple((route, error_to_wire(error)) for route, error in proposer.refusals.items()),

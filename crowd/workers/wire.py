@@ -209,6 +209,7 @@ class RouteTableUpdate(CborStruct, frozen=True, tag=17):
     ``routes`` has each committed route's path and id, and the consumer whose responses are relayed
     to its producers (0 for none). ``refusal`` is the error with which to reject all requests, and
     ``refusals`` has those for single routes; the main process still rechecks every request.
+    ``route_masks`` are hexadecimal, because the codec has no integers beyond 64 bits.
     """
 
     ids: MessageIdCodec
@@ -218,7 +219,7 @@ class RouteTableUpdate(CborStruct, frozen=True, tag=17):
     log_format: Amount = 0
     awaits_first_check: bool = False
     closed_paths: tuple[str, ...] = ()
-    subscriptions: tuple[tuple[str, tuple[str, ...]], ...] = ()
+    route_masks: tuple[tuple[str, str], ...] = ()
 
 
 class MessagesStored(CborStruct, frozen=True, tag=18):

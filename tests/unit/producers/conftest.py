@@ -59,7 +59,7 @@ class FakeMessageLog:
     message_id_codec = MessageIdCodec("0123abcd")
     log_format_version = 1
     closed_paths = frozenset()
-    subscriptions = ()
+    route_masks = ()
 
     def __init__(self) -> None:
         self.routes = {route.path: RouteId(number) for number, route in enumerate(ROUTES, 1)}

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from crowd.cli import main
+from crowd.ledger.consumers import ALL_ROUTES
 from crowd.model.message import Message, MessageIdCodec, PredecessorCluster
 from crowd.model.route_trace import (
     BATCH_ENTRIES_MAX,
@@ -13,7 +16,10 @@ from crowd.model.route_trace import (
     delivery_trace,
     parse_trace,
 )
+from crowd.node.engine_adapters import LocalMessageLog
+from crowd.producers.delivery_loops import LoopGuard
 from tests.unit.node.test_kept_keys import check
+from tests.unit.node.test_revisions import BOTH, UNSUBSCRIBED, roll_out, start
 from tests.unit.producers.access_control import Node
 from tests.unit.producers.conftest import Producer
 
@@ -119,10 +125,21 @@ def test_long_trace_keeps_its_last_entries():
 
 
 @pytest.mark.parametrize(
-    ("routes", "is_stored"), [((), False), (("/leads", "/other"), False), (("/other",), True)]
+    ("mask", "is_stored"), [(ALL_ROUTES, False), (1 << 1 | 1 << 9, False), (1 << 9, True)]
 )
-def test_delivery_to_another_route_of_its_consumer_is_refused(server, post, routes, is_stored):
-    server.message_log.subscriptions = [("api", routes), ("audit", ())]
+def test_delivery_to_another_route_of_its_consumer_is_refused(server, post, mask, is_stored):
+    server.message_log.route_masks = ("api", mask), ("audit", ALL_ROUTES)
     trace = b"X-Crowd-Trace: " + delivery_trace("0123abcd", 9, "api")
     server.connect().send(post(b"/leads", b"x", trace))
     assert len(server.message_log.messages) == is_stored
+
+
+def test_route_that_a_members_file_keeps_is_still_the_consumers():
+    cluster = start(BOTH)
+    log, route = LocalMessageLog(cluster.engines["a"]), cluster.ledger.route_id("/b")
+    trace = delivery_trace(log.message_id_codec.tag, cluster.ledger.route_id("/a"), "shop")
+    fields, guard = SimpleNamespace(trace=trace, crowd_hops=1), LoopGuard(allows_loops=False)
+    for name in "abc":
+        assert guard.rejection(fields, log, route) is not None
+        roll_out(cluster, UNSUBSCRIBED, name)
+    assert guard.rejection(fields, log, route) is None

@@ -124,7 +124,7 @@ def _report_routes_without_consumer(endpoint: AdminEndpoint, taken: set[str]) ->
         return
     for each in consumers:
         if not each.get("replay_of"):
-            taken = taken.difference(settings_of(each).routes or taken)
+            taken = taken.difference(settings_of(each).subscribed_among(taken))
     if taken:
         print_error(
             f"WARNING: no consumer subscribes to {abbreviate_names(sorted(taken))} any more. A node whose file has a consumer "

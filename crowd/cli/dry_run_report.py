@@ -99,7 +99,7 @@ def _describe_message(
             {"name": each.name, "url": url_origin(each.url)}
             | _describe_preview(preview(each), mask, to_text)
             for each in configuration.consumer_settings
-            if not each.routes or route in each.routes
+            if each.subscribes_to(route)
         ],
     }
 

@@ -329,7 +329,7 @@ def _selects_differently(
     current: ConsumerDefinition, table: ConsumerDefinition, ledger: Ledger
 ) -> bool:
     """Ignore a subscription to a route that the file adds too."""
-    before, after = (ledger.routes.keys() & (x.routes or ledger.routes) for x in (current, table))
+    before, after = (x.subscribed_among(ledger.routes) for x in (current, table))
     return before != after or changes_filter(current, table)
 
 

@@ -88,7 +88,7 @@ def warn_if_batches_drop_users(
     """Warn of HTTP consumers that get only the bodies of a route's messages, without their users."""
     paths = [route.path for route in routes if options.USES_JWT.value_or_default(route)]
     for consumer in consumers if paths else ():
-        path = next((each for each in paths if each in (consumer.routes or paths)), None)
+        path = next(filter(consumer.subscribes_to, paths), None)
         sends_bodies = (
             consumer.is_http
             and consumer.batch is not None

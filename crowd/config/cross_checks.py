@@ -99,7 +99,7 @@ def warn_if_consumer_serves_redirect_page(
             found = contending_routes(proxies, unquote(urlsplit(page).path))
             servers = {x for each in found for x in decode_upstream(proxies[each]).origins}
         for consumer in consumers:
-            is_subscribed = not consumer.routes or policy.path in consumer.routes
+            is_subscribed = consumer.subscribes_to(policy.path)
             if is_subscribed and servers and servers <= set(consumer.origins):
                 report.warnings.append(
                     f"route[{policy.path}].redirect is a page of consumer {format_for_error(consumer.name)}. "
@@ -148,7 +148,7 @@ def check_routes_that_relay_responses(
     """
     upstreams = {route.path: route.upstream for route in routes}
     for path in (policy.path for policy in policies if policy.answer == "upstream"):
-        candidates = [each for each in consumers if not each.routes or path in each.routes]
+        candidates = [each for each in consumers if each.subscribes_to(path)]
         upstream = [each.name for each in candidates if each.url == upstreams[path]]
         key, route = f"route[{path}].response_from", format_for_error(path)
         if not candidates:

@@ -124,7 +124,7 @@ def read_consumer(table: TableReader, route_paths: frozenset[str] | None) -> Con
         )
     if route_paths is not None and not route_paths.issuperset(consumer.routes):
         table.add_problem("routes", "paths of existing routes: " + ", ".join(sorted(route_paths)))
-    _check_consumer_selectors(table, consumer, consumer.routes or route_paths)
+    _check_consumer_selectors(table, consumer, consumer.subscribed_paths(route_paths))
     _check_retry_delays(table, consumer)
     _check_status_rules(table.subtable("on_status"), consumer)
     token_url = consumer.auth.oauth2.token_url or ""
@@ -172,7 +172,7 @@ def warn_if_batching_loses_query_string(
     if has_template or consumer.format != "request" or consumer.batch.format == "cloudevents":
         return
     for path in routes_storing_gets:
-        if not consumer.routes or path in consumer.routes:
+        if consumer.subscribes_to(path):
             table.report.warnings.append(
                 f"{table.qualified_key('batch')}: the GET requests of {path} arrive as empty "
                 'bodies, without their query; set batch.format = "cloudevents", or transform = { x = "query:x" }'

@@ -118,7 +118,7 @@ def field_readers(
 ) -> dict[str, FieldReader]:
     """Return the options that read the messages of a route, by their description."""
     readers = {"the route's `idempotency`": FieldReader.of([route_selectors(route)])}
-    for each in (x for x in consumers if route.path in (x.routes or [route.path])):
+    for each in (x for x in consumers if x.subscribes_to(route.path)):
         uses = list(consumer_selectors(each))
         own = {
             key: FieldReader.of([x] for use, x in uses if use == key)

@@ -43,7 +43,7 @@ def selection_marks(config: Configuration) -> dict[str, bytes]:
         (
             not (x.message_filter or isinstance(x.transform, dict)),
             n,
-            {*x.routes},
+            x,
             _digest(config.consumers[n]),
         )
         for n, x in enumerate(config.consumer_settings)
@@ -52,8 +52,8 @@ def selection_marks(config: Configuration) -> dict[str, bytes]:
     def mark(path: str) -> bytes:
         digests = (
             digest
-            for is_plain, _, routes, digest in tables
-            if (not routes or path in routes) and (path in checked or not is_plain)
+            for is_plain, _, table, digest in tables
+            if table.subscribes_to(path) and (path in checked or not is_plain)
         )
         return b"".join(islice(digests, MARKED_CONSUMERS_MAX))
 

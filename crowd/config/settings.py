@@ -16,6 +16,7 @@ from crowd.model.definition import EgressRules, url_origin
 from crowd.model.header_classes import is_event_attribute
 from crowd.model.message_filter import MessageFilter
 from crowd.model.redirect_location import NO_LOCATION
+from crowd.model.subscriber import Subscriber
 from crowd.model.url_scheme import is_http_url
 
 if TYPE_CHECKING:
@@ -203,7 +204,7 @@ class ServiceSettings(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(map(url_origin, self.urls))
 
 
-class ConsumerSettings(ServiceSettings, frozen=True, kw_only=True):
+class ConsumerSettings(ServiceSettings, Subscriber, frozen=True, kw_only=True):
     """A consumer: which messages it receives, where, and how.
 
     ``key_format`` is None where it does not apply, and only a replay has no backlog limits.

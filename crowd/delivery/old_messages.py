@@ -199,7 +199,7 @@ class _RoutesAtDestination:
         }
         unstored = dict(ledger.unstored_routes.added_through(change.log_index))
         self._methods = stored | unstored
-        self.lacking = self._methods.keys() - {*(consumer.settings.routes or stored)}
+        self.lacking = self._methods.keys() - {*consumer.settings.subscribed_paths(stored)}
         self.rollout_end = _rollout_end(ledger, consumer) if self.lacking else 0
         self._bits = {x: 1 << ledger.routes[x].id for x in stored}
         self._files = [(x.stored, x.by_consumer.get(consumer.settings.name, 0)) for x in files]

@@ -174,7 +174,7 @@ def _do_checks_differ(state: RoutesAndConsumers, new: ConsumerDefinition) -> boo
         (use.path, use.layout, has_producers(use.layout) and credentials[node])
         for use in state.route_layouts.uses
         for node in use.members
-        if node in members and use.path in (new.routes or [use.path])
+        if node in members and new.subscribes_to(use.path)
     }
     by_path = {path: rest for path, *rest in checks}
     if len(checks) > len(by_path):

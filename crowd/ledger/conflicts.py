@@ -41,10 +41,10 @@ def undelivered_paths(
     table: ConsumerDefinition, in_force: ConsumerDefinition | None, paths: set[str]
 ) -> set[str]:
     """Return those of `paths` on which `table` promises more than `in_force` delivers."""
-    promised = paths.intersection(table.routes or paths)
+    promised = table.subscribed_among(paths)
     if in_force is None or drops_promised_messages(table, in_force):
         return promised
-    return promised.difference(in_force.routes or paths)
+    return promised - in_force.subscribed_among(paths)
 
 
 class ConflictTable:

@@ -100,7 +100,7 @@ def routes_taken_by(
         stored = state.route_bitmask_for_paths(paths) if paths else 0
         previous = files[node].stored if node in files else 0
         taken |= stored & ~after
-        if all(previous & state.route_bitmask_for_paths([x]) for x in new.routes or paths):
+        if all(previous & state.route_bitmask_for_paths([x]) for x in new.subscribed_paths(paths)):
             taken |= previous & ~stored
     return taken & consumer.route_mask_with_backlog
 

@@ -281,7 +281,7 @@ class RevisionTable:
         outgoing = (
             each
             for each in edited
-            if with_other_requirements.intersection(each.routes or with_other_requirements)
+            if each.subscribed_among(with_other_requirements)
             or (alters and lifts_condition(each, new[each.name]))
         )
         return plan._replace(outgoing=[*plan.outgoing, *outgoing])

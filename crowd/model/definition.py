@@ -27,6 +27,7 @@ from crowd.model.struct import (
     Name,
     Text,
 )
+from crowd.model.subscriber import Subscriber
 from crowd.model.units import parse_iso_time_us
 
 if TYPE_CHECKING:
@@ -236,7 +237,7 @@ def parse_consumer_start_point(text: str) -> ConsumerStartPoint:
     return ConsumerStartPoint("position", int(match[1]))
 
 
-class ConsumerDefinition(CborStruct, frozen=True):
+class ConsumerDefinition(CborStruct, Subscriber, frozen=True):
     """A consumer: where messages are delivered, and how. Identified by ``name``.
 
     - ``routes`` lists route paths; empty means all routes.

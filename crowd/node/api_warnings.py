@@ -17,7 +17,7 @@ def listed_apis(config: Configuration) -> dict[str, str]:
     apis: dict[str, str] = {}
     paths = upstream_paths(config)
     for table in config.consumers:
-        own = paths.intersection(table.routes or paths)
+        own = table.subscribed_among(paths)
         apis |= dict.fromkeys(sorted(own), table.name)
         paths -= own
     return apis

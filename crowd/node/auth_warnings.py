@@ -91,7 +91,7 @@ def shared_credential_warnings(configuration: Configuration) -> Iterator[str]:
     authenticated = {each.path for each in configuration.policies if each.requires_auth}
     all_paths = [route.path for route in configuration.routes if route.methods]
     for consumer in filter(_has_own_credential, configuration.consumer_settings):
-        paths = [path for path in all_paths if path in (consumer.routes or all_paths)]
+        paths = [path for path in all_paths if consumer.subscribes_to(path)]
         open_paths = [path for path in paths if path not in authenticated]
         if 0 < len(open_paths) < len(paths):
             yield (

@@ -190,7 +190,7 @@ def bypasses_after_restore(
         # No member has an earlier file. A table with a new route was written for this one.
         has_new_route = any(path not in ledger.routes for path in table.routes)
         is_adapted = has_new_route and predecessor in (None, UNKNOWN_FILE)
-        return is_adapted or bypass.path in (table.routes or [bypass.path])
+        return is_adapted or table.subscribes_to(bypass.path)
 
     tables = {*config.consumers}
     consumers = [each for each in consumers_in_force(ledger).values() if each not in tables]
@@ -203,7 +203,7 @@ def bypasses_after_restore(
     # Only each consumer's own routes are known, so any other route may be new.
     found, own = [], route_shapes(config)
     for each in consumers:
-        paths = (x for x in each.routes or ledger.routes if x in ledger.routes)
+        paths = (x for x in each.subscribed_paths(ledger.routes) if x in ledger.routes)
         routes = {x: RouteShape.of(ledger.routes[x].definition) for x in paths}
         has_all_routes = all(path in own for path in each.routes)
         if predecessor and has_all_routes and not passes_no_producer(decode_consumer(each), own):
@@ -237,7 +237,7 @@ def _unconfirmed(
             if bypass.filtered_value and not _only_misses(decode_consumer(current), bypass, edit):
                 return False  # it keeps delivering, even beside a new name
             is_retired = bypass.path in previous.routes and not bypass.filtered_value
-            is_renamed = any(bypass.path in (each.routes or [bypass.path]) for each in added)
+            is_renamed = any(each.subscribes_to(bypass.path) for each in added)
             return label in previous.tables and (is_retired or is_renamed)
         keeps_filter = ledger.conflicts.is_overridden(table) or (
             label in previous.tables and not _edits_filter(previous, table)

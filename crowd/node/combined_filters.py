@@ -140,7 +140,7 @@ def _in_force(ledger: Ledger) -> dict[str, ConsumerSettings]:
 
 
 def _filters_on(path: str, consumers: Iterable[ConsumerSettings]) -> dict[str, MessageFilter]:
-    receiving = (x for x in consumers if path in (x.routes or [path]) and not is_void(x))
+    receiving = (x for x in consumers if x.subscribes_to(path) and not is_void(x))
     return {x.name: x.message_filter or MessageFilter() for x in receiving}
 
 

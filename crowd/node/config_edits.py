@@ -199,7 +199,7 @@ def needs_rollout(command: ApplyConfig, ledger: Ledger, versions: Sequence[FileD
     changed = not all(map(own.covers, earlier))
     in_force = consumers_in_force(ledger)
     return len(ledger.members) > 1 and any(
-        (each.routes and {*(old.routes or ledger.routes)} - {*each.routes})
+        (each.routes and {*old.subscribed_paths(ledger.routes)} - {*each.routes})
         or (
             not is_placeholder(old)
             and may_depend_on_new_file(old, each, have_routes_changed=changed)

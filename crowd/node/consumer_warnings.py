@@ -174,7 +174,7 @@ def _orphan_warnings(
         by_filter.setdefault(FilterText.of(each), []).append(each)
     unclaimed = routes_without_consumer(routes, others)
     for orphan in (x.definition for x in consumers if x.settings.name in advice):
-        name, own = orphan.name, [x for x in routes if x.path in (orphan.routes or [x.path])]
+        name, own = orphan.name, [x for x in routes if orphan.subscribes_to(x.path)]
         covering = (x for key in (NO_FILTER, FilterText.of(orphan)) for x in by_filter.get(key, ()))
         uncovered = routes_without_consumer(own, covering)
         title = f"{name} is no longer in any configuration file"

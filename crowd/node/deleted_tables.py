@@ -52,7 +52,7 @@ def _new_routes_by_address(
 ) -> dict[Fingerprint, set[str]]:
     found: dict[Fingerprint, set[str]] = {}
     for table in config.consumer_settings:
-        if routes := {*paths}.intersection(table.routes or paths):
+        if routes := table.subscribed_among(paths):
             found.setdefault(Fingerprint.of(table), set()).update(routes)
     return found
 

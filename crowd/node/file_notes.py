@@ -247,7 +247,7 @@ def _may_restrict_old_messages(previous: FileDigests, configuration: Configurati
     if any(each.reads_sender or each.reads_body for each in excluded):
         return True
     index, stored = OverlapIndex(shapes), frozenset(each.path for each in configuration.routes)
-    subscriptions = {frozenset(each.routes) or stored for each in consumers}
+    subscriptions = {frozenset(each.subscribed_paths(stored)) for each in consumers}
     return any(not own.issuperset(index.overlapping(x)) for own in subscriptions for x in own)
 
 

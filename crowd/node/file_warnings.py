@@ -123,7 +123,7 @@ def _lost_burst_warnings(configuration: Configuration) -> Iterator[str]:
     waited = {each.path for each in configuration.policies if each.wait_s}
     for consumer in configuration.consumer_settings:
         is_default = consumer.concurrency == DEFAULT_CONCURRENCY and not consumer.burst_concurrency
-        has_clients = waited.intersection(consumer.routes or waited)
+        has_clients = consumer.subscribed_among(waited)
         if is_default and has_clients and consumer.gets_unmodified_request:
             yield (
                 f"consumer {consumer.name}: waiting clients now share the limit of "
@@ -146,7 +146,7 @@ def _keepalive_warnings(configuration: Configuration) -> Iterator[str]:
 def _login_redirect_warnings(configuration: Configuration) -> Iterator[str]:
     for policy in configuration.policies:
         path, consumers = policy.path, configuration.consumer_settings
-        subscribers = [each for each in consumers if not each.routes or path in each.routes]
+        subscribers = [each for each in consumers if each.subscribes_to(path)]
         if not subscribers or RedirectClassifier(subscribers[0].on_redirect).has_patterns:
             continue
         api, *others = subscribers

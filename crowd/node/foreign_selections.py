@@ -175,7 +175,7 @@ def _is_edit(table: ConsumerDefinition, current: ConsumerDefinition, ledger: Led
 
 def _subscribed(table: ConsumerDefinition, config: Configuration) -> set[str]:
     stored = {each.path for each in config.routes}
-    return stored.intersection(table.routes or stored)
+    return table.subscribed_among(stored)
 
 
 def _unseen(paths: set[str], current: ConsumerDefinition, ledger: Ledger) -> set[str]:

@@ -67,7 +67,7 @@ def find_conflicts(
             )
         found[digest] = is_conflict, consumer
         if is_conflict:
-            refused |= stored.intersection(table.routes or stored)
+            refused |= table.subscribed_among(stored)
         if ledger.conflicts.is_unconfirmed(table.name):
             refused |= undelivered_paths(table, in_force.get(table.name), stored)
         for term, paths in paths_by_broken_term(table, current, stored).items():

@@ -77,8 +77,8 @@ def find_early_exclusions(
     others = _members_with_other_files(config, ledger) if config.node.name in hashes else []
     stored = [each.path for each in config.routes]
     for table, settings in _edited_tables(config, ledger):
-        received = in_force[table.name].routes or stored if table.name in in_force else ()
-        gained = tuple(sorted({*(table.routes or stored)} - {*received}))
+        received = in_force[table.name].subscribed_paths(stored) if table.name in in_force else ()
+        gained = tuple(sorted({*table.subscribed_paths(stored)} - {*received}))
         for member in others if gained and settings.exclude else ():
             if (file := logged_file(member, ledger, recorded)) is None or not knows_message_shape(
                 file, recorded

@@ -115,7 +115,7 @@ def _old_names(config: Configuration, ledger: Ledger, baseline: FileDigests) -> 
             continue
         before = None if current.name in listed else baseline.options.get(label)
         dropped = (*before.items(), *digest_options(current).items()) if before else ()
-        paths = {*(current.routes or stored)}
+        paths = {*current.subscribed_paths(stored)}
         if not paths <= stored:
             paths |= stored - baseline.routes.keys()
         is_missed = baseline.tables.get(label) != digest_table(current)
@@ -139,7 +139,7 @@ def _new_names(
         is_edited = label in baseline.options and baseline.tables.get(label) != digest_table(table)
         is_added = table.name not in in_force
         if is_added or (is_edited and in_force[table.name] != table):
-            paths = {*(table.routes or stored)}
+            paths = {*table.subscribed_paths(stored)}
             yield _NewName(table, Fingerprint.of(settings), paths, digest_options(table), is_added)
 
 

@@ -55,7 +55,9 @@ def keeps_selection(old: ConsumerSettings, new: ConsumerSettings, name: str, ren
 
 def senders_of(consumer: ConsumerSettings, routes: Mapping[str, RouteShape]) -> set[str]:
     """Return the producers on the consumer's routes, and "" if one of them has no authentication."""
-    messages = [routes[each].message for each in consumer.routes or routes if each in routes]
+    messages = [
+        routes[each].message for each in consumer.subscribed_paths(routes) if each in routes
+    ]
     return {x for each in messages if each for x in (each.producers or ANONYMOUS).values()}
 
 
@@ -138,7 +140,7 @@ def unexcluded_second_name(
     """Return an excluded producer, and another name under which its credential passes."""
     tables, names = consumer.exclude or (), defaultdict[str, set[str]](set)
     for policy in policies if any(x.reads_producer for each in tables for x in each) else ():
-        if policy.path in (consumer.routes or [policy.path]):
+        if consumer.subscribes_to(policy.path):
             for credential, name in producers_by_credential(policy, policy.path).items():
                 names[credential].add(name)
     pairs = (pair for each in names.values() for pair in permutations(sorted(each), 2))

@@ -68,7 +68,7 @@ def lost_provider_headers(
     if not (is_queue or _is_http_batch(consumer)) or consumer.forward_headers == ():
         return {}
     known = _known_headers(consumer)
-    routes = consumer.routes or [each.path for each in configuration.routes]
+    routes = consumer.subscribed_paths([each.path for each in configuration.routes])
     lost = {
         policy.path: [
             name

@@ -54,8 +54,8 @@ def find_renamed_with_routes(config: Configuration, ledger: Ledger) -> Iterator[
         if ledger.consumer_id(table.name) is not None:
             continue
         for old in (each for each in dropped if shares_order(each, table)):
-            lost = [x for x in gone if x in (old.routes or [x]) and x not in (table.routes or [x])]
-            has_new_route = any(x not in (old.routes or ledger.routes) for x in table.routes)
+            lost = [x for x in gone if old.subscribes_to(x) and not table.subscribes_to(x)]
+            has_new_route = any(x not in old.subscribed_paths(ledger.routes) for x in table.routes)
             if lost and has_new_route and any(possible_new_names(old, [table])):
                 yield RenamedWithRoute(old.name, table.name, lost[0])
 
@@ -91,8 +91,8 @@ def find_reused_names(
 
 def _may_share_route(old: ConsumerDefinition, new: ConsumerDefinition, stored: set[str]) -> bool:
     """Assume that a route which is no longer `stored` was renamed."""
-    paths = {*(old.routes or stored)}
-    return not (paths <= stored and paths.isdisjoint(new.routes or stored))
+    paths = {*old.subscribed_paths(stored)}
+    return not (paths <= stored and paths.isdisjoint(new.subscribed_paths(stored)))
 
 
 def has_successor(name: str, config: Configuration, ledger: Ledger) -> bool:

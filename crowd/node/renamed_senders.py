@@ -57,7 +57,7 @@ def find_changed_senders(
         for path, before, after in edit.changed_messages(replace(old, routes=())):
             senders.update(_senders(path, before.producers if before else {}, after.producers))
         renamed = {name for x in senders if x.new != (x.old,) for name in (x.old, *x.new)}
-        own = {x: shapes[x] for x in new.routes or shapes if x in shapes}
+        own = {x: shapes[x] for x in new.subscribed_paths(shapes) if x in shapes}
         unknown = named_producers(new) - named_producers(old) - defined_producers(own.values())
         for each in sorted(senders):
             if (

@@ -34,7 +34,7 @@ class RestrictedRoute(NamedTuple):
     """The producers that lose a credential."""
 
     def options_for(self, consumer: ConsumerSettings) -> set[str]:
-        is_subscribed = self.path in (consumer.routes or [self.path])
+        is_subscribed = consumer.subscribes_to(self.path)
         return self.selected_by(consumer) if is_subscribed else set()
 
     def selected_by(self, consumer: ConsumerSettings) -> set[str]:

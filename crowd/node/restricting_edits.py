@@ -252,8 +252,8 @@ def options_relied_on(
     options: set[str], path: str, current: ConsumerDefinition | None, table: ConsumerDefinition
 ) -> set[str]:
     """Return the `options` on which `table` may rely, unless delivery keeps the affected messages."""
-    if not options or current is None or path not in (current.routes or [path]):
-        return options if path in (table.routes or [path]) else set()
+    if not options or current is None or not current.subscribes_to(path):
+        return options if table.subscribes_to(path) else set()
     if adds_destination(current, table):
         return options
     is_altered = {*altering_options(current, table)} - {"transform"} or omits_fields(current, table)

@@ -95,7 +95,8 @@ class RouteEdit:
         self._successors = cache(self._find_successors)
 
     def bypasses(self, consumer: ConsumerSettings) -> Iterator[Bypass]:
-        message_filter, subscribed = consumer.message_filter, {*(consumer.routes or self._new)}
+        message_filter = consumer.message_filter
+        subscribed = {*consumer.subscribed_paths(self._new)}
         tables = *(consumer.filter or ()), *(consumer.exclude or ())
         on_path = [each for table in tables for each in table if each.selector.source == "path"]
 
@@ -110,7 +111,7 @@ class RouteEdit:
             return Bypass(consumer.name, old_path, path, value) if value else None
 
         possible_names = self._added
-        for old_path in consumer.routes or (self._affected if message_filter else ()):
+        for old_path in consumer.subscribed_paths(self._affected if message_filter else ()):
             if old_path not in self._old or not self._old[old_path].is_stored:
                 # An earlier edit removed the route, and this one may restore it under another name.
                 path = self._added_by_shape.get(parse_route_pattern(old_path).shape)
@@ -128,7 +129,7 @@ class RouteEdit:
         self, consumer: ConsumerSettings
     ) -> Iterator[tuple[str, MessageShape | None, MessageShape]]:
         """Yield the consumer's routes that may store requests differently, with the old and new shape."""
-        named, subscribed = named_producers(consumer), {*(consumer.routes or self._new)}
+        named, subscribed = named_producers(consumer), {*consumer.subscribed_paths(self._new)}
         removed: list[MessageShape | None] = []
         for old_path in self._affected:
             old, paths = self._old[old_path].message, self._successors(old_path)

@@ -61,7 +61,7 @@ def routes_with_unlogged_promises(config: Configuration, ledger: Ledger) -> set[
     return {
         path
         for table in config.consumers
-        for path in stored.intersection(table.routes or stored)
+        for path in table.subscribed_among(stored)
         if not masks.get(table.name, 0) & ledger.route_bitmask_for_paths([path])
     }
 
@@ -125,6 +125,4 @@ class FileRouteGate:
             return own.consumer_settings
         if not (refused := self.refused_paths()):
             return ()
-        return [
-            each for each in own.consumer_settings if refused.intersection(each.routes or refused)
-        ]
+        return [each for each in own.consumer_settings if each.subscribed_among(refused)]

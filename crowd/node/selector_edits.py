@@ -73,7 +73,7 @@ def changed_selector_warnings(previous: FileDigests, config: Configuration) -> I
                 )
         for consumer, each in orders:
             is_moved = each.source == "path" and moves_variable(each.name, old_path, path)
-            if path in (consumer.routes or [path]) and (is_moved or _may_change(each, old, new)):
+            if consumer.subscribes_to(path) and (is_moved or _may_change(each, old, new)):
                 yield (
                     f"consumer {consumer.name} is ordered by {each}, which may change on {path}, so new messages "
                     f"can overtake its backlog. A node may refuse the edit; {ORDER_REMEDY}"

@@ -32,7 +32,7 @@ _JSONPATH_INDEX: Final = re.compile(r"\[(?:\*|\d+)\]")
 def selector_warnings(configuration: Configuration) -> Iterator[str]:
     has_proxies = bool(configuration.node.trusted_proxies)
     for consumer in configuration.consumer_settings:
-        routes = consumer.routes or [each.path for each in configuration.routes]
+        routes = consumer.subscribed_paths([each.path for each in configuration.routes])
         policies = [each for each in configuration.policies if each.path in routes]
         for key, selector in dict.fromkeys(consumer_selectors(consumer)):
             reasons = (

@@ -58,7 +58,7 @@ def find_stale_names(
         if not (message_filter := table.message_filter):
             continue
         current = decode_consumer(in_force[table.name]) if table.name in in_force else table
-        defined = defined_producers(shapes[x] for x in table.routes or shapes if x in shapes)
+        defined = defined_producers(shapes[x] for x in table.subscribed_among(shapes))
         named = named_producers(table)
         for path, before, after in edit.changed_messages(table):
             has_record = before is not None and routes.knows_messages
@@ -107,7 +107,7 @@ def find_stale_filters(
                     for x in bypasses
                     if x.filtered_value and (has_shapes or x.filtered_value.startswith("path:"))
                 )
-                if found := [x for x in changed if x.path in (table.routes or [x.path])]:
+                if found := [x for x in changed if table.subscribes_to(x.path)]:
                     yield key, found
 
 

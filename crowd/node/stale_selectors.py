@@ -56,7 +56,8 @@ def find_stale_selectors(
         for current, table, each in (
             orders if old != new or path != old_path or path in renaming else ()
         ):
-            gets_both = old_path in (current.routes or before) and path in (table.routes or after)
+            had_old = old_path in current.subscribed_paths(before)
+            gets_both = had_old and path in table.subscribed_paths(after)
             is_renamed = each.reads_producer and path in renaming
             if gets_both and (is_renamed or _changes_key(each, old_path, path, old, new)):
                 yield StaleSelector(path, str(each), table.name)
@@ -69,7 +70,7 @@ def _keys_of_regained_requests(
     current: ConsumerSettings, table: ConsumerSettings, key: MessageFieldSelector,
 ) -> Iterator[StaleSelector]:  # fmt: skip
     """Find the same edit in two steps: one adds a route, and the next subscribes the consumer to it."""
-    gained = {*(table.routes or before)}.intersection(before).difference(current.routes or before)
+    gained = table.subscribed_among(before) - current.subscribed_among(before)
     if not gained or (consumer := ledger.consumer_id(current.name)) is None:
         return
     after = dict(layouts_of(config))

@@ -39,7 +39,7 @@ def find_stale_transforms(
     ]
     for current, table in _unedited(config, ledger, recorded) if edits else ():
         for old, path in edits:
-            if old in (current.routes or before) and path in (table.routes or after):
+            if old in current.subscribed_paths(before) and path in table.subscribed_paths(after):
                 read = (x for x in transform_selectors(current) if x.reads_body)
                 stale = [x for x in read if replaces_value(x, before[old], after[path])]
                 yield from (StaleSelector(path, str(each), table.name) for each in stale[:1])

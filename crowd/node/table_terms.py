@@ -25,7 +25,7 @@ def paths_by_broken_term(
     """Return, by a digest of each term of `table`, the `stored` paths on which `current` breaks it."""
     affected = set() if current == table else stored
     # The ledger keeps the promised routes, even if `current` lacks them.
-    promised, defined = (affected.intersection(x.routes or affected) for x in (table, current))
+    promised, defined = (x.subscribed_among(affected) for x in (table, current))
     paths = {x: promised if is_broken else set() for x, is_broken in _judge_options(table, current)}
     return paths | {digest_table((table.name, "routes", table.routes)): defined - promised}
 

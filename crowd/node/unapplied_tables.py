@@ -74,7 +74,7 @@ class _StoredRequests(NamedTuple):
     names: set[str]
 
     def paths_of(self, table: ConsumerSettings) -> frozenset[str]:
-        return frozenset(self.layouts).intersection(table.routes or self.layouts)
+        return frozenset(table.subscribed_among(self.layouts))
 
 
 def find_adopted_selectors(
@@ -90,7 +90,7 @@ def find_adopted_selectors(
     ):
         table = tables.get(consumer.settings.name, consumer.definition)
         shapes, before = route_shapes(config), previous.options.get(consumer_label(table.name))
-        names = defined_producers(shapes[x] for x in table.routes or shapes if x in shapes)
+        names = defined_producers(shapes[x] for x in table.subscribed_among(shapes))
         routes = _StoredRequests(dict(layouts_of(config)), credentials_of(config.policies), names)
         edited = (
             _SELECTOR_OPTIONS - _equal_options(before, digest_options(table))

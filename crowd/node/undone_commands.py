@@ -99,7 +99,7 @@ def extended_subscriptions(config: Configuration, ledger: Ledger) -> Iterator[tu
     for table in config.consumers if added else ():
         routes = in_force.get(table.name, table).routes
         if routes and ledger.conflicts.is_overridden(table):
-            paths = added.intersection(table.routes or added).difference(routes)
+            paths = table.subscribed_among(added).difference(routes)
             yield from ((table.name, each) for each in sorted(paths))
 
 

@@ -52,7 +52,7 @@ def find_misread_routes(
         consumer_id = ledger.consumer_id(table.name)
         if consumer_id is None or consumer_label(table.name) not in edited:
             continue
-        consumer, subscribed = ledger.consumers[consumer_id], table.routes or stored
+        consumer, subscribed = ledger.consumers[consumer_id], table.subscribed_paths(stored)
         if not _variables_by_use(settings) or changes_nothing(table, consumer, node, ledger):
             continue
         live = promised_by_others(consumer, node, ledger, recorded)
@@ -133,7 +133,7 @@ def missing_variable_warnings(previous: FileDigests, config: Configuration) -> I
         before, after = previous.options.get(consumer_label(table.name)), digest_options(table)
         for (option, *_), names in _variables_by_use(settings).items() if before else ():
             is_edited = any((before or {}).get(key) != after.get(key) for key in (option, "routes"))
-            for path in table.routes or stored:
+            for path in table.subscribed_paths(stored):
                 is_new = is_edited or path not in previous.routes
                 # `changed_selector_warnings` reports a new route without variables.
                 is_late = option == "order" and path in previous.routes

@@ -186,7 +186,7 @@ def _highest_work_limits_us(configuration: Configuration) -> dict[str, int]:
     limits_us: dict[str, int] = {}
     for consumer in configuration.consumer_settings:
         if consumer.work_limit_us is not None:
-            for path in consumer.routes or (each.path for each in configuration.routes):
+            for path in consumer.subscribed_paths(x.path for x in configuration.routes):
                 limits_us[path] = max(limits_us.get(path, 0), consumer.work_limit_us)
     return limits_us
 

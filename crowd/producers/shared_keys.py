@@ -139,7 +139,7 @@ def _routes_of_each_api(
     stored = [each.path for each in configuration.routes]
     paths_by_url: defaultdict[str, set[str]] = defaultdict(set)
     for consumer in consumers:
-        paths_by_url[api_of(consumer.url)].update(consumer.routes or stored)
+        paths_by_url[api_of(consumer.url)].update(consumer.subscribed_paths(stored))
     for route in configuration.pass_through:
         paths_by_url[api_of(route.upstream or "")].add(route.path)
     return paths_by_url.values()

@@ -81,7 +81,7 @@ def command_for_revision(
 def _is_half_of_a_move(proposal: ProposeRevision, applied: Tables, in_force: TablesByName) -> bool:
     stored = {each.path for each in proposal.routes}
     narrower = [each for each in applied if may_exclude_more(in_force.get(each.name, each), each)]
-    paths = {path for each in narrower for path in each.routes or stored}
+    paths = {path for each in narrower for path in each.subscribed_paths(stored)}
     unapplied = {*proposal.consumers} - {*applied}
     return any(undelivered_paths(each, in_force.get(each.name), paths) for each in unapplied)
 

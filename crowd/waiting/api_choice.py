@@ -49,7 +49,8 @@ class ApiChoice:
         upstream_paths: Collection[str] = (),
     ) -> None:
         self._ledger, self._upstream_paths = ledger, upstream_paths
-        self.subscriptions = [(each.name, frozenset(each.routes)) for each in tables]
+        self._tables = tuple(tables)
+        self.subscriptions = [(each.name, frozenset(each.routes)) for each in self._tables]
         self._cache: dict[RouteId, Api] = {}
         self._cached_for: object = None
 
@@ -77,7 +78,7 @@ class ApiChoice:
         if len(receivers) < 2:
             return Api(next(iter(receivers.values()), None))
         path = ledger.route_path(route)
-        listed = [name for name, routes in self.subscriptions if not routes or path in routes]
+        listed = [each.name for each in self._tables if each.subscribes_to(path)]
         names = [name for name, _ in self.subscriptions if name in receivers or name in listed[:1]]
         own = next((x for x in names if x in listed or self._is_commanded(receivers[x], path)), "")
         if own in receivers:
@@ -89,7 +90,7 @@ class ApiChoice:
     def _is_commanded(self, consumer: ConsumerId, path: str | None) -> bool:
         """Return whether a command gave it the route, and not only another member's file."""
         table = self._ledger.consumers[consumer].definition
-        return path in (table.routes or (path,)) and self._ledger.revisions.is_from_command(table)
+        return table.subscribes_to(path) and self._ledger.revisions.is_from_command(table)
 
     def _apis_of_members(self, route_mask: int) -> Iterator[str]:
         for node, file in self._ledger.promises.files.items():
@@ -106,7 +107,9 @@ def paths_without_api(config: Configuration, ledger: Ledger) -> list[str]:
     in_force = {each.definition for each in ledger.consumers.values()}
     waiting = {each.path for each in config.policies if each.wait_s}
     # Only these can have lost their first subscriber, and choosing takes time per consumer.
-    paths = {path for each in {*config.consumers} - in_force for path in each.routes or waiting}
+    paths = {
+        path for each in {*config.consumers} - in_force for path in each.subscribed_paths(waiting)
+    }
     if not (paths := paths & waiting & ledger.routes.keys()):
         return []
     apis = ApiChoice(ledger, config.consumer_settings, upstream_paths(config))

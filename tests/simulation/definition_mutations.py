@@ -374,7 +374,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "rollout: a requirement is ignored", "a filter does not rely on one member's requirement",
-        "crowd/ledger/revisions.py", "if with_other_requirements.intersection(", "if set().intersection(",
+        "crowd/ledger/revisions.py", "subscribed_among(with_other_requirements)", "subscribed_among(())",
         test="tests/unit/node/test_route_layouts.py::test_old_filter_applies_until_every_member_has_the_requirement",
     ),
     Mutation(
@@ -730,7 +730,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "conflict: any decision ends it", "a member refuses for as long as the filter drops what it promises",
-        "crowd/node/lasting_conflicts.py", "refused |= stored.intersection(table.routes or stored)", "pass",
+        "crowd/node/lasting_conflicts.py", "refused |= table.subscribed_among(stored)", "pass",
         profile="files", seeds=120,
     ),
     Mutation(
@@ -919,7 +919,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "loop: a consumer feeds itself", "a delivery to another route of its consumer does not count",
-        "crowd/producers/delivery_loops.py", "_own_entries(tags, route, tuple(consumers))", "_own_entries(tags, route, ())",
+        "crowd/producers/delivery_loops.py", "_own_entries(tags, route, log.route_masks)", "_own_entries(tags, route, ())",
         test="tests/unit/producers/test_delivery_loops.py::test_delivery_to_another_route_of_its_consumer_is_refused",
     ),
     Mutation(

@@ -85,6 +85,13 @@ def unconsumed_routes(ledger: LedgerQueries) -> list[str]:
     return [path for path, route in ledger.routes.items() if mask >> route.id & 1]
 
 
+def stored_paths(ledger: LedgerQueries) -> set[str]:
+    """Return the routes that a member may store: all known ones, unless every member has a revision."""
+    is_known = ledger.members and ledger.members.keys() <= ledger.promises.files.keys()
+    mask = _stored_by_members(ledger) if is_known else ALL_ROUTES
+    return {path for path, route in ledger.routes.items() if mask >> route.id & 1}
+
+
 def _stored_by_members(ledger: LedgerQueries) -> int:
     return reduce(or_, (each.stored for each in ledger.promises.files.values()), 0)
 

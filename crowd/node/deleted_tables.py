@@ -1,7 +1,8 @@
 """Detects a new route that would reach a consumer whose table was deleted. No I/O.
 
-Deleting a table removes no consumer, and one without ``routes`` receives every route. So it would get
-messages that no file ever sent to it. So would one that an outdated file recreates. `crowd.node.withheld_file` refuses such a file.
+Deleting a table removes no consumer. It receives a route of its own that returns, or any new one if it has no
+``routes``, so it would get messages that no file ever sent to it. So would one that an outdated file recreates.
+`crowd.node.withheld_file` refuses such a file, and `crowd.node.relaxing_edits` covers a route that admits more.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING
 from crowd.config.destinations import is_void
 from crowd.ledger.renames import Fingerprint
 from crowd.ledger.revisions import consumer_label
+from crowd.ledger.route_coverage import stored_paths
 from crowd.node.config_edits import edited_tables
 
 if TYPE_CHECKING:
@@ -18,38 +20,44 @@ if TYPE_CHECKING:
 
     from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
+    from crowd.ledger.consumers import Consumer
     from crowd.node.config_record import FileDigests
+
+
+def deleted_consumers(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> list[Consumer]:
+    """Return those that deliver by a table which this node's files, or all members' files, have lost."""
+    revisions, listed = ledger.revisions, {each.name for each in config.consumers}
+    in_files = {label for node in revisions.files for label in revisions.digests_of(node)}
+    had = {label for file in recorded for label in file.tables}
+    return [
+        each
+        for each in ledger.non_replay_consumers()
+        if each.definition.name not in listed
+        and ((label := consumer_label(each.definition.name)) in had or label not in in_files)
+        and not (revisions.is_from_command(each.definition) or is_void(each.settings))
+    ]
 
 
 def find_routes_for_deleted_tables(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield each such consumer with the new routes. A rollback, which cannot wait, has none."""
-    revisions, listed = ledger.revisions, {each.name for each in config.consumers}
-    paths = sorted({each.path for each in config.routes} - ledger.routes.keys())
-    if not paths or config.file_hash in revisions.history:
+    paths = {each.path for each in config.routes} - stored_paths(ledger)
+    if not paths or config.file_hash in ledger.revisions.history:
         return
-    in_files = {label for node in revisions.files for label in revisions.digests_of(node)}
-    had = {label for file in recorded for label in file.tables}
-    deleted = [
-        each
-        for each in ledger.non_replay_consumers()
-        if not (each.definition.routes or each.definition.name in listed)
-        and ((label := consumer_label(each.definition.name)) in had or label not in in_files)
-        and not (revisions.is_from_command(each.definition) or is_void(each.settings))
-    ]
+    deleted = deleted_consumers(config, ledger, recorded)
     # A destination is meant to get the routes of a table that may be its new name.
     meant = _new_routes_by_address(config, paths) if deleted else {}
     for each in deleted:
         own = Fingerprint.of(each.settings)
         found = (x for address, x in meant.items() if own.has_address_of(address))
-        if exposed := sorted({*paths}.difference(*found)):
+        if exposed := sorted(each.definition.subscribed_among(paths).difference(*found)):
             yield each.definition.name, exposed
 
 
-def _new_routes_by_address(
-    config: Configuration, paths: Sequence[str]
-) -> dict[Fingerprint, set[str]]:
+def _new_routes_by_address(config: Configuration, paths: set[str]) -> dict[Fingerprint, set[str]]:
     found: dict[Fingerprint, set[str]] = {}
     for table in config.consumer_settings:
         if routes := table.subscribed_among(paths):

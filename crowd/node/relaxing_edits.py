@@ -13,17 +13,20 @@ members have it, because that consumer already gets the same requests from them.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.restrictions import SCHEMA
 from crowd.ledger.filter_history import may_exclude_more
+from crowd.ledger.renames import Fingerprint
 from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.ledger.route_checks import RouteChecks
 from crowd.node.config_edits import digest_tables
 from crowd.node.config_record import RouteShape
+from crowd.node.deleted_tables import deleted_consumers
 from crowd.node.exposed_routes import promised_by_others
 from crowd.node.partial_rollbacks import OUTSIDE_TABLE_REMEDY, may_rely_on
 from crowd.node.previous_file import edited_consumers, is_file_in_force, logged_file, shapes_of
+from crowd.node.producer_filters import defined_producers
 from crowd.node.restricted_routes import (
     possibly_restricted_routes,
     relaxed_routes,
@@ -37,6 +40,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from crowd.config.configuration import Configuration
+    from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
     from crowd.model.definition import ConsumerDefinition
@@ -67,32 +71,86 @@ def relaxing_edit_notes(previous: FileDigests, config: Configuration) -> Iterato
         yield f"this file admits more on {paths[0]}. If it also takes that route from a consumer, a node refuses it; {RELAXATION_REMEDY}"
 
 
+class _Relaxation(NamedTuple):
+    routes: Sequence[RestrictedRoute]
+    merged: Sequence[tuple[str, str]]
+    known_producers: Mapping[str, set[str]]
+    """By route, those of the logged file."""
+
+    @classmethod
+    def of(
+        cls, config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+    ) -> _Relaxation | None:
+        """Compare `config` with the node's logged file. Return None unless it admits more."""
+        node = config.node.name
+        previous = logged_file(node, ledger, recorded)
+        if previous is None or node not in ledger.promises.files or _is_catching_up(config, ledger):
+            return None
+        own = digest_tables(config)
+        routes = _relaxed_beyond_schema(previous, own)
+        merged = list(merged_routes(shapes_of(previous, config, ledger), own.routes))
+        known = {path: defined_producers([each]) for path, each in previous.routes.items()}
+        if not previous.routes and config.file_hash not in ledger.revisions.history:
+            checks = RouteChecks.of_file(config), RouteChecks.of_member(node, ledger)
+            routes = list(possibly_restricted_routes(*checks))
+            names = {name for _, name in checks[1].credentials}
+            known = dict.fromkeys(own.routes, names)
+        return cls(routes, merged, known) if routes or merged else None
+
+    def without_rotations(self) -> _Relaxation:
+        """Omit the new keys of known producers."""
+        known = self.known_producers
+        routes = [x._replace(revoked=x.revoked - known.get(x.path, set())) for x in self.routes]
+        return self._replace(routes=routes)
+
+    def gained_paths(self, consumer: Consumer, route_mask: int, ledger: Ledger) -> list[str]:
+        """Return the routes in `route_mask` on which `consumer` would get more."""
+        mask_of = ledger.route_bitmask_for_paths
+        paths = {each.path for each in self.routes if each.selected_by(consumer.settings)}
+        paths |= {path for old, path in self.merged if not consumer.route_mask & mask_of([old])}
+        return [each for each in sorted(paths) if route_mask & mask_of([each])]
+
+    def is_gain_meant(self, path: str, consumer: Consumer, successor: ConsumerSettings) -> bool:
+        """Return whether `successor` selects what `consumer` gains on `path`."""
+        return successor.subscribes_to(path) and all(
+            each.selected_producers(consumer.settings) <= each.selected_producers(successor)
+            for each in self.routes
+            if each.path == path
+        )
+
+
 def find_relaxing_edits(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> Iterator[tuple[str, str]]:
     """Yield each consumer and path that `config` relaxes and unsubscribes, while the subscription lasts."""
-    node = config.node.name
-    previous, promises = logged_file(node, ledger, recorded), ledger.promises.files.get(node)
-    if previous is None or promises is None or _is_catching_up(config, ledger):
+    if (relaxation := _Relaxation.of(config, ledger, recorded)) is None:
         return
-    own = digest_tables(config)
-    routes, merged = (
-        _relaxed_beyond_schema(previous, own),
-        list(merged_routes(shapes_of(previous, config, ledger), own.routes)),
-    )
-    if not previous.routes and config.file_hash not in ledger.revisions.history:
-        checks = RouteChecks.of_file(config), RouteChecks.of_member(node, ledger)
-        routes = list(possibly_restricted_routes(*checks))
-    tables, mask_of = {each.name: each for each in config.consumers}, ledger.route_bitmask_for_paths
-    for consumer in ledger.non_replay_consumers() if routes or merged else ():
+    node, tables = config.node.name, {each.name: each for each in config.consumers}
+    for consumer in ledger.non_replay_consumers():
         name = consumer.definition.name
-        kept = promises.by_consumer.get(name, 0) & consumer.route_mask
+        kept = ledger.promises.files[node].by_consumer.get(name, 0) & consumer.route_mask
         if table := tables.get(name):
             kept = promised_by_others(consumer, node, ledger, recorded)
-            kept &= ~mask_of(table.routes)
-        paths = {each.path for each in routes if each.selected_by(consumer.settings)}
-        paths |= {path for old, path in merged if not consumer.route_mask & mask_of([old])}
-        yield from ((name, each) for each in sorted(paths) if kept & mask_of([each]))
+            kept &= ~ledger.route_bitmask_for_paths(table.routes)
+        yield from ((name, each) for each in relaxation.gained_paths(consumer, kept, ledger))
+
+
+def find_relaxed_for_deleted_tables(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> Iterator[tuple[str, str]]:
+    """Like `find_relaxing_edits`, for a table that an earlier edit deleted. A leaked key cannot wait."""
+    deleted = deleted_consumers(config, ledger, recorded)
+    if not deleted or (relaxation := _Relaxation.of(config, ledger, recorded)) is None:
+        return
+    relaxation = relaxation.without_rotations()
+    promised = ledger.promises.files[config.node.name].by_consumer
+    tables = [(each, Fingerprint.of(each)) for each in config.consumer_settings]
+    for consumer in (x for x in deleted if x.definition.name not in promised):
+        own = Fingerprint.of(consumer.settings)
+        successors = [each for each, address in tables if own.has_address_of(address)]
+        for path in relaxation.gained_paths(consumer, consumer.route_mask, ledger):
+            if not any(relaxation.is_gain_meant(path, consumer, x) for x in successors):
+                yield consumer.definition.name, path
 
 
 def _is_catching_up(config: Configuration, ledger: Ledger) -> bool:

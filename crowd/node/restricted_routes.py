@@ -39,7 +39,10 @@ class RestrictedRoute(NamedTuple):
 
     def selected_by(self, consumer: ConsumerSettings) -> set[str]:
         """Return the options that reject something which the consumer's filter would pass."""
-        return self.options | {AUTHENTICATION for each in self.revoked if _may_get(consumer, each)}
+        return self.options | {AUTHENTICATION for _ in self.selected_producers(consumer)}
+
+    def selected_producers(self, consumer: ConsumerSettings) -> set[str]:
+        return {each for each in self.revoked if _may_get(consumer, each)}
 
 
 def restricted_routes(

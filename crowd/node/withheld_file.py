@@ -37,6 +37,7 @@ from crowd.node.outdated_renames import find_outdated_renames
 from crowd.node.partial_rollbacks import OUTSIDE_TABLE_REMEDY, find_partial_rollbacks
 from crowd.node.relaxing_edits import (
     RELAXATION_REMEDY,
+    find_relaxed_for_deleted_tables,
     find_relaxing_edits,
     find_widened_consumers,
 )
@@ -241,11 +242,17 @@ def deleted_table_objections(
     for name, paths in find_routes_for_deleted_tables(config, ledger, recorded):
         yield Objection(
             f"consumer {name} would receive the new route {abbreviate_names(paths)}: its table was deleted, "
-            "but it has no `routes`, and delivers until it is removed",
-            f"first run `crowd consumer remove {name}`. If it should receive the route, "
-            f"add the table from `crowd consumer show {name}` to this file",
+            "but it delivers until it is removed",
+            _deleted_table_remedy(name),
             frozenset(paths),
         )
+
+
+def _deleted_table_remedy(name: str) -> str:
+    return (
+        f"first run `crowd consumer remove {name}`. If it should receive those requests, "
+        f"add the table from `crowd consumer show {name}` to this file"
+    )
 
 
 def _rename_objections(
@@ -358,6 +365,9 @@ def _mismatches(
     for name, path in find_relaxing_edits(config, ledger, files):
         cause = f"this file admits more on {path} and takes it from consumer {name}, which would still get those requests"
         yield path, cause, RELAXATION_REMEDY
+    for name, path in find_relaxed_for_deleted_tables(config, ledger, files):
+        cause = f"this file admits more on {path} and has no table for consumer {name}, which would still get those requests"
+        yield path, cause, _deleted_table_remedy(name)
     for name, old_path, path in find_widened_consumers(config, ledger, files):
         cause = f"consumer {name} has a table that is not in this file, and would get the requests of {old_path}, which move to {path}"
         yield path, cause, OUTSIDE_TABLE_REMEDY

@@ -879,6 +879,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_deleted_tables.py::test_new_route_waits_for_the_removal",
     ),
     Mutation(
+        "revision: a deleted table gains a producer", "a consumer gets no request that no file sent to it",
+        "crowd/node/relaxing_edits.py", "if not deleted or (", "if True or (",
+        test="tests/unit/node/test_deleted_tables.py::test_route_admits_no_more_before_the_removal",
+    ),
+    Mutation(
         "revision: a recreated consumer gains a route", "a consumer gets no route that no file sent to it",
         "crowd/node/withheld_file.py", "if recreated and (", "if False and (",
         test="tests/unit/node/test_deleted_tables.py::test_rollback_recreates_no_consumer_for_a_later_route",

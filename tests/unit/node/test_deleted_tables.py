@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_exposed_routes import objection
-from tests.unit.node.test_revisions import roll_out, start
+from tests.unit.node.test_relaxing_edits import each_relaxation
+from tests.unit.node.test_revisions import replace_disk, roll_out, start
+from tests.unit.node.test_route_edits import keys
 
 LEADS, ORDERS = (f'[[route]]\npath = "/{each}"\n' for each in ("leads", "orders"))
 CRM, AGENCY = (f'[[consumer]]\nname = "{x}"\nurl = "http://{x}"\n' for x in ("crm", "agency"))
@@ -56,3 +59,44 @@ def test_that_rollback_applies_once_every_member_has_restarted_with_it():
         assert cluster.ledger.consumer_id("agency") is None
         cluster.restart(name, LEADS + CRM + AGENCY).run(5)
     assert cluster.sync().ledger.consumer_id("agency")
+
+
+ONLY_LEADS, ONLY_ORDERS = (f'routes = ["/{each}"]\n' for each in ("leads", "orders"))
+
+
+def test_deleted_route_does_not_return_to_its_deleted_consumer():
+    cluster = start(LEADS + ORDERS + CRM + ONLY_LEADS + AGENCY + ONLY_ORDERS)
+    roll_out(cluster, LEADS + CRM + ONLY_LEADS)
+    assert "agency would receive the new route /orders" in objection(cluster, EDITED)
+    assert not objection(cluster, EDITED + AGENCY + ONLY_ORDERS)
+    assert not objection(cluster.remove("agency"), EDITED)
+
+
+@each_relaxation
+@pytest.mark.parametrize("deleted_on", ["a", "abc"])
+def test_route_admits_no_more_before_the_removal(tight, wide, deleted_on):
+    tight, wide = tight + "\n", wide + "\n"
+    cluster = roll_out(start(tight + CRM + AGENCY), tight + CRM, deleted_on)
+    assert "consumer agency, which would still get" in objection(cluster, wide + CRM)
+    assert not objection(cluster, wide + CRM + AGENCY)
+    assert not objection(cluster.remove("agency"), wide + CRM)
+
+
+def test_renamed_consumer_may_get_only_the_producers_of_its_new_name():
+    tight, wide, renamed = keys(shop=1), keys(shop=1, hr=2), CRM.replace('"crm"', '"sales"')
+    cluster = roll_out(start(tight + CRM), tight + renamed)
+    assert not objection(cluster, wide + renamed)
+    excluding = renamed + 'exclude = {producer = "hr"}'
+    assert "consumer crm, which would still get" in objection(cluster, wide + excluding)
+
+
+def test_route_may_admit_more_for_a_command_or_another_members_file():
+    tight, wide = keys(shop=1), keys(shop=1, hr=2)
+    assert not objection(start(tight + CRM).apply(tight + AGENCY), wide + CRM)
+    assert not objection(roll_out(start(tight + CRM), tight + CRM + AGENCY, "b"), wide + CRM)
+
+
+def test_key_is_rotated_before_the_removal():
+    cluster = roll_out(start(keys(shop=1) + CRM + AGENCY), keys(shop=1) + CRM)
+    assert not objection(cluster, keys(shop=2) + CRM)
+    assert not refused(replace_disk(cluster, "c", keys(shop=2) + CRM + "# end\n").run(5), "c")

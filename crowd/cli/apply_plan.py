@@ -12,6 +12,7 @@ import msgspec
 
 from crowd.admin import REQUEST_BYTES_MAX
 from crowd.model.errors import CrowdError
+from crowd.node.omitted_routes import omission_cause
 from crowd.node.unset_variables import default_confirmation, variables_of_changed_options
 
 if TYPE_CHECKING:
@@ -161,6 +162,11 @@ def _require_no_exposure(name: str, each: CommandEffects, foreign_to: str) -> No
             f"consumer {name} would get more of a route for which the members have different checks or "
             "credentials, including requests that some of them reject",
             "Give every member the same routes first",
+        )
+    if each.routes_by_omission:
+        raise _refusal(
+            omission_cause(name, each.routes_by_omission),
+            f"This command replaces the whole table, so begin with `crowd consumer show {name}`",
         )
     if each.may_be_stale:
         raise _refusal(

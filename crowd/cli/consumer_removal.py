@@ -36,16 +36,33 @@ _POLL_INTERVAL_S: Final = 0.03
 """A backlog is empty only from a progress entry, one every 0.1 s, until the next message."""
 
 
-def confirm_removal_from_files(consumer: JsonObject) -> None:
+def confirm_removal(endpoint: AdminEndpoint, consumer: JsonObject) -> None:
     """Prompt if a member would keep accepting the consumer's messages. Raises CrowdError unless confirmed."""
-    if not (nodes := consumer.get("in_files")):  # up to 0.5.0, a node does not report that
+    name = consumer["name"]
+    if nodes := consumer.get("in_files"):  # up to 0.5.0, a node does not report that
+        print_line(
+            f"the loaded file of {'nodes' if nodes[1:] else 'node'} {', '.join(nodes)} still defines {name}, "
+            "so producers can get 200 for messages that it will never receive, or 503 on a route without another consumer. "
+            "First delete its table, and any route or key that only it serves, and reload every node"
+        )
+    elif dependents := _fetch_dependents(endpoint, name):
+        print_line(
+            f"{name} is the last consumer of {', and of '.join(dependents)}, so those requests would get 200 and "
+            "reach nobody. First delete that from the file, or give it another consumer, and reload every node"
+        )
+    else:
         return
-    print_line(
-        f"the loaded file of {'nodes' if nodes[1:] else 'node'} {', '.join(nodes)} still defines {consumer['name']}, "
-        "so producers can get 200 for messages that it will never receive, or 503 on a route without another consumer. "
-        "First delete its table, and any route or key that only it serves, and reload every node"
-    )
     require_confirmation("Remove it now anyway? Type yes: ")
+
+
+def _fetch_dependents(endpoint: AdminEndpoint, name: str) -> list[str]:
+    try:
+        table = endpoint.request("GET", f"/api/consumers/{quote(name, '')}")
+    except AdminResponseError as error:
+        if error.status not in {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}:
+            raise
+        return []  # an older node
+    return list(table.get("dependents", ()))
 
 
 def configuration_warnings(endpoint: AdminEndpoint) -> str:

@@ -41,6 +41,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     - ``undefined_producers``: names that replace a producer in the filter, and that the responding
       node's file lacks. The ledger cannot know them.
     - ``unmatched_producers``: each one that it lacks, whether or not it replaces a producer.
+    - ``routes_by_omission``: other consumers' routes that it would gain because the table lacks ``routes``.
     - ``adopted_selectors``: each member that it would make serve, although the definition was written for other routes.
     - ``schema_misfits``: each field or value that replaces another, and that this node's schema lacks.
     - ``schema_warnings``: each one that it lacks, whether or not it replaces another.
@@ -66,6 +67,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     changes_old_backlog: bool = False
     undefined_producers: tuple[str, ...] = ()
     unmatched_producers: tuple[str, ...] = ()
+    routes_by_omission: tuple[str, ...] = ()
     adopted_selectors: tuple[str, ...] = ()
     schema_misfits: tuple[str, ...] = ()
     schema_warnings: tuple[str, ...] = ()

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
+    from crowd.model.subscriber import Subscriber
 
 RECENT_US: Final = 3600 * 1_000_000
 """Log time for which unconsumed messages are reported after their route leaves the configuration.
@@ -120,7 +121,7 @@ def former_routes(ledger: LedgerQueries, consumer: Consumer, first: int, last: i
 
 
 def routes_without_consumer(
-    routes: Iterable[RouteDefinition], consumers: Iterable[ConsumerDefinition]
+    routes: Iterable[RouteDefinition], consumers: Iterable[Subscriber]
 ) -> list[str]:
     """Return the paths of the `routes` that have no consumer, except those that only proxy."""
     subscribed: set[str] = set()

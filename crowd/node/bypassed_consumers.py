@@ -23,6 +23,7 @@ from crowd.ledger.revisions import consumer_label, route_label
 from crowd.node.compared_routes import with_stored_values
 from crowd.node.config_edits import consumers_in_force, digest_options
 from crowd.node.config_record import FileDigests, RouteShape
+from crowd.node.omitted_routes import omitted_route_warnings
 from crowd.node.previous_file import (
     UNKNOWN_FILE,
     is_file_in_force,
@@ -40,6 +41,7 @@ from crowd.node.producer_filters import (
     senders_of,
     unexcluded_second_name,
 )
+from crowd.node.renamed_senders import one_step_rename_warnings
 from crowd.node.route_edits import PRODUCER, Bypass, RouteEdit, route_shapes
 from crowd.node.route_moves import route_moves
 from crowd.node.undefined_producers import (
@@ -88,19 +90,8 @@ def bypass_warnings(previous: FileDigests, config: Configuration) -> Iterator[st
     yield from _proxied_warnings(previous, config)
     yield from _second_name_warnings(previous, config)
     yield from missing_variable_warnings(previous, config)
-    yield from _emptied_list_warnings(previous, config)
-
-
-def _emptied_list_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
-    """Warn of a consumer whose last route was deleted from its list, which then selects the others too."""
-    has_other_routes = len({*previous.routes, *(each.path for each in config.routes)}) > 1
-    for table in config.consumers if has_other_routes else ():
-        old = None if table.routes else previous.options.get(consumer_label(table.name))
-        if old and old.get("routes") != digest_options(table).get("routes"):
-            yield (
-                f"consumer {table.name} now gets every route, because it lists none; `routes = []` means all. "
-                f"To send it nothing instead, delete its table, and run `crowd consumer remove {table.name}`"
-            )
+    yield from omitted_route_warnings(previous, config)
+    yield from one_step_rename_warnings(previous, config)
 
 
 def _proxied_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:

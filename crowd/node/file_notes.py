@@ -30,6 +30,7 @@ from crowd.node.config_record import (
 from crowd.node.discarding_edits import discarding_edit_notes
 from crowd.node.exposed_routes import exposure_notes
 from crowd.node.guard_notes import guard_notes
+from crowd.node.omitted_routes import unlimited_consumer_notes
 from crowd.node.opened_methods import opened_method_warnings
 from crowd.node.partial_rollbacks import partial_rollback_notes
 from crowd.node.producer_filters import defined_producers, named_producers
@@ -39,6 +40,7 @@ from crowd.node.restart_settings import open_requests
 from crowd.node.restricting_edits import earlier_restriction_notes, restricting_edit_warnings
 from crowd.node.route_edits import route_shapes
 from crowd.node.selector_edits import ORDER_REMEDY, changed_body_notes
+from crowd.node.unconsumed_routes import dead_end_notes
 from crowd.node.undefined_producers import first_file_warnings
 from crowd.node.unreceived_producers import unreceived_producer_notes
 from crowd.node.unset_variables import new_default_warnings
@@ -73,6 +75,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     yield from new_disk_notes(configuration) if is_first_file else ()
     yield from () if files else first_file_warnings(configuration)
     yield from unreceived_producer_notes(configuration)
+    yield from unlimited_consumer_notes(files[-1], configuration) if files else ()
     yield from new_default_warnings(files[-1], configuration) if files else ()
     yield from _consumer_edit_notes(files[-1], configuration) if files else ()
     if (
@@ -113,6 +116,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
             "can arrive twice while you rotate a key or secret, or through another cluster; to discard it, as 0.5.0 did, set compare_users = false on its route"
         )
     yield from _response_notes(configuration) if is_upgrade else ()
+    yield from dead_end_notes(files[-1], configuration) if files else ()
     if files:
         yield from _route_edit_notes(files[-1], configuration)
         yield from _revocation_notes(files[-1], configuration)

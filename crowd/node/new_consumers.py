@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from crowd.ledger.route_coverage import count_messages_no_consumer_will_get
 from crowd.model.units import format_count
 from crowd.node.config_edits import known_consumer_names
+from crowd.node.unconsumed_routes import unconsumed_route_warnings
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,3 +25,4 @@ def skipped_message_warnings(config: Configuration, ledger: Ledger) -> Iterator[
                 f"the new consumer {table.name} skips {format_count(count, 'earlier message')} that no current "
                 f"consumer gets. If it needs them, run `crowd replay {table.name} --since TIME` soon: log compaction may delete them"
             )
+    yield from unconsumed_route_warnings(config, ledger)

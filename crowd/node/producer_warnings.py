@@ -35,6 +35,9 @@ class ProducerWarnings:
         listed, names = [x for x in in_force if x.name not in unlisted], ledger.producer_names
         # A kept subscription still receives its route, and has its own warning.
         kept = {path for paths in kept_subscriptions(ledger).values() for path in paths}
+        # During a filter's rollout, the messages of its old producers become dead letters.
+        for each in (x for x in in_force if ledger.revisions.rollouts.open_filters(x.name)):
+            kept |= each.subscribed_among(routes)
         # These values are replaced, never modified, so the comparison mostly ends at their identity.
         inputs = in_force, listed, routes, kept, names.defined, names.abandoned.routes_by_name
         if inputs != self._inputs:

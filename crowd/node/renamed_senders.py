@@ -14,15 +14,18 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from crowd.config.codec import decode_consumer
+from crowd.ledger.abandoned_producers import may_receive_from
 from crowd.ledger.filter_history import changes_filter
+from crowd.ledger.revisions import consumer_label
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.producer_filters import (
     defined_producers,
     keeps_selection,
+    lists_producers,
     named_producers,
     possible_renames,
 )
-from crowd.node.route_edits import RouteEdit
+from crowd.node.route_edits import RouteEdit, route_shapes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -31,7 +34,7 @@ if TYPE_CHECKING:
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.node.compared_routes import ComparedRoutes
-    from crowd.node.config_record import RouteShape
+    from crowd.node.config_record import FileDigests, RouteShape
 
 
 class Sender(NamedTuple):
@@ -68,6 +71,26 @@ def find_changed_senders(
                 continue
             if not all(_follows(old, new, each.old, x, old_names) for x in each.new):
                 yield table.name, each
+
+
+def one_step_rename_warnings(previous: FileDigests, config: Configuration) -> Iterator[str]:
+    """Warn of a filter that has only a producer's new name, which the other members do not use yet."""
+    if not config.cluster or len(config.cluster.peers) < 2:
+        return
+    edit = RouteEdit(previous.routes, route_shapes(config))
+    for each in filter(lists_producers, config.consumer_settings):
+        renames = (
+            (old, new)
+            for _, before, after in edit.changed_messages(each)
+            for old, new in possible_renames(before.producers if before else {}, after.producers)
+            if old and new in named_producers(each) and not may_receive_from(each, old)
+        )
+        if consumer_label(each.name) in previous.tables and (found := next(renames, None)):
+            yield (
+                f'consumer {each.name} selects the producer "{found[1]}", but not "{found[0]}", which the other members accept '
+                "until they have this file. If that is its old name, keep both in `filter` until then. Otherwise those "
+                "messages become dead letters, and need both names for `crowd dlq replay`"
+            )
 
 
 def _follows(

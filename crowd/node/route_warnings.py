@@ -12,6 +12,7 @@ format 5, which keeps such a subscription (`crowd.ledger.promises`):
 
 from __future__ import annotations
 
+import json
 import shlex
 from typing import TYPE_CHECKING, Final
 
@@ -149,11 +150,12 @@ def no_consumer_warning_text(paths: Sequence[str]) -> str:
 
 
 def _no_consumer_warning(paths: Sequence[str]) -> ConfigWarning:
+    listed = ", ".join(json.dumps(each, ensure_ascii=False) for each in paths[:NAMES_SHOWN_MAX])
     return ConfigWarning(
         WarningKind.ROUTE_WITHOUT_CONSUMER,
         "Some routes have no consumer",
         f"no consumer subscribes to {abbreviate_names(paths)}, so those messages are not delivered",
-        'add a [[consumer]], with from = "earliest" to include messages already accepted',
+        f'add a [[consumer]] with routes = [{listed}], and from = "earliest" to include messages already accepted',
     )
 
 

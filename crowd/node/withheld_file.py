@@ -33,6 +33,7 @@ from crowd.node.missed_routes import (
     find_missed_routes,
     find_undefined_replacements,
 )
+from crowd.node.omitted_routes import OMISSION_REMEDY, find_omitted_routes, omission_cause
 from crowd.node.outdated_renames import find_outdated_renames
 from crowd.node.partial_rollbacks import OUTSIDE_TABLE_REMEDY, find_partial_rollbacks
 from crowd.node.relaxing_edits import (
@@ -190,6 +191,8 @@ def _undoing_objections(
             "reload before you edit that option again. To replace it, first load this file on a member "
             "whose file has the change, or run `crowd consumer apply --force` with the table",
         )
+    for name, gained in find_omitted_routes(config, ledger, since_logged):
+        yield Objection(omission_cause(name, gained), OMISSION_REMEDY)
     if record.predecessor:
         yield from earlier_table_objections(config, ledger, record.files, since_logged)
     recreated = find_recreated_for_all_routes(config, ledger, since_logged)

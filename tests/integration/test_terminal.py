@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from crowd.cli import main
 from tests.integration.cluster import Nodes, eventually, free_ports
 
 GREEN, PLAIN = "\x1b[32m", "\x1b[m"
@@ -104,6 +105,26 @@ def test_removal_of_a_consumer_in_a_loaded_file_needs_a_confirmation(node):
     assert TerminalCommand(node, "consumer", "show", "upstream").end() == 0
     assert remove(b"yes\n") == 0
     assert TerminalCommand(node, "consumer", "show", "upstream").end() == 1
+
+
+def test_removal_of_a_routes_last_consumer_needs_a_confirmation(tmp_path, capsys):
+    tables = [{"name": x, "url": "void:", "routes": [f"/{x}"]} for x in ("crm", "mail")]
+    routes = [{"path": "/crm"}, {"path": "/mail"}]
+    node = Nodes(tmp_path, size=1, extra={"route": routes, "consumer": tables})
+    try:
+        file = node.directory / "nodes" / "a.toml"
+        file.write_text(re.sub(r'\[\[consumer]]\nname = "mail"\n(\w.*\n)*', "", file.read_text()))
+        assert main(["reload", "--directory", str(file.parent)]) == 0
+        assert "keeps /mail, but gives it no consumer" in "".join(capsys.readouterr())
+
+        removing = TerminalCommand(node, "consumer", "remove", "mail")
+        eventually("the prompt", lambda: "Type yes" in removing.read())
+        assert "last consumer of the route /mail" in removing.output
+        removing.type(b"\n")
+        assert removing.end() == 1
+        assert TerminalCommand(node, "consumer", "show", "mail").end() == 0
+    finally:
+        node.close()
 
 
 @pytest.mark.parametrize("flag", ["--yes", "--json"])

@@ -63,7 +63,8 @@ class ConsumerApi:
         if is_redacted:
             fields = with_valid_placeholders(fields)
         lines = format_table(decode_consumer(definition_from_json(fields)))
-        return json_response(200, {"toml": "\n".join(lines), "redacted": is_redacted})
+        table = {"toml": "\n".join(lines), "redacted": is_redacted}
+        return json_response(200, table | {"dependents": self.consumers.describe_dependents(name)})
 
     @route("POST", "/api/consumers", BAD_CHANGE)
     def create_or_update(self, request: Any) -> Reply:

@@ -28,10 +28,12 @@ from crowd.model.message import ConsumerId, Position
 from crowd.model.units import format_count
 from crowd.node.combined_filters import OutdatedSelection, selection_outdated_by_command
 from crowd.node.config_edits import consumers_in_force
+from crowd.node.omitted_routes import routes_gained_by_omission
 from crowd.node.producer_filters import unlogged_new_names
 from crowd.node.redirect_report import describe_redirects
 from crowd.node.removed_tables import members_with_table
 from crowd.node.unapplied_tables import selectors_adopted_by_command
+from crowd.node.unconsumed_routes import left_without_consumer
 from crowd.node.undefined_producers import (
     undefined_in_new_consumer,
     undefined_replacements,
@@ -113,6 +115,11 @@ class ConsumerAdmin:
     def describe_definition(self, name: str) -> dict[str, Any]:
         return {"definition": definition_to_json(self._get_consumer_or_raise(name).definition)}
 
+    def describe_dependents(self, name: str) -> list[str]:
+        """Name the routes and producers in this node's file that have no other consumer."""
+        file = self.own_file()
+        return left_without_consumer(name, file, self.commands.ledger) if file else []
+
     def propose_definition(self, consumer_config: dict[str, Any]) -> dict[str, Any]:
         """Propose adding or changing a consumer, given as a ``[[consumer]]`` table.
 
@@ -186,7 +193,8 @@ class ConsumerAdmin:
         command = self._defining_command(consumer_config)
         self.commands.require_proposable(command)
         ledger, new = self.commands.ledger, command.consumers[0]
-        old, settings = consumers_in_force(ledger).get(new.name), decode_consumer(new)
+        in_force = consumers_in_force(ledger)
+        old, settings = in_force.get(new.name), decode_consumer(new)
         tables = decode_consumer(old or new), settings
         refused, warned = self.find_misfits(*tables)
         shapes, names = self.own_shapes(), ledger.producer_names
@@ -201,6 +209,7 @@ class ConsumerAdmin:
             ledger.effects_of_command(new),
             unmatched_producers=tuple(sorted(unmatched_patterns(settings, shapes))),
             undefined_producers=tuple(undefined),
+            routes_by_omission=tuple(routes_gained_by_omission(old, new, in_force.values())),
             adopted_selectors=tuple(selectors_adopted_by_command(new, ledger)),
             schema_misfits=tuple(map(str, refused)),
             schema_warnings=tuple(map(str, warned)),

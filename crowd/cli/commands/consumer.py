@@ -27,7 +27,7 @@ from crowd.cli.consumer_queries import (
 from crowd.cli.consumer_removal import (
     IdleRemoval,
     configuration_warnings,
-    confirm_removal_from_files,
+    confirm_removal,
     removal_warnings,
 )
 from crowd.cli.formatting import mask_last_error
@@ -223,7 +223,7 @@ def _run_remove(options: argparse.Namespace) -> ExitStatus:
     poller = ClusterChangePoller(options.wait, options.json)
     name, drop = options.name, options.backlog == "drop"
     if may_prompt(options):
-        confirm_removal_from_files(fetch_consumer(endpoints, name))
+        confirm_removal(select_newest_current_node(endpoints), fetch_consumer(endpoints, name))
     consumer = fetch_consumer(endpoints, name)  # its backlog can grow during the prompt
     replays = [each for each in fetch_consumers(endpoints) if each.get("replay_of") == name]
     endpoint = select_newest_current_node(endpoints)

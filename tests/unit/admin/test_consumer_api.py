@@ -33,6 +33,9 @@ class Consumers:
     def describe_removals(self):
         return []
 
+    def describe_dependents(self, _name):
+        return []
+
     def describe_definition(self, name):
         self.known(name)
         table = {"name": name, "url": "http://h/token", "retry": {"most": "10 min"}}

@@ -40,8 +40,8 @@ _CREDENTIALS: Final = "credentials", "Check the `auth` and `headers` of {name}" 
 _ROUTING: Final = "misplaced", "Check the `url` and `path` of {name}" + _AUTO_RETRY
 _LOOP: Final = (
     "misplaced",
-    "Check that the `url` of {name} does not lead back to crowd; see Loops in the HTTP API reference"
-    + _AUTO_RETRY,
+    "Check that the `url` of {name} does not lead back to crowd, and that no other consumer's `url` leads to its routes "
+    "by mistake; see Loops in the HTTP API reference" + _AUTO_RETRY,
 )
 _THROTTLED: Final = (
     "asked_to_wait",

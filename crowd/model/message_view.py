@@ -55,6 +55,12 @@ _CHEAP_BYTES_MAX: Final = 16 << 10
 
 _FIELD_NAME_BYTE_WORK: Final = 150
 
+WRAPPER_START: Final = b'{"crowd_base64":"'
+"""Begins the object in which a batch carries a body that is not plain JSON, such as a compressed one."""
+
+_WRAPPER_KEYS: Final = frozenset({"crowd_base64", "content_type", "content_encoding"})
+_WRAPPED: Final = 'a batch wrapped the body as crowd_base64; give its sender transform = "json"'
+
 _WORD: Final = re.compile(r"[\w-]+")
 _AUTHORITY: Final = re.compile(rb"[^/?]*://[^/?]*")
 _URLENCODED: Final = b"application/x-www-form-urlencoded"
@@ -235,7 +241,9 @@ class MessageView:
 
     def _whole_body_as_json(self) -> JsonDocument:
         if not self.is_form:
-            return JsonDocument(self.transcoded_body(), "", self.cache)
+            if (body := self.transcoded_body()).startswith(WRAPPER_START):
+                raise UnreadableBodyError(_WRAPPED)
+            return JsonDocument(body, "", self.cache)
         if self.form_has_files():
             raise UnreadableBodyError("the form has an uploaded file")
         source = self.cache.get("form as JSON", self._encode_form, self.form_fields())
@@ -440,7 +448,10 @@ class MessageView:
     def _document(self, selector: MessageFieldSelector) -> JsonDocument:
         """Return the JSON that a selector's pointer applies to: the body, or a form field."""
         if selector.source == "json":
-            return JsonDocument(self.transcoded_body(), "", self.cache)
+            body = self.transcoded_body()
+            if body.startswith(WRAPPER_START) and _reads_wrapped_body(selector):
+                raise UnreadableBodyError(_WRAPPED)
+            return JsonDocument(body, "", self.cache)
         name = selector.name.partition("/")[0]
         values = self._form_values(name)
         if len(values) > 1:
@@ -493,6 +504,10 @@ def with_work_spent(message: Message, work: int) -> Message:
 def _pointer(selector: MessageFieldSelector) -> str:
     """Return a selector's pointer, rooted at "" for the body and at "#NAME" for a form field."""
     return selector.name if selector.source == "json" else f"#{selector.name}"
+
+
+def _reads_wrapped_body(selector: MessageFieldSelector) -> bool:
+    return any(each not in _WRAPPER_KEYS for each in _keys_of(selector)[:1])
 
 
 def _keys_of(selector: MessageFieldSelector) -> list[str]:

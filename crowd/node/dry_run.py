@@ -17,6 +17,7 @@ from twisted.internet.task import Clock
 
 from crowd.http.server.channel import HTTPChannel
 from crowd.http.server.listener import HTTPChannelFactory
+from crowd.ledger.consumers import ALL_ROUTES
 from crowd.model.command import FORMAT
 from crowd.model.header_classes import FRAMING
 from crowd.model.idempotency import KEY_ID_BYTES, BulkRequestResult, unpack_idempotency_keys
@@ -156,7 +157,7 @@ class _MemoryLog:
     log_format_version = FORMAT
     awaits_first_check = False
     closed_paths = frozenset[str]()
-    route_masks = ()
+    route_masks = (("", ALL_ROUTES),)  # the report names the consumers
 
     def __init__(self) -> None:
         self.messages: list[AcceptedMessage] = []

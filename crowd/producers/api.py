@@ -67,6 +67,7 @@ from crowd.producers.delivery_loops import LoopGuard, RouteMasks
 from crowd.producers.forwarded_headers import UntrustedProxyHeaderFilter
 from crowd.producers.idempotency import (
     EventSender,
+    bind_events,
     idempotency_sender_hash,
     is_random_key,
     pack_event_id_digests,
@@ -559,7 +560,8 @@ class _IngestRequestHandler:
         if keys and (
             sender := self._event_sender(responder.request, admitted, unsplit_message.body)
         ):
-            keys = sender.bind_each(keys)
+            bodies, is_batch = admitted.elements.bodies, self._is_batch(responder.request)
+            keys = bind_events(keys, lambda x: sender.of_batched(bodies[x]) if is_batch else sender)
         if idempotency_key:
             digests = pack_key_and_request_digests(
                 self.path, key_namespace, idempotency_key, unsplit_message.method,
@@ -602,7 +604,13 @@ class _IngestRequestHandler:
             return NO_KEY
         digests = pack_event_id_digests(self.path, key_namespace, source, event_id, sender_hash)
         sender = self._event_sender(request, admitted, body)
-        return sender.bind(digests) if sender else digests
+        if sender is None:
+            return digests
+        return (sender.of_batched(body) if self._is_batch(request) else sender).bind(digests)
+
+    def _is_batch(self, request: Request) -> bool:
+        """Return whether the request is a batch from crowd, whose senders must be told apart."""
+        return self.compares_users and request.fields.is_delivery and request.fields.has_batch_size
 
     def _event_sender(
         self, request: Request, admitted: AdmittedRequest, body: bytes
@@ -613,7 +621,7 @@ class _IngestRequestHandler:
             return None
         array = self.admission.bulk_selector
         sender = EventSender.of(admitted, request.uri, body, array, self.node_hosts)
-        if (fields := request.fields).message_id and (fields.crowd_hops or fields.trace):
+        if (fields := request.fields).is_delivery and not fields.has_batch_size:
             sender = sender.of_delivery(fields.message_id)
         return sender if self.compares_users else sender._replace(credential_hash=array.encode())
 

@@ -1,8 +1,8 @@
-"""Detects a consumer's URL that leads back to that consumer, or to a route that its message came from. No I/O.
+"""Detects a consumer's URL that leads back to that consumer, to a route that its message came from, or to a dead end. No I/O.
 
 A 200 for such a delivery would end its message. The copy may be a duplicate of that message, fail the
 consumer's filter, or lose fields to a second ``transform``. So the first return is refused, and the
-message stays as it is until the URL is corrected.
+message stays as it is until the URL is corrected. So does one for a route without a consumer.
 
 A sender can forge the headers, which gets its own message a 508, and any batch that contains it.
 """
@@ -14,7 +14,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from crowd.config.options import ALLOW_LOOPS
-from crowd.http.server.problems import LOOP, problem_reply
+from crowd.http.server.problems import LOOP, NO_CONSUMER, problem_reply
 from crowd.model.route_trace import parse_trace, trace_entries
 
 if TYPE_CHECKING:
@@ -35,6 +35,11 @@ _RETURNED: Final = problem_reply(
     "If messages are meant to return, set allow_loops = true on the route, which then discards those that it deduplicates",
 )
 _ENDLESS: Final = problem_reply(LOOP, "A consumer's url points back to crowd; change that url")
+_DEAD_END: Final = problem_reply(
+    NO_CONSUMER,
+    "No consumer would receive this delivery; correct the url or path that sent it, or give this route a consumer. "
+    'To accept it anyway, add one with url = "void:"',
+)
 
 
 type RouteMasks = tuple[tuple[str, int], ...]
@@ -62,7 +67,10 @@ class LoopGuard(NamedTuple):
         rounds = self._count_rounds(fields.trace, log, route)
         if rounds and not self.allows_loops:
             return _RETURNED
-        return _ENDLESS if rounds >= LOOP_ROUNDS_MAX or fields.crowd_hops >= LOOP_HOPS_MAX else None
+        if rounds >= LOOP_ROUNDS_MAX or fields.crowd_hops >= LOOP_HOPS_MAX:
+            return _ENDLESS
+        is_dead_end = fields.is_delivery and not _consumers_of(route, log.route_masks)
+        return _DEAD_END if is_dead_end else None
 
     def _count_rounds(self, trace: bytes, log: ClusterFacts, route: RouteId) -> int:
         # A restored cluster has a new tag, but the keys, routes and consumers of its predecessors.
@@ -70,13 +78,19 @@ class LoopGuard(NamedTuple):
         known = ids.tag, *ids.last_position_by_predecessor
         if not (tags := tuple(each for each in known if each.encode() in trace)):
             return 0
-        own = _own_entries(tags, route, log.route_masks)
+        own = _own_entries(tags, route, _consumers_of(route, log.route_masks))
         return max(Counter(filter(own.__contains__, parse_trace(trace))).values(), default=0)
 
 
-@lru_cache(maxsize=256)  # Holds the routes that receive this cluster's deliveries.
-def _own_entries(tags: tuple[str, ...], route: RouteId, masks: RouteMasks) -> frozenset[bytes]:
-    consumers = [name for name, mask in masks if mask >> route & 1]
+@lru_cache(maxsize=256)  # Holds the routes that receive deliveries.
+def _consumers_of(route: RouteId, masks: RouteMasks) -> tuple[str, ...]:
+    return tuple(name for name, mask in masks if mask >> route & 1)
+
+
+@lru_cache(maxsize=256)  # As above.
+def _own_entries(
+    tags: tuple[str, ...], route: RouteId, consumers: tuple[str, ...]
+) -> frozenset[bytes]:
     return frozenset(each for tag in tags for each in trace_entries(tag, route, consumers))
 
 

@@ -43,7 +43,9 @@ from crowd.model.idempotency import (
 from crowd.producers.admission.rate_limit import ipv4_or_ipv6_64_prefix
 
 if TYPE_CHECKING:
-    from collections.abc import Container
+    from collections.abc import Callable, Container
+
+    from msgspec import Raw
 
     from crowd.config.configuration import Configuration
     from crowd.producers.admission.verdict import AdmittedRequest
@@ -182,9 +184,18 @@ class EventSender(NamedTuple):
         salted = sha256(digests[:KEY_ID_BYTES] + self.credential_hash).digest()
         return digests[:DIGEST_BYTES] + bind_to_sender(salted, self.content_hash)
 
-    def bind_each(self, keys: bytes) -> bytes:
-        """Bind the packed keys of a bulk request's events."""
-        records = unpack_idempotency_keys(keys)
-        return b"".join(
-            pack_idempotency_key(offset, self.bind(key)) for offset, _, key, _ in records
-        )
+    def of_batched(self, body: bytes | Raw) -> EventSender:
+        """Count each body in crowd's batches as another sender, because a batch omits its credential.
+
+        A later attempt may have it in another batch, so nothing else is its content.
+        """
+        content_hash = sha256(body).digest()
+        return EventSender(sha256(self.credential_hash + content_hash).digest(), content_hash)
+
+
+def bind_events(keys: bytes, sender_at: Callable[[int], EventSender]) -> bytes:
+    """Bind the packed keys of a bulk request's events, given the sender for each offset."""
+    return b"".join(
+        pack_idempotency_key(offset, sender_at(offset).bind(key))
+        for offset, _, key, _ in unpack_idempotency_keys(keys)
+    )

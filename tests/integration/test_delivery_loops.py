@@ -101,3 +101,42 @@ def test_loop_of_a_consumer_outside_the_file_is_refused(tmp_path, workers):
         eventually("a refused loop", lambda: "508 loop" in nodes.log("a"))
     finally:
         nodes.close()
+
+
+def test_manuals_recovery_separates_a_loops_copies_from_an_ordered_backlog(tmp_path):
+    port = free_ports(3) + 35
+    sink, log = f"http://127.0.0.1:{port}", tmp_path / "sink.log"
+    retry = {"retry": {"max_interval": "1 s"}}
+    tables = [
+        {"name": "api", "url": sink, "routes": ["/leads"], "path": "/raw"},
+        {"name": "clean", "url": "http://next", "routes": ["/raw"], "path": "/leads"} | retry,
+    ]
+    tables[1]["order"] = "all"
+    extra = {"route": [{"path": "/leads"}, {"path": "/raw"}], "consumer": tables}
+    nodes = Nodes(tmp_path, size=1, extra=extra)
+    own, where = nodes.nodes["a"].http, ["--directory", str(tmp_path / "nodes")]
+
+    def bodies():
+        return {json.loads(each)["sha256"] for each in log.read_text().splitlines()}
+
+    try:
+        redirect(nodes, sink, own + "/")
+        redirect(nodes, "http://next", own)
+        for number in range(3):
+            for path in ("/leads", "/raw"):
+                assert nodes.post("a", f"{path} {number}".encode(), path)[0] == 200
+        eventually("a refused loop", lambda: "508 loop" in nodes.log("a"))
+
+        nodes.sink(port, "--log", str(log))
+        redirect(nodes, own + "/", sink)
+        file = tmp_path / "nodes" / "a.toml"
+        ending = 'order = "all"\non_status.dead_letter = [508]'
+        file.write_text(file.read_text().replace('order = "all"', ending))
+        assert main(["reload", *where]) == 0
+        eventually("the ordinary messages", lambda: len(bodies()) == 3)
+        eventually("the dead copies", lambda: main(["dlq", "show", "3", *where]) == 0)
+        copies = ["--consumer", "clean", "--all", "--to", "api", "--yes"]
+        assert main(["dlq", "replay", *copies, *where]) == 0
+        eventually("every message", lambda: len(bodies()) == 6)
+    finally:
+        nodes.close()

@@ -884,6 +884,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_deleted_tables.py::test_route_admits_no_more_before_the_removal",
     ),
     Mutation(
+        "revision: a forgotten line adds routes", "a table without its routes gets no other consumer's",
+        "crowd/node/omitted_routes.py", "if new.routes or old is None:", "if True:",
+        test="tests/unit/node/test_omitted_routes.py::test_subscription_is_widened_by_listing_the_routes",
+    ),
+    Mutation(
         "revision: a recreated consumer gains a route", "a consumer gets no route that no file sent to it",
         "crowd/node/withheld_file.py", "if recreated and (", "if False and (",
         test="tests/unit/node/test_deleted_tables.py::test_rollback_recreates_no_consumer_for_a_later_route",
@@ -892,6 +897,16 @@ DEFINITIONS = (
         "chain: items with one id are duplicates", "each message that crowd delivers to itself is stored",
         "crowd/producers/api.py", "sender = sender.of_delivery(fields.message_id)", "pass",
         test="tests/unit/producers/test_event_senders.py::test_messages_of_another_cluster_that_share_an_id_are_kept",
+    ),
+    Mutation(
+        "chain: a batch has one sender", "two producers' events with one ID are both stored",
+        "crowd/producers/api.py", "return self.compares_users and request", "return False and request",
+        test="tests/unit/producers/test_event_senders.py::test_batched_messages_that_share_an_id_are_kept",
+    ),
+    Mutation(
+        "chain: a dead end confirms", "a delivery to a route without a consumer stays with its sender",
+        "crowd/producers/delivery_loops.py", "_DEAD_END if is_dead_end else None", "None",
+        test="tests/unit/producers/test_delivery_loops.py::test_delivery_to_a_route_without_a_consumer_is_refused",
     ),
     Mutation(
         "revision: catching up counts as an edit", "a member that missed two edits serves the file in force",
@@ -924,7 +939,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "loop: a consumer feeds itself", "a delivery to another route of its consumer does not count",
-        "crowd/producers/delivery_loops.py", "_own_entries(tags, route, log.route_masks)", "_own_entries(tags, route, ())",
+        "crowd/producers/delivery_loops.py", "route, _consumers_of(route, log.route_masks))", "route, ())",
         test="tests/unit/producers/test_delivery_loops.py::test_delivery_to_another_route_of_its_consumer_is_refused",
     ),
     Mutation(

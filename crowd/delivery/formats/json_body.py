@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from crowd.model.message_view import WRAPPER_START
+
 if TYPE_CHECKING:
     from crowd.model.message import Message
 
@@ -91,7 +93,7 @@ def wrap_body_as_base64(message: Message) -> bytes:
     The form is ``{"crowd_base64":"...","content_type":"...","content_encoding":"..."}``. The last
     two members are present only if the message has those headers.
     """
-    parts = [b'{"crowd_base64":"%b"' % b64encode(message.body)]
+    parts = [WRAPPER_START, b64encode(message.body), b'"']
     content_type, encoding = media_type(message), content_coding(message)
     if content_type is not None:
         parts.append(b',"content_type":' + quote_json_string(content_type))

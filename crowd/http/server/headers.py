@@ -54,6 +54,7 @@ class HeaderKind(enum.Enum):
     TRACE = 20
     MESSAGE_ID = 21
     PARTIAL_TRACE = 22
+    BATCH = 23
 
 
 # Looking up an enum member takes three times as long as looking up a module global.
@@ -91,6 +92,7 @@ _KINDS: Final = dict.fromkeys(REQUEST_HOP_BY_HOP, HeaderKind.DROPPED) | {
 _RESERVED_KINDS: Final = {
     b"crowd-through": HeaderKind.THROUGH,
     b"crowd-message-id": HeaderKind.MESSAGE_ID,
+    b"crowd-batch": HeaderKind.BATCH,
     PARTIAL_TRACE_HEADER.lower(): HeaderKind.PARTIAL_TRACE,
 }
 
@@ -186,6 +188,7 @@ class ParsedRequestHeaders(msgspec.Struct, gc=False):
     - `script_name`: SCRIPT_NAME, which Gunicorn cuts from the path. Differing values are joined.
     - `crowd_hops`: how often crowd has already delivered or proxied the request, according to Via.
     - `trace`: the joined values of X-Crowd-Trace and Crowd-Batch-Trace. `message_id`: Crowd-Message-Id.
+    - `has_batch_size`: there is a Crowd-Batch header.
     - `has_through`: there is a Crowd-Through header, which is not among those `forwarded`.
     - `unusual`: there is a hop-by-hop header, a second host or an `error`, which the parser checks.
       A plain ``Connection: keep-alive`` does not count, and is not recorded in `connection`.
@@ -215,6 +218,12 @@ class ParsedRequestHeaders(msgspec.Struct, gc=False):
     script_name: bytes = b""
     trace: bytes = b""
     message_id: bytes = b""
+    has_batch_size: bool = False
+
+    @property
+    def is_delivery(self) -> bool:
+        """Whether crowd sent the request to a consumer, instead of only proxying it. This can be forged."""
+        return bool((self.message_id or self.has_batch_size) and (self.crowd_hops or self.trace))
 
 
 def classify_headers(headers: Sequence[Header]) -> ParsedRequestHeaders:
@@ -260,8 +269,9 @@ def _classify_uncommon_header(  # noqa: PLR0912  one branch for each kind
 ) -> None:
     """Record what `header` means in `fields`, and add it to those forwarded if it is end-to-end."""
     value = header[1]
-    if kind is _DROPPED or kind is _THROUGH:
+    if kind is _DROPPED or kind is _THROUGH or kind is HeaderKind.BATCH:
         fields.has_through |= kind is _THROUGH
+        fields.has_batch_size |= kind is HeaderKind.BATCH
         return
     if kind is HeaderKind.MESSAGE_ID:
         fields.message_id = value.strip()

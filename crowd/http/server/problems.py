@@ -110,6 +110,7 @@ NO_RESPONSE: Final = Problem(
     504, "no-response", "The API may have processed the write, but did not respond"
 )
 LOOP: Final = Problem(508, "loop", "Request loop detected")
+NO_CONSUMER: Final = Problem(503, "no-consumer", "Not stored: the route has no consumer")
 UNCHECKED: Final = Problem(503, "unchecked", "Not stored: signature verification is unavailable")
 SIGNING_KEYS_UNAVAILABLE: Final = Problem(
     503, "signing-keys-unavailable", "The token issuer's signing keys are unavailable"

@@ -10,6 +10,8 @@ from fnmatch import fnmatchcase
 
 import pytest
 
+from crowd.delivery.formats.json_body import wrap_body_as_base64
+from crowd.model.message import Message
 from crowd.model.message_filter import FilterCondition, MessageFilter, parse_filter_conditions
 from crowd.model.message_view import MessageView
 from crowd.model.selector import UnreadableBodyError
@@ -334,3 +336,15 @@ def test_exclusion_keeps_json_with_the_form_field_in_its_query():
 def test_query_that_leaves_no_doubt_makes_no_dead_letter(tables, query, body, matches):
     assert passes("only", tables, query, body) == matches
     assert passes("unless", tables, query, body) != matches
+
+
+def test_body_that_a_batch_wrapped_is_unreadable():
+    """Behind a batch, a filter dropped every compressed event, and an exclusion passed it."""
+    headers = ((b"Content-Type", b"application/json"), (b"Content-Encoding", b"gzip"))
+    sent = Message(b"POST", b"/", headers, gzip.compress(BODY), 0, b"", b"http")
+    wrapped = wrap_body_as_base64(sent)
+    for tables in ({"only": PAID}, {"unless": PAID}):
+        with pytest.raises(UnreadableBodyError, match="crowd_base64"):
+            exclusion(**tables, body=wrapped)
+    assert exclusion(PAID, {"json:/crowd_base64": "*"}, wrapped)
+    assert not exclusion({"json:/content_encoding": "gzip"}, body=wrapped)

@@ -15,6 +15,7 @@ from twisted.internet.testing import StringTransport
 
 from crowd.http.server.limits import HTTPServerLimits
 from crowd.http.server.listener import HTTPChannelFactory
+from crowd.ledger.consumers import ALL_ROUTES
 from crowd.ledger.message_status import MessageStatus, PerConsumerStatus
 from crowd.model.definition import RouteDefinition
 from crowd.model.message import (
@@ -59,7 +60,7 @@ class FakeMessageLog:
     message_id_codec = MessageIdCodec("0123abcd")
     log_format_version = 1
     closed_paths = frozenset()
-    route_masks = ()
+    route_masks = (("sink", ALL_ROUTES),)
 
     def __init__(self) -> None:
         self.routes = {route.path: RouteId(number) for number, route in enumerate(ROUTES, 1)}

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import pytest
 
 from crowd.cli import main
+from crowd.http.server.headers import classify_headers
 from crowd.ledger.consumers import ALL_ROUTES
 from crowd.model.message import Message, MessageIdCodec, PredecessorCluster
 from crowd.model.route_trace import (
@@ -138,8 +137,33 @@ def test_route_that_a_members_file_keeps_is_still_the_consumers():
     cluster = start(BOTH)
     log, route = LocalMessageLog(cluster.engines["a"]), cluster.ledger.route_id("/b")
     trace = delivery_trace(log.message_id_codec.tag, cluster.ledger.route_id("/a"), "shop")
-    fields, guard = SimpleNamespace(trace=trace, crowd_hops=1), LoopGuard(allows_loops=False)
+    fields, guard = classify_headers([(b"X-Crowd-Trace", trace)]), LoopGuard(allows_loops=False)
     for name in "abc":
         assert guard.rejection(fields, log, route) is not None
         roll_out(cluster, UNSUBSCRIBED, name)
     assert guard.rejection(fields, log, route) is None
+
+
+@pytest.mark.parametrize(
+    ("headers", "is_stored"),
+    [
+        ([b"Via: 1.1 crowd", b"Crowd-Message-Id: 99999999-0000000000000001"], False),
+        ([FROM_OTHER_ROUTES, b"Crowd-Batch: 1"], False),
+        ([b"Via: 1.1 crowd"], True),
+        ([], True),
+    ],
+    ids=["message", "batch", "proxied", "direct"],
+)
+def test_delivery_to_a_route_without_a_consumer_is_refused(server, post, headers, is_stored):
+    server.message_log.route_masks = (("api", 1 << 9),)
+    producer = server.connect()
+    producer.send(post(b"/leads", b"x", *headers))
+    assert len(server.message_log.messages) == is_stored
+    assert producer.statuses == ([] if is_stored else [503])
+
+
+def test_check_names_a_route_without_a_consumer_at_an_upgrade(tmp_path, capsys):
+    text = '[[route]]\npath = "/a"\n'
+    check(tmp_path, text, text, routes={}, restrictions={})
+    main(["check", str(tmp_path / "node.toml")])
+    assert "own deliveries to /a get 503" in capsys.readouterr().err

@@ -169,3 +169,25 @@ def test_messages_of_another_cluster_that_share_an_id_are_kept(event):
     events = Events(log_format=FORMAT, key=delivery(1, 1))
     assert [events.is_stored(delivery(each, each)) for each in (2, 3, 2)] == [True, True, False]
     assert not events.is_stored(delivery(4, 1)), "a sender's retry that the first cluster stored"
+
+
+def test_batched_messages_that_share_an_id_are_kept(event):
+    """A batch omits the credentials that set its senders apart."""
+
+    def batch(content, attempt=1, **more):
+        headers = b"Via: 1.1 crowd", b"Crowd-Batch: 1", b"Crowd-Attempt: %d" % attempt
+        return event(b"a", content, *headers, **more)
+
+    events = Events(log_format=FORMAT, key=batch(1))
+    assert [events.is_stored(batch(each, 2)) for each in (1, 2, 3, 2)] == [False, True, True, False]
+    by_id = {"option": "compare_users = false\n"}
+    assert not Events(log_format=FORMAT, key=batch(1, **by_id)).is_stored(batch(2, **by_id))
+
+
+def test_message_in_another_batch_is_a_duplicate(tmp_path, post):
+    headers = b"Via: 1.1 crowd", b"Crowd-Batch: 2", b"Content-Type: application/x-ndjson"
+    first, retry = (
+        proposed(tmp_path, BY_ID, post(b"/leads", b'{"id":%d}\n{"id":7}\n' % other, *headers))
+        for other in (1, 2)
+    )
+    assert first == retry

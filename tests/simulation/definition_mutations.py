@@ -884,6 +884,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_deleted_tables.py::test_route_admits_no_more_before_the_removal",
     ),
     Mutation(
+        "revision: a deleted route returns", "a deleted table's consumer does not get its route back",
+        "crowd/ledger/route_coverage.py", "_stored_by_members(ledger) if is_known else ALL_ROUTES", "ALL_ROUTES",
+        profile="file-deletions", seeds=40,
+    ),
+    Mutation(
         "revision: a forgotten line adds routes", "a table without its routes gets no other consumer's",
         "crowd/node/omitted_routes.py", "if new.routes or old is None:", "if True:",
         test="tests/unit/node/test_omitted_routes.py::test_subscription_is_widened_by_listing_the_routes",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 from crowd.config.replays import original_name
-from crowd.ledger.revisions import route_label
+from crowd.ledger.revisions import consumer_label, route_label
 from crowd.model.command import (
     DIVERTED_ROUTES_SINCE,
     FORMER_FILTERS_SINCE,
@@ -229,3 +229,24 @@ class RenamesKeepFilters(Check):
             old, new = tables
             if old in before and new in self._in_force and all(x.name != new.name for x in before):
                 self.fail(f"{command.node} replaced {old.name} with {new.name}, without its filter")
+
+
+class DeletedTablesGainNoRoute(Check):
+    """Once no member has a table or its route, that route returns only with the table."""
+
+    def __init__(self, checks):
+        super().__init__(checks)
+        self._is_retired = False
+
+    def command_applied(self, _command, ledger):
+        if not (self.cluster.plan.has_files and self.cluster.files.returning_route):
+            return
+        name, path, file_hash = self.cluster.files.returning_route
+        exists, files = ledger.consumer_id(name) is not None, ledger.revisions.files
+        if self._is_retired and exists and any(x.file_hash == file_hash for x in files.values()):
+            self.fail(f"{path} returned to {name}, whose table was deleted")
+        labels = {label for each in files.values() for label, _ in each.tables}
+        is_known = files.keys() >= ledger.members.keys()
+        self._is_retired = (
+            exists and is_known and not labels & {route_label(path), consumer_label(name)}
+        )

@@ -171,6 +171,8 @@ class Files:
         """By the hashes of two files: the consumer whose new URL relies on the second one's keys."""
         self.outdated_renames = {}
         """By member and file hash: a definition, and that file's new name for it, which lacks its filter."""
+        self.returning_route = None
+        """A consumer whose table is deleted, its route, and the hash of a later file with that route."""
         self.cut_hashes = set()
         self.reopened = {}
         """By member: the paths that had keys in the file which its last logged one replaced on the same disk."""
@@ -516,6 +518,23 @@ class Files:
             cluster.world.after(0.5, self._add_and_remove, table)
         return None
 
+    def _return_deleted_route(self, fault, node, rng):
+        """Delete a table and its route. Bring back only the route on one machine, and then both on all."""
+        cluster, nodes, path = self._cluster, self._cluster.present(), rng.choice(self._paths)
+        if self.returning_route:
+            return False  # once in a run
+        name, tables = "retired", self.editions[-1].consumers
+        cluster.make_consumer(name, ())
+        returned = Edition(self._paths, (), tables).with_table(next(iter(tables)), concurrency=7)
+        self.returning_route = name, path, load(returned.text()).file_hash
+        first = Edition(self._paths, (), tables | {name: Table((path,))})
+        self._load_on(nodes, first)
+        without = Edition(self._paths, (), tables).without_route(path)
+        cluster.world.after(0.3, self._load_on, nodes, without)
+        cluster.world.after(0.7, self._load_on, [node], returned, rng.choice(("reload", "restart")))
+        cluster.world.after(1.5, self._load_on, nodes, first.with_table(name, concurrency=7))
+        return None
+
     def _add_and_remove(self, table):
         """Define a tenant's consumer by a command, and soon remove it."""
         world, leader = self._cluster.world, self._cluster.leader
@@ -854,6 +873,7 @@ FAULTS = {
     "file-producer": Files._exclude_renamed_producer,
     "file-new-variable": Files._introduce_variable,
     "file-tenant": Files._remove_excluded_tenant,
+    "file-deleted-table": Files._return_deleted_route,
     "file-restriction": Files._require_keys_and_move,
     "file-forced-url": Files._force_url_without_member,
     "file-revocation": Files._miss_a_revocation,

@@ -145,6 +145,7 @@ TARGETED_KINDS = (
     "consumer-rename",
     "file-consumer-rename",
     "file-tenant",
+    "file-deleted-table",
     "file-last-consumer",
     "file-new-variable",
     "file-shorter-terms",
@@ -288,6 +289,13 @@ FAMILIES["renames"] = (
     "consumer-remove", "consumer-replay", "letters-replay", "kill", "cut-off", "restart",
 )  # fmt: skip
 FAMILIES["file-tenants"] = ("file-tenant", "file-tenant", "kill", "restart", "cut-off", "slow-link")
+FAMILIES["file-deletions"] = (
+    "file-deleted-table",
+    "file-deleted-table",
+    "restart",
+    "cut-off",
+    "slow-link",
+)
 FAMILIES["file-variables"] = ("file-new-variable", "file-new-variable", "cut-off", "slow-link")
 FAMILIES["file-discards"] = (
     "file-shorter-terms", "file-shorter-terms", "file-two-filters", "file-two-filters", "restart",
@@ -350,6 +358,7 @@ TARGETED_PROFILES = (
     "files",
     "file-canaries",
     "file-commands",
+    "file-deletions",
     "file-discards",
     "file-kept-routes",
     "file-renames",

@@ -16,6 +16,7 @@ type Restrictions = dict[str, tuple[str, ...]]
 """The allowed values by option, such as "methods" or "jwt.claims org". A missing entry allows all."""
 
 AUTHENTICATION: Final = "authentication"
+_SECRETS: Final = f"{AUTHENTICATION} secrets"
 BULK: Final = "bulk"
 CLAIMS: Final = "jwt.claim_to_headers"
 SCHEMA: Final = {"content.schema", "content.json"}
@@ -64,7 +65,7 @@ def _restrictions(policy: AdmissionPolicy, methods: Iterable[str]) -> Restrictio
         rules[f"{AUTHENTICATION} key_from"] = tuple(policy.key_selectors)
     if policy.requires_auth:
         secrets = policy.signature.secrets if policy.signature else ()
-        rules[f"{AUTHENTICATION} secrets"] = tuple(map(str, secrets))  # references, never values
+        rules[_SECRETS] = tuple(map(str, secrets))  # references, never values
     if policy.signature and policy.require != "any":
         rules[f"{AUTHENTICATION} signature"] = ("required",)
     rules[CLAIMS] = ()
@@ -81,3 +82,8 @@ def added_restrictions(old: Restrictions, new: Restrictions) -> set[str]:
     """Return the options by which `new` may reject or omit something that `old` stores."""
     keys = (x for x, allowed in new.items() if x not in old or not {*old[x]} <= {*allowed})
     return {each.partition(" ")[0] for each in keys}
+
+
+def without_new_secrets(old: Restrictions, new: Restrictions) -> Restrictions:
+    """Return `new` as if its signing secrets had not been rotated."""
+    return new | {_SECRETS: old[_SECRETS]} if old.get(_SECRETS) and new.get(_SECRETS) else new

@@ -42,6 +42,7 @@ def routes_with_recent_unconsumed_messages(
     if not masks:
         return []
     after = max(
+        Position(0),  # there may be no consumer
         ledger.position_before_time(ledger.log_time_us - RECENT_US),
         *(consumer.position_of_last_route_change for consumer in consumers),
         *(
@@ -86,10 +87,10 @@ def unconsumed_routes(ledger: LedgerQueries) -> list[str]:
     return [path for path, route in ledger.routes.items() if mask >> route.id & 1]
 
 
-def stored_paths(ledger: LedgerQueries) -> set[str]:
-    """Return the routes that a member may store: all known ones, unless every member has a revision."""
-    is_known = ledger.members and ledger.members.keys() <= ledger.promises.files.keys()
-    mask = _stored_by_members(ledger) if is_known else ALL_ROUTES
+def stored_paths(ledger: LedgerQueries, node: str) -> set[str]:
+    """Return the routes of a member's logged file; all known ones if it has no revision."""
+    file = ledger.promises.files.get(node)
+    mask = file.stored if file else ALL_ROUTES
     return {path for path, route in ledger.routes.items() if mask >> route.id & 1}
 
 

@@ -44,7 +44,7 @@ def find_routes_for_deleted_tables(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield each such consumer with the new routes. A rollback, which cannot wait, has none."""
-    paths = {each.path for each in config.routes} - stored_paths(ledger)
+    paths = {each.path for each in config.routes} - stored_paths(ledger, config.node.name)
     if not paths or config.file_hash in ledger.revisions.history:
         return
     deleted = deleted_consumers(config, ledger, recorded)

@@ -12,6 +12,7 @@ from crowd.config.route_methods import served_methods
 from crowd.delivery.renamed_variables import renamed_variable_notes
 from crowd.ledger.filter_rollouts import StoredRoutes
 from crowd.ledger.revisions import consumer_label
+from crowd.ledger.route_coverage import routes_without_consumer
 from crowd.model.route_overlap import OverlapIndex
 from crowd.node.api_warnings import replaced_api_warnings
 from crowd.node.auth_warnings import lost_auth_warnings, required_auth
@@ -40,7 +41,6 @@ from crowd.node.restart_settings import open_requests
 from crowd.node.restricting_edits import earlier_restriction_notes, restricting_edit_warnings
 from crowd.node.route_edits import route_shapes
 from crowd.node.selector_edits import ORDER_REMEDY, changed_body_notes
-from crowd.node.unconsumed_routes import dead_end_notes
 from crowd.node.undefined_producers import first_file_warnings
 from crowd.node.unreceived_producers import unreceived_producer_notes
 from crowd.node.unset_variables import new_default_warnings
@@ -116,7 +116,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
             "can arrive twice while you rotate a key or secret, or through another cluster; to discard it, as 0.5.0 did, set compare_users = false on its route"
         )
     yield from _response_notes(configuration) if is_upgrade else ()
-    yield from dead_end_notes(files[-1], configuration) if files else ()
+    yield from _chain_notes(configuration) if files and not files[-1].routes else ()
     if files:
         yield from _route_edit_notes(files[-1], configuration)
         yield from _revocation_notes(files[-1], configuration)
@@ -270,6 +270,21 @@ def _response_notes(configuration: Configuration) -> Iterator[str]:
         yield (
             "a delivery that returns to its route or consumer gets 508; if two clusters forward to each other, a consumer forwards "
             "to one of its own routes, or your API calls one with the headers that it received, set allow_loops = true on that route for the result of 0.5.0"
+        )
+
+
+def _chain_notes(configuration: Configuration) -> Iterator[str]:
+    """Yield what has changed since 0.5.0, whose record has no routes, for crowd's own deliveries."""
+    if paths := routes_without_consumer(configuration.routes, configuration.consumers):
+        yield (
+            f"crowd's own deliveries to {paths[0]} get 503, unless a command has given it a consumer; "
+            'to store them anyway, as 0.5.0 did, add one with that route and url = "void:"'
+        )
+    if any(each.many for each in configuration.policies) and configuration.consumers:
+        yield (
+            "if crowd sends batches to a `bulk` route, a selector cannot read a body that is wrapped as crowd_base64; "
+            'to keep those from becoming dead letters, add the separate table {"json:/crowd_base64" = "*"} to the list in '
+            "`exclude`. To deliver them, add a consumer with that `filter`"
         )
 
 

@@ -31,24 +31,30 @@ def omission_cause(name: str, paths: Sequence[str]) -> str:
 
 
 def routes_gained_by_omission(
-    old: ConsumerDefinition | None, new: ConsumerDefinition, others: Iterable[ConsumerDefinition]
+    new: ConsumerDefinition,
+    ledger: Ledger,
+    stored: Iterable[str],
+    tables: Iterable[ConsumerDefinition] = (),
 ) -> list[str]:
-    """Return only the routes that `others` list: any other route may simply need a consumer."""
+    """Return those `stored` that another definition or table lists. Any other route may simply need a consumer."""
+    in_force = consumers_in_force(ledger)
+    old, others = in_force.get(new.name), (*in_force.values(), *tables)
     if new.routes or old is None:
         return []
     listed = {path for each in others if each.name != new.name for path in each.routes}
-    return sorted(listed - old.subscribed_among(listed))
+    return sorted(x for x in listed.intersection(stored) if not old.subscribes_to(x))
 
 
 def find_omitted_routes(
     config: Configuration, ledger: Ledger, since_logged: Sequence[FileDigests]
 ) -> Iterator[tuple[str, list[str]]]:
-    """Yield each such consumer with those routes. A rollback, which cannot wait, has none."""
+    """Yield each such consumer with those routes. A rollback, which cannot wait, has none, nor has a table that is new to the file."""
     if config.file_hash in ledger.revisions.history:
         return
-    in_force, edited = consumers_in_force(ledger), edited_tables(since_logged)
-    for table in (each for each in config.consumers if consumer_label(each.name) in edited):
-        if paths := routes_gained_by_omission(in_force.get(table.name), table, config.consumers):
+    stored = [each.path for each in config.routes]
+    edited = edited_tables(since_logged) & since_logged[0].tables.keys()
+    for table in (x for x in config.consumers if not x.routes and consumer_label(x.name) in edited):
+        if paths := routes_gained_by_omission(table, ledger, stored, config.consumers):
             yield table.name, paths
 
 

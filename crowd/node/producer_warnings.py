@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from crowd.ledger.route_coverage import kept_subscriptions
 from crowd.model.warning import ConfigWarning, WarningKind
@@ -17,6 +20,7 @@ if TYPE_CHECKING:
 
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
+    from crowd.ledger.filter_history import FilterText
     from crowd.node.config_record import RouteShape
 
 
@@ -35,17 +39,20 @@ class ProducerWarnings:
         listed, names = [x for x in in_force if x.name not in unlisted], ledger.producer_names
         # A kept subscription still receives its route, and has its own warning.
         kept = {path for paths in kept_subscriptions(ledger).values() for path in paths}
-        # During a filter's rollout, the messages of its old producers become dead letters.
-        for each in (x for x in in_force if ledger.revisions.rollouts.open_filters(x.name)):
-            kept |= each.subscribed_among(routes)
+        outgoing = [
+            (each, text)
+            for each in in_force
+            for text in ledger.revisions.rollouts.open_filters(each.name)
+        ]
         # These values are replaced, never modified, so the comparison mostly ends at their identity.
-        inputs = in_force, listed, routes, kept, names.defined, names.abandoned.routes_by_name
+        abandoned = names.abandoned.routes_by_name
+        inputs = in_force, listed, routes, kept, outgoing, names.defined, abandoned
         if inputs != self._inputs:
             settled = {path: each for path, each in routes.items() if path not in kept}
             self._inputs = inputs
             self._warnings = (
                 *_undefined_name_warnings(listed, routes, names.defined),
-                *_unreceived_warnings(ledger, in_force, listed, settled),
+                *_unreceived_warnings(ledger, in_force, listed, settled, outgoing),
             )
         return self._warnings
 
@@ -55,13 +62,17 @@ def _unreceived_warnings(
     in_force: Sequence[ConsumerSettings],
     listed: Sequence[ConsumerSettings],
     routes: Mapping[str, RouteShape],
+    outgoing: Sequence[tuple[ConsumerSettings, FilterText]],
 ) -> Iterator[ConfigWarning]:
     def is_abandoned(name: str, path: str) -> bool:
         mask = ledger.producer_names.abandoned.routes_by_name.get(name, 0)
         return bool(mask & ledger.route_bitmask_for_paths([path]))
 
     found = find_unreceived(in_force, routes)
-    if dropped := [x for x, is_excluded in found.items() if not is_excluded or is_abandoned(*x)]:
+    # What only the old filter of a rollout passes becomes a dead letter, so it is not dropped.
+    former = [*_with_filters(outgoing)] if found else []
+    unkept = find_unreceived([*in_force, *former], routes) if former else found
+    if dropped := [x for x in unkept if not found.get(x) or is_abandoned(*x)]:
         yield ConfigWarning(
             WarningKind.PRODUCER_WITHOUT_CONSUMER,
             "A producer has no consumer",
@@ -80,6 +91,15 @@ def _unreceived_warnings(
             "before you remove that consumer, remove the credential or let another consumer select it; "
             "otherwise those messages would get 200 and reach nobody",
         )
+
+
+def _with_filters(
+    pairs: Sequence[tuple[ConsumerSettings, FilterText]],
+) -> Iterator[ConsumerSettings]:
+    for consumer, text in pairs:
+        with suppress(ValueError):  # the warning stays
+            parsed = text.parse()
+            yield replace(consumer, filter=parsed.only, exclude=parsed.unless)
 
 
 def _undefined_name_warnings(

@@ -15,7 +15,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from crowd.config.restrictions import SCHEMA
+from msgspec.structs import replace
+
+from crowd.config.restrictions import SCHEMA, without_new_secrets
 from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.renames import Fingerprint
 from crowd.ledger.revisions import consumer_label, digest_consumer
@@ -74,13 +76,12 @@ def relaxing_edit_notes(previous: FileDigests, config: Configuration) -> Iterato
 class _Relaxation(NamedTuple):
     routes: Sequence[RestrictedRoute]
     merged: Sequence[tuple[str, str]]
-    known_producers: Mapping[str, set[str]]
-    """By route, those of the logged file."""
 
     @classmethod
     def of(
-        cls, config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
-    ) -> _Relaxation | None:
+        cls, config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests],
+        *, counts_rotations: bool = True,
+    ) -> _Relaxation | None:  # fmt: skip
         """Compare `config` with the node's logged file. Return None unless it admits more."""
         node = config.node.name
         previous = logged_file(node, ledger, recorded)
@@ -89,19 +90,13 @@ class _Relaxation(NamedTuple):
         own = digest_tables(config)
         routes = _relaxed_beyond_schema(previous, own)
         merged = list(merged_routes(shapes_of(previous, config, ledger), own.routes))
-        known = {path: defined_producers([each]) for path, each in previous.routes.items()}
         if not previous.routes and config.file_hash not in ledger.revisions.history:
-            checks = RouteChecks.of_file(config), RouteChecks.of_member(node, ledger)
-            routes = list(possibly_restricted_routes(*checks))
-            names = {name for _, name in checks[1].credentials}
-            known = dict.fromkeys(own.routes, names)
-        return cls(routes, merged, known) if routes or merged else None
-
-    def without_rotations(self) -> _Relaxation:
-        """Omit the new keys of known producers."""
-        known = self.known_producers
-        routes = [x._replace(revoked=x.revoked - known.get(x.path, set())) for x in self.routes]
-        return self._replace(routes=routes)
+            new, old = RouteChecks.of_file(config), RouteChecks.of_member(node, ledger)
+            known = set() if counts_rotations else {name for _, name in old.credentials}
+            routes = [_without(x, known) for x in possibly_restricted_routes(new, old)]
+        elif not counts_rotations:
+            routes = _relaxed_beyond_rotation(previous, own)
+        return cls(routes, merged) if routes or merged else None
 
     def gained_paths(self, consumer: Consumer, route_mask: int, ledger: Ledger) -> list[str]:
         """Return the routes in `route_mask` on which `consumer` would get more."""
@@ -138,11 +133,12 @@ def find_relaxing_edits(
 def find_relaxed_for_deleted_tables(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> Iterator[tuple[str, str]]:
-    """Like `find_relaxing_edits`, for a table that an earlier edit deleted. A leaked key cannot wait."""
+    """Like `find_relaxing_edits`, for a table that an earlier edit deleted. A rollback or a leaked key cannot wait."""
     deleted = deleted_consumers(config, ledger, recorded)
-    if not deleted or (relaxation := _Relaxation.of(config, ledger, recorded)) is None:
+    if not deleted or config.file_hash in ledger.revisions.history:
         return
-    relaxation = relaxation.without_rotations()
+    if (relaxation := _Relaxation.of(config, ledger, recorded, counts_rotations=False)) is None:
+        return
     promised = ledger.promises.files[config.node.name].by_consumer
     tables = [(each, Fingerprint.of(each)) for each in config.consumer_settings]
     for consumer in (x for x in deleted if x.definition.name not in promised):
@@ -207,6 +203,20 @@ def _moves_to_existing(
 def _relaxed_beyond_schema(previous: FileDigests, own: FileDigests) -> list[RestrictedRoute]:
     found = (x._replace(options=x.options - SCHEMA) for x in relaxed_routes(previous, own))
     return [each for each in found if each.options or each.revoked]
+
+
+def _relaxed_beyond_rotation(previous: FileDigests, own: FileDigests) -> list[RestrictedRoute]:
+    """Omit new signing secrets, and the new keys of known producers."""
+    restrictions = {
+        path: without_new_secrets(previous.restrictions.get(path, {}), each)
+        for path, each in own.restrictions.items()
+    }
+    found = _relaxed_beyond_schema(previous, replace(own, restrictions=restrictions))
+    return [_without(x, defined_producers([previous.routes[x.path]])) for x in found]
+
+
+def _without(route: RestrictedRoute, producers: set[str]) -> RestrictedRoute:
+    return route._replace(revoked=route.revoked - producers)
 
 
 def routes_reopened_by_old_file(config: Configuration, ledger: Ledger) -> set[str]:

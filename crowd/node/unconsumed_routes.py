@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
     from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
-    from crowd.node.config_record import FileDigests
 
 
 def left_without_consumer(name: str, config: Configuration, ledger: Ledger) -> list[str]:
@@ -63,12 +62,3 @@ def unconsumed_route_warnings(config: Configuration, ledger: Ledger) -> Iterator
                 f"consumer {name} gains {path}, but not the messages that arrived while it had no consumer. If it needs them, "
                 f"run `crowd replay {name} --route {shlex.quote(path)} --since TIME` soon: log compaction may delete them"
             )
-
-
-def dead_end_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
-    is_upgrade = not previous.routes  # the record of 0.5.0 or earlier
-    if is_upgrade and (paths := routes_without_consumer(config.routes, config.consumers)):
-        yield (
-            f"crowd's own deliveries to {abbreviate_names(paths)} get 503 while it has no consumer; "
-            'to store them anyway, as 0.5.0 did, add one with url = "void:"'
-        )

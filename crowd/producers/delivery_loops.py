@@ -38,7 +38,7 @@ _ENDLESS: Final = problem_reply(LOOP, "A consumer's url points back to crowd; ch
 _DEAD_END: Final = problem_reply(
     NO_CONSUMER,
     "No consumer would receive this delivery; correct the url or path that sent it, or give this route a consumer. "
-    'To accept it anyway, add one with url = "void:"',
+    'To accept it anyway, add one with this route and url = "void:"',
 )
 
 

@@ -97,9 +97,9 @@ def with_bypassed_consumers(
     """Subscribe each deleted consumer whose route `file` may rename, as the manual requires.
 
     That includes one whose table returns with the new name, while a node's file lacks the table.
-    A new file that adds a route also lists each deleted consumer that has no `routes`.
+    A new file that adds a route also lists each deleted consumer that would receive it.
     """
-    latest = {name: each for old in history for name, each in old.consumers.items()}
+    latest = _latest_tables(history)
     lacking = [each for each in loaded if file.stored - each.stored]
     for old in lacking:
         added, renamed = file.stored - old.stored, old.stored - file.stored
@@ -112,9 +112,23 @@ def with_bypassed_consumers(
             if is_bypassed:
                 file = file.with_consumer(name, replace(each, routes=frozenset()))
     for name, each in latest.items() if lacking and file not in history else ():
-        if not (each.routes or name in file.consumers):
-            file = file.with_consumer(name, each)
+        if name not in file.consumers and any(map(each.has_route, file.stored)):
+            file = file.with_consumer(name, replace(each, routes=each.routes & file.stored))
     return file
+
+
+def rollout_steps(file: Deployment, history: Sequence[Deployment]) -> list[Deployment]:
+    """Return the files that lead to `file`. A table lists all routes before it loses its `routes`."""
+    listing = omitting = last = history[-1]
+    for name, each in _latest_tables(history).items():
+        if each.routes and not file.consumers.get(name, each).routes:
+            listing = listing.with_consumer(name, replace(each, routes=last.stored))
+            omitting = omitting.with_consumer(name, replace(each, routes=frozenset()))
+    return [file] if omitting is last or file in history else [listing, omitting, file]
+
+
+def _latest_tables(history: Sequence[Deployment]) -> dict[str, Subscription]:
+    return {name: each for old in history for name, each in old.consumers.items()}
 
 
 def _subset(rng: random.Random, values: Sequence[str]) -> frozenset[str]:

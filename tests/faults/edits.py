@@ -29,6 +29,7 @@ from tests.faults.deployments import (
     Deployment,
     Subscription,
     random_edit,
+    rollout_steps,
     with_bypassed_consumers,
 )
 from tests.faults.edit_traffic import Producers, Recipients
@@ -271,7 +272,9 @@ def edit_rounds(stage: Stage, rounds: int) -> None:
         edit, file = random_edit(rng, stage.history)
         stage.note(edit)
         stage.log_step(edit)
-        stage.roll_out(with_bypassed_consumers(file, stage.history, stage.files.values()))
+        file = with_bypassed_consumers(file, stage.history, stage.files.values())
+        for step in rollout_steps(file, stage.history):
+            stage.roll_out(step)
         if absent is None and rng.random() < ACCIDENT_SHARE:
             accident, name = rng.choice(list(ACCIDENTS)), rng.choice(stage.names)
             stage.note(accident)

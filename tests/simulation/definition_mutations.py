@@ -880,12 +880,12 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a deleted table gains a producer", "a consumer gets no request that no file sent to it",
-        "crowd/node/relaxing_edits.py", "if not deleted or (", "if True or (",
+        "crowd/node/relaxing_edits.py", "if not deleted or config", "if True or config",
         test="tests/unit/node/test_deleted_tables.py::test_route_admits_no_more_before_the_removal",
     ),
     Mutation(
         "revision: a deleted route returns", "a deleted table's consumer does not get its route back",
-        "crowd/ledger/route_coverage.py", "_stored_by_members(ledger) if is_known else ALL_ROUTES", "ALL_ROUTES",
+        "crowd/ledger/route_coverage.py", "file.stored if file else ALL_ROUTES", "ALL_ROUTES",
         profile="file-deletions", seeds=40,
     ),
     Mutation(

@@ -193,8 +193,7 @@ class ConsumerAdmin:
         command = self._defining_command(consumer_config)
         self.commands.require_proposable(command)
         ledger, new = self.commands.ledger, command.consumers[0]
-        in_force = consumers_in_force(ledger)
-        old, settings = in_force.get(new.name), decode_consumer(new)
+        old, settings = consumers_in_force(ledger).get(new.name), decode_consumer(new)
         tables = decode_consumer(old or new), settings
         refused, warned = self.find_misfits(*tables)
         shapes, names = self.own_shapes(), ledger.producer_names
@@ -209,7 +208,7 @@ class ConsumerAdmin:
             ledger.effects_of_command(new),
             unmatched_producers=tuple(sorted(unmatched_patterns(settings, shapes))),
             undefined_producers=tuple(undefined),
-            routes_by_omission=tuple(routes_gained_by_omission(old, new, in_force.values())),
+            routes_by_omission=tuple(routes_gained_by_omission(new, ledger, self.own_routes())),
             adopted_selectors=tuple(selectors_adopted_by_command(new, ledger)),
             schema_misfits=tuple(map(str, refused)),
             schema_warnings=tuple(map(str, warned)),

@@ -346,5 +346,7 @@ def test_body_that_a_batch_wrapped_is_unreadable():
     for tables in ({"only": PAID}, {"unless": PAID}):
         with pytest.raises(UnreadableBodyError, match="crowd_base64"):
             exclusion(**tables, body=wrapped)
-    assert exclusion(PAID, {"json:/crowd_base64": "*"}, wrapped)
+    advised = [PAID, {"json:/crowd_base64": "*"}]
+    assert exclusion(unless=advised, body=wrapped)
+    assert exclusion(unless=advised)
     assert not exclusion({"json:/content_encoding": "gzip"}, body=wrapped)

@@ -8,7 +8,7 @@ from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_relaxing_edits import each_relaxation
 from tests.unit.node.test_revisions import replace_disk, roll_out, start
-from tests.unit.node.test_route_edits import keys
+from tests.unit.node.test_route_edits import keys, route
 
 LEADS, ORDERS = (f'[[route]]\npath = "/{each}"\n' for each in ("leads", "orders"))
 CRM, AGENCY = (f'[[consumer]]\nname = "{x}"\nurl = "http://{x}"\n' for x in ("crm", "agency"))
@@ -68,7 +68,9 @@ def test_deleted_route_does_not_return_to_its_deleted_consumer():
     cluster = start(LEADS + ORDERS + CRM + ONLY_LEADS + AGENCY + ONLY_ORDERS)
     roll_out(cluster, LEADS + CRM + ONLY_LEADS)
     assert "agency would receive the new route /orders" in objection(cluster, EDITED)
-    assert not objection(cluster, EDITED + AGENCY + ONLY_ORDERS)
+    assert not objection(
+        cluster, EDITED + 'routes = ["/leads", "/orders"]\n' + AGENCY + ONLY_ORDERS
+    )
     assert not objection(cluster.remove("agency"), EDITED)
 
 
@@ -100,3 +102,27 @@ def test_key_is_rotated_before_the_removal():
     cluster = roll_out(start(keys(shop=1) + CRM + AGENCY), keys(shop=1) + CRM)
     assert not objection(cluster, keys(shop=2) + CRM)
     assert not refused(replace_disk(cluster, "c", keys(shop=2) + CRM + "# end\n").run(5), "c")
+
+
+@pytest.mark.parametrize("secrets", [["env:B"], ["env:A", "env:B"]], ids=str)
+def test_signing_secret_is_rotated_before_the_removal(secrets):
+    old, new = (
+        route("/k", f'signature = {{type = "github", secrets = {x}}}') for x in (["env:A"], secrets)
+    )
+    cluster = roll_out(start(old + CRM + AGENCY), old + CRM)
+    assert not objection(cluster, new + CRM)
+    assert "consumer agency" in objection(cluster, route("/k") + CRM)
+
+
+def test_restriction_is_rolled_back_before_the_removal():
+    tight, wide = keys(shop=1), keys(shop=1, hr=2)
+    cluster = roll_out(roll_out(start(wide + CRM + AGENCY), wide + CRM), tight + CRM)
+    assert not objection(cluster, wide + CRM)
+
+
+def test_route_does_not_return_while_an_absent_member_still_has_it():
+    cluster = start(LEADS + ORDERS + CRM + ONLY_LEADS + AGENCY + ONLY_ORDERS)
+    cluster.crash("c")
+    roll_out(cluster.sync(), LEADS + CRM + ONLY_LEADS, "ab")
+    returned = LEADS + ORDERS + CRM + 'routes = ["/leads", "/orders"]'
+    assert "agency would receive the new route /orders" in objection(cluster, returned)

@@ -64,3 +64,9 @@ def test_check_names_a_new_consumer_of_every_route():
     (note,) = notes(ORDERS + CRM + ONLY_ORDERS)
     assert "agency has no `routes`, so it receives every route, including /orders" in note
     assert not notes(ORDERS + CRM)
+
+
+def test_definition_in_force_counts_as_another_table():
+    assert "agency lacks" in objection(start(teams(ONLY_LEADS)), teams("", CRM))
+    commanded = start(teams(ONLY_LEADS, "")).apply(teams(ONLY_LEADS))
+    assert "agency lacks" in objection(commanded, teams("", ""))

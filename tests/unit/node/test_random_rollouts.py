@@ -7,7 +7,7 @@ import random
 import pytest
 
 from crowd.cli.toml_text import format_toml
-from tests.faults.deployments import FIRST, random_edit, with_bypassed_consumers
+from tests.faults.deployments import FIRST, random_edit, rollout_steps, with_bypassed_consumers
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_revisions import start
 
@@ -39,10 +39,12 @@ def test_running_members_load_and_serve_each_edit(seed):
     history, files, absent = [FIRST], dict.fromkeys(cluster.names, FIRST), None
     for _ in range(ROUNDS):
         _, edited = random_edit(rng, history)
-        history.append(with_bypassed_consumers(edited, history, files.values()))
+        edited = with_bypassed_consumers(edited, history, files.values())
         names = [each for each in cluster.names if each != absent]
         rng.shuffle(names)
-        roll_out(cluster, text_of(history[-1]), names, rng)
+        for step in rollout_steps(edited, history):
+            history.append(step)
+            roll_out(cluster, text_of(step), names, rng)
         files |= dict.fromkeys(names, history[-1])
         if rng.random() >= ABSENCE_SHARE:
             continue

@@ -5,12 +5,14 @@ from __future__ import annotations
 import pytest
 
 from crowd.node.config_edits import digest_tables
+from crowd.node.producer_warnings import ProducerWarnings
 from crowd.node.renamed_senders import one_step_rename_warnings
-from crowd.node.route_warnings import no_consumer_warning_text
+from crowd.node.route_edits import route_shapes
+from crowd.node.route_warnings import no_consumer_warning_text, route_warnings
 from crowd.node.unconsumed_routes import left_without_consumer, unconsumed_route_warnings
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_deleted_tables import AGENCY, CRM, LEADS, ONLY_LEADS, ONLY_ORDERS, ORDERS
-from tests.unit.node.test_revisions import start, submit
+from tests.unit.node.test_revisions import roll_out, start, submit
 from tests.unit.node.test_route_edits import keys
 
 ONE_TEAM = LEADS + ORDERS + CRM + ONLY_ORDERS
@@ -74,3 +76,19 @@ def test_rename_in_one_edit_announces_its_dead_letters(cluster, names, is_warned
     old = digest_tables(parse(keys(pos=1) + CRM + selecting("pos")))
     new = parse(cluster + keys(till=1) + CRM + selecting(*names))
     assert ("keep both" in "".join(one_step_rename_warnings(old, new))) is is_warned
+
+
+def test_removed_route_of_a_cluster_without_consumers_is_reported():
+    cluster = start(LEADS + ORDERS)
+    submit(cluster, "a", "/leads")
+    found = route_warnings(cluster.run(1).ledger, parse(ORDERS).routes)
+    assert any("recently arrived on /leads" in each.one_line_text for each in found)
+
+
+def test_rollout_excuses_only_the_producers_of_its_old_filter():
+    old = keys(shop=1, hr=2, pos=3) + CRM + selecting("shop", "pos")
+    cluster = roll_out(
+        start(old), keys(shop=1, hr=2, till=3) + CRM + selecting("shop", "till"), "a"
+    )
+    (warning,) = ProducerWarnings().current(cluster.ledger, route_shapes(parse(old)))
+    assert 'selects the producer "hr" on /k, so' in warning.one_line_text

@@ -43,6 +43,11 @@ _LOOP: Final = (
     "Check that the `url` of {name} does not lead back to crowd, and that no other consumer's `url` leads to its routes "
     "by mistake; see Loops in the HTTP API reference" + _AUTO_RETRY,
 )
+_DEAD_END: Final = (
+    "misplaced",
+    "The `url` and `path` of {name} lead to a crowd route without a consumer; correct them, or give that route one"
+    + _AUTO_RETRY,
+)
 _THROTTLED: Final = (
     "asked_to_wait",
     "No action is needed unless the throttling persists; then scale up {name} or lower its `rate`",
@@ -114,6 +119,8 @@ def failure_cause_and_advice(result: AttemptResult, consumer_name: str) -> tuple
         cause, advice = _UNWRITABLE_INDEX
     elif result.status == 508:
         cause, advice = _LOOP
+    elif result.status == 503 and b"/no-consumer" in result.body_excerpt:
+        cause, advice = _DEAD_END
     elif result.status in {401, 403, 407}:
         cause, advice = _CREDENTIALS
     elif is_auth_or_routing_error(result):

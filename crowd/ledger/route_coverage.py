@@ -87,13 +87,6 @@ def unconsumed_routes(ledger: LedgerQueries) -> list[str]:
     return [path for path, route in ledger.routes.items() if mask >> route.id & 1]
 
 
-def stored_paths(ledger: LedgerQueries, node: str) -> set[str]:
-    """Return the routes of a member's logged file; all known ones if it has no revision."""
-    file = ledger.promises.files.get(node)
-    mask = file.stored if file else ALL_ROUTES
-    return {path for path, route in ledger.routes.items() if mask >> route.id & 1}
-
-
 def _stored_by_members(ledger: LedgerQueries) -> int:
     return reduce(or_, (each.stored for each in ledger.promises.files.values()), 0)
 

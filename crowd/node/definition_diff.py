@@ -82,6 +82,8 @@ def _stored_values(
 def _format(option: Option[Any], value: Any) -> str:
     if value is None:
         return "(not set)"
+    if option.name == "routes" and not value:
+        return "[] (all routes)"
     return toml_values.format_value(value if option.type.format_invalid is None else _redact(value))
 
 

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 from crowd.config.destinations import is_void
 from crowd.ledger.renames import Fingerprint
 from crowd.ledger.revisions import consumer_label
-from crowd.ledger.route_coverage import stored_paths
 from crowd.node.config_edits import edited_tables
+from crowd.node.previous_file import replaced_paths
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -44,7 +44,7 @@ def find_routes_for_deleted_tables(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield each such consumer with the new routes. A rollback, which cannot wait, has none."""
-    paths = {each.path for each in config.routes} - stored_paths(ledger, config.node.name)
+    paths = {each.path for each in config.routes} - replaced_paths(config, ledger)
     if not paths or config.file_hash in ledger.revisions.history:
         return
     deleted = deleted_consumers(config, ledger, recorded)

@@ -269,7 +269,7 @@ def _response_notes(configuration: Configuration) -> Iterator[str]:
     if not routes_that_allow_loops(configuration):
         yield (
             "a delivery that returns to its route or consumer gets 508; if two clusters forward to each other, a consumer forwards "
-            "to one of its own routes, or your API calls one with the headers that it received, set allow_loops = true on that route for the result of 0.5.0"
+            "to one of its own routes or through a proxy that removes X-Crowd-Trace, or your API calls one with the headers that it received, set allow_loops = true on that route for the result of 0.5.0"
         )
 
 

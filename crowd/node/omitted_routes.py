@@ -8,8 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from crowd.ledger.revisions import consumer_label
-from crowd.node.config_edits import consumers_in_force, digest_options, edited_tables
+from crowd.config.codec import decode_consumer
+from crowd.ledger.renames import Fingerprint
+from crowd.ledger.revisions import consumer_label, digest_consumer
+from crowd.node.config_edits import consumers_in_force, digest_options
+from crowd.node.previous_file import is_first_file, logged_file
 from crowd.node.route_warnings import abbreviate_names
 
 if TYPE_CHECKING:
@@ -18,7 +21,7 @@ if TYPE_CHECKING:
     from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.model.definition import ConsumerDefinition
-    from crowd.node.config_record import FileDigests
+    from crowd.node.config_record import ConfigRecord, FileDigests
 
 OMISSION_REMEDY: Final = (
     "list the `routes` that it may receive. For every route, list them all first, "
@@ -34,27 +37,51 @@ def routes_gained_by_omission(
     new: ConsumerDefinition,
     ledger: Ledger,
     stored: Iterable[str],
-    tables: Iterable[ConsumerDefinition] = (),
+    tables: Sequence[ConsumerDefinition] = (),
 ) -> list[str]:
     """Return those `stored` that another definition or table lists. Any other route may simply need a consumer."""
-    in_force = consumers_in_force(ledger)
-    old, others = in_force.get(new.name), (*in_force.values(), *tables)
-    if new.routes or old is None:
+    if new.routes or not (former := _former_definitions(new, ledger, tables)):
         return []
-    listed = {path for each in others if each.name != new.name for path in each.routes}
-    return sorted(x for x in listed.intersection(stored) if not old.subscribes_to(x))
+    listed = {
+        path for each in (*consumers_in_force(ledger).values(), *tables) for path in each.routes
+    }
+    return sorted(
+        x for x in listed.intersection(stored) if not any(y.subscribes_to(x) for y in former)
+    )
+
+
+def _former_definitions(
+    new: ConsumerDefinition, ledger: Ledger, tables: Sequence[ConsumerDefinition]
+) -> list[ConsumerDefinition]:
+    """Return the one in force. A new name may replace those with its address that `tables` lack."""
+    if (number := ledger.consumer_id(new.name)) is not None:
+        return [ledger.consumers[number].definition]
+    own, kept = Fingerprint.of(decode_consumer(new)), {each.name for each in tables}
+    unlisted = (each for each in ledger.non_replay_consumers() if each.definition.name not in kept)
+    return [
+        each.definition for each in unlisted if own.has_address_of(Fingerprint.of(each.settings))
+    ]
 
 
 def find_omitted_routes(
-    config: Configuration, ledger: Ledger, since_logged: Sequence[FileDigests]
+    config: Configuration, ledger: Ledger, record: ConfigRecord
 ) -> Iterator[tuple[str, list[str]]]:
-    """Yield each such consumer with those routes. A rollback, which cannot wait, has none, nor has a table that is new to the file."""
-    if config.file_hash in ledger.revisions.history:
+    """Yield each such consumer with those routes. A rollback, which cannot wait, has none."""
+    node, stored = config.node.name, [each.path for each in config.routes]
+    is_restored = is_first_file(node, ledger, record.predecessor)
+    previous = record.predecessor if is_restored else logged_file(node, ledger, record.files)
+    if previous is None or config.file_hash in ledger.revisions.history:
         return
-    stored = [each.path for each in config.routes]
-    edited = edited_tables(since_logged) & since_logged[0].tables.keys()
-    for table in (x for x in config.consumers if not x.routes and consumer_label(x.name) in edited):
-        if paths := routes_gained_by_omission(table, ledger, stored, config.consumers):
+    for table in (each for each in config.consumers if not each.routes):
+        # Other checks cover an unedited table, and one that returns to the file.
+        is_edited = previous.tables.get(consumer_label(table.name)) not in {
+            None,
+            digest_consumer(table),
+        }
+        is_checked = is_edited or ledger.consumer_id(table.name) is None
+        if is_checked and (
+            paths := routes_gained_by_omission(table, ledger, stored, config.consumers)
+        ):
             yield table.name, paths
 
 

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from crowd.config.file_hash import digest_message_shape
 from crowd.ledger.producer_names import LAST_MEMBER
 from crowd.ledger.revisions import consumer_label, digest_consumer, route_label
+from crowd.ledger.route_checks import RouteChecks
 from crowd.model.route_overlap import OverlapIndex
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.config_record import FileDigests, MessageShape, RouteShape
@@ -106,6 +107,19 @@ def replaced_layouts(
     if file and layouts.keys() == {path for path, each in file.routes.items() if each.is_stored}:
         return layouts, file.routes
     return layouts, {path: RouteShape.of(ledger.routes[path].definition) for path in layouts}
+
+
+def replaced_checks(config: Configuration, ledger: Ledger) -> RouteChecks:
+    """Return those of `replaced_member`. Below log format 6, they are empty."""
+    layouts = dict(ledger.route_layouts.of_member(replaced_member(config.node.name, ledger)))
+    return RouteChecks(layouts, replaced_credentials(config.node.name, ledger))
+
+
+def replaced_paths(config: Configuration, ledger: Ledger) -> set[str]:
+    """Return the stored routes of the file that `config` replaces; if that is unknown, all known ones."""
+    if file := ledger.promises.files.get(config.node.name):
+        return {path for path, route in ledger.routes.items() if file.stored >> route.id & 1}
+    return {*(replaced_checks(config, ledger).layouts or ledger.routes)}
 
 
 def current_member(ledger: Ledger) -> str:

@@ -27,7 +27,14 @@ from crowd.node.config_record import RouteShape
 from crowd.node.deleted_tables import deleted_consumers
 from crowd.node.exposed_routes import promised_by_others
 from crowd.node.partial_rollbacks import OUTSIDE_TABLE_REMEDY, may_rely_on
-from crowd.node.previous_file import edited_consumers, is_file_in_force, logged_file, shapes_of
+from crowd.node.previous_file import (
+    awaits_first_file,
+    edited_consumers,
+    is_file_in_force,
+    logged_file,
+    replaced_checks,
+    shapes_of,
+)
 from crowd.node.producer_filters import defined_producers
 from crowd.node.restricted_routes import (
     possibly_restricted_routes,
@@ -91,9 +98,7 @@ class _Relaxation(NamedTuple):
         routes = _relaxed_beyond_schema(previous, own)
         merged = list(merged_routes(shapes_of(previous, config, ledger), own.routes))
         if not previous.routes and config.file_hash not in ledger.revisions.history:
-            new, old = RouteChecks.of_file(config), RouteChecks.of_member(node, ledger)
-            known = set() if counts_rotations else {name for _, name in old.credentials}
-            routes = [_without(x, known) for x in possibly_restricted_routes(new, old)]
+            routes = _possibly_relaxed(config, ledger, counts_rotations=counts_rotations)
         elif not counts_rotations:
             routes = _relaxed_beyond_rotation(previous, own)
         return cls(routes, merged) if routes or merged else None
@@ -137,9 +142,13 @@ def find_relaxed_for_deleted_tables(
     deleted = deleted_consumers(config, ledger, recorded)
     if not deleted or config.file_hash in ledger.revisions.history:
         return
-    if (relaxation := _Relaxation.of(config, ledger, recorded, counts_rotations=False)) is None:
+    relaxation = _Relaxation.of(config, ledger, recorded, counts_rotations=False)
+    if awaits_first_file(ledger):
+        relaxation = _Relaxation(_possibly_relaxed(config, ledger, counts_rotations=False), ())
+    if relaxation is None:
         return
-    promised = ledger.promises.files[config.node.name].by_consumer
+    file = ledger.promises.files.get(config.node.name)
+    promised = file.by_consumer if file else {}
     tables = [(each, Fingerprint.of(each)) for each in config.consumer_settings]
     for consumer in (x for x in deleted if x.definition.name not in promised):
         own = Fingerprint.of(consumer.settings)
@@ -203,6 +212,16 @@ def _moves_to_existing(
 def _relaxed_beyond_schema(previous: FileDigests, own: FileDigests) -> list[RestrictedRoute]:
     found = (x._replace(options=x.options - SCHEMA) for x in relaxed_routes(previous, own))
     return [each for each in found if each.options or each.revoked]
+
+
+def _possibly_relaxed(
+    config: Configuration, ledger: Ledger, *, counts_rotations: bool
+) -> list[RestrictedRoute]:
+    """Compare with the ledger's digests, for a node without a record of its previous file."""
+    new, old = RouteChecks.of_file(config), replaced_checks(config, ledger)
+    known = set() if counts_rotations else {name for _, name in old.credentials}
+    found = possibly_restricted_routes(new, old)
+    return [_without(each, known) for each in found if each.path in old.layouts or counts_rotations]
 
 
 def _relaxed_beyond_rotation(previous: FileDigests, own: FileDigests) -> list[RestrictedRoute]:

@@ -191,7 +191,7 @@ def _undoing_objections(
             "reload before you edit that option again. To replace it, first load this file on a member "
             "whose file has the change, or run `crowd consumer apply --force` with the table",
         )
-    for name, gained in find_omitted_routes(config, ledger, since_logged):
+    for name, gained in find_omitted_routes(config, ledger, record):
         yield Objection(omission_cause(name, gained), OMISSION_REMEDY)
     if record.predecessor:
         yield from earlier_table_objections(config, ledger, record.files, since_logged)
@@ -249,11 +249,17 @@ def deleted_table_objections(
             _deleted_table_remedy(name),
             frozenset(paths),
         )
+    for name, path in find_relaxed_for_deleted_tables(config, ledger, recorded):
+        yield Objection(
+            f"this file may admit more on {path}, and has no table for consumer {name}, which would still get those requests",
+            _deleted_table_remedy(name),
+            frozenset({path}),
+        )
 
 
 def _deleted_table_remedy(name: str) -> str:
     return (
-        f"first run `crowd consumer remove {name}`. If it should receive those requests, "
+        f"first load a file without any route or key that only it serves, and run `crowd consumer remove {name}`. If it should receive those requests, "
         f"add the table from `crowd consumer show {name}` to this file"
     )
 
@@ -368,9 +374,6 @@ def _mismatches(
     for name, path in find_relaxing_edits(config, ledger, files):
         cause = f"this file admits more on {path} and takes it from consumer {name}, which would still get those requests"
         yield path, cause, RELAXATION_REMEDY
-    for name, path in find_relaxed_for_deleted_tables(config, ledger, files):
-        cause = f"this file admits more on {path} and has no table for consumer {name}, which would still get those requests"
-        yield path, cause, _deleted_table_remedy(name)
     for name, old_path, path in find_widened_consumers(config, ledger, files):
         cause = f"consumer {name} has a table that is not in this file, and would get the requests of {old_path}, which move to {path}"
         yield path, cause, OUTSIDE_TABLE_REMEDY

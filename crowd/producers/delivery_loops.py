@@ -29,16 +29,24 @@ LOOP_HOPS_MAX: Final = 4
 LOOP_ROUNDS_MAX: Final = 8
 """Ends a loop on a route with ``allow_loops``, although a batch or a proxy has reset ``Via``."""
 
+TRACED_SINCE: Final = 6
+"""The first log format in which every member's deliveries have a trace."""
+
 _RETURNED: Final = problem_reply(
     LOOP,
     "A consumer's url points back to that consumer, or to a route that this message came from; change that url. "
     "If messages are meant to return, set allow_loops = true on the route, which then discards those that it deduplicates",
 )
 _ENDLESS: Final = problem_reply(LOOP, "A consumer's url points back to crowd; change that url")
+_UNTRACED: Final = problem_reply(
+    LOOP,
+    "This cluster delivered the request, which may be a loop, and a proxy has removed X-Crowd-Trace; "
+    "change the consumer's url, or let the proxy pass that header",
+)
 _DEAD_END: Final = problem_reply(
     NO_CONSUMER,
     "No consumer would receive this delivery; correct the url or path that sent it, or give this route a consumer. "
-    'To accept it anyway, add one with this route and url = "void:"',
+    'To discard it instead, add one with this route and url = "void:"',
 )
 
 
@@ -51,6 +59,9 @@ class ClusterFacts(Protocol):
 
     @property
     def message_id_codec(self) -> MessageIdCodec: ...
+
+    @property
+    def log_format_version(self) -> int: ...
 
     @property
     def route_masks(self) -> RouteMasks: ...
@@ -69,6 +80,8 @@ class LoopGuard(NamedTuple):
             return _RETURNED
         if rounds >= LOOP_ROUNDS_MAX or fields.crowd_hops >= LOOP_HOPS_MAX:
             return _ENDLESS
+        if not self.allows_loops and _has_lost_trace(fields, log):
+            return _UNTRACED
         is_dead_end = fields.is_delivery and not _consumers_of(route, log.route_masks)
         return _DEAD_END if is_dead_end else None
 
@@ -80,6 +93,13 @@ class LoopGuard(NamedTuple):
             return 0
         own = _own_entries(tags, route, _consumers_of(route, log.route_masks))
         return max(Counter(filter(own.__contains__, parse_trace(trace))).values(), default=0)
+
+
+def _has_lost_trace(fields: ParsedRequestHeaders, log: ClusterFacts) -> bool:
+    """Return whether this cluster delivered the request, and something has removed its entries."""
+    tag = log.message_id_codec.tag.encode()
+    is_own = fields.is_delivery and fields.message_id.startswith(tag + b"-")
+    return is_own and tag not in fields.trace and log.log_format_version >= TRACED_SINCE
 
 
 @lru_cache(maxsize=256)  # Holds the routes that receive deliveries.

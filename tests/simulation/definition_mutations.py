@@ -885,12 +885,12 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: a deleted route returns", "a deleted table's consumer does not get its route back",
-        "crowd/ledger/route_coverage.py", "file.stored if file else ALL_ROUTES", "ALL_ROUTES",
+        "crowd/node/previous_file.py", " if file.stored >> route.id & 1}", "}",
         profile="file-deletions", seeds=40,
     ),
     Mutation(
         "revision: a forgotten line adds routes", "a table without its routes gets no other consumer's",
-        "crowd/node/omitted_routes.py", "if new.routes or old is None:", "if True:",
+        "crowd/node/omitted_routes.py", "if new.routes or not (former", "if True or not (former",
         test="tests/unit/node/test_omitted_routes.py::test_subscription_is_widened_by_listing_the_routes",
     ),
     Mutation(
@@ -907,6 +907,11 @@ DEFINITIONS = (
         "chain: a batch has one sender", "two producers' events with one ID are both stored",
         "crowd/producers/api.py", "return self.compares_users and request", "return False and request",
         test="tests/unit/producers/test_event_senders.py::test_batched_messages_that_share_an_id_are_kept",
+    ),
+    Mutation(
+        "loop: a proxy hides it", "a delivery that returns without its trace is refused",
+        "crowd/producers/delivery_loops.py", "return is_own and tag", "return False and tag",
+        test="tests/unit/producers/test_delivery_loops.py::test_own_delivery_without_its_trace_is_refused",
     ),
     Mutation(
         "chain: a dead end confirms", "a delivery to a route without a consumer stays with its sender",

@@ -7,6 +7,7 @@ import pytest
 from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_relaxing_edits import each_relaxation
+from tests.unit.node.test_restored_routes import SOURCES, rebuild
 from tests.unit.node.test_revisions import replace_disk, roll_out, start
 from tests.unit.node.test_route_edits import keys, route
 
@@ -126,3 +127,25 @@ def test_route_does_not_return_while_an_absent_member_still_has_it():
     roll_out(cluster.sync(), LEADS + CRM + ONLY_LEADS, "ab")
     returned = LEADS + ORDERS + CRM + 'routes = ["/leads", "/orders"]'
     assert "agency would receive the new route /orders" in objection(cluster, returned)
+
+
+@SOURCES
+@pytest.mark.parametrize(
+    ("deleted", "new", "is_served"),
+    [
+        ("\n", keys(shop=1), False),
+        (keys(shop=1), keys(shop=1, hr=2), False),
+        (None, keys(hr=2), False),
+        (keys(shop=1), keys(shop=2), True),
+        (keys(shop=1), keys(shop=1), True),
+    ],
+    ids=["returned route", "new producer", "older backup", "rotation", "same file"],
+)
+def test_restored_cluster_sends_it_nothing_new(has_record, deleted, new, is_served):
+    cluster = start(LEADS + keys(shop=1) + CRM + AGENCY + 'routes = ["/k"]')
+    roll_out(cluster, f"{LEADS}{deleted}{CRM}# end\n", "abc" if deleted else "")
+    rebuild(cluster, f"{LEADS}{new}{CRM}# end\n", has_record)
+    objections = cluster.proposers["a"].objections()
+    assert [("agency" in x.cause, x.paths) for x in objections] == [(True, {"/k"})] * (
+        not is_served
+    )

@@ -13,7 +13,8 @@ from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_deleted_tables import AGENCY, CRM, LEADS, ONLY_LEADS, ONLY_ORDERS, ORDERS
 from tests.unit.node.test_exposed_routes import objection
-from tests.unit.node.test_revisions import roll_out, start
+from tests.unit.node.test_restored_routes import SOURCES, rebuild
+from tests.unit.node.test_revisions import replace_disk, roll_out, start
 
 
 def teams(routes, more=CRM + ONLY_ORDERS):
@@ -70,3 +71,25 @@ def test_definition_in_force_counts_as_another_table():
     assert "agency lacks" in objection(start(teams(ONLY_LEADS)), teams("", CRM))
     commanded = start(teams(ONLY_LEADS, "")).apply(teams(ONLY_LEADS))
     assert "agency lacks" in objection(commanded, teams("", ""))
+
+
+def test_renamed_table_keeps_its_routes():
+    cluster = start(teams(ONLY_LEADS))
+    omitted, listed = (teams(x).replace('"agency"', '"partner"') for x in ("", ONLY_LEADS))
+    assert "partner lacks its `routes`" in objection(cluster, omitted)
+    assert not objection(cluster, listed)
+    assert not objection(cluster, omitted.replace("http://agency", "http://partner"))
+
+
+@SOURCES
+def test_restored_cluster_withholds_the_omission(has_record):
+    cluster = rebuild(start(teams(ONLY_LEADS)), teams(""), has_record)
+    assert cluster.ledger.consumers[cluster.ledger.consumer_id("agency")].settings.routes
+    assert cluster.proposers["a"].objections()
+
+
+def test_new_disks_do_not_apply_the_omission():
+    cluster = start(teams(ONLY_LEADS))
+    for name in "abc":
+        replace_disk(cluster, name, teams("")).run(8)
+    assert cluster.ledger.consumers[cluster.ledger.consumer_id("agency")].settings.routes

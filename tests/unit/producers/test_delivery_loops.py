@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from crowd.cli import main
+from crowd.delivery.health import failure_cause_and_advice
+from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.http.server.headers import classify_headers
 from crowd.ledger.consumers import ALL_ROUTES
 from crowd.model.message import Message, MessageIdCodec, PredecessorCluster
@@ -16,7 +18,7 @@ from crowd.model.route_trace import (
     parse_trace,
 )
 from crowd.node.engine_adapters import LocalMessageLog
-from crowd.producers.delivery_loops import LoopGuard
+from crowd.producers.delivery_loops import TRACED_SINCE, LoopGuard
 from tests.unit.node.test_kept_keys import check
 from tests.unit.node.test_revisions import BOTH, UNSUBSCRIBED, roll_out, start
 from tests.unit.producers.access_control import Node
@@ -167,3 +169,28 @@ def test_check_names_a_route_without_a_consumer_at_an_upgrade(tmp_path, capsys):
     check(tmp_path, text, text, routes={}, restrictions={})
     main(["check", str(tmp_path / "node.toml")])
     assert "own deliveries to /a get 503" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("tag", "trace", "log_format", "is_stored"),
+    [
+        (b"0123abcd", [], TRACED_SINCE, False),
+        (b"0123abcd", [FROM_OTHER_ROUTES], TRACED_SINCE, True),
+        (b"0123abcd", [], TRACED_SINCE - 1, True),
+        (b"99999999", [], TRACED_SINCE, True),
+    ],
+    ids=["stripped", "traced", "older member", "another cluster"],
+)
+def test_own_delivery_without_its_trace_is_refused(server, post, tag, trace, log_format, is_stored):
+    server.message_log.log_format_version = log_format
+    headers = b"Via: 1.1 crowd", b"Crowd-Message-Id: %b-0000000000000001" % tag, *trace
+    server.connect().send(post(b"/leads", b"x", *headers))
+    assert len(server.message_log.messages) == is_stored
+
+
+def test_sender_is_advised_of_the_dead_end(server):
+    server.message_log.route_masks = ()
+    fields = classify_headers([(b"Via", b"1.1 crowd"), (b"Crowd-Batch", b"1")])
+    reply = LoopGuard(allows_loops=False).rejection(fields, server.message_log, 1)
+    _, advice = failure_cause_and_advice(ConsumerResponse(503, None, reply.body), "next")
+    assert "a crowd route without a consumer" in advice

@@ -42,12 +42,9 @@ def routes_gained_by_omission(
     """Return those `stored` that another definition or table lists. Any other route may simply need a consumer."""
     if new.routes or not (former := _former_definitions(new, ledger, tables)):
         return []
-    listed = {
-        path for each in (*consumers_in_force(ledger).values(), *tables) for path in each.routes
-    }
-    return sorted(
-        x for x in listed.intersection(stored) if not any(y.subscribes_to(x) for y in former)
-    )
+    others = *consumers_in_force(ledger).values(), *tables
+    listed = {path for each in others for path in each.routes}.intersection(stored)
+    return sorted(listed.difference(*(each.subscribed_among(listed) for each in former)))
 
 
 def _former_definitions(
@@ -73,15 +70,10 @@ def find_omitted_routes(
     if previous is None or config.file_hash in ledger.revisions.history:
         return
     for table in (each for each in config.consumers if not each.routes):
-        # Other checks cover an unedited table, and one that returns to the file.
-        is_edited = previous.tables.get(consumer_label(table.name)) not in {
-            None,
-            digest_consumer(table),
-        }
-        is_checked = is_edited or ledger.consumer_id(table.name) is None
-        if is_checked and (
-            paths := routes_gained_by_omission(table, ledger, stored, config.consumers)
-        ):
+        before = previous.tables.get(consumer_label(table.name))
+        if before in {None, digest_consumer(table)} and ledger.consumer_id(table.name) is not None:
+            continue  # other checks cover a table that returns to the file, and an unedited one
+        if paths := routes_gained_by_omission(table, ledger, stored, config.consumers):
             yield table.name, paths
 
 
@@ -105,4 +97,4 @@ def unlimited_consumer_notes(previous: FileDigests, config: Configuration) -> It
     if earlier and all(each.routes for each in earlier):
         paths = abbreviate_names(sorted({path for each in earlier for path in each.routes}))
         for table in (each for each in config.consumers if is_new[each.name] and not each.routes):
-            yield f"the new consumer {table.name} has no `routes`, so it receives every route, including {paths}"
+            yield f"the new consumer {table.name} has no `routes`, so it receives every route, including {paths}. A node refuses that if it replaces one with its address; list the routes first"

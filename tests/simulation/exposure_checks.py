@@ -242,11 +242,13 @@ class DeletedTablesGainNoRoute(Check):
         if not (self.cluster.plan.has_files and self.cluster.files.returning_route):
             return
         name, path, file_hash = self.cluster.files.returning_route
-        exists, files = ledger.consumer_id(name) is not None, ledger.revisions.files
-        if self._is_retired and exists and any(x.file_hash == file_hash for x in files.values()):
+        consumer, files = ledger.consumers.get(ledger.consumer_id(name)), ledger.revisions.files
+        # A random edit may have given it other routes before its table was deleted.
+        has_route = consumer is not None and path in (consumer.definition.routes or [path])
+        if self._is_retired and has_route and any(x.file_hash == file_hash for x in files.values()):
             self.fail(f"{path} returned to {name}, whose table was deleted")
         labels = {label for each in files.values() for label, _ in each.tables}
         is_known = files.keys() >= ledger.members.keys()
         self._is_retired = (
-            exists and is_known and not labels & {route_label(path), consumer_label(name)}
+            has_route and is_known and not labels & {route_label(path), consumer_label(name)}
         )

@@ -289,7 +289,8 @@ def edit_rounds(stage: Stage, rounds: int) -> None:
         _return_with_outdated_file(stage, absent)
     # A filter edit moves pending messages to the dead-letter queue, and a replay filters them again.
     unfiltered = dict.fromkeys(stage.promises.filters, Subscription())
-    stage.roll_out(replace(stage.history[-1], consumers=unfiltered))
+    for step in rollout_steps(replace(stage.history[-1], consumers=unfiltered), stage.history):
+        stage.roll_out(step)
 
 
 def _return_with_outdated_file(stage: EditStage, name: str) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from crowd.config.codec import decode_consumer
 from crowd.ledger.renames import Fingerprint
 from crowd.ledger.revisions import consumer_label, digest_consumer
-from crowd.node.config_edits import consumers_in_force, digest_options
+from crowd.node.config_edits import consumers_in_force, digest_options, digest_table
 from crowd.node.previous_file import is_first_file, logged_file
 from crowd.node.route_warnings import abbreviate_names
 
@@ -50,13 +50,13 @@ def routes_gained_by_omission(
 def _former_definitions(
     new: ConsumerDefinition, ledger: Ledger, tables: Sequence[ConsumerDefinition]
 ) -> list[ConsumerDefinition]:
-    """Return the one in force. A new name may replace those with its address that `tables` lack."""
-    if (number := ledger.consumer_id(new.name)) is not None:
-        return [ledger.consumers[number].definition]
+    """Return the one in force, and those with its address that `tables` lack: it may replace them."""
     own, kept = Fingerprint.of(decode_consumer(new)), {each.name for each in tables}
-    unlisted = (each for each in ledger.non_replay_consumers() if each.definition.name not in kept)
     return [
-        each.definition for each in unlisted if own.has_address_of(Fingerprint.of(each.settings))
+        each.definition
+        for each in ledger.non_replay_consumers()
+        if (name := each.definition.name) == new.name
+        or (name not in kept and own.has_address_of(Fingerprint.of(each.settings)))
     ]
 
 
@@ -71,7 +71,8 @@ def find_omitted_routes(
         return
     for table in (each for each in config.consumers if not each.routes):
         before = previous.tables.get(consumer_label(table.name))
-        if before in {None, digest_consumer(table)} and ledger.consumer_id(table.name) is not None:
+        unedited = digest_table(table), digest_consumer(table)  # by the record, or the ledger
+        if before in {None, *unedited} and ledger.consumer_id(table.name) is not None:
             continue  # other checks cover a table that returns to the file, and an unedited one
         if paths := routes_gained_by_omission(table, ledger, stored, config.consumers):
             yield table.name, paths

@@ -93,3 +93,8 @@ def test_new_disks_do_not_apply_the_omission():
     for name in "abc":
         replace_disk(cluster, name, teams("")).run(8)
     assert cluster.ledger.consumers[cluster.ledger.consumer_id("agency")].settings.routes
+
+
+def test_unedited_table_that_a_command_has_limited_is_no_omission():
+    cluster = start(teams("")).apply(teams(ONLY_LEADS))
+    assert not objection(cluster, teams("", CRM + ONLY_ORDERS + "concurrency = 2\n"))

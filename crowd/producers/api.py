@@ -609,7 +609,7 @@ class _IngestRequestHandler:
         return (sender.of_batched(body) if self._is_batch(request) else sender).bind(digests)
 
     def _is_batch(self, request: Request) -> bool:
-        """Return whether the request is a batch from crowd, whose senders must be told apart."""
+        """Return whether the request is a batch from crowd, whose messages may have different senders."""
         return self.compares_users and request.fields.is_delivery and request.fields.has_batch_size
 
     def _event_sender(

@@ -261,7 +261,10 @@ class RaftEngine(Service):
     async def stop(self) -> None:
         """Finish the proposals in flight, transfer leadership if possible, and shut down."""
         if not self.scheduler.is_stopped:
-            await self.proposer.drain()
+            if not (drained := self.proposer.drain()).called:
+                await drained
+                # That fires inside a tick, which must end before its files are closed.
+                await deferLater(cast("Any", self.clock), 0)
             await self._transfer_leadership()
             await self._wait_until_proposals_applied()
         self.scheduler.stop()

@@ -554,3 +554,17 @@ def test_kills_partitions_and_slow_disks_lose_nothing(seed):
             assert replies[0] not in seen
             seen.add(replies[0])
     assert seen
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_engine_stops_only_after_the_tick_that_answers_its_last_producer(size):
+    """Otherwise the rest of that tick would use closed files."""
+    cluster = Cluster(size=size).start().run(2).fill(1)
+    name = (cluster.followers or [cluster.leader])[0]
+    engine, was_stopped, ended = cluster.engines[name], [], []
+    engine.applied_hooks.append(lambda: was_stopped.append(engine.scheduler.is_stopped))
+    reply = cluster.post(name)
+    engine.stopService().addBoth(ended.append)
+    cluster.run_until(lambda: ended)
+    assert isinstance(reply[0], int)
+    assert set(was_stopped) == {False}

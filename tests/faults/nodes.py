@@ -253,6 +253,8 @@ class Cluster:
             return eventually("equal ledgers", agreed, within_s) or {}
         except FaultError:
             now = {name: one["now"]["index"] for name, one in seen.items()}
+            if absent := sorted(self.nodes.keys() - seen.keys()):
+                raise FaultError(f"no status from {absent}; the others are at {now}") from None
             raise FaultError(f"the ledgers differ: {now}") from None
 
     def close(self) -> None:

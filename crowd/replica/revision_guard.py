@@ -10,9 +10,10 @@ So the leader corrects four of its results, with entries that the format already
 - **A repeated edit.** A command gives no version a number. After a rollback by a command, the edit
   therefore looks superseded forever. If a member goes from the definition in force to that edit, it
   has missed nothing, and the leader defines the consumer.
-- **A table that returns.** It is ignored while any member, even an absent one, has a later version.
+- **A table that returns** (log format 6). It is ignored while any member, even an absent one, has a later version.
   Once a majority has it in a new file, or reloads an earlier one in place of the one in force, the
-  leader defines the consumer, unless that can lose messages.
+  leader logs that file with the definition in force and `PARTIAL_SHAPE`, unless the table can lose
+  messages. The member's next attempt is then an ordinary rollback, which keeps the others' routes.
 - **A rollback that nobody requested.** Undoing a lost member's filter restores a whole table, which
   may delete dead letters. The leader defines that table with the longer retention instead.
 
@@ -29,7 +30,14 @@ from crowd.ledger.conflicts import undelivered_paths
 from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.revisions import consumer_label
 from crowd.ledger.table_changes import unsafe_options, with_longer_retention
-from crowd.model.command import NO_FILE_HASH, AddMember, ApplyConfig, RemoveConsumer, RemoveMember
+from crowd.model.command import (
+    COMMAND_HISTORY_SINCE,
+    NO_FILE_HASH,
+    AddMember,
+    ApplyConfig,
+    RemoveConsumer,
+    RemoveMember,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -71,9 +79,11 @@ def command_for_revision(
     if pending or is_sender_behind:
         return None
     plan = ledger.plan_revision(proposal)
-    defined = _safe_rollbacks(plan, in_force) or _repeated_edits(proposal, plan, ledger)
-    if defined := defined or _returning_tables(proposal, plan, ledger, in_force):
+    if defined := _safe_rollbacks(plan, in_force) or _repeated_edits(proposal, plan, ledger):
         return ApplyConfig(proposal.node, NO_FILE_HASH, (), defined)
+    if returning := _returning_tables(proposal, plan, ledger, in_force):
+        consumers = tuple(in_force[x.name] if x in returning else x for x in proposal.consumers)
+        return replace(proposal, consumers=consumers, message_shape=PARTIAL_SHAPE)
     has_gap = _is_half_of_a_move(proposal, plan.changes.consumers, in_force)
     return replace(proposal, message_shape=PARTIAL_SHAPE) if has_gap else proposal
 
@@ -102,6 +112,8 @@ def _repeated_edits(proposal: ProposeRevision, plan: RevisionPlan, ledger: Ledge
 def _returning_tables(
     proposal: ProposeRevision, plan: RevisionPlan, ledger: Ledger, in_force: TablesByName
 ) -> Tables:
+    if ledger.format < COMMAND_HISTORY_SINCE:
+        return ()  # a member of 0.5.0 would not log its file again, and serve unrecorded promises
     revisions = ledger.revisions
     previous, known = revisions.files.get(proposal.node), revisions.history.get(proposal.file_hash)
     if not (
@@ -125,7 +137,7 @@ def _returning_tables(
         for each in returning
         if (current := in_force.get(each.name))
         and not revisions.is_from_command(current)
-        and not (unsafe_options(current, each) or ledger.effects_of_command(each).drops_more)
+        and not (unsafe_options(current, each) or may_exclude_more(current, each))
     )
 
 

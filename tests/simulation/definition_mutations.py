@@ -835,7 +835,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "revision: an absent member blocks a table", "a majority can restore a deleted table",
-        GUARD, " or _returning_tables(proposal, plan, ledger, in_force)", "",
+        GUARD, "returning := _returning_tables(proposal, plan, ledger, in_force)", "returning := ()",
         test=FOREIGN_TESTS + "majority_restores_a_deleted_table_while_a_member_has_a_later_one",
     ),
     Mutation(
@@ -1321,6 +1321,11 @@ DEFINITIONS = (
         "file changes are logged again", "a restart does not repeat old changes in the log",
         "crowd/node/definition_log.py", "index <= self._record.logged_index or ", "",
         test=LOG_TESTS + "restart_logs_only_the_changes_that_the_node_missed",
+    ),
+    Mutation(
+        "the engine stops inside a tick", "no tick uses a closed file", "crowd/replica/engine.py",
+        'await deferLater(cast("Any", self.clock), 0)', "pass",
+        test="tests/unit/replica/test_engine.py::test_engine_stops_only_after_the_tick_that_answers_its_last_producer",
     ),
     Mutation(
         "propose without decoding", "nothing enters the log unless it decodes", "crowd/replica/engine.py",

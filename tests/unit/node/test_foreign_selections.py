@@ -7,6 +7,7 @@ import pytest
 from crowd.node.config_record import FILES_MAX
 from tests.unit.node.test_bypassed_consumers import BASE, is_refused
 from tests.unit.node.test_conflicts import NARROW, WIDE, WITHOUT_SHOP, refused
+from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_outdated_tables import SLOWER, is_in_force
 from tests.unit.node.test_revisions import (
     BOTH,
@@ -115,5 +116,25 @@ def test_majority_restores_a_deleted_table_while_a_member_has_a_later_one(route)
     cluster = roll_out(roll_out(start(BOTH), UNSUBSCRIBED), WITHOUT_SHOP, "ab")
     restored = route + BOTH
     assert is_in_force(roll_out(cluster, restored, "a"), UNSUBSCRIBED)
-    assert is_in_force(roll_out(cluster, restored, "b"), restored)
+    assert is_in_force(roll_out(cluster, restored, "b").run(1), restored)
     assert not any(refused(cluster, name) for name in "abc")
+
+
+@pytest.mark.parametrize("load", [RELOAD, RESTART])
+@pytest.mark.parametrize("stored", [["/a"], ["/a", "/b", "/c"]])
+def test_restored_table_takes_its_route_back_and_keeps_the_absent_members(stored, load):
+    cluster = roll_out(start(shop(["/a", "/b"], ["/a"])), shop(["/a", "/b"], ["/b"]))
+    restored = shop(stored, ["/a"])
+    roll_out(cluster, restored.rpartition("[[consumer]]")[0], "ab")
+    roll_out(cluster, restored, "ab", load).run(1)
+    assert is_in_force(cluster, restored)
+    assert not any(refused(cluster, name) for name in "abc")
+    assert received_paths(cluster) == {"/a", "/b"}
+    assert objection(cluster, restored, "c") == ""
+    assert received_paths(roll_out(cluster, restored, "c", load)) == {"/a"}
+
+
+def received_paths(cluster):
+    ledger = cluster.ledger
+    mask = ledger.consumers[ledger.consumer_id("shop")].route_mask
+    return {path for path, route in ledger.routes.items() if mask >> route.id & 1}

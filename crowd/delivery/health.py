@@ -13,6 +13,7 @@ from twisted.logger import Logger
 from crowd.delivery.formats.elasticsearch import NEEDS_CREATE, is_index_unwritable
 from crowd.delivery.scheduling.outcome import ConsumerResponse, is_auth_or_routing_error
 from crowd.http.client.failure import FailureKind
+from crowd.http.server.problems import NO_CONSUMER
 from crowd.model.log_throttle import LogThrottle
 from crowd.model.redirect_location import SUCCESS_REDIRECTS
 
@@ -119,7 +120,7 @@ def failure_cause_and_advice(result: AttemptResult, consumer_name: str) -> tuple
         cause, advice = _UNWRITABLE_INDEX
     elif result.status == 508:
         cause, advice = _LOOP
-    elif result.status == 503 and b"/no-consumer" in result.body_excerpt:
+    elif NO_CONSUMER.describes(result.status, result.body_excerpt):
         cause, advice = _DEAD_END
     elif result.status in {401, 403, 407}:
         cause, advice = _CREDENTIALS

@@ -356,6 +356,9 @@ class MessageIdCodec(msgspec.Struct, frozen=True, array_like=True):
         _, position = parse_message_id(full_id)
         return position if full_id == self.id_for_position(position) else None
 
+    def has_own_tag(self, full_id: bytes) -> bool:
+        return full_id.startswith(f"{self.tag}-".encode())
+
     @property
     def last_position_by_predecessor(self) -> dict[str, Position]:
         return {each.tag: each.through for each in self.origins}

@@ -97,9 +97,11 @@ class LoopGuard(NamedTuple):
 
 def _has_lost_trace(fields: ParsedRequestHeaders, log: ClusterFacts) -> bool:
     """Return whether this cluster delivered the request, and something has removed its entries."""
-    tag = log.message_id_codec.tag.encode()
-    is_own = fields.is_delivery and fields.message_id.startswith(tag + b"-")
-    return is_own and tag not in fields.trace and log.log_format_version >= TRACED_SINCE
+    ids = log.message_id_codec
+    is_own = fields.is_delivery and ids.has_own_tag(fields.message_id)
+    return (
+        is_own and ids.tag.encode() not in fields.trace and log.log_format_version >= TRACED_SINCE
+    )
 
 
 @lru_cache(maxsize=256)  # Holds the routes that receive deliveries.

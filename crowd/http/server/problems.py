@@ -42,6 +42,10 @@ class Problem(msgspec.Struct, frozen=True):
     name: str
     title: str
 
+    def describes(self, status: int, body: bytes) -> bool:
+        """Return whether a response from another crowd route reports this problem."""
+        return status == self.status and f"/{self.name}".encode() in body
+
 
 BAD_REQUEST: Final = Problem(400, "bad-request", "Invalid HTTP request")
 BAD_TARGET: Final = Problem(400, "bad-target", "Invalid request target")

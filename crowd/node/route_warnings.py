@@ -139,8 +139,8 @@ def missing_route_warning(consumers: Sequence[str], paths: Sequence[str]) -> Con
         WarningKind.UNDEFINED_ROUTE,
         "A consumer subscribes to an undefined route",
         f"{subject} to {abbreviate_names(paths)}, which this node's configuration file does not define",
-        "add the route to the configuration files, or remove it from the consumer's `routes`. "
-        "If the route was renamed, finish the rollout instead, and remove any consumer that it replaced",
+        "if the consumer is obsolete, run `crowd consumer remove`. Otherwise add the route to the configuration files, "
+        "or remove it from the consumer's `routes`. If the route was renamed, finish the rollout instead",
     )
 
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
+    from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
 
 
@@ -38,6 +39,14 @@ def deleted_consumers(
         and ((label := consumer_label(each.definition.name)) in had or label not in in_files)
         and not (revisions.is_from_command(each.definition) or is_void(each.settings))
     ]
+
+
+def tables_added_after(
+    deleted: str, config: Configuration, recorded: Sequence[FileDigests]
+) -> list[ConsumerDefinition]:
+    """Return the tables that never shared a file with a deleted one; none if no such file is recorded."""
+    beside = {x for each in recorded if consumer_label(deleted) in each.tables for x in each.tables}
+    return [x for x in config.consumers if beside and consumer_label(x.name) not in beside]
 
 
 def find_routes_for_deleted_tables(

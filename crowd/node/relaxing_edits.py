@@ -24,7 +24,7 @@ from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.ledger.route_checks import RouteChecks
 from crowd.node.config_edits import digest_tables
 from crowd.node.config_record import RouteShape
-from crowd.node.deleted_tables import deleted_consumers
+from crowd.node.deleted_tables import deleted_consumers, tables_added_after
 from crowd.node.exposed_routes import promised_by_others
 from crowd.node.partial_rollbacks import OUTSIDE_TABLE_REMEDY, may_rely_on
 from crowd.node.previous_file import (
@@ -138,23 +138,30 @@ def find_relaxing_edits(
 def find_relaxed_for_deleted_tables(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> Iterator[tuple[str, str]]:
-    """Like `find_relaxing_edits`, for a table that an earlier edit deleted. A rollback or a leaked key cannot wait."""
+    """Like `find_relaxing_edits`, for a table that an earlier edit deleted.
+
+    A rollback or a leaked key cannot wait. But once another consumer has replaced the deleted one, a new
+    credential may be that of the route's new owner.
+    """
     deleted = deleted_consumers(config, ledger, recorded)
     if not deleted or config.file_hash in ledger.revisions.history:
         return
-    relaxation = _Relaxation.of(config, ledger, recorded, counts_rotations=False)
+    unchanged = _Relaxation((), ())
+    rotated = (_Relaxation.of(config, ledger, recorded) or unchanged).routes
+    relaxation = _Relaxation.of(config, ledger, recorded, counts_rotations=False) or unchanged
     if awaits_first_file(ledger):
         relaxation = _Relaxation(_possibly_relaxed(config, ledger, counts_rotations=False), ())
-    if relaxation is None:
-        return
     file = ledger.promises.files.get(config.node.name)
     promised = file.by_consumer if file else {}
     tables = [(each, Fingerprint.of(each)) for each in config.consumer_settings]
     for consumer in (x for x in deleted if x.definition.name not in promised):
         own = Fingerprint.of(consumer.settings)
         successors = [each for each, address in tables if own.has_address_of(address)]
-        for path in relaxation.gained_paths(consumer, consumer.route_mask, ledger):
-            if not any(relaxation.is_gain_meant(path, consumer, x) for x in successors):
+        later = tables_added_after(consumer.definition.name, config, recorded)
+        handed_over = (x for x in rotated if any(each.subscribes_to(x.path) for each in later))
+        gain = relaxation._replace(routes=[*relaxation.routes, *handed_over])
+        for path in gain.gained_paths(consumer, consumer.route_mask, ledger):
+            if not any(gain.is_gain_meant(path, consumer, x) for x in successors):
                 yield consumer.definition.name, path
 
 

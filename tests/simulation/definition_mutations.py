@@ -899,6 +899,11 @@ DEFINITIONS = (
         test="tests/unit/node/test_deleted_tables.py::test_rollback_recreates_no_consumer_for_a_later_route",
     ),
     Mutation(
+        "deleted: a handover passes as a rotation", "a replaced consumer gets no new owner's messages",
+        "crowd/node/relaxing_edits.py", "[*relaxation.routes, *handed_over]", "relaxation.routes",
+        test="tests/unit/node/test_deleted_tables.py::test_route_is_not_handed_over_as_a_rotation",
+    ),
+    Mutation(
         "chain: items with one id are duplicates", "each message that crowd delivers to itself is stored",
         "crowd/producers/api.py", "sender = sender.of_delivery(fields.message_id)", "pass",
         test="tests/unit/producers/test_event_senders.py::test_messages_of_another_cluster_that_share_an_id_are_kept",

@@ -115,6 +115,23 @@ def test_signing_secret_is_rotated_before_the_removal(secrets):
     assert "consumer agency" in objection(cluster, route("/k") + CRM)
 
 
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (keys(shop=1), keys(shop=2)),
+        [route("/k", f'signature = {{type = "github", secrets = ["env:{x}"]}}') for x in "AB"],
+    ],
+    ids=["key", "secret"],
+)
+@pytest.mark.parametrize("routes", ["", ONLY_LEADS], ids=["replaced", "unrelated"])
+def test_route_is_not_handed_over_as_a_rotation(old, new, routes):
+    cluster = roll_out(start(LEADS + old + AGENCY), LEADS + old + CRM + routes)
+    found = objection(cluster, LEADS + new + CRM + routes)
+    assert bool(found) == ("consumer agency, which would still get" in found) == (not routes)
+    assert not objection(cluster, LEADS + new + CRM + routes + AGENCY)
+    assert not objection(cluster.remove("agency"), LEADS + new + CRM + routes)
+
+
 def test_restriction_is_rolled_back_before_the_removal():
     tight, wide = keys(shop=1), keys(shop=1, hr=2)
     cluster = roll_out(roll_out(start(wide + CRM + AGENCY), wide + CRM), tight + CRM)

@@ -13,11 +13,13 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 from urllib.parse import parse_qsl, quote, quote_plus
 
+from crowd.config.codec import encode_consumer
 from crowd.config.policy import AdmissionPolicy
 from crowd.delivery.preview import REDACTED, preview_delivery
 from crowd.http.client.request import DeliveryMetadata
 from crowd.model.credential_mask import CredentialMask
 from crowd.model.definition import url_origin
+from crowd.model.definition_mark import definition_mark
 from crowd.model.header_classes import IDEMPOTENCY_KEY
 from crowd.model.message import Message, Position
 from crowd.model.message_view import MessageView
@@ -89,7 +91,9 @@ def _describe_message(
 
     def preview(consumer: ConsumerSettings) -> DeliveryPreview:
         trace = delivery_trace(SAMPLE_IDS.tag, SAMPLE_ROUTE, consumer.name)
-        metadata = DeliveryMetadata(SAMPLE_IDS.id_for_position(position), position, 1, trace=trace)
+        mark = definition_mark(SAMPLE_IDS.tag, encode_consumer(consumer))
+        sample_id = SAMPLE_IDS.id_for_position(position)
+        metadata = DeliveryMetadata(sample_id, position, 1, trace=trace, definition=mark)
         return preview_delivery(consumer, message, route, metadata)
 
     return {

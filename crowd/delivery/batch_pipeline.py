@@ -132,7 +132,7 @@ class BatchPipeline(DeliveryPipeline):
             message_id, message = ids.id_for_position(position), messages.pop(position)
             metadata = DeliveryMetadata(
                 message_id, position, attempt.number, self.is_replay, False, repeatable,
-                trace=self._tracer.trace_for(position, message),
+                trace=self._tracer.trace_for(position, message), definition=self._definition_mark,
             )  # fmt: skip
             items.append((message, metadata))
         self.waiting.before_send_batch(items)

@@ -13,7 +13,7 @@ from twisted.logger import Logger
 from crowd.delivery.formats.elasticsearch import NEEDS_CREATE, is_index_unwritable
 from crowd.delivery.scheduling.outcome import ConsumerResponse, is_auth_or_routing_error
 from crowd.http.client.failure import FailureKind
-from crowd.http.server.problems import NO_CONSUMER
+from crowd.http.server.problems import EDIT_IN_PROGRESS, NO_CONSUMER
 from crowd.model.log_throttle import LogThrottle
 from crowd.model.redirect_location import SUCCESS_REDIRECTS
 
@@ -47,6 +47,11 @@ _LOOP: Final = (
 _DEAD_END: Final = (
     "misplaced",
     "The `url` and `path` of {name} lead to a crowd route without a consumer; correct them, or give that route one"
+    + _AUTO_RETRY,
+)
+_UNFINISHED_EDIT: Final = (
+    "misplaced",
+    "{name} delivers to a member that lacks the latest edit; give every member the same routes, or remove a lost one"
     + _AUTO_RETRY,
 )
 _THROTTLED: Final = (
@@ -122,6 +127,8 @@ def failure_cause_and_advice(result: AttemptResult, consumer_name: str) -> tuple
         cause, advice = _LOOP
     elif NO_CONSUMER.describes(result.status, result.body_excerpt):
         cause, advice = _DEAD_END
+    elif EDIT_IN_PROGRESS.describes(result.status, result.body_excerpt):
+        cause, advice = _UNFINISHED_EDIT
     elif result.status in {401, 403, 407}:
         cause, advice = _CREDENTIALS
     elif is_auth_or_routing_error(result):

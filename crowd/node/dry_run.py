@@ -22,6 +22,7 @@ from crowd.model.command import FORMAT
 from crowd.model.header_classes import FRAMING
 from crowd.model.idempotency import KEY_ID_BYTES, BulkRequestResult, unpack_idempotency_keys
 from crowd.model.message import MessageIdCodec, Position, RouteId, decode_message
+from crowd.producers.chained_deliveries import ChainFacts
 from crowd.producers.guard_gaps import open_methods, open_routes_within
 from crowd.producers.ingress import RequestHandlerDependencies, RouterBuilder, per_process_limits
 from crowd.producers.proxy.upstream import UpstreamRegistry
@@ -158,6 +159,7 @@ class _MemoryLog:
     awaits_first_check = False
     closed_paths = frozenset[str]()
     route_masks = (("", ALL_ROUTES),)  # the report names the consumers
+    chain_facts = ChainFacts()
 
     def __init__(self) -> None:
         self.messages: list[AcceptedMessage] = []

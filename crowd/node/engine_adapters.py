@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from functools import reduce
+from operator import or_
 from typing import TYPE_CHECKING, Any
 
 from twisted.internet.defer import Deferred, succeed
 
 from crowd.ledger import message_status
+from crowd.model.definition_mark import definition_mark
+from crowd.producers.chained_deliveries import ChainFacts
 from crowd.producers.status_api import NotFoundReason
 
 if TYPE_CHECKING:
@@ -30,7 +34,8 @@ class LocalMessageLog:
         self._record, self._closed_paths = record, closed_paths
         self._ledger = engine.ledger
         self._masks: RouteMasks = ()
-        self._masks_token: object = None
+        self._chain_facts = ChainFacts()
+        self._token: object = None
         self.accept: Any = engine.proposer.accept_message
         self.accept_bulk_request: Any = engine.proposer.accept_bulk_request
         self.route_id = engine.ledger.route_id
@@ -53,11 +58,24 @@ class LocalMessageLog:
 
     @property
     def route_masks(self) -> RouteMasks:
-        if (token := self._ledger.subscriptions_token) is not self._masks_token:
-            consumers = self._ledger.non_replay_consumers()
-            self._masks = tuple((each.settings.name, each.route_mask) for each in consumers)
-            self._masks_token = token
+        self._refresh()
         return self._masks
+
+    @property
+    def chain_facts(self) -> ChainFacts:
+        self._refresh()
+        return self._chain_facts
+
+    def _refresh(self) -> None:
+        ledger = self._ledger
+        if ledger.subscriptions_token is self._token:
+            return
+        self._token = ledger.subscriptions_token
+        self._masks = tuple((x.settings.name, x.route_mask) for x in ledger.non_replay_consumers())
+        marks = (definition_mark(ledger.ids.tag, x.definition) for x in ledger.consumers.values())
+        stored = reduce(or_, (each.stored for each in ledger.promises.files.values()), 0)
+        routes = (x.definition for x in ledger.routes.values() if stored >> x.id & 1)
+        self._chain_facts = ChainFacts(frozenset(marks), tuple((x.path, x.methods) for x in routes))
 
     def find_status(
         self, position: Position

@@ -280,6 +280,11 @@ def _chain_notes(configuration: Configuration) -> Iterator[str]:
             f"crowd's own deliveries to {paths[0]} get 503, unless a command has given it a consumer; "
             'to store them anyway, as 0.5.0 did, add one with that route and url = "void:"'
         )
+    if routes_that_compare_users(configuration):
+        yield (
+            "two messages that crowd delivers to a route are both stored, even if they have one Idempotency-Key; "
+            "to discard a producer's retry through a second cluster, as 0.5.0 did, set compare_users = false on that route"
+        )
     if any(each.many for each in configuration.policies) and configuration.consumers:
         yield (
             "if crowd sends batches to a `bulk` route, a selector cannot read a body that is wrapped as crowd_base64; "

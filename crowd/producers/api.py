@@ -63,6 +63,12 @@ from crowd.producers.bulk_request import (
     first_message_id,
     pack_event_idempotency_keys,
 )
+from crowd.producers.chained_deliveries import (
+    ChainFacts,
+    ChainGuard,
+    key_of_delivery,
+    rejection_once_stored,
+)
 from crowd.producers.delivery_loops import LoopGuard, RouteMasks
 from crowd.producers.forwarded_headers import UntrustedProxyHeaderFilter
 from crowd.producers.idempotency import (
@@ -91,6 +97,7 @@ if TYPE_CHECKING:
 
     from crowd.http.server.headers import Header
     from crowd.http.server.request import Request
+    from crowd.http.server.response import Reply
     from crowd.model.definition import RouteDefinition
     from crowd.model.idempotency import BulkRequestResult
     from crowd.producers.admission.checks import RouteAdmissionChecker
@@ -169,6 +176,10 @@ class MessageLog(Protocol):
     def route_masks(self) -> RouteMasks:
         """The subscriptions in force, including those that only a member's file keeps."""
 
+    @property
+    def chain_facts(self) -> ChainFacts:
+        """The state after at least the entry of the last acknowledged message."""
+
     def route_id(self, path: str) -> RouteId | None:
         """Return the id of the route at `path`; None until the cluster has committed that route."""
 
@@ -230,6 +241,7 @@ class ProducerAPI:
         """
         self.app = Klein()
         self._message_log, self._doubtful_routes = message_log, doubtful_routes
+        self._stored_paths = frozenset(each.path for each in routes)
         if admissions is None:
             admissions = AdmissionChecksByRoute({}, wall_us, lambda: 0.0)
         self._admissions = admissions
@@ -245,6 +257,7 @@ class ProducerAPI:
                 compares_users=route.path in compared_routes, node_hosts=node_hosts,
                 selection_mark=(selection_marks or {}).get(route.path, b""),
                 loop_guard=LoopGuard(allows_loops=route.path in looping_routes),
+                chain_guard=ChainGuard(route.path, self._stored_paths),
             )  # fmt: skip
             proxy = None
             if upstreams is not None and route.reads == "proxy":
@@ -263,11 +276,15 @@ class ProducerAPI:
         self._options_handlers[path] = handler
 
     def _while_open(self, path: str, proxy_handler: _Handler) -> _Handler:
+        guard = ChainGuard(path, self._stored_paths)
+
         def handle_request(request: Request) -> None:
             if path in self._doubtful_routes and self._message_log.awaits_first_check:
                 request.reply(_AWAITS_FIRST_CHECK)
             elif path in self._message_log.closed_paths:
                 request.reply(_REVOKED_ACCESS)
+            elif request.fields.definition and (no := guard.rejection(request, self._message_log)):
+                request.reply(no)
             else:
                 proxy_handler(request)
 
@@ -347,6 +364,7 @@ class _IngestRequestHandler:
     node_hosts: Container[bytes]
     selection_mark: bytes
     loop_guard: LoopGuard
+    chain_guard: ChainGuard
     _has_logged_large_bulk: bool = False
 
     def intercept_webhook_challenges(
@@ -411,8 +429,8 @@ class _IngestRequestHandler:
             raise RouteNotReplicatedError(_ROUTE_NOT_COMMITTED)
         fields, admission = request.fields, self.admission
         refusal = None if is_origin_form(request.uri) else NO_PATH_REPLY
-        if refusal is None and (fields.crowd_hops or fields.trace):
-            refusal = self.loop_guard.rejection(fields, self.message_log, route)
+        if refusal is None and (fields.crowd_hops or fields.trace or fields.definition):
+            refusal = self._delivery_rejection(request, route)
         if refusal is not None:
             cors = () if admission is None else admission.cors_headers(fields.forwarded)
             request.reply(refusal, cors)
@@ -428,6 +446,14 @@ class _IngestRequestHandler:
             self._store_admitted_request(route, request, body, client, scheme, verdict, received_s)
         else:
             self._reject_or_resume_when_validated(request, body, verdict)
+
+    def _delivery_rejection(self, request: Request, route: RouteId) -> Reply | None:
+        fields, log = request.fields, self.message_log
+        if self.loop_guard.allows_loops:  # an API may repeat the headers of an old delivery
+            request.fields = replace(fields, definition=b"")
+        elif fields.definition and (refusal := self.chain_guard.rejection(request, log)):
+            return refusal
+        return self.loop_guard.rejection(fields, log, route)
 
     def _store_admitted_request(
         self, route: RouteId, request: Request, body: bytes, client_ip: bytes, scheme: bytes,
@@ -564,9 +590,9 @@ class _IngestRequestHandler:
             keys = bind_events(keys, lambda x: sender.of_batched(bodies[x]) if is_batch else sender)
         if idempotency_key:
             digests = pack_key_and_request_digests(
-                self.path, key_namespace, idempotency_key, unsplit_message.method,
-                unsplit_message.target, unsplit_message.body, len(messages), sender_hash,
-                self._user_hash(unsplit_message.headers, idempotency_key),
+                self.path, key_namespace, self._scoped_key(responder.request, idempotency_key),
+                unsplit_message.method, unsplit_message.target, unsplit_message.body, len(messages),
+                sender_hash, self._user_hash(unsplit_message.headers, idempotency_key),
             )  # fmt: skip
             keys = pack_idempotency_key(0, digests, len(messages))
         # A bulk request is never redirected.
@@ -591,7 +617,7 @@ class _IngestRequestHandler:
             return pack_key_and_request_digests(
                 self.path,
                 key_namespace,
-                idempotency_key,
+                self._scoped_key(request, idempotency_key),
                 request.method,
                 request.uri,
                 body,
@@ -607,6 +633,13 @@ class _IngestRequestHandler:
         if sender is None:
             return digests
         return (sender.of_batched(body) if self._is_batch(request) else sender).bind(digests)
+
+    def _scoped_key(self, request: Request, key: bytes) -> bytes:
+        """Return the key to deduplicate by. An allowed loop may rely on the producer's to end it."""
+        if not request.fields.message_id or self.loop_guard.allows_loops or not self.compares_users:
+            return key
+        is_supported = self.message_log.log_format_version >= SENDER_BINDING_SINCE
+        return key_of_delivery(key, request.fields) if is_supported else key
 
     def _is_batch(self, request: Request) -> bool:
         """Return whether the request is a batch from crowd, whose messages may have different senders."""
@@ -655,6 +688,8 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
     message_log: MessageLog
 
     def acknowledge_message(self, result: Position | DuplicateOfStoredMessage) -> None:
+        if self.request.fields.definition and self._refuse_if_outdated():
+            return
         encodings, headers = self.request.fields.encodings, self.cors_headers
         accepted = ACCEPTED_GZIP if encodings and accepts_gzip(encodings) else ACCEPTED
         if isinstance(result, DuplicateOfStoredMessage):
@@ -665,6 +700,8 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         self.request.reply(reply, ((_ID, message_id), *headers))
 
     def acknowledge_bulk_request(self, result: BulkRequestResult) -> None:
+        if self._refuse_if_outdated():
+            return
         ids, fields = self.message_log.message_id_codec, self.request.fields
         message_id = self.request.message_id = first_message_id(ids, result)
         headers: tuple[Header, ...] = ((_ID, message_id), *self.cors_headers)
@@ -679,6 +716,8 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         self, store_result: Position | DuplicateOfStoredMessage, wait: RequestWait
     ) -> None:
         """Delay the response until the consumer has responded, or `wait` times out."""
+        if self._refuse_if_outdated():
+            return
         if isinstance(store_result, DuplicateOfStoredMessage):
             position, replayed = store_result.position, [_REPLAYED]
         else:
@@ -701,6 +740,11 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         wait.start(
             self.request, position, message_id, headers, acknowledge, is_duplicate=bool(replayed)
         )
+
+    def _refuse_if_outdated(self) -> bool:
+        if refusal := rejection_once_stored(self.request.fields, self.message_log):
+            self.request.reply(refusal, self.cors_headers)
+        return refusal is not None
 
     def send_error(self, failure: Failure) -> None:
         error = failure_value(failure)

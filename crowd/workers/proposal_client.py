@@ -30,6 +30,7 @@ from crowd.model.errors import (
 )
 from crowd.model.idempotency import NO_KEY, BulkRequestResult, DuplicateOfStoredMessage
 from crowd.model.message import BulkMessages, MessageIdCodec, Position
+from crowd.producers.chained_deliveries import ChainFacts
 from crowd.replica.proposal import (
     BATCH_BYTES_MAX,
     MESSAGE_OVERHEAD_BYTES,
@@ -143,6 +144,7 @@ class ProposalClient:
         self.awaits_first_check = True
         self.closed_paths = frozenset[str]()
         self.route_masks: RouteMasks = ()
+        self.chain_facts = ChainFacts()
         self.refused_count = 0
         """Number of requests rejected locally, without contacting the main process."""
         self._exit_error: DrainingError | None = None
@@ -249,6 +251,7 @@ class ProposalClient:
         self.awaits_first_check = state.awaits_first_check
         self.closed_paths = frozenset(state.closed_paths)
         self.route_masks = tuple((name, int(mask, 16)) for name, mask in state.route_masks)
+        self.chain_facts = ChainFacts(frozenset(state.definition_marks), state.stored_routes)
         self._routes = {path: route for path, route, _ in state.routes}
         self._refusal, self._refusals = refusal, refusals
 

@@ -390,6 +390,8 @@ def build_route_table_update(
         awaits_first_check=log.awaits_first_check,
         closed_paths=tuple(sorted(log.closed_paths)),
         route_masks=tuple((name, hex(mask)) for name, mask in log.route_masks),
+        definition_marks=tuple(sorted(log.chain_facts.marks)),
+        stored_routes=log.chain_facts.stored_routes,
         routes=tuple(routes),
         refusal=None if refusal is None else error_to_wire(refusal),
         refusals=tuple((route, error_to_wire(error)) for route, error in proposer.refusals.items()),

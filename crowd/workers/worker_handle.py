@@ -151,6 +151,7 @@ class WorkerHandle:
         self._clock = clock
         self._services = services
         self._state: RouteTableUpdate | None = None
+        self._newest_state: RouteTableUpdate | None = None
         self._results: list[_ConsecutiveRequestResults] = []
         self._waits: dict[int, tuple[Position, ConsumerId, Deferred[Any]]] = {}
 
@@ -168,7 +169,16 @@ class WorkerHandle:
 
     def push_state(self, state: RouteTableUpdate) -> None:
         """Send the worker `state` if it has changed, unless the link is backed up."""
-        if self.link is not None and self.link.writable and state != self._state:
+        self._newest_state = state
+        if self.link is not None and self.link.writable:
+            self._send_newest_state()
+
+    def _send_newest_state(self) -> None:
+        state = self._newest_state
+        if self.link is None or state is None:
+            return
+        self._newest_state = None
+        if state != self._state:
             self._state = state
             self.link.write([state])
 
@@ -196,7 +206,7 @@ class WorkerHandle:
             self._store_worker_metrics(frame)
 
     def on_ipc_writable(self) -> None:
-        """Do nothing: a `RouteTableUpdate` that was held back is sent by the next `push_state`."""
+        """Do nothing: a `RouteTableUpdate` that was held back is sent by the next `push_state` or result."""
 
     def on_ipc_closed(self, reason: str) -> None:
         """Drop unsent results and stop waiting for deliveries: the worker's clients are gone."""
@@ -253,6 +263,7 @@ class WorkerHandle:
     def _send_results_to_worker(self) -> None:
         results, self._results = self._results, []
         if self.link is not None:
+            self._send_newest_state()  # a response may depend on the edits before its message
             self.link.write([each.to_ipc_frame() for each in results])
             if self.in_flight_bytes <= IN_FLIGHT_BYTES_MAX:
                 self.link.set_reading(True)

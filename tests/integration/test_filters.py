@@ -100,6 +100,7 @@ def test_filter_survives_a_failover_and_can_be_corrected(tmp_path, capsys):
             assert body == preview["body"]
             differing = {name for name, _ in headers.items() ^ dict(preview["headers"]).items()}
             assert differing == {
+                "Crowd-Definition",
                 "Crowd-Message-Id",
                 "Crowd-Position",
                 "Crowd-Replay",

@@ -20,7 +20,7 @@ SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 ADDED = {
     b"crowd-message-id", b"crowd-position", b"crowd-attempt", b"crowd-accepted-at",
     b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-proto", b"forwarded", b"via",
-    b"x-crowd-trace",
+    b"x-crowd-trace", b"crowd-definition",
 }  # fmt: skip
 
 

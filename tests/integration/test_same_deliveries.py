@@ -87,6 +87,7 @@ CORRECTIONS = {
         and each.consumer.get("format") == "cloudevents-structured"
     ),
     "new header `X-Crowd-Trace`": lambda each: (each.part, each.old) == ("x-crowd-trace", None),
+    "new header `Crowd-Definition`": lambda x: (x.part, x.old) == ("crowd-definition", None),
 }
 """By a phrase of its entry in the changelog: whether a difference is that correction."""
 

@@ -904,6 +904,26 @@ DEFINITIONS = (
         test="tests/unit/node/test_deleted_tables.py::test_route_is_not_handed_over_as_a_rotation",
     ),
     Mutation(
+        "chain: an edit overtakes a stored copy", "a delivery under a replaced definition is repeated",
+        "crowd/producers/api.py", "if self.request.fields.definition and self._refuse_if_outdated():", "if False:",
+        test="tests/unit/producers/test_chained_deliveries.py::test_edit_that_precedes_the_stored_copy_requests_a_retry",
+    ),
+    Mutation(
+        "chain: a catch-all takes a renamed route", "a delivery waits for a member that has its route",
+        "crowd/producers/chained_deliveries.py", "if _matches(request, path, methods):", "if False:",
+        test="tests/unit/producers/test_chained_deliveries.py::test_delivery_for_a_missing_route_stays_with_its_sender",
+    ),
+    Mutation(
+        "chain: two messages share a key", "each message that crowd delivers has its own key",
+        "crowd/producers/api.py", "key_of_delivery(key, request.fields) if is_supported else key", "key",
+        test="tests/unit/producers/test_chained_deliveries.py::test_only_attempts_of_one_delivery_share_a_key",
+    ),
+    Mutation(
+        "chain: the sender keeps its first mark", "a delivery names the definition in force",
+        "crowd/delivery/pipeline.py", "self._definition_mark = definition_mark(",
+        'self._definition_mark = vars(self).get("_definition_mark") or definition_mark(', profile="files", seeds=20,
+    ),
+    Mutation(
         "chain: items with one id are duplicates", "each message that crowd delivers to itself is stored",
         "crowd/producers/api.py", "sender = sender.of_delivery(fields.message_id)", "pass",
         test="tests/unit/producers/test_event_senders.py::test_messages_of_another_cluster_that_share_an_id_are_kept",

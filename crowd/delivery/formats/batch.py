@@ -13,6 +13,7 @@ from crowd.delivery.formats import elasticsearch
 from crowd.delivery.formats.cloudevents import encode_event_json
 from crowd.delivery.formats.json_body import compact_json, wrap_body_as_base64
 from crowd.model.cloudevent import BATCH_MEDIA_TYPE
+from crowd.model.definition_mark import DEFINITION_HEADER
 from crowd.model.route_trace import batch_trace_lines
 
 if TYPE_CHECKING:
@@ -71,6 +72,8 @@ def encode_batch_http_head(
     """
     positions = [metadata.position for _, metadata in items]
     replay = [b"Crowd-Replay: 1"] if all(metadata.replay for _, metadata in items) else []
+    mark = items[0][1].definition
+    definition = [b"%b: %b" % (DEFINITION_HEADER, mark)] if mark else []
     lines = [
         b"POST %b HTTP/1.1" % batch_request_target(batch_format, destination),
         b"Host: " + destination.authority,
@@ -79,6 +82,7 @@ def encode_batch_http_head(
         *[b"%b: %b" % pair for pair in extra_headers],
         b"Via: 1.1 crowd",
         *batch_trace_lines([(message, metadata.trace) for message, metadata in items]),
+        *definition,
         *replay,
         b"Crowd-Batch: %d" % len(items),
         b"Crowd-Position-First: %d" % min(positions),

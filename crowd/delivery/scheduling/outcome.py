@@ -20,6 +20,7 @@ import msgspec
 from crowd.config.settings import StatusRules
 from crowd.delivery.scheduling.redirect import Redirect, RedirectMeaning
 from crowd.http.client.failure import FailureKind
+from crowd.http.server.problems import OUTCOME_UNKNOWN
 from crowd.model.command import DETAIL_LENGTH_MAX
 from crowd.model.disclosure import public_form
 from crowd.model.redirect_location import format_detail
@@ -288,6 +289,8 @@ def may_have_been_processed(result: AttemptResult, overrides: StatusRules) -> bo
         return False
     if result.status in _AFTER_A_WRITE:
         return redirect_meaning(result) not in _REJECTING_REDIRECTS
+    if OUTCOME_UNKNOWN.describes(result.status, result.body_excerpt):
+        return True
     # A gateway responds 502 both if it could not connect and if the application died mid-request.
     return result.status >= 500 and result.status != 503
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.model.cloudevent import EVENT_MEDIA_TYPE
+from crowd.model.definition_mark import DEFINITION_HEADER
 from crowd.model.header_classes import (
     IDEMPOTENCY_KEY,
     REQUEST_HOP_BY_HOP,
@@ -55,6 +56,7 @@ class HeaderKind(enum.Enum):
     MESSAGE_ID = 21
     PARTIAL_TRACE = 22
     BATCH = 23
+    DEFINITION = 24
 
 
 # Looking up an enum member takes three times as long as looking up a module global.
@@ -93,8 +95,10 @@ _RESERVED_KINDS: Final = {
     b"crowd-through": HeaderKind.THROUGH,
     b"crowd-message-id": HeaderKind.MESSAGE_ID,
     b"crowd-batch": HeaderKind.BATCH,
+    DEFINITION_HEADER.lower(): HeaderKind.DEFINITION,
     PARTIAL_TRACE_HEADER.lower(): HeaderKind.PARTIAL_TRACE,
 }
+_NEVER_FORWARDED: Final = (_DROPPED, *_RESERVED_KINDS.values())  # an enum member hashes slowly
 
 # A CGI-style server reads X_Forwarded_For and X_Real_IP as the real headers. No proxy uses that
 # spelling, and it could override them.
@@ -188,7 +192,7 @@ class ParsedRequestHeaders(msgspec.Struct, gc=False):
     - `script_name`: SCRIPT_NAME, which Gunicorn cuts from the path. Differing values are joined.
     - `crowd_hops`: how often crowd has already delivered or proxied the request, according to Via.
     - `trace`: the joined values of X-Crowd-Trace and Crowd-Batch-Trace. `message_id`: Crowd-Message-Id.
-    - `has_batch_size`: there is a Crowd-Batch header.
+    - `has_batch_size`: there is a Crowd-Batch header. `definition`: Crowd-Definition.
     - `has_through`: there is a Crowd-Through header, which is not among those `forwarded`.
     - `unusual`: there is a hop-by-hop header, a second host or an `error`, which the parser checks.
       A plain ``Connection: keep-alive`` does not count, and is not recorded in `connection`.
@@ -219,6 +223,7 @@ class ParsedRequestHeaders(msgspec.Struct, gc=False):
     trace: bytes = b""
     message_id: bytes = b""
     has_batch_size: bool = False
+    definition: bytes = b""
 
     @property
     def is_delivery(self) -> bool:
@@ -269,15 +274,8 @@ def _classify_uncommon_header(  # noqa: PLR0912  one branch for each kind
 ) -> None:
     """Record what `header` means in `fields`, and add it to those forwarded if it is end-to-end."""
     value = header[1]
-    if kind is _DROPPED or kind is _THROUGH or kind is HeaderKind.BATCH:
-        fields.has_through |= kind is _THROUGH
-        fields.has_batch_size |= kind is HeaderKind.BATCH
-        return
-    if kind is HeaderKind.MESSAGE_ID:
-        fields.message_id = value.strip()
-        return
-    if kind is HeaderKind.PARTIAL_TRACE:
-        fields.trace += b"," + value
+    if kind in _NEVER_FORWARDED:
+        _record_reserved_header(fields, kind, value)
         return
     if kind is HeaderKind.IDEMPOTENCY:
         fields.idempotency = (*fields.idempotency, value)
@@ -316,6 +314,19 @@ def _classify_uncommon_header(  # noqa: PLR0912  one branch for each kind
         _record_hop_by_hop_header(fields, kind, value)
         return
     fields.forwarded.append(header)
+
+
+def _record_reserved_header(fields: ParsedRequestHeaders, kind: HeaderKind, value: bytes) -> None:
+    if kind is _THROUGH:
+        fields.has_through = True
+    elif kind is HeaderKind.BATCH:
+        fields.has_batch_size = True
+    elif kind is HeaderKind.MESSAGE_ID:
+        fields.message_id = value.strip()
+    elif kind is HeaderKind.DEFINITION:
+        fields.definition = value.strip()
+    elif kind is HeaderKind.PARTIAL_TRACE:
+        fields.trace += b"," + value
 
 
 def _record_hop_by_hop_header(fields: ParsedRequestHeaders, kind: HeaderKind, value: bytes) -> None:

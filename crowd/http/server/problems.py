@@ -115,6 +115,7 @@ NO_RESPONSE: Final = Problem(
 )
 LOOP: Final = Problem(508, "loop", "Request loop detected")
 NO_CONSUMER: Final = Problem(503, "no-consumer", "Not stored: the route has no consumer")
+EDIT_IN_PROGRESS: Final = Problem(503, "edit-in-progress", "Not stored: an edit is in progress")
 UNCHECKED: Final = Problem(503, "unchecked", "Not stored: signature verification is unavailable")
 SIGNING_KEYS_UNAVAILABLE: Final = Problem(
     503, "signing-keys-unavailable", "The token issuer's signing keys are unavailable"

@@ -28,6 +28,7 @@ from crowd.model.message import (
 )
 from crowd.producers.admission.checks import RouteAdmissionChecker
 from crowd.producers.api import ProducerAPI
+from crowd.producers.chained_deliveries import ChainFacts
 from crowd.producers.handshakes import challenge_responders_by_route
 from crowd.producers.proxy.upstream import UpstreamRegistry
 from crowd.producers.replies import replies_by_route
@@ -61,6 +62,7 @@ class FakeMessageLog:
     log_format_version = 1
     closed_paths = frozenset()
     route_masks = (("sink", ALL_ROUTES),)
+    chain_facts = ChainFacts()
 
     def __init__(self) -> None:
         self.routes = {route.path: RouteId(number) for number, route in enumerate(ROUTES, 1)}

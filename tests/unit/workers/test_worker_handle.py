@@ -187,6 +187,18 @@ def test_i7_state_updates_are_not_queued_for_stalled_worker(harness):
     assert harness.received() == [last]
 
 
+def test_held_state_precedes_the_next_result(harness):
+    harness.send(ProposeMessages(1, 0, (1,), (b"x",)))
+    harness.theirs.pauseProducing()
+    for number in range(1000):
+        routes = (("/" + "x" * 1000, number + 1, 0),)
+        harness.worker.push_state(last := RouteTableUpdate(MessageIdCodec(), routes, None, ()))
+    harness.proposer.accept_all()
+    harness.clock.advance(0)
+    harness.theirs.resumeProducing()
+    assert harness.received()[-2:] == [last, MessagesStored(1, 0, 1, 1)]
+
+
 def test_first_metrics_frame_marks_worker_ready(harness):
     assert not harness.worker.ready
     harness.send(MetricSamples((("crowd_http_requests_total", 3.0),)))

@@ -1,0 +1,107 @@
+"""Real nodes lose no message of a chain whose two ends one edit changes."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+
+import pytest
+from flask import Flask, request
+
+from crowd.cli import main
+from tests.integration.applications import serving
+from tests.integration.cluster import Nodes, eventually
+
+JSON = {"Content-Type": "application/json"}
+RETRY = {"retry": {"max_interval": "1 s"}, "breaker": {"max_interval": "1 s"}}
+
+
+@pytest.fixture
+def api():
+    """Yield a URL, and the path and body of each request that it has received."""
+    received, application = [], Flask(__name__)
+    application.post("/<path:path>")(lambda path: received.append((path, request.json)) or "")
+    with serving(application) as url:
+        yield url, received
+
+
+def chain(directory, url, first, last, *routes, size=1, workers=0):
+    tables = [
+        {"name": "first", "url": "http://next", "routes": ["/in"], "path": "/stage"}
+        | RETRY
+        | first,
+        {"name": "last", "url": url, "routes": ["/stage"], "path": "/last"} | last,
+    ]
+    paths = [{"path": "/in"}, {"path": "/stage"}, *routes]
+    extra = {"route": paths, "consumer": tables, "node": {"workers": workers}}
+    nodes = Nodes(directory, size=size, extra=extra)
+    for name in nodes.nodes:
+        edit(nodes, name, "http://next", [*nodes.nodes.values()][-1].http)
+    return closing(nodes)
+
+
+def edit(nodes, name, old, new):
+    file = nodes.directory / "nodes" / f"{name}.toml"
+    file.write_text(file.read_text().replace(old, new))
+    assert main(["reload", str(nodes.nodes[name].pid)]) == 0
+
+
+def command(nodes, *words):
+    assert main([*words, "--directory", str(nodes.directory / "nodes")]) == 0
+
+
+def backlog(nodes):
+    return sum(each["backlog"] for each in nodes.status()["nodes"][0]["consumers"])
+
+
+def ids(received):
+    return {body["id"] for path, body in received if path == "last"}
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_catch_all_of_an_outdated_member_takes_no_delivery(tmp_path, api, workers):
+    url, received = api
+    catch_all = {"path": "/<path:rest>", "store": False, "upstream": url}
+    with chain(tmp_path, url, {}, {}, catch_all, size=3, workers=workers) as nodes:
+        edit(nodes, "a", "/stage", "/renamed")
+        for number in range(10):
+            assert nodes.post("a", json.dumps({"id": number}).encode(), "/in", JSON)[0] == 200
+        eventually("a refusal", lambda: "edit-in-progress" in nodes.log("c") or received)
+        for name in "bc":
+            edit(nodes, name, "/stage", "/renamed")
+        assert {path for path, _ in received} <= {"last"}
+        eventually("every message", lambda: len(ids(received)) == 10)
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_field_is_renamed_at_both_ends_while_copies_are_in_flight(tmp_path, api, workers):
+    url, received = api
+    first = {"transform": {"id": "json:/id", "field0": "json:/kind"}, "concurrency": 64}
+    last = {"filter": {"json:/field0": "order"}}
+    bulk, count = {"path": "/bulk", "bulk": True}, 2000
+    with chain(tmp_path, url, first | {"routes": ["/bulk"]}, last, bulk, workers=workers) as nodes:
+        command(nodes, "consumer", "pause", "first")
+        for start in range(0, count, 500):
+            orders = [{"id": start + each, "kind": "order"} for each in range(500)]
+            assert nodes.post("a", json.dumps(orders).encode(), "/bulk", JSON)[0] == 200
+        command(nodes, "consumer", "resume", "first")
+        for number in range(5):
+            edit(nodes, "a", f"field{number}", f"field{number + 1}")
+
+        # Copies that were pending at an edit are dead letters, which a wider filter delivers.
+        eventually("an empty backlog", lambda: not backlog(nodes), 90)
+        edit(nodes, "a", '"json:/field5"', '"json:/id"')
+        edit(nodes, "a", '"order"', '"*"')
+        if len(ids(received)) < count:
+            command(nodes, "dlq", "replay", "--consumer", "last", "--all", "--yes")
+        eventually("every message", lambda: len(ids(received)) == count)
+
+
+def test_messages_with_one_key_and_their_replay_all_arrive(tmp_path, api):
+    url, received = api
+    with chain(tmp_path, url, {"routes": ["/in", "/other"]}, {}, {"path": "/other"}) as nodes:
+        for path in "/in", "/in", "/other":
+            assert nodes.post("a", b'{"id": 1}', path, JSON | {"Idempotency-Key": "k"})[0] == 200
+        eventually("both routes' messages", lambda: len(received) == 2 and not backlog(nodes))
+        command(nodes, "replay", "first", "--since", "1h", "--yes")
+        eventually("their replay", lambda: len(received) == 4)

@@ -1,0 +1,144 @@
+"""An edit of a chain drops no delivery, and a producer's key merges no two of them."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.cli import main
+from crowd.config.settings import StatusRules
+from crowd.delivery.health import failure_cause_and_advice
+from crowd.delivery.scheduling.outcome import ConsumerResponse, may_have_been_processed
+from crowd.model.definition_mark import definition_mark
+from crowd.model.idempotency import SENDER_BINDING_SINCE, BulkRequestResult
+from crowd.node.engine_adapters import LocalMessageLog
+from crowd.producers.chained_deliveries import ChainFacts
+from tests.unit.node.configured_cluster import parse
+from tests.unit.node.test_kept_keys import check
+from tests.unit.node.test_revisions import BOTH, RENAMED, roll_out, start
+from tests.unit.producers.access_control import Node
+from tests.unit.producers.conftest import Producer
+
+OLD, NEW, FOREIGN = b"0123abcd-00000001", b"0123abcd-00000002", b"99999999-00000001"
+STORED = '[[route]]\npath = "/<path:rest>"\n'
+PROXIED = STORED + 'store = false\nupstream = "http://upstream.test"\n'
+UNSTORED = PROXIED.replace("/<path:rest>", "/stage")
+VARIABLE = '[[route]]\npath = "/<name>"\n'
+
+
+@pytest.fixture
+def deliver(post):
+    def send(node, mark=OLD, *headers, path=b"/leads", position=1):
+        own = b"Via: 1.1 crowd", b"Crowd-Message-Id: %b-%016x" % (mark[:8], position)
+        trace = b"X-Crowd-Trace: %b/99" % mark[:8], b"Crowd-Definition: " + mark
+        producer = Producer(node.server.buildProtocol(None))
+        producer.send(post(path, b"[1]", *own, *trace, *headers))
+        node.reactor.advance(0)
+        return producer
+
+    return send
+
+
+def node_with(directory, settings="", routes=()):
+    node = Node(directory, settings)
+    node.log.chain_facts = ChainFacts(frozenset({OLD}), routes)
+    node.log.route_id = lambda _: 1
+    return node
+
+
+def as_attempt(producer):
+    (response,) = producer.responses
+    return ConsumerResponse(response.status, None, response.body)
+
+
+@pytest.mark.parametrize(
+    ("mark", "settings", "is_stored"),
+    [(OLD, "", True), (NEW, "", False), (FOREIGN, "", True), (NEW, "allow_loops = true", True)],
+)
+def test_delivery_under_another_definition_is_refused(tmp_path, deliver, mark, settings, is_stored):
+    node = node_with(tmp_path, settings)
+    producer = deliver(node, mark)
+    node.log.accept_all()
+    node.reactor.advance(0)
+    assert len(node.log.messages) == is_stored
+    assert producer.statuses == [200 if is_stored else 503]
+    assert not any(mark in dict(each.headers).values() for each in node.log.messages)
+
+
+@pytest.mark.parametrize(
+    ("settings", "headers"),
+    [("", []), ("bulk = true", [b"Content-Type: application/json"]), ('wait = "5 s"', [b"Prefer: wait=5"])],
+    ids=["message", "bulk", "waiting"],
+)  # fmt: skip
+def test_edit_that_precedes_the_stored_copy_requests_a_retry(tmp_path, deliver, settings, headers):
+    node = node_with(tmp_path, settings)
+    producer = deliver(node, OLD, *headers)
+    node.log.chain_facts = ChainFacts(frozenset({NEW}))
+    node.log.accept_all()
+    if node.log.groups:
+        node.log.finish_bulk(0, BulkRequestResult(1, 1))
+    node.reactor.advance(0)
+    assert producer.statuses == [503]
+    assert may_have_been_processed(as_attempt(producer), StatusRules())
+
+
+@pytest.mark.parametrize("own", [STORED, PROXIED, UNSTORED, VARIABLE])
+def test_delivery_for_a_missing_route_stays_with_its_sender(tmp_path, deliver, own):
+    node = node_with(tmp_path, own, (("/stage", ("POST",)),))
+    attempt = as_attempt(deliver(node, path=b"/stage?a=1"))
+    assert (attempt.status, node.log.messages) == (503, [])
+    assert not may_have_been_processed(attempt, StatusRules())
+    assert "lacks the latest edit" in failure_cause_and_advice(attempt, "forward")[1]
+
+
+@pytest.mark.parametrize(
+    "other",
+    [("/other", ("POST",)), ("/stage", ("PUT",)), ("/<word>", ("POST",)), ("/<path:x>", ("POST",))],
+    ids=["path", "method", "renamed variable", "less specific"],
+)
+def test_route_that_would_not_take_the_delivery_is_ignored(tmp_path, deliver, other):
+    node = node_with(tmp_path, VARIABLE, (other,))
+    deliver(node, path=b"/stage")
+    assert len(node.log.messages) == 1
+
+
+def test_facts_follow_the_members_files():
+    cluster = start(BOTH)
+    log, marks = LocalMessageLog(cluster.engines["c"]), []
+    for text, names, paths in (BOTH, "", "ab"), (RENAMED, "a", "abc"), (RENAMED, "bc", "ac"):
+        facts = roll_out(cluster, text, names) and log.chain_facts
+        assert [path for path, _ in facts.stored_routes] == [f"/{each}" for each in paths]
+        assert facts.marks == {
+            definition_mark(cluster.ledger.tag, x) for x in parse(text).consumers
+        }
+        marks.append(facts.marks)
+    assert marks[0] != marks[1] == marks[2]
+
+
+@pytest.mark.parametrize(
+    ("settings", "log_format", "count"),
+    [
+        ("", SENDER_BINDING_SINCE, 3),
+        ("bulk = true", SENDER_BINDING_SINCE, 3),
+        ("", SENDER_BINDING_SINCE - 1, 1),
+        ("compare_users = false", SENDER_BINDING_SINCE, 1),
+        ("allow_loops = true", SENDER_BINDING_SINCE, 1),
+    ],
+)
+def test_only_attempts_of_one_delivery_share_a_key(tmp_path, deliver, settings, log_format, count):
+    node, headers = (
+        node_with(tmp_path, settings),
+        (b"Idempotency-Key: k", b"Content-Type: application/json"),
+    )
+    node.log.log_format_version = log_format
+    replay = FOREIGN[:-1] + b"2"
+    for mark, position in (FOREIGN, 1), (FOREIGN, 1), (FOREIGN, 2), (replay, 1):
+        deliver(node, mark, *headers, position=position)
+    digests = node.log.digests or node.log.keys
+    assert (len(digests), len({*digests})) == (4, count)
+    assert digests[0] == digests[1]
+
+
+def test_check_names_the_earlier_result_at_an_upgrade(tmp_path, capsys):
+    check(tmp_path, BOTH, BOTH, routes={}, restrictions={})
+    main(["check", str(tmp_path / "node.toml")])
+    assert "even if they have one Idempotency-Key" in capsys.readouterr().err

@@ -12,8 +12,9 @@ So the leader corrects four of its results, with entries that the format already
   has missed nothing, and the leader defines the consumer.
 - **A table that returns** (log format 6). It is ignored while any member, even an absent one, has a later version.
   Once a majority has it in a new file, or reloads an earlier one in place of the one in force, the
-  leader logs that file with the definition in force and `PARTIAL_SHAPE`, unless the table can lose
-  messages. The member's next attempt is then an ordinary rollback, which keeps the others' routes.
+  leader logs that file with the definition in force and `PARTIAL_SHAPE`, unless the table has an unsafe
+  option, or a new file narrows its filter. The member's next attempt is then an ordinary rollback,
+  which keeps the others' routes.
 - **A rollback that nobody requested.** Undoing a lost member's filter restores a whole table, which
   may delete dead letters. The leader defines that table with the longer retention instead.
 
@@ -137,7 +138,8 @@ def _returning_tables(
         for each in returning
         if (current := in_force.get(each.name))
         and not revisions.is_from_command(current)
-        and not (unsafe_options(current, each) or may_exclude_more(current, each))
+        and not unsafe_options(current, each)
+        and (is_rollback or not may_exclude_more(current, each))
     )
 
 

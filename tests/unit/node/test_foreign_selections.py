@@ -134,6 +134,15 @@ def test_restored_table_takes_its_route_back_and_keeps_the_absent_members(stored
     assert received_paths(roll_out(cluster, restored, "c", load)) == {"/a"}
 
 
+@pytest.mark.parametrize("more", ["", '[[route]]\npath = "/c"\n'], ids=["rollback", "new file"])
+def test_only_a_rollback_restores_a_deleted_table_with_another_filter(more):
+    first, second = (UNSUBSCRIBED + FILTER.replace("1", each) for each in "12")
+    cluster = roll_out(roll_out(start(first), second), WITHOUT_SHOP, "ab")
+    roll_out(cluster, more + first, "ab").run(1)
+    assert is_in_force(cluster, second if more else first)
+    assert [refused(cluster, name) for name in "ab"] == [["/a"] if more else []] * 2
+
+
 def received_paths(cluster):
     ledger = cluster.ledger
     mask = ledger.consumers[ledger.consumer_id("shop")].route_mask

@@ -17,11 +17,11 @@ from crowd.config.codec import encode_consumer
 from crowd.config.policy import AdmissionPolicy
 from crowd.delivery.preview import REDACTED, preview_delivery
 from crowd.http.client.request import DeliveryMetadata
+from crowd.ledger.definition_marks import definition_mark
 from crowd.model.credential_mask import CredentialMask
 from crowd.model.definition import url_origin
-from crowd.model.definition_mark import definition_mark
 from crowd.model.header_classes import IDEMPOTENCY_KEY
-from crowd.model.message import Message, Position
+from crowd.model.message import ConsumerId, Message, Position
 from crowd.model.message_view import MessageView
 from crowd.model.printable import escape_unprintable
 from crowd.model.route_trace import delivery_trace
@@ -91,7 +91,7 @@ def _describe_message(
 
     def preview(consumer: ConsumerSettings) -> DeliveryPreview:
         trace = delivery_trace(SAMPLE_IDS.tag, SAMPLE_ROUTE, consumer.name)
-        mark = definition_mark(SAMPLE_IDS.tag, encode_consumer(consumer))
+        mark = definition_mark(SAMPLE_IDS, ConsumerId(1), encode_consumer(consumer))
         sample_id = SAMPLE_IDS.id_for_position(position)
         metadata = DeliveryMetadata(sample_id, position, 1, trace=trace, definition=mark)
         return preview_delivery(consumer, message, route, metadata)

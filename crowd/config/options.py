@@ -523,7 +523,7 @@ COMPARE_USERS: Final = ADMISSION.add_option("compare_users", FLAG, True, """
     It also keeps apart the [provider IDs](http-api.md#provider-ids) of a producer's credentials, and the keys of [crowd's own deliveries](http-api.md#chains).
     Set it to `false` only if no two users choose the same key or ID. Duplicates that wait for your API are always compared.""")
 ALLOW_LOOPS: Final = ADMISSION.add_option("allow_loops", FLAG, False, """
-    Whether the route accepts a message that crowd has delivered from it or for one of its consumers, and that [returns](http-api.md#loops). Otherwise that gets 508. It also turns off the rules for [chains](http-api.md#chains).
+    Whether the route accepts a message that crowd has delivered from it or for one of its consumers, and that [returns](http-api.md#loops). Otherwise that gets 508. It also turns off the route's rules for [chains](http-api.md#chains).
     Set it if two clusters forward to each other, if a consumer forwards to one of its own routes, or if your API calls crowd with the headers that it received.""")
 SCRIPT_NAMES: Final = ADMISSION.add_option("script_names", policy_types.SCRIPT_NAMES, None, """
     Exact values of the header [`SCRIPT_NAME`](http-api.md#apis-under-a-prefix) that a trusted proxy may send on this route. Others get 400.

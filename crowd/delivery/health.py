@@ -51,7 +51,7 @@ _DEAD_END: Final = (
 )
 _UNFINISHED_EDIT: Final = (
     "misplaced",
-    "{name} delivers to a member that lacks the latest edit; give every member the same routes, or remove a lost one"
+    "{name} delivers to its own cluster, where an edit has not reached every member; if that lasts, give all of them the same routes, or remove a lost one"
     + _AUTO_RETRY,
 )
 _THROTTLED: Final = (

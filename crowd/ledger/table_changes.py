@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from crowd.config.codec import decode_consumer, encode_consumer
-from crowd.config.consumer_table import toml_values
+from crowd.config.consumer_table import non_default_keys, toml_values
 from crowd.config.destinations import is_void
 from crowd.config.selector_uses import consumer_selectors
 from crowd.ledger.dead_letter_retention import EXPIRY_NOTICE_US
@@ -62,6 +62,12 @@ def _changed_options(old: ConsumerDefinition, new: ConsumerDefinition) -> set[st
 def changed_delivery_options(old: ConsumerDefinition, new: ConsumerDefinition) -> set[str]:
     """Return the keys whose values differ, except for those that select messages."""
     return _changed_options(old, new) - SELECTION_KEYS
+
+
+def options_beyond_pace(table: ConsumerDefinition) -> dict[str, object]:
+    """Return the options that neither set the pace nor select messages. Defaults vary by release."""
+    keys = non_default_keys(decode_consumer(table)) - SELECTION_KEYS
+    return {key: _option_values(table)[key] for key in keys if not sets_pace(key)}
 
 
 def unsafe_selections(current: ConsumerDefinition, table: ConsumerDefinition) -> set[str]:

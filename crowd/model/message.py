@@ -356,8 +356,12 @@ class MessageIdCodec(msgspec.Struct, frozen=True, array_like=True):
         _, position = parse_message_id(full_id)
         return position if full_id == self.id_for_position(position) else None
 
-    def has_own_tag(self, full_id: bytes) -> bool:
-        return full_id.startswith(f"{self.tag}-".encode())
+    def with_tag(self, text: str) -> bytes:
+        return f"{self.tag}-{text}".encode()
+
+    def has_own_tag(self, tagged: bytes) -> bool:
+        """Return whether a message ID, or a result of `with_tag`, is this cluster's."""
+        return tagged.startswith(self.with_tag(""))
 
     @property
     def last_position_by_predecessor(self) -> dict[str, Position]:

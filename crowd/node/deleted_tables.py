@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
-    from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
 
 
@@ -41,12 +40,21 @@ def deleted_consumers(
     ]
 
 
-def tables_added_after(
-    deleted: str, config: Configuration, recorded: Sequence[FileDigests]
-) -> list[ConsumerDefinition]:
-    """Return the tables that never shared a file with a deleted one; none if no such file is recorded."""
-    beside = {x for each in recorded if consumer_label(deleted) in each.tables for x in each.tables}
-    return [x for x in config.consumers if beside and consumer_label(x.name) not in beside]
+def is_replaced_on(
+    path: str, deleted: str, config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> bool:
+    """Return whether `path` now has only destinations that no recorded file had beside a deleted table."""
+    files = [each.tables for each in recorded if consumer_label(deleted) in each.tables]
+    coexisting = {label for each in files for label in each} - {consumer_label(deleted)}
+    addresses = [
+        Fingerprint.of(each.settings)
+        for each in ledger.non_replay_consumers()
+        if consumer_label(each.definition.name) in coexisting
+    ]
+    tables = [Fingerprint.of(x) for x in config.consumer_settings if x.subscribes_to(path)]
+    return bool(files and tables) and not any(
+        x.has_address_of(y) for x in addresses for y in tables
+    )
 
 
 def find_routes_for_deleted_tables(

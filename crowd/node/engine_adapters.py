@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from twisted.internet.defer import Deferred, succeed
 
 from crowd.ledger import message_status
-from crowd.model.definition_mark import definition_mark
+from crowd.ledger.definition_marks import definition_mark
 from crowd.producers.chained_deliveries import ChainFacts
 from crowd.producers.status_api import NotFoundReason
 
@@ -72,7 +72,7 @@ class LocalMessageLog:
             return
         self._token = ledger.subscriptions_token
         self._masks = tuple((x.settings.name, x.route_mask) for x in ledger.non_replay_consumers())
-        marks = (definition_mark(ledger.ids.tag, x.definition) for x in ledger.consumers.values())
+        marks = (definition_mark(ledger.ids, x.id, x.definition) for x in ledger.consumers.values())
         stored = reduce(or_, (each.stored for each in ledger.promises.files.values()), 0)
         routes = (x.definition for x in ledger.routes.values() if stored >> x.id & 1)
         self._chain_facts = ChainFacts(frozenset(marks), tuple((x.path, x.methods) for x in routes))

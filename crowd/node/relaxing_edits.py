@@ -24,7 +24,7 @@ from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.ledger.route_checks import RouteChecks
 from crowd.node.config_edits import digest_tables
 from crowd.node.config_record import RouteShape
-from crowd.node.deleted_tables import deleted_consumers, tables_added_after
+from crowd.node.deleted_tables import deleted_consumers, is_replaced_on
 from crowd.node.exposed_routes import promised_by_others
 from crowd.node.partial_rollbacks import OUTSIDE_TABLE_REMEDY, may_rely_on
 from crowd.node.previous_file import (
@@ -157,12 +157,12 @@ def find_relaxed_for_deleted_tables(
     for consumer in (x for x in deleted if x.definition.name not in promised):
         own = Fingerprint.of(consumer.settings)
         successors = [each for each, address in tables if own.has_address_of(address)]
-        later = tables_added_after(consumer.definition.name, config, recorded)
-        handed_over = (x for x in rotated if any(each.subscribes_to(x.path) for each in later))
+        name = consumer.definition.name
+        handed_over = (x for x in rotated if is_replaced_on(x.path, name, config, ledger, recorded))
         gain = relaxation._replace(routes=[*relaxation.routes, *handed_over])
         for path in gain.gained_paths(consumer, consumer.route_mask, ledger):
             if not any(gain.is_gain_meant(path, consumer, x) for x in successors):
-                yield consumer.definition.name, path
+                yield name, path
 
 
 def _is_catching_up(config: Configuration, ledger: Ledger) -> bool:

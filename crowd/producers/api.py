@@ -66,8 +66,9 @@ from crowd.producers.bulk_request import (
 from crowd.producers.chained_deliveries import (
     ChainFacts,
     ChainGuard,
-    key_of_delivery,
+    delivery_identity,
     rejection_once_stored,
+    stored_methods,
 )
 from crowd.producers.delivery_loops import LoopGuard, RouteMasks
 from crowd.producers.forwarded_headers import UntrustedProxyHeaderFilter
@@ -241,7 +242,7 @@ class ProducerAPI:
         """
         self.app = Klein()
         self._message_log, self._doubtful_routes = message_log, doubtful_routes
-        self._stored_paths = frozenset(each.path for each in routes)
+        self._own_methods, self._looping_routes = stored_methods(routes), looping_routes
         if admissions is None:
             admissions = AdmissionChecksByRoute({}, wall_us, lambda: 0.0)
         self._admissions = admissions
@@ -257,7 +258,7 @@ class ProducerAPI:
                 compares_users=route.path in compared_routes, node_hosts=node_hosts,
                 selection_mark=(selection_marks or {}).get(route.path, b""),
                 loop_guard=LoopGuard(allows_loops=route.path in looping_routes),
-                chain_guard=ChainGuard(route.path, self._stored_paths),
+                chain_guard=ChainGuard(route.path, is_stored=True, own_methods=self._own_methods),
             )  # fmt: skip
             proxy = None
             if upstreams is not None and route.reads == "proxy":
@@ -276,15 +277,20 @@ class ProducerAPI:
         self._options_handlers[path] = handler
 
     def _while_open(self, path: str, proxy_handler: _Handler) -> _Handler:
-        guard = ChainGuard(path, self._stored_paths)
+        guard = ChainGuard(path, is_stored=False, own_methods=self._own_methods)
+        is_guarded = path not in self._looping_routes
 
         def handle_request(request: Request) -> None:
             if path in self._doubtful_routes and self._message_log.awaits_first_check:
                 request.reply(_AWAITS_FIRST_CHECK)
             elif path in self._message_log.closed_paths:
                 request.reply(_REVOKED_ACCESS)
-            elif request.fields.definition and (no := guard.rejection(request, self._message_log)):
-                request.reply(no)
+            elif (
+                request.fields.definition
+                and is_guarded
+                and (refusal := guard.rejection(request, self._message_log))
+            ):
+                request.reply(refusal)
             else:
                 proxy_handler(request)
 
@@ -295,13 +301,13 @@ class ProducerAPI:
         proxy_handler: _Handler | None, handshake: WebhookChallengeResponder | None,
     ) -> None:  # fmt: skip
         path = route.path
-        stored_methods = [m for m in route.methods if m not in METHODS_NEVER_STORED]
-        stores_get = "GET" in stored_methods
+        methods_to_store = [m for m in route.methods if m not in METHODS_NEVER_STORED]
+        stores_get = "GET" in methods_to_store
         restrict = partial(self._admissions.restrict_to_allowed_clients, path)
-        if stored_methods:
+        if methods_to_store:
             write = ingest.store_request_including_get if stores_get else ingest.store_request
             handler = ingest.intercept_webhook_challenges(handshake, write)
-            self._register_handler(path, stored_methods, path, restrict(handler, ingest.replies))
+            self._register_handler(path, methods_to_store, path, restrict(handler, ingest.replies))
         if proxy_handler is not None:
             methods = [m for m in READ_METHODS if m != "OPTIONS"]
             handler = ingest.intercept_webhook_challenges(handshake, proxy_handler)
@@ -430,6 +436,8 @@ class _IngestRequestHandler:
         fields, admission = request.fields, self.admission
         refusal = None if is_origin_form(request.uri) else NO_PATH_REPLY
         if refusal is None and (fields.crowd_hops or fields.trace or fields.definition):
+            if self.loop_guard.allows_loops:  # an API may repeat the headers of an old delivery
+                request.fields = replace(fields, definition=b"")
             refusal = self._delivery_rejection(request, route)
         if refusal is not None:
             cors = () if admission is None else admission.cors_headers(fields.forwarded)
@@ -448,12 +456,8 @@ class _IngestRequestHandler:
             self._reject_or_resume_when_validated(request, body, verdict)
 
     def _delivery_rejection(self, request: Request, route: RouteId) -> Reply | None:
-        fields, log = request.fields, self.message_log
-        if self.loop_guard.allows_loops:  # an API may repeat the headers of an old delivery
-            request.fields = replace(fields, definition=b"")
-        elif fields.definition and (refusal := self.chain_guard.rejection(request, log)):
-            return refusal
-        return self.loop_guard.rejection(fields, log, route)
+        refusal = self.chain_guard.rejection(request, self.message_log)
+        return refusal or self.loop_guard.rejection(request.fields, self.message_log, route)
 
     def _store_admitted_request(
         self, route: RouteId, request: Request, body: bytes, client_ip: bytes, scheme: bytes,
@@ -639,7 +643,7 @@ class _IngestRequestHandler:
         if not request.fields.message_id or self.loop_guard.allows_loops or not self.compares_users:
             return key
         is_supported = self.message_log.log_format_version >= SENDER_BINDING_SINCE
-        return key_of_delivery(key, request.fields) if is_supported else key
+        return key + delivery_identity(request.fields) if is_supported else key
 
     def _is_batch(self, request: Request) -> bool:
         """Return whether the request is a batch from crowd, whose messages may have different senders."""
@@ -654,8 +658,8 @@ class _IngestRequestHandler:
             return None
         array = self.admission.bulk_selector
         sender = EventSender.of(admitted, request.uri, body, array, self.node_hosts)
-        if (fields := request.fields).is_delivery and not fields.has_batch_size:
-            sender = sender.of_delivery(fields.message_id)
+        if identity := delivery_identity(request.fields):
+            sender = sender.of_delivery(identity)
         return sender if self.compares_users else sender._replace(credential_hash=array.encode())
 
     def _user_hash(self, headers: Sequence[Header], idempotency_key: bytes) -> bytes:

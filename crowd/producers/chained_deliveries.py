@@ -21,12 +21,13 @@ from crowd.model.request_path import decode_path
 from crowd.model.route_pattern import parse_route_pattern
 
 if TYPE_CHECKING:
-    from collections.abc import Container
+    from collections.abc import Iterable
 
     from crowd.http.server.headers import ParsedRequestHeaders
     from crowd.http.server.request import Request
     from crowd.http.server.response import Reply
     from crowd.model.command import PathAndMethods
+    from crowd.model.definition import RouteDefinition
     from crowd.model.message import MessageIdCodec
 
 _OTHER_DEFINITION: Final = problem_reply(
@@ -55,47 +56,46 @@ class ChainFactsSource(Protocol):
 
 
 class ChainGuard(NamedTuple):
-    """The rule of the route at `path`, in a file that stores `stored_paths`."""
+    """The rule of the route at `path`, in a file that stores the paths and methods in `own_methods`."""
 
     path: str
-    stored_paths: frozenset[str]
+    is_stored: bool
+    own_methods: frozenset[tuple[str, str]]
 
     def rejection(self, request: Request, log: ChainFactsSource) -> Reply | None:
         if not log.message_id_codec.has_own_tag(request.fields.definition):
             return None
         if request.fields.definition not in log.chain_facts.marks:
             return _OTHER_DEFINITION
-        for path, methods in _preferred_routes(self, log.chain_facts.stored_routes):
-            if _matches(request, path, methods):
+        method = request.method.decode("latin-1").upper()
+        for path in _preferred_paths(self, method, log.chain_facts.stored_routes):
+            if parse_route_pattern(path).covers(decode_path(request.uri.partition(b"?")[0])):
                 return problem_reply(
                     EDIT_IN_PROGRESS,
-                    f"Only other members store {path}, which this delivery matches; give every member the "
-                    "same routes, or remove a lost one",
+                    f"Only other members store {method} {path}, which this delivery matches; give every "
+                    "member the same routes, or remove a lost one",
                 )
         return None
 
 
+def stored_methods(routes: Iterable[RouteDefinition]) -> frozenset[tuple[str, str]]:
+    return frozenset((each.path, method) for each in routes for method in each.methods)
+
+
 @lru_cache(maxsize=256)  # Holds the routes that receive deliveries.
-def _preferred_routes(
-    guard: ChainGuard, stored_routes: tuple[PathAndMethods, ...]
-) -> list[PathAndMethods]:
-    """Return the missing routes that would take requests from this one. A renamed variable takes none."""
+def _preferred_paths(
+    guard: ChainGuard, method: str, stored_routes: tuple[PathAndMethods, ...]
+) -> list[str]:
+    """Return the missing routes that the router would prefer. One that renames a variable is not."""
     own = parse_route_pattern(guard.path).specificity
-    is_stored = guard.path in guard.stored_paths
+    stored = (x for x, methods in stored_routes if method in methods)
+    ranks = {x: parse_route_pattern(x).specificity for x in stored}
     return [
-        (path, methods)
-        for path, methods in stored_routes
-        if path not in guard.stored_paths
-        and (
-            (rank := parse_route_pattern(path).specificity) < own or (rank == own and not is_stored)
-        )
+        path
+        for path, rank in ranks.items()
+        if (path, method) not in guard.own_methods
+        and (rank < own if guard.is_stored else rank <= own)
     ]
-
-
-def _matches(request: Request, path: str, methods: Container[str]) -> bool:
-    if request.method.decode("latin-1").upper() not in methods:
-        return False
-    return parse_route_pattern(path).covers(decode_path(request.uri.partition(b"?")[0]))
 
 
 def rejection_once_stored(fields: ParsedRequestHeaders, log: ChainFactsSource) -> Reply | None:
@@ -104,11 +104,11 @@ def rejection_once_stored(fields: ParsedRequestHeaders, log: ChainFactsSource) -
     return _STORED_TOO_LATE if is_own and fields.definition not in log.chain_facts.marks else None
 
 
-def key_of_delivery(key: bytes, fields: ParsedRequestHeaders) -> bytes:
-    """Return an ``Idempotency-Key`` that only repeated attempts of this delivery share.
+def delivery_identity(fields: ParsedRequestHeaders) -> bytes:
+    """Return what only the attempts of one delivery share; empty unless crowd sent a single message.
 
-    The first route has already discarded the producer's retries. So an equal key belongs to another route
-    or user there, to a replay, or to a copy that an edit has changed.
+    The first route has already discarded the producer's retries. So another delivery with an equal key
+    belongs to another route or user there, to a replay, or to a copy that an edit has changed.
     """
-    is_single = fields.is_delivery and fields.message_id
-    return b"\n".join((key, fields.message_id, fields.definition)) if is_single else key
+    is_single = fields.is_delivery and not fields.has_batch_size
+    return b"\n".join((b"", fields.message_id, fields.definition)) if is_single else b""

@@ -172,12 +172,12 @@ class EventSender(NamedTuple):
         content.update(body)
         return cls(sha256(pack(credential)).digest(), content.digest())
 
-    def of_delivery(self, message_id: bytes) -> EventSender:
+    def of_delivery(self, identity: bytes) -> EventSender:
         """Count each message that crowd delivers as another sender.
 
         The items of a bulk request share its headers and query, and two routes may have the same ids.
         """
-        return self._replace(credential_hash=sha256(self.credential_hash + message_id).digest())
+        return self._replace(credential_hash=sha256(self.credential_hash + identity).digest())
 
     def bind(self, digests: bytes) -> bytes:
         """Bind the result of `pack_event_id_digests`. The key salts the credential's short hash."""

@@ -13,7 +13,7 @@ So the leader corrects four of its results, with entries that the format already
 - **A table that returns** (log format 6). It is ignored while any member, even an absent one, has a later version.
   Once a majority has it in a new file, or reloads an earlier one in place of the one in force, the
   leader logs that file with the definition in force and `PARTIAL_SHAPE`, unless the table has an unsafe
-  option, or a new file narrows its filter. The member's next attempt is then an ordinary rollback,
+  option, or a restart narrows its filter. The member's next attempt is then an ordinary rollback,
   which keeps the others' routes.
 - **A rollback that nobody requested.** Undoing a lost member's filter restores a whole table, which
   may delete dead letters. The leader defines that table with the longer retention instead.

@@ -25,14 +25,14 @@ def api():
         yield url, received
 
 
-def chain(directory, url, first, last, *routes, size=1, workers=0):
+def chain(directory, url, first, last, *routes, size=1, workers=0, **stage):
     tables = [
         {"name": "first", "url": "http://next", "routes": ["/in"], "path": "/stage"}
         | RETRY
         | first,
         {"name": "last", "url": url, "routes": ["/stage"], "path": "/last"} | last,
     ]
-    paths = [{"path": "/in"}, {"path": "/stage"}, *routes]
+    paths = [{"path": "/in"}, {"path": "/stage", **stage}, *routes]
     extra = {"route": paths, "consumer": tables, "node": {"workers": workers}}
     nodes = Nodes(directory, size=size, extra=extra)
     for name in nodes.nodes:
@@ -59,7 +59,7 @@ def ids(received):
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_catch_all_of_an_outdated_member_takes_no_delivery(tmp_path, api, workers):
+def test_catch_all_of_an_outdated_member_gets_no_delivery(tmp_path, api, workers):
     url, received = api
     catch_all = {"path": "/<path:rest>", "store": False, "upstream": url}
     with chain(tmp_path, url, {}, {}, catch_all, size=3, workers=workers) as nodes:
@@ -73,13 +73,15 @@ def test_catch_all_of_an_outdated_member_takes_no_delivery(tmp_path, api, worker
         eventually("every message", lambda: len(ids(received)) == 10)
 
 
-@pytest.mark.parametrize("workers", [0, 1])
-def test_field_is_renamed_at_both_ends_while_copies_are_in_flight(tmp_path, api, workers):
+@pytest.mark.parametrize(("workers", "stage"), [(0, {"idempotency": "json:/id"}), (1, {})], ids=str)
+def test_field_is_renamed_at_both_ends_while_copies_are_in_flight(tmp_path, api, workers, stage):
     url, received = api
     first = {"transform": {"id": "json:/id", "field0": "json:/kind"}, "concurrency": 64}
     last = {"filter": {"json:/field0": "order"}}
     bulk, count = {"path": "/bulk", "bulk": True}, 2000
-    with chain(tmp_path, url, first | {"routes": ["/bulk"]}, last, bulk, workers=workers) as nodes:
+    with chain(
+        tmp_path, url, first | {"routes": ["/bulk"]}, last, bulk, workers=workers, **stage
+    ) as nodes:
         command(nodes, "consumer", "pause", "first")
         for start in range(0, count, 500):
             orders = [{"id": start + each, "kind": "order"} for each in range(500)]

@@ -909,13 +909,13 @@ DEFINITIONS = (
         test="tests/unit/producers/test_chained_deliveries.py::test_edit_that_precedes_the_stored_copy_requests_a_retry",
     ),
     Mutation(
-        "chain: a catch-all takes a renamed route", "a delivery waits for a member that has its route",
-        "crowd/producers/chained_deliveries.py", "if _matches(request, path, methods):", "if False:",
+        "chain: a catch-all gets a renamed route", "a delivery waits for a member that has its route",
+        "crowd/producers/chained_deliveries.py", "rank < own if guard.is_stored else rank <= own", "False",
         test="tests/unit/producers/test_chained_deliveries.py::test_delivery_for_a_missing_route_stays_with_its_sender",
     ),
     Mutation(
         "chain: two messages share a key", "each message that crowd delivers has its own key",
-        "crowd/producers/api.py", "key_of_delivery(key, request.fields) if is_supported else key", "key",
+        "crowd/producers/api.py", "key + delivery_identity(request.fields) if is_supported else key", "key",
         test="tests/unit/producers/test_chained_deliveries.py::test_only_attempts_of_one_delivery_share_a_key",
     ),
     Mutation(
@@ -925,7 +925,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: items with one id are duplicates", "each message that crowd delivers to itself is stored",
-        "crowd/producers/api.py", "sender = sender.of_delivery(fields.message_id)", "pass",
+        "crowd/producers/api.py", "sender = sender.of_delivery(identity)", "pass",
         test="tests/unit/producers/test_event_senders.py::test_messages_of_another_cluster_that_share_an_id_are_kept",
     ),
     Mutation(
@@ -1350,7 +1350,7 @@ DEFINITIONS = (
     Mutation(
         "the engine stops inside a tick", "no tick uses a closed file", "crowd/replica/engine.py",
         'await deferLater(cast("Any", self.clock), 0)', "pass",
-        test="tests/unit/replica/test_engine.py::test_engine_stops_only_after_the_tick_that_answers_its_last_producer",
+        test="tests/unit/replica/test_engine.py::test_engine_stops_only_after_the_tick_that_acknowledges_its_last_producer",
     ),
     Mutation(
         "propose without decoding", "nothing enters the log unless it decodes", "crowd/replica/engine.py",

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 
-from crowd.model.definition_mark import definition_mark
+from crowd.ledger.definition_marks import definition_mark
 from crowd.model.message import RESPONSE_MARK, decode_message, encode_message, message_id
 from tests.simulation.check import Check
 from tests.simulation.filters import is_expensive, verdict
@@ -168,7 +168,7 @@ class AtLeastOnce(Check):
             if not metadata.trace.decode().startswith(f"{self._tag}/{route}, {self._tag}/c"):
                 self.fail(f"position {metadata.position} has the wrong trace {metadata.trace}")
             definition = ledger.consumers[request.consumer].definition
-            if metadata.definition != definition_mark(self._tag, definition):
+            if metadata.definition != definition_mark(ledger.ids, request.consumer, definition):
                 self.fail(f"position {metadata.position} is sent under an outdated definition")
             if not request.letter and ledger.is_settled(request.consumer, metadata.position):
                 self.fail(f"{process.name} attempts {metadata.position}, which it knows is settled")

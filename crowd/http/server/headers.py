@@ -16,14 +16,13 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.model.cloudevent import EVENT_MEDIA_TYPE
-from crowd.model.definition_mark import DEFINITION_HEADER
 from crowd.model.header_classes import (
     IDEMPOTENCY_KEY,
     REQUEST_HOP_BY_HOP,
     is_reserved,
     overrides_method,
 )
-from crowd.model.route_trace import PARTIAL_TRACE_HEADER, TRACE_NAME
+from crowd.model.route_trace import DEFINITION_HEADER, PARTIAL_TRACE_HEADER, TRACE_NAME
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

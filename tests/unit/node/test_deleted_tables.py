@@ -132,6 +132,16 @@ def test_route_is_not_handed_over_as_a_rotation(old, new, routes):
     assert not objection(cluster.remove("agency"), LEADS + new + CRM + routes)
 
 
+@pytest.mark.parametrize(
+    "tables",
+    [CRM + CRM.replace("crm", "archive"), CRM.replace('"crm"', '"sales"')],
+    ids=["added", "renamed"],
+)
+def test_key_is_rotated_while_a_destination_keeps_the_route(tables):
+    cluster = roll_out(start(keys(shop=1) + CRM + AGENCY), keys(shop=1) + CRM)
+    assert not objection(roll_out(cluster, keys(shop=1) + tables), keys(shop=2) + tables)
+
+
 def test_restriction_is_rolled_back_before_the_removal():
     tight, wide = keys(shop=1), keys(shop=1, hr=2)
     cluster = roll_out(roll_out(start(wide + CRM + AGENCY), wide + CRM), tight + CRM)

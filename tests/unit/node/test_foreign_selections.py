@@ -134,13 +134,13 @@ def test_restored_table_takes_its_route_back_and_keeps_the_absent_members(stored
     assert received_paths(roll_out(cluster, restored, "c", load)) == {"/a"}
 
 
-@pytest.mark.parametrize("more", ["", '[[route]]\npath = "/c"\n'], ids=["rollback", "new file"])
-def test_only_a_rollback_restores_a_deleted_table_with_another_filter(more):
+@pytest.mark.parametrize("load", [RELOAD, RESTART])
+def test_only_reloads_restore_a_deleted_table_with_another_filter(load):
     first, second = (UNSUBSCRIBED + FILTER.replace("1", each) for each in "12")
     cluster = roll_out(roll_out(start(first), second), WITHOUT_SHOP, "ab")
-    roll_out(cluster, more + first, "ab").run(1)
-    assert is_in_force(cluster, second if more else first)
-    assert [refused(cluster, name) for name in "ab"] == [["/a"] if more else []] * 2
+    roll_out(cluster, '[[route]]\npath = "/c"\n' + first, "ab", load).run(1)
+    assert is_in_force(cluster, first if load is RELOAD else second)
+    assert [refused(cluster, name) for name in "ab"] == [[] if load is RELOAD else ["/a"]] * 2
 
 
 def received_paths(cluster):

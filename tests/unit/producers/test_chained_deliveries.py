@@ -8,11 +8,14 @@ from crowd.cli import main
 from crowd.config.settings import StatusRules
 from crowd.delivery.health import failure_cause_and_advice
 from crowd.delivery.scheduling.outcome import ConsumerResponse, may_have_been_processed
-from crowd.model.definition_mark import definition_mark
-from crowd.model.idempotency import SENDER_BINDING_SINCE, BulkRequestResult
+from crowd.model.idempotency import (
+    DIGEST_BYTES,
+    SENDER_BINDING_SINCE,
+    BulkRequestResult,
+    may_be_another_event,
+)
 from crowd.node.engine_adapters import LocalMessageLog
 from crowd.producers.chained_deliveries import ChainFacts
-from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_kept_keys import check
 from tests.unit.node.test_revisions import BOTH, RENAMED, roll_out, start
 from tests.unit.producers.access_control import Node
@@ -22,6 +25,7 @@ OLD, NEW, FOREIGN = b"0123abcd-00000001", b"0123abcd-00000002", b"99999999-00000
 STORED = '[[route]]\npath = "/<path:rest>"\n'
 PROXIED = STORED + 'store = false\nupstream = "http://upstream.test"\n'
 UNSTORED = PROXIED.replace("/<path:rest>", "/stage")
+ONLY_PUT = '[[route]]\npath = "/stage"\nmethods = ["PUT"]\n'
 VARIABLE = '[[route]]\npath = "/<name>"\n'
 
 
@@ -81,13 +85,13 @@ def test_edit_that_precedes_the_stored_copy_requests_a_retry(tmp_path, deliver, 
     assert may_have_been_processed(as_attempt(producer), StatusRules())
 
 
-@pytest.mark.parametrize("own", [STORED, PROXIED, UNSTORED, VARIABLE])
+@pytest.mark.parametrize("own", [STORED, PROXIED, UNSTORED, VARIABLE, ONLY_PUT + STORED])
 def test_delivery_for_a_missing_route_stays_with_its_sender(tmp_path, deliver, own):
     node = node_with(tmp_path, own, (("/stage", ("POST",)),))
     attempt = as_attempt(deliver(node, path=b"/stage?a=1"))
     assert (attempt.status, node.log.messages) == (503, [])
     assert not may_have_been_processed(attempt, StatusRules())
-    assert "lacks the latest edit" in failure_cause_and_advice(attempt, "forward")[1]
+    assert "has not reached every member" in failure_cause_and_advice(attempt, "forward")[1]
 
 
 @pytest.mark.parametrize(
@@ -95,23 +99,47 @@ def test_delivery_for_a_missing_route_stays_with_its_sender(tmp_path, deliver, o
     [("/other", ("POST",)), ("/stage", ("PUT",)), ("/<word>", ("POST",)), ("/<path:x>", ("POST",))],
     ids=["path", "method", "renamed variable", "less specific"],
 )
-def test_route_that_would_not_take_the_delivery_is_ignored(tmp_path, deliver, other):
+def test_route_that_the_router_would_not_prefer_is_ignored(tmp_path, deliver, other):
     node = node_with(tmp_path, VARIABLE, (other,))
     deliver(node, path=b"/stage")
     assert len(node.log.messages) == 1
 
 
-def test_facts_follow_the_members_files():
+def test_stored_routes_follow_the_members_files():
     cluster = start(BOTH)
-    log, marks = LocalMessageLog(cluster.engines["c"]), []
-    for text, names, paths in (BOTH, "", "ab"), (RENAMED, "a", "abc"), (RENAMED, "bc", "ac"):
-        facts = roll_out(cluster, text, names) and log.chain_facts
-        assert [path for path, _ in facts.stored_routes] == [f"/{each}" for each in paths]
-        assert facts.marks == {
-            definition_mark(cluster.ledger.tag, x) for x in parse(text).consumers
-        }
-        marks.append(facts.marks)
-    assert marks[0] != marks[1] == marks[2]
+    log = LocalMessageLog(cluster.engines["c"])
+    for names, paths in ("", "ab"), ("a", "abc"), ("bc", "ac"):
+        roll_out(cluster, RENAMED, names)
+        assert [path for path, _ in log.chain_facts.stored_routes] == [f"/{x}" for x in paths]
+
+
+@pytest.mark.parametrize(
+    ("option", "is_changed"),
+    [
+        ('path = "/next"', True),
+        ('transform = { id = "json:/id" }', True),
+        ('headers = { X-Kind = "order" }', True),
+        ('timeout = "7 s"', False),
+        ("retry.max_attempts = 3", False),
+        ('filter = { "json:/id" = 1 }', False),
+    ],
+)
+def test_mark_changes_only_with_what_is_sent(option, is_changed):
+    cluster = start(BOTH)
+    log = LocalMessageLog(cluster.engines["c"])
+    before = log.chain_facts.marks
+    roll_out(cluster, BOTH + option, "a")
+    assert (len(before), len(log.chain_facts.marks - before)) == (2, is_changed)
+
+
+def test_changed_copy_of_an_event_is_another_event(tmp_path, post):
+    node = node_with(tmp_path, 'idempotency = "json:/id"')
+    node.log.chain_facts = ChainFacts(frozenset({OLD, NEW}))
+    for mark, body in (OLD, b'{"id": 1, "old": 1}'), (NEW, b'{"id": 1, "new": 1}'):
+        headers = b"X-Crowd-Trace: 0123abcd/99", b"Crowd-Message-Id: 0123abcd-0000000000000001"
+        request = post(b"/leads", body, *headers, b"Crowd-Definition: " + mark)
+        Producer(node.server.buildProtocol(None)).send(request)
+    assert may_be_another_event(*(each[DIGEST_BYTES:] for each in node.log.digests))
 
 
 @pytest.mark.parametrize(

@@ -557,7 +557,7 @@ def test_kills_partitions_and_slow_disks_lose_nothing(seed):
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_engine_stops_only_after_the_tick_that_answers_its_last_producer(size):
+def test_engine_stops_only_after_the_tick_that_acknowledges_its_last_producer(size):
     """Otherwise the rest of that tick would use closed files."""
     cluster = Cluster(size=size).start().run(2).fill(1)
     name = (cluster.followers or [cluster.leader])[0]

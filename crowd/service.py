@@ -450,7 +450,6 @@ class Node(Service):
     def _reload_files(self) -> bool:
         self._reopen_access_log()
         is_loaded = self._reload_credentials()
-        reload_consumer_credentials(self.dispatcher)
         if self._notifier is not None:
             is_loaded &= self._notifier.reload_credentials()
         return is_loaded
@@ -557,6 +556,7 @@ class Node(Service):
             skipped_messages=lambda file: skipped_message_warnings(file, self.engine.ledger),
             rollbacks=lambda file: rollback_warnings(file, self.engine.ledger, self._record.files),
             allow_bootstrap=self.engine.peers.allow_bootstrap,
+            reload_consumer_files=lambda: reload_consumer_credentials(self.dispatcher),
         )  # fmt: skip
 
     def _peer_transport_factory(

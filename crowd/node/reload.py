@@ -173,6 +173,8 @@ class ConfigReloader:
     """Warns of the messages that a file's new consumers skip, before it is applied."""
     allow_bootstrap: Callable[..., None] = lambda **_: None
     """Applies ``node.initial_state``, the only key of its section that needs no restart."""
+    reload_consumer_files: Callable[[], None] = lambda: None
+    """Rereads the consumers' secrets. That comes last, because a new one may be for an edited ``url``."""
 
     def __post_init__(self) -> None:
         self._reload_lock = DeferredLock()
@@ -229,6 +231,7 @@ class ConfigReloader:
         try:
             result = await self._reload()
         finally:
+            self.reload_consumer_files()
             send_reload_result(result)
 
     async def _reload(self) -> bytes:

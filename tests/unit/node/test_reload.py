@@ -468,3 +468,11 @@ def test_allow_from_is_not_extended_before_the_rules_that_it_relies_on(file, set
     file.write_text(edited.replace("[node]", f"[node]\n{setting}"))
     assert "restart the node instead" in str(node.reload_and_log())
     assert not node.used
+
+
+def test_consumers_secrets_are_reread_after_the_file_applies(node, file):
+    applied = []
+    node.reload.reload_consumer_files = lambda: applied.append(len(node.used))
+    file.write_text(FILE + '[[route]]\npath = "/added"\n')
+    node.reload_and_log()
+    assert applied == [1]

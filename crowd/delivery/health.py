@@ -51,7 +51,7 @@ _DEAD_END: Final = (
 )
 _UNFINISHED_EDIT: Final = (
     "misplaced",
-    "{name} delivers to its own cluster, where an edit has not reached every member; if that lasts, give all of them the same routes, or remove a lost one"
+    "{name} delivers to its own cluster, where an edit has not reached every member; if that lasts, give all of them the same file, or remove a lost one. If its table and route were deleted, apply the table with the new `path`"
     + _AUTO_RETRY,
 )
 _THROTTLED: Final = (

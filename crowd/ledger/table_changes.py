@@ -64,6 +64,7 @@ def changed_delivery_options(old: ConsumerDefinition, new: ConsumerDefinition) -
     return _changed_options(old, new) - SELECTION_KEYS
 
 
+@lru_cache(2 * CONSUMERS_MAX)
 def options_beyond_pace(table: ConsumerDefinition) -> dict[str, object]:
     """Return the options that neither set the pace nor select messages. Defaults vary by release."""
     keys = non_default_keys(decode_consumer(table)) - SELECTION_KEYS

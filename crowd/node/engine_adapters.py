@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from twisted.internet.defer import Deferred, succeed
 
 from crowd.ledger import message_status
-from crowd.ledger.definition_marks import definition_mark
+from crowd.ledger.definition_marks import accepted_marks
 from crowd.producers.chained_deliveries import ChainFacts
 from crowd.producers.status_api import NotFoundReason
 
@@ -32,7 +32,7 @@ class LocalMessageLog:
         closed_paths: Callable[[], frozenset[str]] = frozenset,
     ) -> None:
         self._record, self._closed_paths = record, closed_paths
-        self._ledger = engine.ledger
+        self._ledger, self._node = engine.ledger, engine.member.node
         self._masks: RouteMasks = ()
         self._chain_facts = ChainFacts()
         self._token: object = None
@@ -72,10 +72,13 @@ class LocalMessageLog:
             return
         self._token = ledger.subscriptions_token
         self._masks = tuple((x.settings.name, x.route_mask) for x in ledger.non_replay_consumers())
-        marks = (definition_mark(ledger.ids, x.id, x.definition) for x in ledger.consumers.values())
         stored = reduce(or_, (each.stored for each in ledger.promises.files.values()), 0)
-        routes = (x.definition for x in ledger.routes.values() if stored >> x.id & 1)
-        self._chain_facts = ChainFacts(frozenset(marks), tuple((x.path, x.methods) for x in routes))
+        routes = {(x.definition.path, x.definition.methods): x.id for x in ledger.routes.values()}
+        self._chain_facts = ChainFacts(
+            accepted_marks(ledger, self._node),
+            tuple(each for each, route in routes.items() if stored >> route & 1),
+            tuple(routes),
+        )
 
     def find_status(
         self, position: Position

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from crowd.config.doubtful_routes import new_disk_notes
+from crowd.config.options import THANKS
 from crowd.config.route_methods import served_methods
 from crowd.delivery.renamed_variables import renamed_variable_notes
 from crowd.ledger.filter_rollouts import StoredRoutes
@@ -285,6 +286,8 @@ def _chain_notes(configuration: Configuration) -> Iterator[str]:
             "two messages that crowd delivers to a route are both stored, even if they have one Idempotency-Key; "
             "to discard a producer's retry through a second cluster, as 0.5.0 did, set compare_users = false on that route"
         )
+    if any(map(THANKS.value_or_default, configuration.policies)):
+        yield "crowd's own deliveries get no `redirect`; if a first route relays it to a browser, set it on that route instead"
     if any(each.many for each in configuration.policies) and configuration.consumers:
         yield (
             "if crowd sends batches to a `bulk` route, a selector cannot read a body that is wrapped as crowd_base64; "

@@ -3,7 +3,7 @@
 One edit can change both ends of a chain within a cluster, but they do not switch at one instant. A 200
 would end the message, so a route refuses its own cluster's delivery in two cases, and it is retried:
 
-- **It was made under another definition** than this node has in force. For example, an edit renames a
+- **It was made under another definition** than this node accepts (`accepted_marks`). For example, an edit renames a
   field in the first consumer's ``transform`` and in the second one's filter, which would drop the copies
   in flight. The edit may precede the copy in the log, so the route checks again once that is stored.
 - **It is meant for a route that this node's file lacks**, and has matched a less specific one.
@@ -21,7 +21,7 @@ from crowd.model.request_path import decode_path
 from crowd.model.route_pattern import parse_route_pattern
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from crowd.http.server.headers import ParsedRequestHeaders
     from crowd.http.server.request import Request
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from crowd.model.message import MessageIdCodec
 
 _OTHER_DEFINITION: Final = problem_reply(
-    EDIT_IN_PROGRESS, "This node has another definition of the sending consumer; retry"
+    EDIT_IN_PROGRESS, "An edit of the sending consumer has not reached every member; retry"
 )
 _STORED_TOO_LATE: Final = problem_reply(
     OUTCOME_UNKNOWN, "The sending consumer changed while this delivery was stored; retry"
@@ -39,10 +39,11 @@ _STORED_TOO_LATE: Final = problem_reply(
 
 
 class ChainFacts(NamedTuple):
-    """The `definition_mark` of each consumer and replay, and the routes that some member's file stores."""
+    """The result of `accepted_marks`, the routes that some member stores, and all that the cluster knows."""
 
-    marks: frozenset[bytes] = frozenset()
+    marks: Mapping[bytes, bool] = {}
     stored_routes: tuple[PathAndMethods, ...] = ()
+    known_routes: tuple[PathAndMethods, ...] = ()
 
 
 class ChainFactsSource(Protocol):
@@ -65,15 +66,18 @@ class ChainGuard(NamedTuple):
     def rejection(self, request: Request, log: ChainFactsSource) -> Reply | None:
         if not log.message_id_codec.has_own_tag(request.fields.definition):
             return None
-        if request.fields.definition not in log.chain_facts.marks:
+        facts = log.chain_facts
+        if (is_deleted := facts.marks.get(request.fields.definition)) is None:
             return _OTHER_DEFINITION
+        # No file updates the `path` of a deleted table, so its backlog still goes to a removed route.
+        routes = facts.known_routes if is_deleted else facts.stored_routes
         method = request.method.decode("latin-1").upper()
-        for path in _preferred_paths(self, method, log.chain_facts.stored_routes):
+        for path in _preferred_paths(self, method, routes):
             if parse_route_pattern(path).covers(decode_path(request.uri.partition(b"?")[0])):
                 return problem_reply(
                     EDIT_IN_PROGRESS,
-                    f"Only other members store {method} {path}, which this delivery matches; give every "
-                    "member the same routes, or remove a lost one",
+                    f"This node does not store {method} {path}, which the delivery is meant for; give "
+                    "every member that route, or change the consumer's path",
                 )
         return None
 

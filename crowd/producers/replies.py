@@ -12,6 +12,7 @@ import msgspec
 
 from crowd.config import options
 from crowd.http.server.response import NO_CONTENT, Reply, make_reply
+from crowd.model.route_trace import TRACE_NAME
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -128,9 +129,11 @@ def is_browser_navigation(headers: Sequence[Header]) -> bool:
 
     In secure contexts, modern browsers send Sec-Fetch-Mode, which also tells scripts' requests
     apart. The fallback is XHTML in Accept: all browsers list it, and programs that accept HTML do
-    not.
+    not. A delivery from crowd keeps those headers, but would read a redirect to the error page as a success.
     """
     fields = {name.lower(): value.lower() for name, value in headers}
+    if TRACE_NAME in fields:
+        return False
     mode = fields.get(b"sec-fetch-mode")
     if mode is not None:
         return mode == b"navigate"

@@ -251,7 +251,9 @@ class ProposalClient:
         self.awaits_first_check = state.awaits_first_check
         self.closed_paths = frozenset(state.closed_paths)
         self.route_masks = tuple((name, int(mask, 16)) for name, mask in state.route_masks)
-        self.chain_facts = ChainFacts(frozenset(state.definition_marks), state.stored_routes)
+        self.chain_facts = ChainFacts(
+            dict(state.definition_marks), state.stored_routes, state.known_routes
+        )
         self._routes = {path: route for path, route, _ in state.routes}
         self._refusal, self._refusals = refusal, refusals
 

@@ -220,8 +220,9 @@ class RouteTableUpdate(CborStruct, frozen=True, tag=17):
     awaits_first_check: bool = False
     closed_paths: tuple[str, ...] = ()
     route_masks: tuple[tuple[str, str], ...] = ()
-    definition_marks: tuple[bytes, ...] = ()
+    definition_marks: tuple[tuple[bytes, bool], ...] = ()
     stored_routes: tuple[tuple[str, tuple[str, ...]], ...] = ()
+    known_routes: tuple[tuple[str, tuple[str, ...]], ...] = ()
 
 
 class MessagesStored(CborStruct, frozen=True, tag=18):

@@ -914,6 +914,11 @@ DEFINITIONS = (
         test="tests/unit/producers/test_chained_deliveries.py::test_delivery_for_a_missing_route_stays_with_its_sender",
     ),
     Mutation(
+        "chain: half of an edit applies", "a chain waits until one file has both ends",
+        "crowd/ledger/definition_marks.py", "tables.is_half_applied(name) or ", "",
+        test="tests/unit/producers/test_chained_deliveries.py::test_chain_waits_while_half_of_an_edit_is_in_force",
+    ),
+    Mutation(
         "chain: two messages share a key", "each message that crowd delivers has its own key",
         "crowd/producers/api.py", "key + delivery_identity(request.fields) if is_supported else key", "key",
         test="tests/unit/producers/test_chained_deliveries.py::test_only_attempts_of_one_delivery_share_a_key",
@@ -935,7 +940,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "loop: a proxy hides it", "a delivery that returns without its trace is refused",
-        "crowd/producers/delivery_loops.py", "return is_own and tag", "return False and tag",
+        "crowd/producers/delivery_loops.py", "is_own and ids.tag", "False and ids.tag",
         test="tests/unit/producers/test_delivery_loops.py::test_own_delivery_without_its_trace_is_refused",
     ),
     Mutation(

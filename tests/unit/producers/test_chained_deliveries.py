@@ -8,6 +8,8 @@ from crowd.cli import main
 from crowd.config.settings import StatusRules
 from crowd.delivery.health import failure_cause_and_advice
 from crowd.delivery.scheduling.outcome import ConsumerResponse, may_have_been_processed
+from crowd.ledger.definition_marks import definition_mark
+from crowd.model.errors import NoQuorumError
 from crowd.model.idempotency import (
     DIGEST_BYTES,
     SENDER_BINDING_SINCE,
@@ -44,7 +46,7 @@ def deliver(post):
 
 def node_with(directory, settings="", routes=()):
     node = Node(directory, settings)
-    node.log.chain_facts = ChainFacts(frozenset({OLD}), routes)
+    node.log.chain_facts = ChainFacts({OLD: False}, routes)
     node.log.route_id = lambda _: 1
     return node
 
@@ -76,7 +78,7 @@ def test_delivery_under_another_definition_is_refused(tmp_path, deliver, mark, s
 def test_edit_that_precedes_the_stored_copy_requests_a_retry(tmp_path, deliver, settings, headers):
     node = node_with(tmp_path, settings)
     producer = deliver(node, OLD, *headers)
-    node.log.chain_facts = ChainFacts(frozenset({NEW}))
+    node.log.chain_facts = ChainFacts({NEW: False})
     node.log.accept_all()
     if node.log.groups:
         node.log.finish_bulk(0, BulkRequestResult(1, 1))
@@ -129,12 +131,74 @@ def test_mark_changes_only_with_what_is_sent(option, is_changed):
     log = LocalMessageLog(cluster.engines["c"])
     before = log.chain_facts.marks
     roll_out(cluster, BOTH + option, "a")
-    assert (len(before), len(log.chain_facts.marks - before)) == (2, is_changed)
+    assert (len(before), len(log.chain_facts.marks.keys() - before)) == (2, is_changed)
+
+
+def chain(field="kind", slow="", more="", bulk="false"):
+    """Return a file in which `first` writes the field that `last` reads. The consumer `slow` has a rate."""
+    text = f'[[route]]\npath = "/in"\n[[route]]\npath = "/stage"\nbulk = {bulk}\n'
+    ends = {
+        "first": f'routes = ["/in"]\npath = "/stage"\ntransform.{field} = "json:/kind"\n{more}',
+        "last": f'routes = ["/stage"]\nfilter."json:/{field}" = "order"\n' * bool(field != "any"),
+    }
+    for name, options in ends.items():
+        text += f'[[consumer]]\nname = "{name}"\nurl = "http://{name}"\n'
+        text += 'rate = "9/s"\n' * (name == slow) + (options or 'routes = ["/stage"]\n')
+    return text
+
+
+def accepting(cluster):
+    """Return the members that accept the deliveries of `first`."""
+    ledger = cluster.run(1).ledger
+    first = ledger.consumers[ledger.consumer_id("first")]
+    mark = definition_mark(ledger.ids, first.id, first.definition)
+    logs = {name: LocalMessageLog(each) for name, each in cluster.engines.items()}
+    return "".join(sorted(name for name, log in logs.items() if mark in log.chain_facts.marks))
+
+
+@pytest.mark.parametrize("slow", ["first", "last"])
+def test_chain_waits_while_half_of_an_edit_is_in_force(slow):
+    cluster = roll_out(start(chain()), chain(slow=slow), "ab")
+    assert accepting(cluster) == "abc"
+    renamed = chain("type", slow)
+    assert accepting(cluster.restart("c", renamed).sync()) == ""
+    assert accepting(roll_out(cluster, renamed, "a")) == "abc"
+
+
+def test_member_without_bulk_accepts_no_batch():
+    batched = chain("any", more='batch.format = "json"\n', bulk="true")
+    cluster = roll_out(start(chain("any")), batched, "a")
+    assert accepting(cluster) == "a"
+    assert accepting(roll_out(cluster, batched, "bc")) == "abc"
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+def test_deleted_tables_backlog_reaches_no_catch_all(tmp_path, deliver, is_deleted):
+    node = node_with(tmp_path, STORED)
+    node.log.chain_facts = ChainFacts({OLD: is_deleted}, (), (("/stage", ("POST",)),))
+    assert deliver(node, path=b"/stage").statuses == [503] * is_deleted
+
+
+def test_only_a_table_that_every_file_has_lost_is_deleted():
+    cluster = start(BOTH).apply('[[consumer]]\nname = "applied"\nurl = "http://applied"\n')
+    log, without = LocalMessageLog(cluster.engines["a"]), BOTH.rpartition("[[consumer]]")[0]
+    for names, count in ("ab", 0), ("c", 1):
+        roll_out(cluster, without, names)
+        assert (len(log.chain_facts.marks), sum(log.chain_facts.marks.values())) == (3, count)
+
+
+@pytest.mark.parametrize(("error", "status"), [(None, 200), (NoQuorumError("lost"), 503)])
+def test_delivered_form_is_not_redirected(tmp_path, deliver, error, status):
+    node = node_with(tmp_path, 'redirect = "/thanks"\nerror_redirect = "/sorry"')
+    producer = deliver(node, FOREIGN, b"Sec-Fetch-Mode: navigate")
+    node.log.submitted[0][2].errback(error) if error else node.log.accept_all()
+    node.reactor.advance(0)
+    assert producer.statuses == [status]
 
 
 def test_changed_copy_of_an_event_is_another_event(tmp_path, post):
     node = node_with(tmp_path, 'idempotency = "json:/id"')
-    node.log.chain_facts = ChainFacts(frozenset({OLD, NEW}))
+    node.log.chain_facts = ChainFacts({OLD: False, NEW: False})
     for mark, body in (OLD, b'{"id": 1, "old": 1}'), (NEW, b'{"id": 1, "new": 1}'):
         headers = b"X-Crowd-Trace: 0123abcd/99", b"Crowd-Message-Id: 0123abcd-0000000000000001"
         request = post(b"/leads", body, *headers, b"Crowd-Definition: " + mark)

@@ -24,6 +24,7 @@ from crowd.ledger.filter_rollouts import takes_route
 from crowd.ledger.table_changes import changed_delivery_options, may_lose_messages
 from crowd.model.access import ACCESS_RULES_MAX
 from crowd.model.command import (
+    COMMAND_HISTORY_SINCE,
     CREDENTIALS_MAX,
     END_MARKERS_SINCE,
     PRODUCER_NAMES_SINCE,
@@ -160,6 +161,7 @@ class RevisionProposer:
 
     def _set_configuration(self, configuration: Configuration) -> None:
         self._configuration = configuration
+        self._file_with_own_tables: MemberFile | None = None  # a cache: each batch asks
         self._variables = configuration.set_variables
         self._layouts = layouts_of(configuration)
         self._credentials = credentials_of(configuration.policies)
@@ -193,7 +195,19 @@ class RevisionProposer:
             and file.variables == self._variables
             and file.has_routes == own.has_routes
             and file.message_shape != PARTIAL_SHAPE
+            and self._has_own_tables(file)
         )
+
+    def _has_own_tables(self, file: MemberFile) -> bool:
+        """Return False if the leader logged another table in place of one that returns."""
+        if file is not self._file_with_own_tables:
+            ledger, own = self._engine.ledger, self._configuration
+            if ledger.format >= COMMAND_HISTORY_SINCE and ledger.revisions.differing_tables(
+                own.node.name, own.consumers
+            ):
+                return False
+            self._file_with_own_tables = file
+        return True
 
     @property
     def _is_due(self) -> bool:

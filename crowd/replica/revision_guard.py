@@ -12,7 +12,7 @@ So the leader corrects four of its results, with entries that the format already
   has missed nothing, and the leader defines the consumer.
 - **A table that returns** (log format 6). It is ignored while any member, even an absent one, has a later version.
   Once a majority has it in a new file, or reloads an earlier one in place of the one in force, the
-  leader logs that file with the definition in force and `PARTIAL_SHAPE`, unless the table has an unsafe
+  leader logs that file with the definition in force in its place, unless the table has an unsafe
   option, or a restart narrows its filter. The member's next attempt is then an ordinary rollback,
   which keeps the others' routes.
 - **A rollback that nobody requested.** Undoing a lost member's filter restores a whole table, which
@@ -84,7 +84,7 @@ def command_for_revision(
         return ApplyConfig(proposal.node, NO_FILE_HASH, (), defined)
     if returning := _returning_tables(proposal, plan, ledger, in_force):
         consumers = tuple(in_force[x.name] if x in returning else x for x in proposal.consumers)
-        return replace(proposal, consumers=consumers, message_shape=PARTIAL_SHAPE)
+        return replace(proposal, consumers=consumers)
     has_gap = _is_half_of_a_move(proposal, plan.changes.consumers, in_force)
     return replace(proposal, message_shape=PARTIAL_SHAPE) if has_gap else proposal
 

@@ -143,6 +143,13 @@ def test_only_reloads_restore_a_deleted_table_with_another_filter(load):
     assert [refused(cluster, name) for name in "ab"] == [[] if load is RELOAD else ["/a"]] * 2
 
 
+def test_restored_table_begins_no_rollout_if_the_routes_are_unchanged():
+    cluster = roll_out(start(UNSUBSCRIBED), UNSUBSCRIBED + FILTER)
+    roll_out(roll_out(cluster, WITHOUT_SHOP, "ab"), UNSUBSCRIBED, "ab").run(1)
+    assert is_in_force(cluster, UNSUBSCRIBED)
+    assert not cluster.ledger.revisions.rollouts.has_filter("shop")
+
+
 def received_paths(cluster):
     ledger = cluster.ledger
     mask = ledger.consumers[ledger.consumer_id("shop")].route_mask

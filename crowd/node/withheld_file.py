@@ -14,6 +14,7 @@ from crowd.node.bypassed_consumers import unconfirmed_bypasses
 from crowd.node.combined_filters import OutdatedSelection, selection_outdated_by_file
 from crowd.node.compared_routes import ComparedRoutes, compared_routes
 from crowd.node.deleted_tables import (
+    find_chains_of_deleted_tables,
     find_recreated_for_all_routes,
     find_routes_for_deleted_tables,
     routes_of_other_members,
@@ -248,6 +249,12 @@ def deleted_table_objections(
             "but it delivers until it is removed",
             _deleted_table_remedy(name),
             frozenset(paths),
+        )
+    for name, path in find_chains_of_deleted_tables(config, ledger, recorded):
+        yield Objection(
+            f"this file removes {path}, or edits what its consumers read, but has no table for consumer {name}, which may still deliver there in the old form",
+            f"make that edit with the table from `crowd consumer show {name}`, and rename or delete it in a later one; or first run `crowd consumer remove {name}`",
+            frozenset({path}),
         )
     for name, path in find_relaxed_for_deleted_tables(config, ledger, recorded):
         yield Objection(

@@ -919,6 +919,11 @@ DEFINITIONS = (
         test="tests/unit/producers/test_chained_deliveries.py::test_chain_waits_while_half_of_an_edit_is_in_force",
     ),
     Mutation(
+        "chain: a renamed sender is bypassed", "a deleted table's backlog keeps its second route",
+        "crowd/node/withheld_file.py", "in find_chains_of_deleted_tables(config, ledger, recorded):", "in ():",
+        test="tests/unit/node/test_deleted_tables.py::test_chains_second_route_is_not_edited_past_a_renamed_first_consumer",
+    ),
+    Mutation(
         "chain: two messages share a key", "each message that crowd delivers has its own key",
         "crowd/producers/api.py", "key + delivery_identity(request.fields) if is_supported else key", "key",
         test="tests/unit/producers/test_chained_deliveries.py::test_only_attempts_of_one_delivery_share_a_key",

@@ -176,3 +176,28 @@ def test_restored_cluster_sends_it_nothing_new(has_record, deleted, new, is_serv
     assert [("agency" in x.cause, x.paths) for x in objections] == [(True, {"/k"})] * (
         not is_served
     )
+
+
+FIRST = '[[consumer]]\nname = "fwd"\nurl = "http://lb"\nroutes = ["/leads"]\npath = "/orders"\n'
+CHAIN = LEADS + ORDERS + FIRST + CRM + ONLY_ORDERS
+
+
+@pytest.mark.parametrize("is_earlier", [False, True])
+@pytest.mark.parametrize(
+    "edited",
+    [
+        CHAIN + 'filter."json:/kind" = 1\n',
+        CHAIN + 'exclude."json:/kind" = 1\n',
+        CHAIN + 'transform.kind = "json:/kind"\n',
+        CHAIN.replace("/orders", "/stage"),
+    ],
+    ids=["filter", "exclude", "transform", "route"],
+)
+def test_chains_second_route_is_not_edited_past_a_renamed_first_consumer(edited, is_earlier):
+    cluster, renamed = start(CHAIN), CHAIN.replace('"fwd"', '"next"')
+    assert not objection(cluster, edited)
+    assert not objection(cluster, renamed + "concurrency = 3\n")
+    roll_out(cluster, renamed, "abc" if is_earlier else "")
+    edited = edited.replace('"fwd"', '"next"')
+    assert "consumer fwd, which may still deliver there" in objection(cluster, edited)
+    assert not objection(roll_out(cluster, renamed).remove("fwd"), edited)

@@ -218,7 +218,9 @@ def test_delivered_request_matches_documented_example(consumers):
     text = "\n".join([*lines, "", request.body.decode(), ""])
     text = replace_ports(text, {consumers.api.server_port: 8080, consumers.node.port: 2104})
     (expected,) = examples("http")
-    changing = re.compile(r"(curl/|Crowd-Message-Id: |Crowd-Accepted-At: )\S+|\b[0-9a-f]{8}(?=/)")
+    changing = re.compile(
+        r"(curl/|Crowd-(?:Message-Id|Accepted-At|Definition): )\S+|\b[0-9a-f]{8}(?=/)"
+    )
     assert changing.sub(r"\1", text) == changing.sub(r"\1", expected)
 
 

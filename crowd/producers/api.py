@@ -704,7 +704,7 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         self.request.reply(reply, ((_ID, message_id), *headers))
 
     def acknowledge_bulk_request(self, result: BulkRequestResult) -> None:
-        if self._refuse_if_outdated():
+        if self.request.fields.definition and self._refuse_if_outdated():
             return
         ids, fields = self.message_log.message_id_codec, self.request.fields
         message_id = self.request.message_id = first_message_id(ids, result)
@@ -720,7 +720,7 @@ class _ProducerReplySender(msgspec.Struct, eq=False):
         self, store_result: Position | DuplicateOfStoredMessage, wait: RequestWait
     ) -> None:
         """Delay the response until the consumer has responded, or `wait` times out."""
-        if self._refuse_if_outdated():
+        if self.request.fields.definition and self._refuse_if_outdated():
             return
         if isinstance(store_result, DuplicateOfStoredMessage):
             position, replayed = store_result.position, [_REPLAYED]

@@ -905,7 +905,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: an edit overtakes a stored copy", "a delivery under a replaced definition is repeated",
-        "crowd/producers/api.py", "if self.request.fields.definition and self._refuse_if_outdated():", "if False:",
+        "crowd/producers/chained_deliveries.py", "_STORED_TOO_LATE if is_own", "None if is_own",
         test="tests/unit/producers/test_chained_deliveries.py::test_edit_that_precedes_the_stored_copy_requests_a_retry",
     ),
     Mutation(

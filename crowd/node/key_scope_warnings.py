@@ -1,6 +1,6 @@
 """Warnings about edits that change the scope of a route's idempotency keys.
 
-A retry matches its first attempt only within one scope, both in crowd (`crowd.producers.api`) and
+A retry matches its first attempt only within one scope, both in crowd (`crowd.producers.ingest`) and
 at an API (`crowd.model.key_scope`). `crowd.node.key_warnings` covers individual producers.
 """
 

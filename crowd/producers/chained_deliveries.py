@@ -47,7 +47,7 @@ class ChainFacts(NamedTuple):
 
 
 class ChainFactsSource(Protocol):
-    """The part of `crowd.producers.api.MessageLog` that these rules read."""
+    """The part of `crowd.producers.message_log.MessageLog` that these rules read."""
 
     @property
     def message_id_codec(self) -> MessageIdCodec: ...

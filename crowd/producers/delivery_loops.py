@@ -55,7 +55,7 @@ type RouteMasks = tuple[tuple[str, int], ...]
 
 
 class ClusterFacts(Protocol):
-    """The part of `crowd.producers.api.MessageLog` that identifies this cluster's deliveries."""
+    """The part of `crowd.producers.message_log.MessageLog` that identifies this cluster's deliveries."""
 
     @property
     def message_id_codec(self) -> MessageIdCodec: ...

@@ -66,7 +66,7 @@ if TYPE_CHECKING:
     from crowd.model.instance_status import InstanceStatus
     from crowd.model.warning import ReadinessCheck
     from crowd.producers.admission.signatures import SignatureVerifier
-    from crowd.producers.api import MessageLog
+    from crowd.producers.message_log import MessageLog
     from crowd.producers.proxy.pass_through_slots import RouteAndPolicy
     from crowd.producers.status_api import MessageStatusSource
     from crowd.producers.traffic.recorder import TrafficSink

@@ -1,6 +1,6 @@
 """A worker's client for proposing messages through the main process.
 
-Implements `crowd.producers.api.MessageLog`. The messages of one reactor iteration are sent as one
+Implements `crowd.producers.message_log.MessageLog`. The messages of one reactor iteration are sent as one
 batch, with limits on its size and on the bytes in flight. A bulk request is never split across
 batches, and gets one result.
 
@@ -155,7 +155,7 @@ class ProposalClient:
         self._send_timer: Timer | None = None
         self._deadline_timer: Timer | None = None
 
-    # --- crowd.producers.api.MessageLog ---
+    # --- crowd.producers.message_log.MessageLog ---
 
     def route_id(self, path: str) -> RouteId | None:
         """Return the id of the route at `path`, or None until the cluster has committed it."""

@@ -48,8 +48,8 @@ if TYPE_CHECKING:
     from crowd.http.server.tls import ProducerTLS
     from crowd.model.clock import Clock, Timer
     from crowd.model.instance_status import InstanceStatus
-    from crowd.producers.api import MessageLog
     from crowd.producers.ingress import ActivateRoutesCallback
+    from crowd.producers.message_log import MessageLog
     from crowd.replica.engine import RaftEngine
     from crowd.waiting.registry import WaitingClientRegistry
     from crowd.workers.process import WorkerProcess

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.simulation.mutation import Mutation
 
 JWT = "crowd/producers/admission/jwt.py"
-API = "crowd/producers/api.py"
+API = "crowd/producers/ingest.py"
 CACHE = "crowd/producers/jwks/cache.py"
 JWT_TESTS = "tests/unit/producers/test_jwt.py::"
 CLAIM_TESTS = "tests/unit/producers/test_claims.py::"

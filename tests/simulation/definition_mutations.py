@@ -324,7 +324,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "mark: none is stored", "a rollout keeps no message that its own file excludes",
-        "crowd/producers/api.py", "if self.selection_mark and ", "if False and ",
+        "crowd/producers/ingest.py", "if self.selection_mark and ", "if False and ",
         profile="files", seeds=300,
     ),
     Mutation(
@@ -925,7 +925,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: two messages share a key", "each message that crowd delivers has its own key",
-        "crowd/producers/api.py", "key + delivery_identity(request.fields) if is_supported else key", "key",
+        "crowd/producers/ingest.py", "key + delivery_identity(request.fields) if is_supported else key", "key",
         test="tests/unit/producers/test_chained_deliveries.py::test_only_attempts_of_one_delivery_share_a_key",
     ),
     Mutation(
@@ -935,12 +935,12 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: items with one id are duplicates", "each message that crowd delivers to itself is stored",
-        "crowd/producers/api.py", "sender = sender.of_delivery(identity)", "pass",
+        "crowd/producers/ingest.py", "sender = sender.of_delivery(identity)", "pass",
         test="tests/unit/producers/test_event_senders.py::test_messages_of_another_cluster_that_share_an_id_are_kept",
     ),
     Mutation(
         "chain: a batch has one sender", "two producers' events with one ID are both stored",
-        "crowd/producers/api.py", "return self.compares_users and request", "return False and request",
+        "crowd/producers/ingest.py", "return self.compares_users and request", "return False and request",
         test="tests/unit/producers/test_event_senders.py::test_batched_messages_that_share_an_id_are_kept",
     ),
     Mutation(

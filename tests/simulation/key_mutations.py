@@ -49,7 +49,7 @@ KEYED = (
     ),
     Mutation(
         "tenants share a random key", "another tenant's request is not a duplicate",
-        "crowd/producers/api.py", "return hash_tenant(headers)", 'return b""',
+        "crowd/producers/ingest.py", "return hash_tenant(headers)", 'return b""',
         test=USER_TESTS + "test_tenants_may_not_share_a_random_key",
     ),
     Mutation(
@@ -125,7 +125,7 @@ KEYED = (
     ),
     Mutation(
         "Idempotency-Key overrides the provider id", "a provider's retry is never a conflict",
-        "crowd/producers/api.py",
+        "crowd/producers/ingest.py",
         "fields.idempotency and not verdict.event_ids", "fields.idempotency",
         profile="ids",
     ),
@@ -301,7 +301,7 @@ KEYED = (
     # --- Bulk requests ----------------------------------------------------------------------------
     Mutation(
         "bulk key covers one message", "a key covers all messages of a bulk request",
-        "crowd/producers/api.py",
+        "crowd/producers/ingest.py",
         "pack_idempotency_key(0, digests, len(messages))", "pack_idempotency_key(0, digests)",
         profile="keys",
     ),

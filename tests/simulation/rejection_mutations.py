@@ -19,12 +19,12 @@ FAILOVER = "tests/unit/delivery/test_scenarios.py::test_scenario[oldest-first-af
 
 FRONT = (
     Mutation(
-        "keys of all clients", "a key belongs to one client of the API", "crowd/producers/api.py",
+        "keys of all clients", "a key belongs to one client of the API", "crowd/producers/ingest.py",
         "if identity else producer", "if False else producer", profile="responses",
     ),
     Mutation(
         "keys of all sessions", "cookies count where the response is returned",
-        "crowd/producers/api.py", "with_cookies=may_get_consumer_response", "with_cookies=False", profile="responses",
+        "crowd/producers/ingest.py", "with_cookies=may_get_consumer_response", "with_cookies=False", profile="responses",
     ),
     Mutation(
         "a rejection is a delivery", "a rejection that the client receives is logged", POLICY,

@@ -5,7 +5,7 @@ known id is a duplicate whatever else it contains, because providers change time
 signatures between attempts.
 
 A false duplicate is a lost message, so everything that can distinguish two senders' ids is hashed
-with the id: the selectors, the method and the request's path. `crowd.producers.api` adds the route
+with the id: the selectors, the method and the request's path. `crowd.producers.ingest` adds the route
 and the producer, and compares its credentials. The query and Host are left out, since they may differ between attempts.
 
 The digests are stored and compared across nodes and versions, so their input must never change.

@@ -82,8 +82,3 @@ def added_restrictions(old: Restrictions, new: Restrictions) -> set[str]:
     """Return the options by which `new` may reject or omit something that `old` stores."""
     keys = (x for x, allowed in new.items() if x not in old or not {*old[x]} <= {*allowed})
     return {each.partition(" ")[0] for each in keys}
-
-
-def without_new_secrets(old: Restrictions, new: Restrictions) -> Restrictions:
-    """Return `new` as if its signing secrets had not been rotated."""
-    return new | {_SECRETS: old[_SECRETS]} if old.get(_SECRETS) and new.get(_SECRETS) else new

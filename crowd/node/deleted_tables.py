@@ -43,23 +43,6 @@ def deleted_consumers(
     ]
 
 
-def is_replaced_on(
-    path: str, deleted: str, config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
-) -> bool:
-    """Return whether `path` now has only destinations that no recorded file had beside a deleted table."""
-    files = [each.tables for each in recorded if consumer_label(deleted) in each.tables]
-    coexisting = {label for each in files for label in each} - {consumer_label(deleted)}
-    addresses = [
-        Fingerprint.of(each.settings)
-        for each in ledger.non_replay_consumers()
-        if consumer_label(each.definition.name) in coexisting
-    ]
-    tables = [Fingerprint.of(x) for x in config.consumer_settings if x.subscribes_to(path)]
-    return bool(files and tables) and not any(
-        x.has_address_of(y) for x in addresses for y in tables
-    )
-
-
 def find_routes_for_deleted_tables(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> Iterator[tuple[str, list[str]]]:

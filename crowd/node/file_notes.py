@@ -176,7 +176,7 @@ def _consumer_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
         yield (
             "this file deletes a consumer; reload every node before `crowd consumer remove`, which otherwise "
             "asks for a confirmation on a terminal; --yes skips that. Remove it before `crowd dlq replay --to` "
-            "another destination, or those messages count as `settled`. Remove it before you add a route that it would receive, admit more on one, or edit a route in its `path` or that route's consumers; or keep its table"
+            "another destination, or those messages count as `settled`. Remove it before you add a route that it would receive, admit more on one, as by a new key or secret, or edit a route in its `path` or that route's consumers; or keep its table"
         )
 
 

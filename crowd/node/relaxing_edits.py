@@ -15,16 +15,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from msgspec.structs import replace
-
-from crowd.config.restrictions import SCHEMA, without_new_secrets
+from crowd.config.restrictions import SCHEMA
 from crowd.ledger.filter_history import may_exclude_more
 from crowd.ledger.renames import Fingerprint
 from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.ledger.route_checks import RouteChecks
 from crowd.node.config_edits import digest_tables
 from crowd.node.config_record import RouteShape
-from crowd.node.deleted_tables import deleted_consumers, is_replaced_on
+from crowd.node.deleted_tables import deleted_consumers
 from crowd.node.exposed_routes import promised_by_others
 from crowd.node.partial_rollbacks import OUTSIDE_TABLE_REMEDY, may_rely_on
 from crowd.node.previous_file import (
@@ -35,7 +33,6 @@ from crowd.node.previous_file import (
     replaced_checks,
     shapes_of,
 )
-from crowd.node.producer_filters import defined_producers
 from crowd.node.restricted_routes import (
     possibly_restricted_routes,
     relaxed_routes,
@@ -87,7 +84,7 @@ class _Relaxation(NamedTuple):
     @classmethod
     def of(
         cls, config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests],
-        *, counts_rotations: bool = True,
+        *, counts_unknown: bool = True,
     ) -> _Relaxation | None:  # fmt: skip
         """Compare `config` with the node's logged file. Return None unless it admits more."""
         node = config.node.name
@@ -98,9 +95,7 @@ class _Relaxation(NamedTuple):
         routes = _relaxed_beyond_schema(previous, own)
         merged = list(merged_routes(shapes_of(previous, config, ledger), own.routes))
         if not previous.routes and config.file_hash not in ledger.revisions.history:
-            routes = _possibly_relaxed(config, ledger, counts_rotations=counts_rotations)
-        elif not counts_rotations:
-            routes = _relaxed_beyond_rotation(previous, own)
+            routes = _possibly_relaxed(config, ledger, counts_unknown=counts_unknown)
         return cls(routes, merged) if routes or merged else None
 
     def gained_paths(self, consumer: Consumer, route_mask: int, ledger: Ledger) -> list[str]:
@@ -140,29 +135,25 @@ def find_relaxed_for_deleted_tables(
 ) -> Iterator[tuple[str, str]]:
     """Like `find_relaxing_edits`, for a table that an earlier edit deleted.
 
-    A rollback or a leaked key cannot wait. But once another consumer has replaced the deleted one, a new
-    credential may be that of the route's new owner.
+    A new key or secret counts, because it may be that of the route's new owner. A rollback cannot wait.
     """
     deleted = deleted_consumers(config, ledger, recorded)
     if not deleted or config.file_hash in ledger.revisions.history:
         return
-    unchanged = _Relaxation((), ())
-    rotated = (_Relaxation.of(config, ledger, recorded) or unchanged).routes
-    relaxation = _Relaxation.of(config, ledger, recorded, counts_rotations=False) or unchanged
+    gain = _Relaxation.of(config, ledger, recorded, counts_unknown=False)
     if awaits_first_file(ledger):
-        relaxation = _Relaxation(_possibly_relaxed(config, ledger, counts_rotations=False), ())
+        gain = _Relaxation(_possibly_relaxed(config, ledger, counts_unknown=False), ())
+    if gain is None:
+        return
     file = ledger.promises.files.get(config.node.name)
     promised = file.by_consumer if file else {}
     tables = [(each, Fingerprint.of(each)) for each in config.consumer_settings]
     for consumer in (x for x in deleted if x.definition.name not in promised):
         own = Fingerprint.of(consumer.settings)
         successors = [each for each, address in tables if own.has_address_of(address)]
-        name = consumer.definition.name
-        handed_over = (x for x in rotated if is_replaced_on(x.path, name, config, ledger, recorded))
-        gain = relaxation._replace(routes=[*relaxation.routes, *handed_over])
         for path in gain.gained_paths(consumer, consumer.route_mask, ledger):
             if not any(gain.is_gain_meant(path, consumer, x) for x in successors):
-                yield name, path
+                yield consumer.definition.name, path
 
 
 def _is_catching_up(config: Configuration, ledger: Ledger) -> bool:
@@ -222,27 +213,12 @@ def _relaxed_beyond_schema(previous: FileDigests, own: FileDigests) -> list[Rest
 
 
 def _possibly_relaxed(
-    config: Configuration, ledger: Ledger, *, counts_rotations: bool
+    config: Configuration, ledger: Ledger, *, counts_unknown: bool
 ) -> list[RestrictedRoute]:
     """Compare with the ledger's digests, for a node without a record of its previous file."""
-    new, old = RouteChecks.of_file(config), replaced_checks(config, ledger)
-    known = set() if counts_rotations else {name for _, name in old.credentials}
-    found = possibly_restricted_routes(new, old)
-    return [_without(each, known) for each in found if each.path in old.layouts or counts_rotations]
-
-
-def _relaxed_beyond_rotation(previous: FileDigests, own: FileDigests) -> list[RestrictedRoute]:
-    """Omit new signing secrets, and the new keys of known producers."""
-    restrictions = {
-        path: without_new_secrets(previous.restrictions.get(path, {}), each)
-        for path, each in own.restrictions.items()
-    }
-    found = _relaxed_beyond_schema(previous, replace(own, restrictions=restrictions))
-    return [_without(x, defined_producers([previous.routes[x.path]])) for x in found]
-
-
-def _without(route: RestrictedRoute, producers: set[str]) -> RestrictedRoute:
-    return route._replace(revoked=route.revoked - producers)
+    old = replaced_checks(config, ledger)
+    found = possibly_restricted_routes(RouteChecks.of_file(config), old)
+    return [each for each in found if each.path in old.layouts or counts_unknown]
 
 
 def routes_reopened_by_old_file(config: Configuration, ledger: Ledger) -> set[str]:

@@ -900,7 +900,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "deleted: a handover passes as a rotation", "a replaced consumer gets no new owner's messages",
-        "crowd/node/relaxing_edits.py", "[*relaxation.routes, *handed_over]", "relaxation.routes",
+        "crowd/node/relaxing_edits.py", "    if gain is None:", "    if gain is None or not gain.merged:",
         test="tests/unit/node/test_deleted_tables.py::test_route_is_not_handed_over_as_a_rotation",
     ),
     Mutation(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.node.test_conflicts import refused
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_relaxing_edits import each_relaxation
 from tests.unit.node.test_restored_routes import SOURCES, rebuild
@@ -99,22 +98,6 @@ def test_route_may_admit_more_for_a_command_or_another_members_file():
     assert not objection(roll_out(start(tight + CRM), tight + CRM + AGENCY, "b"), wide + CRM)
 
 
-def test_key_is_rotated_before_the_removal():
-    cluster = roll_out(start(keys(shop=1) + CRM + AGENCY), keys(shop=1) + CRM)
-    assert not objection(cluster, keys(shop=2) + CRM)
-    assert not refused(replace_disk(cluster, "c", keys(shop=2) + CRM + "# end\n").run(5), "c")
-
-
-@pytest.mark.parametrize("secrets", [["env:B"], ["env:A", "env:B"]], ids=str)
-def test_signing_secret_is_rotated_before_the_removal(secrets):
-    old, new = (
-        route("/k", f'signature = {{type = "github", secrets = {x}}}') for x in (["env:A"], secrets)
-    )
-    cluster = roll_out(start(old + CRM + AGENCY), old + CRM)
-    assert not objection(cluster, new + CRM)
-    assert "consumer agency" in objection(cluster, route("/k") + CRM)
-
-
 @pytest.mark.parametrize(
     ("old", "new"),
     [
@@ -123,23 +106,36 @@ def test_signing_secret_is_rotated_before_the_removal(secrets):
     ],
     ids=["key", "secret"],
 )
-@pytest.mark.parametrize("routes", ["", ONLY_LEADS], ids=["replaced", "unrelated"])
-def test_route_is_not_handed_over_as_a_rotation(old, new, routes):
-    cluster = roll_out(start(LEADS + old + AGENCY), LEADS + old + CRM + routes)
-    found = objection(cluster, LEADS + new + CRM + routes)
-    assert bool(found) == ("consumer agency, which would still get" in found) == (not routes)
-    assert not objection(cluster, LEADS + new + CRM + routes + AGENCY)
-    assert not objection(cluster.remove("agency"), LEADS + new + CRM + routes)
-
-
 @pytest.mark.parametrize(
-    "tables",
-    [CRM + CRM.replace("crm", "archive"), CRM.replace('"crm"', '"sales"')],
-    ids=["added", "renamed"],
-)
-def test_key_is_rotated_while_a_destination_keeps_the_route(tables):
-    cluster = roll_out(start(keys(shop=1) + CRM + AGENCY), keys(shop=1) + CRM)
-    assert not objection(roll_out(cluster, keys(shop=1) + tables), keys(shop=2) + tables)
+    "steps",
+    [[CRM], [CRM + AGENCY, CRM], [CRM + ONLY_LEADS], [f"{CRM}concurrency = {n}\n" for n in range(1, 11)]],
+    ids=["replaced", "added first", "not replaced yet", "many files ago"],
+)  # fmt: skip
+def test_route_is_not_handed_over_as_a_rotation(old, new, steps):
+    cluster = start(LEADS + old + AGENCY)
+    for tables in steps:
+        roll_out(cluster, LEADS + old + tables)
+    edited = LEADS + new + steps[-1]
+    assert "consumer agency, which would still get" in objection(cluster, edited)
+    assert not objection(cluster, edited + AGENCY)
+    assert not objection(cluster.remove("agency"), edited)
+
+
+def test_route_is_not_handed_over_on_a_new_disk():
+    cluster = roll_out(start(keys(shop=1) + AGENCY), keys(shop=1) + CRM)
+    replace_disk(cluster, "c", keys(shop=2) + CRM + "# end\n").run(5)
+    assert ["agency" in each.cause for each in cluster.proposers["c"].objections()] == [True]
+
+
+def test_key_is_revoked_before_the_removal():
+    cluster = roll_out(start(keys(shop=1, hr=2) + CRM + AGENCY), keys(shop=1, hr=2) + CRM)
+    assert not objection(cluster, keys(shop=1) + CRM)
+
+
+def test_key_is_rotated_while_a_renamed_consumer_drains():
+    renamed = CRM.replace('"crm"', '"sales"')
+    cluster = roll_out(start(keys(shop=1) + CRM), keys(shop=1) + renamed)
+    assert not objection(cluster, keys(shop=2) + renamed)
 
 
 def test_restriction_is_rolled_back_before_the_removal():
@@ -163,7 +159,7 @@ def test_route_does_not_return_while_an_absent_member_still_has_it():
         ("\n", keys(shop=1), False),
         (keys(shop=1), keys(shop=1, hr=2), False),
         (None, keys(hr=2), False),
-        (keys(shop=1), keys(shop=2), True),
+        (keys(shop=1), keys(shop=2), False),
         (keys(shop=1), keys(shop=1), True),
     ],
     ids=["returned route", "new producer", "older backup", "rotation", "same file"],

@@ -12,6 +12,7 @@ Invariant: a message is dropped only if both the current filter and the one in f
 acceptance exclude it. If only the current one does, or a filter cannot be evaluated, the scanner
 passes the message, and `raise_if_blocked` turns it into a dead letter when it is due.
 Until then it stays pending, so correcting a filter in time leaves the backlog as it was.
+For a chain's copy, the filter at its acceptance suffices, because a later one may be written for a later form.
 During a rollout, a replaced filter may have to exclude it too (`crowd.ledger.filter_rollouts`).
 A message that only that filter's ``exclude``, or a condition that was removed, excludes becomes a dead letter as well.
 Neither applies to a message whose own file had the current filter (`crowd.config.selection_marks`).
@@ -51,6 +52,7 @@ from crowd.ledger.filter_history import NO_FILTER, FilterText
 from crowd.ledger.former_filters import FORGOTTEN
 from crowd.ledger.route_layouts import differing_values
 from crowd.model.command import FORMER_FILTERS_SINCE, MarkMessagesFilteredOut
+from crowd.model.message import sender_definition
 from crowd.model.message_filter import MessageFilter
 from crowd.model.message_view import MessageView
 from crowd.model.selector import UnreadableBodyError
@@ -204,7 +206,7 @@ class FilterScanner:
                 passes = self._filter.excluding_conditions(view) is None
                 former = self._excluding_former_filter(position, message, view) if passes else None
                 if passes and former is None:
-                    if self._old_messages.stays_filtered(position, message):
+                    if self._stays_filtered(position, message, view):
                         return message
                     if not self._has_old_exclusion(position, message, view):
                         return None
@@ -217,6 +219,15 @@ class FilterScanner:
                 self._scan_bytes += view.cache.work_max // WORK_PER_READ_BYTE
         self._recheck_through = position
         return None
+
+    def _stays_filtered(self, position: Position, message: Message, view: MessageView) -> bool:
+        """Return whether a message passes only because it has an earlier form than the filter reads."""
+        accepted = self._ledger.consumers[self._consumer].filter_history.at(position)
+        if accepted is not None and sender_definition(message):
+            filters = accepted, *self._old_filters(position, message)
+            if all(self._is_excluded_by(each, view) for each in filters):
+                return True
+        return self._old_messages.stays_filtered(position, message)
 
     def _is_diverted(self, position: Position, message: Message) -> bool:
         if not (mask := self._ledger.consumers[self._consumer].diverted_routes):

@@ -6,11 +6,13 @@ equal on all members. A route of the same cluster compares it (`crowd.producers.
 
 from __future__ import annotations
 
+from functools import lru_cache
 from hashlib import sha256
 from typing import TYPE_CHECKING, NamedTuple
 
 from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.ledger.table_changes import options_beyond_pace
+from crowd.model.definition import CONSUMERS_MAX
 
 if TYPE_CHECKING:
     from crowd.ledger import Ledger
@@ -22,8 +24,13 @@ def definition_mark(
     ids: MessageIdCodec, consumer: ConsumerId, definition: ConsumerDefinition
 ) -> bytes:
     """Return the mark of a consumer or replay. Its ID sets two equal replays apart."""
+    return ids.with_tag(_digest(consumer, definition))
+
+
+@lru_cache(2 * CONSUMERS_MAX)  # It takes 0.6 ms, and each edit needs that of every consumer.
+def _digest(consumer: ConsumerId, definition: ConsumerDefinition) -> str:
     options = sorted(options_beyond_pace(definition).items())
-    return ids.with_tag(sha256(ascii((consumer, options)).encode()).hexdigest()[:8])
+    return sha256(ascii((consumer, options)).encode()).hexdigest()[:8]
 
 
 def accepted_marks(ledger: Ledger, node: str) -> dict[bytes, bool]:

@@ -66,11 +66,24 @@ Versions up to 0.3.0 deliver it as an ordinary header, with the client's key.
 SELECTION_HEADER: Final = b"Crowd-Selection"
 """Internal header: the filters and transforms of the admitting file (`crowd.config.selection_marks`)."""
 
+DEFINITION_HEADER: Final = b"Crowd-Definition"
+"""Names the definition under which a delivery is made (`crowd.ledger.definition_marks`).
+
+It is also an internal header of the *copy* that a route of the same cluster stores.
+"""
+
 SELECTION_MARKS_SINCE: Final = 6
-"""The first log format in which no member delivers `SELECTION_HEADER`."""
+"""The first log format in which no member delivers a stored `SELECTION_HEADER` or `DEFINITION_HEADER`."""
 
 INTERNAL_HEADER_NAMES: Final = frozenset(
-    {WAIT_HEADER, VERSION_HEADER, EVENT_MARK[0], KEY_SCOPE_HEADER, SELECTION_HEADER}
+    {
+        WAIT_HEADER,
+        VERSION_HEADER,
+        EVENT_MARK[0],
+        KEY_SCOPE_HEADER,
+        SELECTION_HEADER,
+        DEFINITION_HEADER,
+    }
 )
 """Names of the internal headers. Producers cannot set them, and consumers never receive them."""
 
@@ -140,6 +153,11 @@ def producer_name(message: Message) -> str:
         if name == PRODUCER_HEADER:
             return value.decode("utf-8", "replace")
     return ""
+
+
+def sender_definition(message: Message) -> bytes:
+    """Return the `DEFINITION_HEADER` of a copy; empty for any other message."""
+    return next((value for name, value in message.headers if name == DEFINITION_HEADER), b"")
 
 
 def verified_user(message: Message) -> tuple[bytes, bytes] | None:

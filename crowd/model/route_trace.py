@@ -29,8 +29,6 @@ if TYPE_CHECKING:
 TRACE_HEADER: Final = b"X-Crowd-Trace"
 TRACE_NAME: Final = TRACE_HEADER.lower()
 PARTIAL_TRACE_HEADER: Final = b"Crowd-Batch-Trace"
-DEFINITION_HEADER: Final = b"Crowd-Definition"
-"""Accompanies the trace for one hop (`crowd.ledger.definition_marks`)."""
 
 BATCH_ENTRIES_MAX: Final = 128
 """For each of a batch's three kinds of entries, so that its head does not become too large for a consumer."""

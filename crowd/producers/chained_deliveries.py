@@ -5,7 +5,8 @@ would end the message, so a route refuses its own cluster's delivery in two case
 
 - **It was made under another definition** than this node accepts (`accepted_marks`). For example, an edit renames a
   field in the first consumer's ``transform`` and in the second one's filter, which would drop the copies
-  in flight. The edit may precede the copy in the log, so the route checks again once that is stored.
+  in flight. `crowd.replica.copy_fence` keeps the edit from overtaking the copy. Before log format 6 it
+  may do so, so the route checks again once the copy is stored.
 - **It is meant for a route that this node's file lacks**, and has matched a less specific one.
 
 A sender can forge the headers, which affects only its own request. See also `crowd.producers.delivery_loops`.
@@ -17,13 +18,14 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from crowd.http.server.problems import EDIT_IN_PROGRESS, OUTCOME_UNKNOWN, problem_reply
+from crowd.model.message import DEFINITION_HEADER, SELECTION_MARKS_SINCE
 from crowd.model.request_path import decode_path
 from crowd.model.route_pattern import parse_route_pattern
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from crowd.http.server.headers import ParsedRequestHeaders
+    from crowd.http.server.headers import Header, ParsedRequestHeaders
     from crowd.http.server.request import Request
     from crowd.http.server.response import Reply
     from crowd.model.command import PathAndMethods
@@ -51,6 +53,9 @@ class ChainFactsSource(Protocol):
 
     @property
     def message_id_codec(self) -> MessageIdCodec: ...
+
+    @property
+    def log_format_version(self) -> int: ...
 
     @property
     def chain_facts(self) -> ChainFacts: ...
@@ -100,6 +105,13 @@ def _preferred_paths(
         if (path, method) not in guard.own_methods
         and (rank < own if guard.is_stored else rank <= own)
     ]
+
+
+def copy_headers(fields: ParsedRequestHeaders, log: ChainFactsSource) -> list[Header]:
+    """Return the internal header that marks a delivery of this cluster as a copy, if it is one."""
+    is_own = log.message_id_codec.has_own_tag(fields.definition)
+    is_supported = log.log_format_version >= SELECTION_MARKS_SINCE
+    return [(DEFINITION_HEADER, fields.definition)] if is_own and is_supported else []
 
 
 def rejection_once_stored(fields: ParsedRequestHeaders, log: ChainFactsSource) -> Reply | None:

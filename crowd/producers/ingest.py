@@ -44,6 +44,7 @@ from crowd.producers.bulk_request import (
 )
 from crowd.producers.chained_deliveries import (
     ChainGuard,
+    copy_headers,
     delivery_identity,
 )
 from crowd.producers.idempotency import (
@@ -259,6 +260,8 @@ class IngestHandler:
             headers = self.header_filter.filter_headers(request, headers)
         if request.fields.event:
             headers = [*headers, EVENT_MARK]
+        if request.fields.definition:
+            headers = [*headers, *copy_headers(request.fields, self.message_log)]
         if self.selection_mark and self.message_log.log_format_version >= SELECTION_MARKS_SINCE:
             headers = [*headers, (SELECTION_HEADER, self.selection_mark)]
         return headers
@@ -386,10 +389,11 @@ class IngestHandler:
 
     def _scoped_key(self, request: Request, key: bytes) -> bytes:
         """Return the key to deduplicate by. An allowed loop may rely on the producer's to end it."""
-        if not request.fields.message_id or self.loop_guard.allows_loops or not self.compares_users:
+        identity = delivery_identity(request.fields)
+        if not identity or self.loop_guard.allows_loops or not self.compares_users:
             return key
         is_supported = self.message_log.log_format_version >= SENDER_BINDING_SINCE
-        return key + delivery_identity(request.fields) if is_supported else key
+        return key + identity if is_supported else key
 
     def _is_batch(self, request: Request) -> bool:
         """Return whether the request is a batch from crowd, whose messages may have different senders."""

@@ -37,6 +37,7 @@ from crowd.raft.consensus import RaftConsensus
 from crowd.raft.membership import Membership, MembershipState
 from crowd.replica.applier import EntryApplier
 from crowd.replica.backpressure import Backpressure
+from crowd.replica.copy_fence import CopyFence, may_hold_copy
 from crowd.replica.delivery_lease import DeliveryLease
 from crowd.replica.duplicate_bodies import DuplicateBodyComparer
 from crowd.replica.format_version import LogFormatNegotiator
@@ -146,6 +147,7 @@ class RaftEngine(Service):
         self.scheduler = TickScheduler(
             clock, self._tick, self.housekeeper.poll, dependencies.on_fatal
         )
+        self._copies = CopyFence(self.ledger)
         self.proposer = Proposer(
             member.node,
             self.scheduler,
@@ -421,7 +423,7 @@ class RaftEngine(Service):
             if not self.backpressure.can_append_as_leader:
                 return False
             is_overtaken = is_checked and self._may_change_consumers()
-            if is_overtaken or self._may_hold_stale_attempt(command, self.ledger.applied_index):
+            if is_overtaken or self._is_fenced(command, encoded_command, self.ledger.applied_index):
                 return False
             self._append_command(command, encoded_command)
             return True
@@ -448,7 +450,7 @@ class RaftEngine(Service):
 
         `sender_index` is the last log entry that the follower knew when it sent the command.
         """
-        if not self._may_hold_stale_attempt(command, sender_index):
+        if not self._is_fenced(command, encoded_command, sender_index):
             changed_index = max(self.applier.last_definition_index, self.installer.restored_index)
             is_behind = sender_index < changed_index or (
                 isinstance(command, ProposeRevision) and self.discards_messages(command)
@@ -463,9 +465,15 @@ class RaftEngine(Service):
         is_known = any(isinstance(each, DecidesTables) for each in self._unapplied_commands())
         return is_known or not self.raft.is_caught_up_leader
 
-    def _may_hold_stale_attempt(self, command: Command, sender_index: int) -> bool:
-        """Return whether a proposal's sender may have missed a rejection of one of its keys."""
-        if not isinstance(command, AcceptMessages) or not command.keys:
+    def _is_fenced(self, command: Command, encoded_command: bytes, sender_index: int) -> bool:
+        """Return whether a batch may have a chain's outdated copy, or a key whose rejection its sender missed."""
+        if not isinstance(command, AcceptMessages):
+            return False
+        if may_hold_copy(encoded_command):
+            node = self.ledger.sessions.node_name(command.session) or ""
+            if self._may_change_consumers() or self._copies.refuses(node, command.stored_messages):
+                return True
+        if not command.keys:
             return False
         if not self.raft.is_caught_up_leader:
             return True  # an unapplied entry of an earlier term may be such a rejection

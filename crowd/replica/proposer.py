@@ -17,7 +17,8 @@ locally is rejected, since another node's proposal with it may be in flight.
 A request that was received before a rejection of its key is stale, and is never sent once this node
 has applied the rejection (`crowd.replica.recent_rejections`). If it is already in a proposal, the
 proposer replaces its session. The ledger then shows definitively which proposals were accepted, and the
-other requests of the remaining ones are proposed again.
+other requests of the remaining ones are proposed again. So it does for a chain's outdated copy
+(`crowd.replica.copy_fence`).
 
 The resend of an event whose first copy reached no consumer is not a duplicate: it is proposed under
 another key (`crowd.ledger.resends`).
@@ -59,7 +60,8 @@ from crowd.model.idempotency import (
     shift_keys_within_batch,
     unpack_duplicate_message_ranges,
 )
-from crowd.model.message import BulkMessages, Position
+from crowd.model.message import DEFINITION_HEADER, BulkMessages, Position
+from crowd.replica.copy_fence import OUTDATED_COPY_DETAIL, CopyFence, may_hold_copy
 from crowd.replica.proposal import (
     BATCH_BYTES_MAX,
     MESSAGE_OVERHEAD_BYTES,
@@ -164,6 +166,8 @@ class Proposer:
         )
         self._within_s = acknowledge_within_s
         self._ledger: Ledger | None = None
+        self._copies: CopyFence | None = None
+        self._checked_token: object = None  # the copies in flight were checked under these tables
         self._nonce = b""
         self._session: SessionId | None = None
         self._replaced_session: SessionId | None = None  # set until its successor is open
@@ -228,7 +232,7 @@ class Proposer:
 
         From now on, the caller must call `on_entries_applied` and `on_leader_changed`.
         """
-        self._ledger = ledger
+        self._ledger, self._copies = ledger, CopyFence(ledger)
         self._nonce = self._new_nonce()
         self._check_timeouts()
 
@@ -380,6 +384,9 @@ class Proposer:
             routes = (x for batch in self._in_flight.values() for x in batch.command.routes)
             if self._in_flight and self._ledger.refuses_batch_on(self._node, routes):
                 self.replace_session()  # which saves the requests on other routes
+            elif self._in_flight and self._checked_token is not self._ledger.subscriptions_token:
+                self._checked_token = self._ledger.subscriptions_token
+                self._resend_or_void_copies()
         else:
             self._reopen_session()
         if self._session is None:
@@ -436,9 +443,9 @@ class Proposer:
         self._send_due_proposals()
 
     def on_leader_caught_up(self) -> None:
-        """Resend the keyed proposals, which a leader drops until it has applied earlier terms."""
+        """Resend the proposals with keys or copies, which a leader drops until it has applied earlier terms."""
         for batch in self._in_flight.values():
-            if batch.command.keys:
+            if batch.command.keys or may_hold_copy(batch.encoded):
                 batch.sent_s = -math.inf
         self._send_due_proposals()
 
@@ -519,8 +526,8 @@ class Proposer:
     ) -> None:
         """Make the oldest queued messages that fit in one log entry a proposal, ready to send.
 
-        Stale requests among them are refused instead, and so are those with a `wait_refusal`, or on
-        routes not in `served`.
+        Stale requests and outdated copies among them are refused instead, and so are those with a
+        `wait_refusal`, or on routes not in `served`.
         """
         routes: list[RouteId] = []
         messages: list[bytes] = []
@@ -539,8 +546,11 @@ class Proposer:
             queue.popleft()
             is_served = served is None or request.route in served
             reason = self.wait_refusal(request.route, stored) if isinstance(stored, bytes) else ""
+            if (count or DEFINITION_HEADER in stored) and self._is_outdated_copy(stored):
+                reason = OUTDATED_COPY_DETAIL
+            if count:
+                self._queued_bulk_bytes -= request.size_bytes
             if reason or not is_served:
-                self._queued_bulk_bytes -= request.size_bytes if count else 0
                 refused.append((request, RouteNotReplicatedError(reason or UNSERVED_DETAIL)))
                 continue
             if not (key or count):  # a shortcut for the usual case
@@ -548,8 +558,6 @@ class Proposer:
                 messages.append(stored)  # type: ignore[arg-type]  # one message, as `count` is 0
                 requests.append(request)
                 continue
-            if count:
-                self._queued_bulk_bytes -= request.size_bytes
             # This test spares other keys the lookup.
             if is_event_id(key) and self._ledger is not None:
                 request.key_records = self._ledger.keys_to_propose(
@@ -575,10 +583,10 @@ class Proposer:
             requests.append(request)
         if requests:
             self._add_proposal(session, requests, routes, messages, b"".join(keys))
-        for (
-            request,
-            error,
-        ) in refused:  # last, because a producer that gets a response may post again
+        self._refuse_all(refused)  # last, because a producer that gets a response may post again
+
+    def _refuse_all(self, refused: Iterable[tuple[PendingRequest, RefusedError]]) -> None:
+        for request, error in refused:
             self.refused += 1
             request.waiter.errback(error)
 
@@ -658,6 +666,21 @@ class Proposer:
 
     def _is_stale(self, request: PendingRequest) -> bool:
         return self._rejections.is_stale(request.key_records, request.received_s)
+
+    def _is_outdated_copy(self, stored: bytes | Sequence[bytes]) -> bool:
+        """Check a request, whose messages all have the same headers."""
+        first = stored if isinstance(stored, bytes) else stored[0]
+        return self._copies is not None and self._copies.refuses(self._node, first)
+
+    def _resend_or_void_copies(self) -> None:
+        """Handle the proposals that the leader may have dropped because of an edit."""
+        batches = [each for each in self._in_flight.values() if may_hold_copy(each.encoded)]
+        if any(self._is_outdated_copy(x.stored) for each in batches for x in each.requests):
+            self.replace_session()
+        elif batches:
+            for each in batches:
+                each.sent_s = -math.inf
+            self._send_due_proposals()
 
     def _check_proposals_against_rejections(self) -> None:
         """Stop or resend the proposals with a key that was freed since the last check.

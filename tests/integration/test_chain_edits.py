@@ -99,6 +99,27 @@ def test_field_is_renamed_at_both_ends_while_copies_are_in_flight(tmp_path, api,
         eventually("every message", lambda: len(ids(received)) == count)
 
 
+@pytest.mark.parametrize(("size", "workers"), [(1, 1), (3, 0)])
+def test_copies_in_flight_pass_no_renamed_exclusion(tmp_path, api, size, workers):
+    url, received = api
+    first = {"transform": {"id": "json:/id", "field0": "json:/kind"}, "concurrency": 64}
+    last = {"exclude": {"json:/field0": "secret"}}
+    bulk, count = {"path": "/bulk", "bulk": True}, 3000
+    with chain(
+        tmp_path, url, first | {"routes": ["/bulk"]}, last, bulk, size=size, workers=workers
+    ) as nodes:
+        command(nodes, "consumer", "pause", "first")
+        for start in range(0, count, 500):
+            items = [{"id": start + n, "kind": "secret" if n else "open"} for n in range(500)]
+            assert nodes.post("a", json.dumps(items).encode(), "/bulk", JSON)[0] == 200
+        command(nodes, "consumer", "resume", "first")
+        for number in range(4):
+            for name in nodes.nodes:
+                edit(nodes, name, f"field{number}", f"field{number + 1}")
+        eventually("an empty backlog", lambda: not backlog(nodes), 90)
+        assert ids(received) == {*range(0, count, 500)}
+
+
 def test_messages_with_one_key_and_their_replay_all_arrive(tmp_path, api):
     url, received = api
     with chain(tmp_path, url, {"routes": ["/in", "/other"]}, {}, {"path": "/other"}) as nodes:

@@ -19,6 +19,7 @@ from tests.simulation import (
     accounting_checks,
     backlog_checks,
     content_checks,
+    copy_checks,
     dead_letter_checks,
     delivery_checks,
     erasure_checks,
@@ -60,6 +61,7 @@ CHECK_MODULES = (
     accounting_checks,
     backlog_checks,
     exposure_checks,
+    copy_checks,
 )
 CHECKS = tuple(
     value

@@ -909,6 +909,25 @@ DEFINITIONS = (
         test="tests/unit/producers/test_chained_deliveries.py::test_edit_that_precedes_the_stored_copy_requests_a_retry",
     ),
     Mutation(
+        "chain: the leader logs a late copy", "no edit of its sender precedes a copy in the log",
+        "crowd/replica/engine.py", "if may_hold_copy(encoded_command):", "if False:", profile="files",
+    ),
+    Mutation(
+        "chain: a copy follows an unapplied edit", "the leader waits until it knows the edit's effect",
+        "crowd/replica/engine.py", "self._may_change_consumers() or self._copies", "self._copies",
+        test="tests/unit/replica/test_copy_fence.py::test_copy_precedes_the_edit_or_is_not_stored",
+    ),
+    Mutation(
+        "chain: a late copy holds up its batch", "the other requests are proposed again",
+        "crowd/replica/proposer.py", "                self._resend_or_void_copies()", "                pass",
+        test="tests/unit/replica/test_copy_fence.py::test_copy_precedes_the_edit_or_is_not_stored",
+    ),
+    Mutation(
+        "chain: a pending copy passes a new exclusion", "a copy's filter is the one at its acceptance",
+        "crowd/delivery/filter_scanner.py", "accepted is not None and sender_definition(message)", "False",
+        test="tests/unit/replica/test_copy_fence.py::test_pending_copy_stays_excluded_after_its_field_is_renamed",
+    ),
+    Mutation(
         "chain: a catch-all gets a renamed route", "a delivery waits for a member that has its route",
         "crowd/producers/chained_deliveries.py", "rank < own if guard.is_stored else rank <= own", "False",
         test="tests/unit/producers/test_chained_deliveries.py::test_delivery_for_a_missing_route_stays_with_its_sender",
@@ -925,7 +944,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: two messages share a key", "each message that crowd delivers has its own key",
-        "crowd/producers/ingest.py", "key + delivery_identity(request.fields) if is_supported else key", "key",
+        "crowd/producers/ingest.py", "key + identity if is_supported else key", "key",
         test="tests/unit/producers/test_chained_deliveries.py::test_only_attempts_of_one_delivery_share_a_key",
     ),
     Mutation(

@@ -19,6 +19,7 @@ from crowd.http.server.headers import classify_headers
 from crowd.http.server.request import Request
 from crowd.model.message import parse_message_id
 from tests.simulation.consumer_settings import KEYS
+from tests.simulation.copy_checks import copy_headers
 from tests.simulation.filters import unusual_body
 from tests.simulation.keyed_requests import ATTEMPT_HEADER, RequestGenerator, RequestSpec
 from tests.simulation.plans import FAULTS_S
@@ -220,7 +221,7 @@ class Producers:
         self.rng = rng
         self.timeout_s = plan.timeout_s
         self.keys = plan.keys
-        self._relays = plan.relays
+        self._relays, self._sends_copies = plan.relays, plan.has_files
         self._has_unusual_bodies = plan.profile == "filters"
         self.keyed_rng = random.Random(f"{plan.seed} keyed load")
         self.posts = []
@@ -297,6 +298,8 @@ class Producers:
         if process.needs_key:
             key = (process.tenant or "hr") if post.number % 2 else "shop"
             headers.append((b"Authorization", f"Bearer {key}".encode()))
+        if self._sends_copies:
+            headers += copy_headers(attempt, process.engine.ledger)
         classified = classify_headers(headers)
         process.router.handle(
             Request(attempt, b"POST", uri, headers, classified, spec.body, 0, True)

@@ -13,7 +13,8 @@ from crowd.delivery.formats import elasticsearch
 from crowd.delivery.formats.cloudevents import encode_event_json
 from crowd.delivery.formats.json_body import compact_json, wrap_body_as_base64
 from crowd.model.cloudevent import BATCH_MEDIA_TYPE
-from crowd.model.route_trace import DEFINITION_HEADER, batch_trace_lines
+from crowd.model.message import DEFINITION_HEADER
+from crowd.model.route_trace import batch_trace_lines
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -22,7 +22,8 @@ from crowd.model.header_classes import (
     is_reserved,
     overrides_method,
 )
-from crowd.model.route_trace import DEFINITION_HEADER, PARTIAL_TRACE_HEADER, TRACE_NAME
+from crowd.model.message import DEFINITION_HEADER
+from crowd.model.route_trace import PARTIAL_TRACE_HEADER, TRACE_NAME
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

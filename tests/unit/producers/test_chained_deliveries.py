@@ -16,6 +16,7 @@ from crowd.model.idempotency import (
     BulkRequestResult,
     may_be_another_event,
 )
+from crowd.model.message import sender_definition
 from crowd.node.engine_adapters import LocalMessageLog
 from crowd.producers.chained_deliveries import ChainFacts
 from tests.unit.node.test_kept_keys import check
@@ -67,7 +68,17 @@ def test_delivery_under_another_definition_is_refused(tmp_path, deliver, mark, s
     node.reactor.advance(0)
     assert len(node.log.messages) == is_stored
     assert producer.statuses == [200 if is_stored else 503]
-    assert not any(mark in dict(each.headers).values() for each in node.log.messages)
+
+
+@pytest.mark.parametrize(
+    ("mark", "settings", "log_format", "stored"),
+    [(OLD, "", 6, OLD), (OLD, "", 5, b""), (FOREIGN, "", 6, b""), (OLD, "allow_loops = true", 6, b"")],
+)  # fmt: skip
+def test_only_a_copy_is_stored_with_its_mark(tmp_path, deliver, mark, settings, log_format, stored):
+    node = node_with(tmp_path, settings)
+    node.log.log_format_version = log_format
+    deliver(node, mark)
+    assert [sender_definition(each) for each in node.log.messages] == [stored]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,101 @@
+"""An edit overtakes no copy of a chain, so the next filter reads the form that it is written for."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.ledger.definition_marks import definition_mark
+from crowd.model.command import PauseOrResumeConsumer
+from crowd.model.errors import RefusedError
+from crowd.model.message import (
+    DEFINITION_HEADER,
+    BulkMessageEncoder,
+    BulkMessages,
+    decode_message,
+)
+from tests.unit.delivery.rig import stored
+from tests.unit.delivery.test_old_layouts import PLAIN, Stored
+from tests.unit.delivery.test_old_messages import crm
+from tests.unit.node.test_revisions import start
+from tests.unit.producers.test_chained_deliveries import chain
+
+
+def copy_from_first(ledger):
+    first = ledger.consumers[ledger.consumer_id("first")]
+    mark = definition_mark(ledger.ids, first.id, first.definition)
+    return stored(b"{}", b"/stage", ((DEFINITION_HEADER, mark),))
+
+
+def submit(cluster, name, request):
+    proposer, route, outcomes = (
+        cluster.engines[name].proposer,
+        cluster.ledger.route_id("/stage"),
+        [],
+    )
+    accept = proposer.accept_message if isinstance(request, bytes) else proposer.accept_bulk_request
+    accept(route, request).addBoth(outcomes.append)
+    return outcomes
+
+
+def small_bulk(copy):
+    return [copy, copy]
+
+
+def large_bulk(copy):
+    encoder = BulkMessageEncoder(decode_message(copy))
+    return BulkMessages(encoder._prefix, (b"\x411", b"\x412"), encoder._suffix)
+
+
+@pytest.mark.parametrize("shape", [bytes, small_bulk, large_bulk])
+@pytest.mark.parametrize("receiver", ["leader", "editor", "follower"])
+@pytest.mark.parametrize("steps", range(8))
+def test_copy_precedes_the_edit_or_is_not_stored(shape, receiver, steps):
+    cluster = start(chain())
+    editor, follower = cluster.followers
+    name = {"leader": cluster.leader, "editor": editor, "follower": follower}[receiver]
+    copy, positions = shape(copy_from_first(cluster.ledger)), []
+    hooks = cluster.engines[cluster.leader].applier.define_hooks
+    hooks.append(lambda _: positions.append(cluster.ledger.last_position))
+
+    cluster.reload(editor, chain("type")).run(steps / 100)
+    outcomes, plain = submit(cluster, name, copy), submit(cluster, name, stored(b"{}", b"/stage"))
+    cluster.run(0.5)  # less than the timeout for a resend
+
+    assert isinstance(plain[0], int)
+    if hasattr(outcomes[0], "check"):
+        assert outcomes[0].check(RefusedError)
+        assert cluster.ledger.last_position == 1
+    else:
+        assert positions[0] >= cluster.ledger.last_position - 1 > 0
+    assert not cluster.fatal
+
+
+@pytest.mark.parametrize("steps", range(6))
+def test_edit_of_the_pace_only_delays_a_copy(steps):
+    cluster = start(chain())
+    editor, follower = cluster.followers
+    copy = copy_from_first(cluster.ledger)
+    cluster.reload(editor, chain(slow="first")).run(steps / 100)
+    outcomes = submit(cluster, follower, copy)
+    cluster.run(0.5)
+    assert outcomes == [1]
+
+
+def test_header_name_in_a_body_is_no_mark():
+    cluster = start(chain())
+    outcomes = submit(cluster, cluster.followers[0], stored(DEFINITION_HEADER + b": x", b"/stage"))
+    cluster.run(0.5)
+    assert outcomes == [1]
+
+
+@pytest.mark.parametrize(
+    ("headers", "outcome"), [((), "delivered"), (((DEFINITION_HEADER, b"mark"),), "filtered")]
+)
+def test_pending_copy_stays_excluded_after_its_field_is_renamed(headers, outcome):
+    old, new = (PLAIN + crm(f'exclude."json:/{each}" = "order"') for each in ("kind", "type"))
+    stage = Stored(old, "delivered")
+    route = stage.ledger.route_id("/in")
+    stage.cluster.accept(stored(b'{"kind": "order"}', b"/in", headers), route=route)
+    stage.load(new).cluster.append(PauseOrResumeConsumer(1, "resume"))
+    stage.node.pass_s(5)
+    assert stage.ledger.final_outcome(1, 3) == outcome

@@ -16,8 +16,7 @@ for the current ones. So a message becomes a restricted dead letter instead of b
 from __future__ import annotations
 
 import math
-from functools import cache, lru_cache, reduce
-from operator import or_
+from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.policy import ANY_METHOD
@@ -191,7 +190,7 @@ class _RoutesAtDestination:
     def __init__(self, ledger: LedgerQueries, consumer: Consumer) -> None:
         self.token = ledger.subscriptions_token
         files, change = ledger.promises.files.values(), consumer.destination
-        mask = change.routes & (reduce(or_, (each.stored for each in files)) if files else -1)
+        mask = change.routes & (ledger.promises.stored_routes() if files else -1)
         stored = {
             x: route.definition.methods
             for x, route in ledger.routes.items()

@@ -245,7 +245,7 @@ class RoutesAndConsumers:
         files = self.promises.files
         if not self.file_hashes.keys() - {file.node} <= files.keys():
             return  # a member without a revision may store any route
-        stored = reduce(or_, (each.stored for each in files.values()), 0)
+        stored = self.promises.stored_routes()
         returning = [bit for x in file.routes if (bit := 1 << self.routes[x.path].id) & ~stored]
         for table in file.consumers if returning else ():
             if table.name not in self.consumer_ids or self.conflicts.is_overridden(table):

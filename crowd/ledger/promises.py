@@ -47,6 +47,10 @@ class PromiseTable:
         self.files: dict[str, FilePromises] = {}
         self._ended: dict[str, int] = {}  # routes that an operator took from each consumer
 
+    def stored_routes(self) -> int:
+        """Return the mask of the routes that some member's logged file stores."""
+        return reduce(or_, (each.stored for each in self.files.values()), 0)
+
     def route_mask(self, consumer: str, defined: int, current: int, *, are_all_known: bool) -> int:
         """Return the routes that a consumer receives from now on.
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from functools import reduce
-from operator import attrgetter, or_
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from crowd.ledger.consumers import ALL_ROUTES
@@ -82,13 +81,9 @@ def diverted_subscriptions(ledger: LedgerQueries) -> dict[str, list[str]]:
 
 def unconsumed_routes(ledger: LedgerQueries) -> list[str]:
     """Return the routes that a member may store, and that no consumer receives."""
-    mask = _stored_by_members(ledger) or ALL_ROUTES
+    mask = ledger.promises.stored_routes() or ALL_ROUTES
     mask &= ~ledger.received_routes()
     return [path for path, route in ledger.routes.items() if mask >> route.id & 1]
-
-
-def _stored_by_members(ledger: LedgerQueries) -> int:
-    return reduce(or_, (each.stored for each in ledger.promises.files.values()), 0)
 
 
 def former_routes(ledger: LedgerQueries, consumer: Consumer, first: int, last: int) -> list[str]:
@@ -96,7 +91,7 @@ def former_routes(ledger: LedgerQueries, consumer: Consumer, first: int, last: i
 
     Settled subscriptions are forgotten, so any route that no member stores may be an old name.
     """
-    stored = _stored_by_members(ledger)
+    stored = ledger.promises.stored_routes()
     defined = ledger.route_bitmask_for_paths(consumer.definition.routes)
     kept, retired = consumer.route_mask & ~defined, ~(stored | defined)
     after, count = (

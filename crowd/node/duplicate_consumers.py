@@ -7,9 +7,7 @@ of that backlog which a file has promised to the destination. An orphan may have
 from __future__ import annotations
 
 from collections import defaultdict
-from functools import reduce
 from itertools import chain
-from operator import or_
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.destinations import describe_merging, is_void
@@ -186,9 +184,9 @@ def _duplicate_consumer_warning(
 
 def _own_paths(consumer: Consumer, shared_mask: int, ledger: Ledger) -> list[str]:
     """Return the routes that only `consumer` receives, and that a member still stores."""
-    mask, files = consumer.route_mask & ~shared_mask, ledger.promises.files.values()
-    if files:
-        mask &= reduce(or_, (each.stored for each in files))
+    mask = consumer.route_mask & ~shared_mask
+    if ledger.promises.files:
+        mask &= ledger.promises.stored_routes()
     return [path for path, route in ledger.routes.items() if mask >> route.id & 1]
 
 
@@ -252,7 +250,7 @@ def is_backlog_left_to(others: Iterable[Consumer], orphan: Consumer, ledger: Led
     first = orphan.watermark + 1
     if orphan.filter_history.at(first) is not None:
         return False
-    stored = reduce(or_, (each.stored for each in ledger.promises.files.values()), 0)
+    stored = ledger.promises.stored_routes()
     uncovered = orphan.route_mask_with_backlog & stored
     for other in others:
         if uncovered & other.route_mask and _gets_messages_from(first, other, orphan, ledger):

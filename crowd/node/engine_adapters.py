@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from functools import reduce
-from operator import or_
 from typing import TYPE_CHECKING, Any
 
 from twisted.internet.defer import Deferred, succeed
@@ -72,7 +70,7 @@ class LocalMessageLog:
             return
         self._token = ledger.subscriptions_token
         self._masks = tuple((x.settings.name, x.route_mask) for x in ledger.non_replay_consumers())
-        stored = reduce(or_, (each.stored for each in ledger.promises.files.values()), 0)
+        stored = ledger.promises.stored_routes()
         routes = {(x.definition.path, x.definition.methods): x.id for x in ledger.routes.values()}
         self._chain_facts = ChainFacts(
             accepted_marks(ledger, self._node),

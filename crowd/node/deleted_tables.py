@@ -10,12 +10,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from crowd.config.destinations import is_void
-from crowd.ledger.filter_history import changes_filter
 from crowd.ledger.renames import Fingerprint
 from crowd.ledger.revisions import consumer_label
-from crowd.ledger.table_changes import changed_delivery_options
-from crowd.node.config_edits import consumers_in_force, edited_tables
-from crowd.node.previous_file import edited_consumers, replaced_paths
+from crowd.node.config_edits import edited_tables
+from crowd.node.previous_file import replaced_paths
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -23,7 +21,6 @@ if TYPE_CHECKING:
     from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
-    from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
 
 
@@ -66,32 +63,6 @@ def _new_routes_by_address(config: Configuration, paths: set[str]) -> dict[Finge
         if routes := table.subscribed_among(paths):
             found.setdefault(Fingerprint.of(table), set()).update(routes)
     return found
-
-
-def find_chains_of_deleted_tables(
-    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
-) -> Iterator[tuple[str, str]]:
-    """Yield each such consumer with the route in its ``path``, if `config` removes that or edits what is read there.
-
-    No file updates what a deleted table sends. A rollback, which cannot wait, has none.
-    """
-    if config.file_hash in ledger.revisions.history:
-        return
-    previous, stored = replaced_paths(config, ledger), {each.path for each in config.routes}
-    in_force, edited = consumers_in_force(ledger), edited_consumers(config, ledger)
-    for each in deleted_consumers(config, ledger, recorded):
-        path = each.definition.path
-        if path is None or path not in previous or each.definition.subscribes_to(path):
-            continue
-        tables = (x for x in config.consumers if x.name in edited and x.subscribes_to(path))
-        if path not in stored or any(_reads_other_values(in_force.get(x.name), x) for x in tables):
-            yield each.definition.name, path
-
-
-def _reads_other_values(current: ConsumerDefinition | None, table: ConsumerDefinition) -> bool:
-    if current is None:
-        return False
-    return changes_filter(current, table) or "transform" in changed_delivery_options(current, table)
 
 
 def find_recreated_for_all_routes(

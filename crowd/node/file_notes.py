@@ -18,6 +18,7 @@ from crowd.model.route_overlap import OverlapIndex
 from crowd.node.api_warnings import replaced_api_warnings
 from crowd.node.auth_warnings import lost_auth_warnings, required_auth
 from crowd.node.bypassed_consumers import bypass_warnings
+from crowd.node.chain_edits import chain_edit_notes
 from crowd.node.config_edits import (
     digest_options,
     digest_tables,
@@ -121,6 +122,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     if files:
         yield from _route_edit_notes(files[-1], configuration)
         yield from _revocation_notes(files[-1], configuration)
+        yield from chain_edit_notes(files[-1], configuration)
         yield from discarding_edit_notes(files[-1], configuration)
         yield from renamed_consumer_notes(files[-1], configuration)
         yield from earlier_restriction_notes(files, configuration)
@@ -176,7 +178,7 @@ def _consumer_edit_notes(old: FileDigests, new: Configuration) -> Iterator[str]:
         yield (
             "this file deletes a consumer; reload every node before `crowd consumer remove`, which otherwise "
             "asks for a confirmation on a terminal; --yes skips that. Remove it before `crowd dlq replay --to` "
-            "another destination, or those messages count as `settled`. Remove it before you add a route that it would receive, admit more on one, as by a new key or secret, or edit a route in its `path` or that route's consumers; or keep its table"
+            "another destination, or those messages count as `settled`. Remove it before you add a route that it would receive, admit more on one, as by a new key or secret, or edit a route that it leads to, or the consumers behind that; or keep its table"
         )
 
 

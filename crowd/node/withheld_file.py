@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from crowd.ledger.table_changes import discards_at_delivery, omits_parts
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
+from crowd.node.chain_edits import find_chains_of_deleted_tables, find_misread_copies
 from crowd.node.combined_filters import OutdatedSelection, selection_outdated_by_file
 from crowd.node.compared_routes import ComparedRoutes, compared_routes
 from crowd.node.deleted_tables import (
-    find_chains_of_deleted_tables,
     find_recreated_for_all_routes,
     find_routes_for_deleted_tables,
     routes_of_other_members,
@@ -141,6 +141,12 @@ def find_objections(
     yield from _undoing_objections(config, ledger, record, since_logged)
     yield from _rename_objections(config, ledger, since_logged[0])
     yield from deleted_table_objections(config, ledger, record.files)
+    for sender, reader, path in find_misread_copies(config, ledger):
+        yield Objection(
+            f"consumer {reader} may still get copies in the form that {sender} sends now, through {path}, and its edit would misread them",
+            f"use three edits: let {sender} write both forms; once the old copies are delivered, edit {reader}; then drop the old form. "
+            f"If {sender} does not lead there, edit one table at a time",
+        )
     if outdated := selection_outdated_by_file(config, ledger, since_logged):
         yield _outdated_selection_objection(outdated)
     for name, path in dict(extended_subscriptions(config, ledger)).items():

@@ -928,6 +928,16 @@ DEFINITIONS = (
         test="tests/unit/replica/test_copy_fence.py::test_pending_copy_stays_excluded_after_its_field_is_renamed",
     ),
     Mutation(
+        "chain: a third route misreads old copies", "one edit changes both ends only behind the fence",
+        "crowd/node/withheld_file.py", "in find_misread_copies(config, ledger):", "in ():",
+        test="tests/unit/node/test_chain_edits.py::test_field_is_renamed_in_one_edit_only_behind_the_fence",
+    ),
+    Mutation(
+        "chain: a rollback bypasses a deleted sender", "its backlog keeps the filter that reads it",
+        "crowd/node/chain_edits.py", "in ledger.revisions.history\n", "in ledger.revisions.history\n    if is_rollback:\n        return\n",
+        test="tests/unit/node/test_chain_edits.py::test_rollback_waits_for_the_removal_of_the_sender_that_it_deletes",
+    ),
+    Mutation(
         "chain: a catch-all gets a renamed route", "a delivery waits for a member that has its route",
         "crowd/producers/chained_deliveries.py", "rank < own if guard.is_stored else rank <= own", "False",
         test="tests/unit/producers/test_chained_deliveries.py::test_delivery_for_a_missing_route_stays_with_its_sender",

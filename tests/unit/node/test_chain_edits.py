@@ -1,0 +1,121 @@
+"""No edit makes a chain's later consumer misread the copies that are on their way."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.cli import main
+from crowd.node.chain_edits import next_routes
+from tests.unit.node.configured_cluster import parse
+from tests.unit.node.test_exposed_routes import objection
+from tests.unit.node.test_kept_keys import check
+from tests.unit.node.test_revisions import roll_out, start
+
+MISREAD = "consumer last may still get copies in the form that first sends now"
+READERS = {
+    "filter": lambda *fields: f"filter = [{', '.join(f'{{"json:/{x}" = 1}}' for x in fields)}]\n",
+    "exclude": lambda *fields: f"exclude = [{', '.join(f'{{"json:/{x}" = 1}}' for x in fields)}]\n",
+    "transform": lambda *fields: "".join(f'transform.{x} = "json:/{x}"\n' for x in fields),
+}
+
+
+def consumer(name, route, more=""):
+    return f'[[consumer]]\nname = "{name}"\nurl = "http://{name}"\nroutes = ["{route}"]\n{more}'
+
+
+def chain(written, reader, *, hops=1, route="", first="first"):
+    """Return a file in which `first` writes those fields, and `last` has the option `reader`."""
+    paths = ["/in", *(f"/{number}" for number in range(hops))]
+    text = "".join(f'[[route]]\npath = "{each}"\n{route}\n' for each in paths)
+    fields = "".join(f'transform.{each} = "json:/kind"\n' for each in written)
+    text += consumer(first, "/in", f'path = "/0"\n{fields}')
+    for number in range(1, hops):
+        text += consumer(f"hop{number}", paths[number], f'path = "/{number}"\n')
+    return text + consumer("last", paths[-1], reader)
+
+
+@pytest.mark.parametrize("option", READERS)
+@pytest.mark.parametrize(
+    ("shape", "log_format"),
+    [
+        ({}, 6),
+        ({}, 5),
+        ({"hops": 2}, 6),
+        ({"hops": 3}, 6),
+        ({"route": "compare_users = false"}, 6),
+        ({"route": "allow_loops = true"}, 6),
+    ],
+    ids=str,
+)
+def test_field_is_renamed_in_one_edit_only_behind_the_fence(option, shape, log_format):
+    read = READERS[option]
+    cluster = start(chain("a", read("a"), **shape), first_format=log_format)
+    is_fenced = not shape and log_format == 6 and option != "transform"
+    found = objection(cluster, chain("b", read("b"), **shape))
+    assert (bool(found), MISREAD in found) == (not is_fenced, not is_fenced)
+
+    for written, reads in ("ab", "a"), ("ab", "b"), ("b", "b"):
+        step = chain(written, read(*reads), **shape)
+        assert not objection(cluster, step)
+        roll_out(cluster, step)
+
+
+@pytest.mark.parametrize("option", READERS)
+def test_reader_of_both_forms_allows_the_rename(option):
+    read = READERS[option]
+    assert not objection(start(chain("a", read("a"), hops=2)), chain("b", read("a", "b"), hops=2))
+
+
+def test_new_field_is_not_required_in_the_edit_that_adds_it():
+    read = READERS["filter"]
+    cluster = start(chain("a", read("a"), hops=2))
+    assert MISREAD in objection(cluster, chain("ab", read("b"), hops=2))
+
+
+def test_members_follow_an_edit_that_a_command_has_confirmed():
+    old, new = (chain(each, READERS["filter"](each), hops=2) for each in "ab")
+    assert not objection(start(old).apply(new), new)
+
+
+@pytest.mark.parametrize("hops", [1, 2])
+def test_rollback_waits_for_the_removal_of_the_sender_that_it_deletes(hops):
+    old, new = (chain(x, READERS["filter"](x), hops=hops, first=f"send-{x}") for x in "ab")
+    cluster = roll_out(start(old), chain("ab", READERS["filter"]("a"), hops=hops, first="send-b"))
+    roll_out(
+        roll_out(
+            cluster.remove("send-a"), chain("ab", READERS["filter"]("b"), hops=hops, first="send-b")
+        ),
+        new,
+    )
+    assert "consumer send-b, which may still deliver there" in objection(cluster, old)
+    assert not objection(cluster.remove("send-b"), old)
+
+
+@pytest.mark.parametrize(
+    ("url", "path", "expected"),
+    [
+        ("http://lb", "/stage", {"/stage"}),
+        ("http://lb", "/stage?from=in", {"/stage"}),
+        ("http://lb", "/%73tage", {"/stage"}),
+        ("http://lb", "/to/7", {"/to/<int:n>"}),
+        ("http://lb/to", "/7", {"/to/<int:n>"}),
+        ("http://lb/next/", None, {"/next/<path:rest>"}),
+        ("http://unix:/run/lb.sock:/next", None, {"/next/<path:rest>"}),
+        ("http://api", None, set()),
+        ("http://api", "/in", set()),
+        ("http://api/<odd", "/elsewhere", set()),
+        ("void:", None, set()),
+    ],
+)
+def test_routes_that_a_consumer_may_lead_to(url, path, expected):
+    paths = "/in", "/stage", "/to/<int:n>", "/next/<path:rest>"
+    text = "".join(f'[[route]]\npath = "{each}"\n' for each in paths)
+    text += consumer("x", "/in", f'path = "{path}"' if path else "").replace("http://x", url)
+    assert next_routes(parse(text).consumer_settings[0], paths) == expected
+
+
+def test_check_names_the_way_back(tmp_path, capsys):
+    old, new = (chain(each, READERS["filter"](each), hops=2) for each in "ab")
+    check(tmp_path, old, new)
+    main(["check", str(tmp_path / "node.toml")])
+    assert "consumer first may lead to /0" in capsys.readouterr().err

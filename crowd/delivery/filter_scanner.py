@@ -12,7 +12,7 @@ Invariant: a message is dropped only if both the current filter and the one in f
 acceptance exclude it. If only the current one does, or a filter cannot be evaluated, the scanner
 passes the message, and `raise_if_blocked` turns it into a dead letter when it is due.
 Until then it stays pending, so correcting a filter in time leaves the backlog as it was.
-For a chain's copy, the filter at its acceptance suffices, because a later one may be written for a later form.
+For a chain's outdated copy, the filter at its acceptance suffices, because a later one may be written for a later form.
 During a rollout, a replaced filter may have to exclude it too (`crowd.ledger.filter_rollouts`).
 A message that only that filter's ``exclude``, or a condition that was removed, excludes becomes a dead letter as well.
 Neither applies to a message whose own file had the current filter (`crowd.config.selection_marks`).
@@ -48,11 +48,11 @@ from crowd.delivery.restricted_letters import (
     is_restricted,
 )
 from crowd.delivery.scheduling.uncommitted_results import positions_to_ranges
+from crowd.ledger.definition_marks import is_outdated_copy
 from crowd.ledger.filter_history import NO_FILTER, FilterText
 from crowd.ledger.former_filters import FORGOTTEN
 from crowd.ledger.route_layouts import differing_values
 from crowd.model.command import FORMER_FILTERS_SINCE, MarkMessagesFilteredOut
-from crowd.model.message import sender_definition
 from crowd.model.message_filter import MessageFilter
 from crowd.model.message_view import MessageView
 from crowd.model.selector import UnreadableBodyError
@@ -223,7 +223,7 @@ class FilterScanner:
     def _stays_filtered(self, position: Position, message: Message, view: MessageView) -> bool:
         """Return whether a message passes only because it has an earlier form than the filter reads."""
         accepted = self._ledger.consumers[self._consumer].filter_history.at(position)
-        if accepted is not None and sender_definition(message):
+        if accepted is not None and is_outdated_copy(message, self._ledger):
             filters = accepted, *self._old_filters(position, message)
             if all(self._is_excluded_by(each, view) for each in filters):
                 return True

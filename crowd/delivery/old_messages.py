@@ -7,6 +7,7 @@ for the current ones. So a message becomes a restricted dead letter instead of b
 - its producer was revoked with a change of the destination, or while the filter excluded it. A filter that no longer names that producer
   does not show that the consumer may get its messages. Nor does the table of a consumer that is added later.
 - ``exclude`` or ``transform`` reads a value that its route now stores differently (`crowd.delivery.old_layouts`).
+- it is a chain's copy that was filtered, and is replayed past an ``exclude`` after an edit of its sender.
 - it is a dead letter from before a change of its route's checks, on which a later table may rely.
 - a more specific route, which the consumer lacks, had such requests when the consumer got its current
   destination (`crowd.ledger.diverted_routes.record_destination`). That includes the later messages of a member
@@ -28,6 +29,7 @@ from crowd.delivery.restricted_letters import (
     UndeliverableError,
     is_restricted,
 )
+from crowd.ledger.definition_marks import is_outdated_copy
 from crowd.ledger.producer_names import ANY_NAME, REVOKED, producer_exclusions
 from crowd.model.command import PRODUCER_NAMES_SINCE
 from crowd.model.message import producer_name
@@ -60,6 +62,10 @@ _FOREIGN_TRANSFORM: Final = (
 _UNCHECKED: Final = (
     f"{RESTRICTED}: its route or producer has changed since it was accepted, and so have the destination, "
     "credentials or forwarded values of {}. First check that the table fits it"
+)
+_OLD_COPY: Final = (
+    f"{RESTRICTED}: it was filtered, and the consumer that sent it to this route has changed since, so `exclude` "
+    "of {} may be written for another form. To select among such messages, first add a condition for their old form"
 )
 _SPLIT: Final = (
     f"{TAKEN_ROUTE}: the destination, credentials or forwarded values of {{}} are newer than the route {{}}, "
@@ -94,6 +100,10 @@ class OldMessageGuard:
             self._check_producer(owner, position, message)
         if owner.settings.exclude or owner.id in self._ledger.route_layouts.transforms:
             self._check_layout(owner, position, message, is_dead_letter=bool(letter))
+        is_replay = owner.id != self._consumer
+        may_be_excluded = is_replay and owner.settings.exclude and owner.filtered.may_lack(position)
+        if may_be_excluded and is_outdated_copy(message, self._ledger):
+            raise UndeliverableError(_OLD_COPY.format(owner.settings.name))
         if (
             letter
             and letter.consumer == owner.id

@@ -13,11 +13,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.ledger.table_changes import options_beyond_pace
 from crowd.model.definition import CONSUMERS_MAX
+from crowd.model.message import sender_definition
 
 if TYPE_CHECKING:
     from crowd.ledger import Ledger
+    from crowd.ledger.queries import LedgerQueries
     from crowd.model.definition import ConsumerDefinition
-    from crowd.model.message import ConsumerId, MessageIdCodec
+    from crowd.model.message import ConsumerId, Message, MessageIdCodec
 
 
 def definition_mark(
@@ -31,6 +33,15 @@ def definition_mark(
 def _digest(consumer: ConsumerId, definition: ConsumerDefinition) -> str:
     options = sorted(options_beyond_pace(definition).items())
     return sha256(ascii((consumer, options)).encode()).hexdigest()[:8]
+
+
+def is_outdated_copy(message: Message, ledger: LedgerQueries) -> bool:
+    """Return whether a message is a chain's copy whose sender has changed since, and so may send another form."""
+    if not (mark := sender_definition(message)):
+        return False
+    return all(
+        definition_mark(ledger.ids, n, x.definition) != mark for n, x in ledger.consumers.items()
+    )
 
 
 def accepted_marks(ledger: Ledger, node: str) -> dict[bytes, bool]:

@@ -1,36 +1,30 @@
-"""Detects an edit after which a chain's later consumer would misread copies in their old form. No I/O.
+"""Detects an edit after which a chain's later consumer would misread its copies. No I/O.
 
 `crowd.replica.copy_fence` lets one edit change a ``transform`` and the next consumer's filter. Nothing
 converts a copy that is already stored, so `crowd.node.withheld_file` refuses what that does not cover:
 
-- **The sender's table was deleted**, so no file updates what it sends.
+- **The table of one end was deleted**, so no file updates what it sends or reads.
 - **A later consumer gets the old form after the edit**: through a further route, or for its own ``transform``.
-
-crowd cannot tell whether a ``url`` leads back to it, so any target that matches a route counts as a chain.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.selector_uses import consumer_selectors
-from crowd.http.client.request import parse_destination
-from crowd.ledger.filter_history import FilterText, changes_filter
+from crowd.ledger.filter_history import FilterText, may_exclude_more
 from crowd.ledger.revisions import consumer_label
 from crowd.ledger.table_changes import changed_delivery_options
 from crowd.model.message import SELECTION_MARKS_SINCE
-from crowd.model.request_path import decode_path
-from crowd.model.route_overlap import OverlapIndex
-from crowd.model.route_pattern import parse_route_pattern
-from crowd.model.url_scheme import is_http_url
-from crowd.node.config_edits import consumers_in_force, digest_tables
+from crowd.node.chain_routes import ChainRoutes
+from crowd.node.config_edits import digest_tables
 from crowd.node.deleted_tables import deleted_consumers
 from crowd.node.previous_file import edited_consumers, is_file_in_force, replaced_paths
 from crowd.producers.delivery_loops import routes_that_allow_loops
 from crowd.producers.idempotency import routes_that_compare_users
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
 
     from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
@@ -39,35 +33,77 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
     from crowd.node.config_record import FileDigests
 
-
-def next_routes(sender: ConsumerSettings, paths: Collection[str]) -> set[str]:
-    """Return the `paths` that may get a consumer's deliveries. Its own would make a loop."""
-    if not (sender.routes and is_http_url(sender.urls[0])):
-        return set()
-    address = parse_destination(sender.urls[0], sender.path)
-    if not (address.prefix or address.path):
-        return set()
-    own = (parse_route_pattern(each).example_path().encode() for each in sender.routes)
-    index, found = OverlapIndex(paths), set[str]()
-    for suffix in own if address.path is None else [address.path.partition(b"?")[0]]:
-        target = decode_path(address.prefix + suffix)
-        matching = {x for x in index.overlapping(target) if parse_route_pattern(x).covers(target)}
-        found |= matching & {target} or matching
-    return found.difference(sender.routes)
+_FORM_OPTIONS: Final = frozenset({"transform", "headers", "forward_headers"})
 
 
 def chain_edit_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
-    options, paths = digest_tables(config).options, {each.path for each in config.routes}
+    options = digest_tables(config).options
     edited = {x: (previous.options.get(x, own), own) for x, own in options.items()}
     if sum(old != new for old, new in edited.values()) < 2:
         return
+    chains = ChainRoutes({each.path for each in config.routes})
     for each in config.consumer_settings:
         old, new = edited[consumer_label(each.name)]
-        if old.get("transform") != new.get("transform") and (routes := next_routes(each, paths)):
+        if any(old.get(x) != new.get(x) for x in _FORM_OPTIONS) and (routes := chains.of(each)):
             yield (
-                f"consumer {each.name} may lead to {min(routes)}, and its `transform` changes. A node refuses this file if a "
+                f"consumer {each.name} may lead to {min(routes)}, and sends another form. A node refuses this file if a "
                 "later consumer's edit would misread the old copies; to accept that, edit one table at a time"
             )
+            return
+
+
+class _Edit(NamedTuple):
+    current: Consumer
+    table: ConsumerDefinition
+    settings: ConsumerSettings
+
+    @property
+    def changed_options(self) -> set[str]:
+        return changed_delivery_options(self.current.definition, self.table)
+
+    @property
+    def only_adds_fields(self) -> bool:
+        old, new = self.current.settings.transform, self.settings.transform
+        if isinstance(old, str) or isinstance(new, str):
+            return False
+        is_superset = all(new.get(key) == value for key, value in old.items())
+        return is_superset and self.changed_options & _FORM_OPTIONS == {"transform"}
+
+    @property
+    def may_read_other_values(self) -> bool:
+        """False if it only widens ``filter``."""
+        old, new = self.current.definition, self.table
+        has_other_exclusion = FilterText.of(old).unless != FilterText.of(new).unless
+        return (
+            has_other_exclusion or may_exclude_more(old, new) or "transform" in self.changed_options
+        )
+
+    def needs_new_form(self, *, is_fenced: bool) -> bool:
+        """Return whether it stops reading a value, or selects otherwise. The fence protects only a filter."""
+        before, after = self.current.settings, self.settings
+        lost = {*consumer_selectors(before)} - {*consumer_selectors(after)}
+        if isinstance(before.transform, str) and not isinstance(after.transform, str):
+            return True
+        if is_fenced:
+            return any(key not in {"filter", "exclude"} for key, _ in lost)
+        old, new = FilterText.of(self.current.definition), FilterText.of(self.table)
+        is_wider = FilterText(new.only).passes_all_of(FilterText(old.only))
+        return bool(lost) or old.has_exclusion_beyond(new) or not is_wider
+
+
+def _edits(config: Configuration, ledger: Ledger) -> list[_Edit]:
+    """Return none for a member that only follows the file in force."""
+    edited = () if is_file_in_force(config, ledger) else edited_consumers(config, ledger)
+    return [
+        _Edit(ledger.consumers[known], table, settings)
+        for table, settings in zip(config.consumers, config.consumer_settings, strict=True)
+        if table.name in edited and (known := ledger.consumer_id(table.name)) is not None
+    ]
+
+
+def _chains_in_force(config: Configuration, ledger: Ledger) -> ChainRoutes:
+    consumers = (each.settings for each in ledger.non_replay_consumers())
+    return ChainRoutes(replaced_paths(config, ledger), consumers)
 
 
 def find_chains_of_deleted_tables(
@@ -77,76 +113,62 @@ def find_chains_of_deleted_tables(
 
     A rollback may remove the route, because the sender then keeps its messages.
     """
-    if is_file_in_force(config, ledger):
+    deleted = deleted_consumers(config, ledger, recorded)
+    if not deleted or is_file_in_force(config, ledger):
         return
     is_rollback = config.file_hash in ledger.revisions.history
-    previous, stored = replaced_paths(config, ledger), {each.path for each in config.routes}
-    in_force, edited = consumers_in_force(ledger), edited_consumers(config, ledger)
-    changed = [
-        x
-        for x in config.consumers
-        if x.name in edited and _reads_other_values(in_force.get(x.name), x)
-    ]
-    for each in deleted_consumers(config, ledger, recorded):
-        first = next_routes(each.settings, previous)
-        later = _routes_after(first, ledger, previous) if changed else set()
-        for path in sorted(first | later):
-            is_removed = path in first - stored and not is_rollback
-            if is_removed or (path in stored and any(x.subscribes_to(path) for x in changed)):
-                yield each.definition.name, path
+    chains, stored = _chains_in_force(config, ledger), {each.path for each in config.routes}
+    readers = (x.table for x in _edits(config, ledger) if x.may_read_other_values)
+    changed = {path for each in readers for path in each.subscribed_among(stored)}
+    for each in deleted:
+        first = chains.of(each.settings)
+        removed = set() if is_rollback else first - stored
+        for path in sorted(removed | (first | chains.after(first)) & changed):
+            yield each.definition.name, path
 
 
-def _reads_other_values(current: ConsumerDefinition | None, table: ConsumerDefinition) -> bool:
-    if current is None:
-        return False
-    return changes_filter(current, table) or "transform" in changed_delivery_options(current, table)
+class Misreading(NamedTuple):
+    sender: str
+    reader: str
+    path: str
+    is_reader_deleted: bool
 
 
-class _Edit(NamedTuple):
-    current: Consumer
-    table: ConsumerDefinition
-    settings: ConsumerSettings
-
-    @property
-    def changes_form(self) -> bool:
-        return self.current.settings.transform != self.settings.transform
-
-    def needs_new_form(self, *, is_fenced: bool) -> bool:
-        """Return whether it stops reading a value, or selects less. The fence protects only a filter."""
-        lost = {*consumer_selectors(self.current.settings)} - {*consumer_selectors(self.settings)}
-        if is_fenced:
-            return any(key not in {"filter", "exclude"} for key, _ in lost) or self._gains_transform
-        old, new = (
-            FilterText(FilterText.of(x).only) for x in (self.current.definition, self.table)
-        )
-        return bool(lost) or self._gains_transform or not new.passes_all_of(old)
-
-    @property
-    def _gains_transform(self) -> bool:
-        old, new = self.current.settings.transform, self.settings.transform
-        return isinstance(old, str) and not isinstance(new, str)
-
-
-def find_misread_copies(config: Configuration, ledger: Ledger) -> Iterator[tuple[str, str, str]]:
-    """Yield each consumer whose form `config` changes, with a later one that would need it, and that one's route."""
-    if is_file_in_force(config, ledger):
+def find_misread_copies(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> Iterator[Misreading]:
+    """Yield each consumer whose form `config` changes, with a later one that cannot read both forms."""
+    edits = _edits(config, ledger)
+    if not (senders := [x for x in edits if x.changed_options & _FORM_OPTIONS]):
         return
-    edited = edited_consumers(config, ledger)
-    edits = [
-        _Edit(ledger.consumers[known], table, settings)
-        for table, settings in zip(config.consumers, config.consumer_settings, strict=True)
-        if table.name in edited and (known := ledger.consumer_id(table.name)) is not None
-    ]
+    chains, fenced = _chains_in_force(config, ledger), _fenced_routes(config, ledger)
     paths = replaced_paths(config, ledger)
-    for sender in (each for each in edits if each.changes_form):
-        first = next_routes(sender.current.settings, paths)
-        later = _routes_after(first, ledger, paths)
-        unfenced = later | (first - _fenced_routes(config, ledger))
-        for reader in (each for each in edits if each is not sender):
-            for path in sorted(reader.current.definition.subscribed_among(first | later)):
-                if reader.needs_new_form(is_fenced=path not in unfenced):
-                    yield sender.table.name, reader.table.name, path
-                    break
+
+    def by_route(readers: Iterator[Consumer]) -> dict[str, str]:
+        return {
+            path: x.definition.name
+            for x in readers
+            for path in x.definition.subscribed_among(paths)
+        }
+
+    always = by_route(x.current for x in edits if x.needs_new_form(is_fenced=True))
+    unless_fenced = by_route(x.current for x in edits if x.needs_new_form(is_fenced=False))
+    deleted = by_route(
+        x
+        for x in deleted_consumers(config, ledger, recorded)
+        if any(consumer_selectors(x.settings))
+    )
+    for sender in senders:
+        first = chains.of(sender.current.settings)
+        later = chains.after(first)
+        for path in sorted(first | later):
+            readers = always if path in fenced and path not in later else unless_fenced
+            if path in deleted and not sender.only_adds_fields:
+                yield Misreading(sender.table.name, deleted[path], path, is_reader_deleted=True)
+                break
+            if path in readers:
+                yield Misreading(sender.table.name, readers[path], path, is_reader_deleted=False)
+                break
 
 
 def _fenced_routes(config: Configuration, ledger: Ledger) -> set[str]:
@@ -155,14 +177,3 @@ def _fenced_routes(config: Configuration, ledger: Ledger) -> set[str]:
         return set()
     exempt = {each.path for each in config.routes} - routes_that_compare_users(config)
     return ledger.routes.keys() - exempt - routes_that_allow_loops(config)
-
-
-def _routes_after(first: set[str], ledger: Ledger, paths: Collection[str]) -> set[str]:
-    """Return the routes that the consumers of `first` lead to, at any distance."""
-    found, reached, waiting = set[str](), first, list(ledger.non_replay_consumers())
-    while reached:
-        senders = [x for x in waiting if x.definition.subscribed_among(reached)]
-        waiting = [x for x in waiting if not x.definition.subscribed_among(reached)]
-        reached = {path for each in senders for path in next_routes(each.settings, paths)}
-        found |= reached
-    return found

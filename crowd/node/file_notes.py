@@ -19,6 +19,7 @@ from crowd.node.api_warnings import replaced_api_warnings
 from crowd.node.auth_warnings import lost_auth_warnings, required_auth
 from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.chain_edits import chain_edit_notes
+from crowd.node.chain_routes import ChainRoutes
 from crowd.node.config_edits import (
     digest_options,
     digest_tables,
@@ -288,6 +289,12 @@ def _chain_notes(configuration: Configuration) -> Iterator[str]:
             "two messages that crowd delivers to a route are both stored, even if they have one Idempotency-Key; "
             "to discard a producer's retry through a second cluster, as 0.5.0 did, set compare_users = false on that route"
         )
+    chains, consumers = (
+        ChainRoutes({x.path for x in configuration.routes}),
+        configuration.consumer_settings,
+    )
+    if any(each.exclude for each in consumers) and any(map(chains.of, consumers)):
+        yield "a replay keeps a chain's filtered copies as restricted dead letters once their sender was edited; `crowd dlq replay --force` sends them"
     if any(map(THANKS.value_or_default, configuration.policies)):
         yield "crowd's own deliveries get no `redirect`; if a first route relays it to a browser, set it on that route instead"
     if any(each.many for each in configuration.policies) and configuration.consumers:

@@ -924,18 +924,23 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a pending copy passes a new exclusion", "a copy's filter is the one at its acceptance",
-        "crowd/delivery/filter_scanner.py", "accepted is not None and sender_definition(message)", "False",
+        "crowd/delivery/filter_scanner.py", "accepted is not None and is_outdated_copy(message, self._ledger)", "False",
         test="tests/unit/replica/test_copy_fence.py::test_pending_copy_stays_excluded_after_its_field_is_renamed",
     ),
     Mutation(
         "chain: a third route misreads old copies", "one edit changes both ends only behind the fence",
-        "crowd/node/withheld_file.py", "in find_misread_copies(config, ledger):", "in ():",
+        "crowd/node/withheld_file.py", "find_misread_copies(config, ledger, record.files))", "())",
         test="tests/unit/node/test_chain_edits.py::test_field_is_renamed_in_one_edit_only_behind_the_fence",
     ),
     Mutation(
         "chain: a rollback bypasses a deleted sender", "its backlog keeps the filter that reads it",
         "crowd/node/chain_edits.py", "in ledger.revisions.history\n", "in ledger.revisions.history\n    if is_rollback:\n        return\n",
         test="tests/unit/node/test_chain_edits.py::test_rollback_waits_for_the_removal_of_the_sender_that_it_deletes",
+    ),
+    Mutation(
+        "chain: a replay passes a new exclusion", "a filtered copy in an old form is restricted",
+        "crowd/delivery/old_messages.py", "if may_be_excluded and is_outdated_copy(", "if False and is_outdated_copy(",
+        test="tests/unit/replica/test_copy_fence.py::test_replay_sends_an_excluded_copy_in_an_old_form_only_by_force",
     ),
     Mutation(
         "chain: a catch-all gets a renamed route", "a delivery waits for a member that has its route",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.cli import main
-from crowd.node.chain_edits import next_routes
+from crowd.node.chain_routes import ChainRoutes
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_kept_keys import check
@@ -72,6 +72,32 @@ def test_new_field_is_not_required_in_the_edit_that_adds_it():
     assert MISREAD in objection(cluster, chain("ab", read("b"), hops=2))
 
 
+def test_new_value_is_not_excluded_in_place_of_the_old_one():
+    old, new = (chain("a", f'exclude."json:/a" = {x}\n', hops=2) for x in ('"internal"', 7))
+    assert MISREAD in objection(start(old), new.replace("json:/kind", "json:/code"))
+
+
+def test_header_is_not_renamed_at_both_ends_of_a_long_chain():
+    old = chain("a", 'exclude."header:X-Old" = "1"\n', hops=2)
+    old = old.replace('path = "/0"\ntransform', 'path = "/0"\nheaders.X-Old = "1"\ntransform')
+    assert MISREAD in objection(start(old), old.replace("X-Old", "X-New"))
+
+
+def test_renamed_reader_keeps_its_form_until_it_is_removed():
+    def file(written, read, name="next"):
+        return chain(written, READERS["exclude"](read)).replace('"last"', f'"{name}"')
+
+    cluster = start(file("a", "a", "last"))
+    assert "consumer last, which still reads the old form" in objection(cluster, file("b", "b"))
+    assert not objection(cluster, file("ab", "b"))
+    assert not objection(roll_out(cluster, file("a", "a")).remove("last"), file("b", "b"))
+
+
+def test_filter_is_widened_behind_a_deleted_sender():
+    read = READERS["filter"]
+    assert not objection(start(chain("a", read("a"))), chain("b", read("a", "b"), first="next"))
+
+
 def test_members_follow_an_edit_that_a_command_has_confirmed():
     old, new = (chain(each, READERS["filter"](each), hops=2) for each in "ab")
     assert not objection(start(old).apply(new), new)
@@ -104,14 +130,17 @@ def test_rollback_waits_for_the_removal_of_the_sender_that_it_deletes(hops):
         ("http://api", None, set()),
         ("http://api", "/in", set()),
         ("http://api/<odd", "/elsewhere", set()),
+        ("http://api", "/%3Cns:item%3E", set()),
+        ("http://api", "/to/<a>/<a>", set()),
+        ("https://crm.example/api", None, set()),
         ("void:", None, set()),
     ],
 )
 def test_routes_that_a_consumer_may_lead_to(url, path, expected):
-    paths = "/in", "/stage", "/to/<int:n>", "/next/<path:rest>"
+    paths = "/in", "/stage", "/to/<int:n>", "/next/<path:rest>", "/<path:all>"
     text = "".join(f'[[route]]\npath = "{each}"\n' for each in paths)
     text += consumer("x", "/in", f'path = "{path}"' if path else "").replace("http://x", url)
-    assert next_routes(parse(text).consumer_settings[0], paths) == expected
+    assert ChainRoutes(paths).of(parse(text).consumer_settings[0]) == expected
 
 
 def test_check_names_the_way_back(tmp_path, capsys):
@@ -119,3 +148,10 @@ def test_check_names_the_way_back(tmp_path, capsys):
     check(tmp_path, old, new)
     main(["check", str(tmp_path / "node.toml")])
     assert "consumer first may lead to /0" in capsys.readouterr().err
+
+
+def test_check_names_restricted_copies_at_an_upgrade(tmp_path, capsys):
+    text = chain("a", READERS["exclude"]("a"))
+    check(tmp_path, text, text, routes={}, restrictions={})
+    main(["check", str(tmp_path / "node.toml")])
+    assert "a chain's filtered copies" in capsys.readouterr().err

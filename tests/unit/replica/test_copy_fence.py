@@ -88,14 +88,28 @@ def test_header_name_in_a_body_is_no_mark():
     assert outcomes == [1]
 
 
+OLD, NEW = (PLAIN + crm(f'exclude."json:/{each}" = "order"') for each in ("kind", "type"))
+ORDER = b'{"kind": "order"}'
+
+
 @pytest.mark.parametrize(
-    ("headers", "outcome"), [((), "delivered"), (((DEFINITION_HEADER, b"mark"),), "filtered")]
+    ("mark", "outcome"), [("none", "delivered"), ("current", "delivered"), ("old", "filtered")]
 )
-def test_pending_copy_stays_excluded_after_its_field_is_renamed(headers, outcome):
-    old, new = (PLAIN + crm(f'exclude."json:/{each}" = "order"') for each in ("kind", "type"))
-    stage = Stored(old, "delivered")
-    route = stage.ledger.route_id("/in")
-    stage.cluster.accept(stored(b'{"kind": "order"}', b"/in", headers), route=route)
-    stage.load(new).cluster.append(PauseOrResumeConsumer(1, "resume"))
+def test_pending_copy_stays_excluded_after_its_field_is_renamed(mark, outcome):
+    stage = Stored(OLD, "delivered")
+    ledger = stage.ledger
+    current = definition_mark(ledger.ids, 1, ledger.consumers[1].definition)
+    headers = ((DEFINITION_HEADER, current if mark == "current" else b"old"),) * (mark != "none")
+    stage.cluster.accept(stored(ORDER, b"/in", headers), route=ledger.route_id("/in"))
+    stage.load(NEW).cluster.append(PauseOrResumeConsumer(1, "resume"))
     stage.node.pass_s(5)
-    assert stage.ledger.final_outcome(1, 3) == outcome
+    assert ledger.final_outcome(1, 3) == outcome
+
+
+def test_replay_sends_an_excluded_copy_in_an_old_form_only_by_force():
+    class Copies(Stored):
+        def post(self, *_):
+            for body in ORDER, b'{"kind": "lead"}':
+                self.accept(stored(body, b"/in", ((DEFINITION_HEADER, b"old"),)), route=self._route)
+
+    Copies(OLD, "delivered").load(NEW).assert_hr_needs_force()

@@ -13,7 +13,7 @@ from twisted.logger import Logger
 from crowd.delivery.formats.elasticsearch import NEEDS_CREATE, is_index_unwritable
 from crowd.delivery.scheduling.outcome import ConsumerResponse, is_auth_or_routing_error
 from crowd.http.client.failure import FailureKind
-from crowd.http.server.problems import EDIT_IN_PROGRESS, NO_CONSUMER
+from crowd.http.server.problems import EDIT_IN_PROGRESS, NO_CONSUMER, NO_QUORUM
 from crowd.model.log_throttle import LogThrottle
 from crowd.model.redirect_location import SUCCESS_REDIRECTS
 
@@ -58,6 +58,16 @@ _THROTTLED: Final = (
     "asked_to_wait",
     "No action is needed unless the throttling persists; then scale up {name} or lower its `rate`",
 )
+_CROWD_REFUSES: Final = (
+    "asked_to_wait",
+    "{name} delivers to a crowd node that cannot store on that route; if that lasts, see `crowd status` for its cluster"
+    + _AUTO_RETRY,
+)
+_OWN_PROBLEMS: Final = {
+    NO_CONSUMER: _DEAD_END,
+    EDIT_IN_PROGRESS: _UNFINISHED_EDIT,
+    NO_QUORUM: _CROWD_REFUSES,
+}
 _DATA_STREAM: Final = (
     "misplaced",
     'Set `elasticsearch.action = "create"` for {name}. If the option is not set, crowd switches automatically',
@@ -125,10 +135,8 @@ def failure_cause_and_advice(result: AttemptResult, consumer_name: str) -> tuple
         cause, advice = _UNWRITABLE_INDEX
     elif result.status == 508:
         cause, advice = _LOOP
-    elif NO_CONSUMER.describes(result.status, result.body_excerpt):
-        cause, advice = _DEAD_END
-    elif EDIT_IN_PROGRESS.describes(result.status, result.body_excerpt):
-        cause, advice = _UNFINISHED_EDIT
+    elif own := [x for x in _OWN_PROBLEMS if x.describes(result.status, result.body_excerpt)]:
+        cause, advice = _OWN_PROBLEMS[own[0]]
     elif result.status in {401, 403, 407}:
         cause, advice = _CREDENTIALS
     elif is_auth_or_routing_error(result):

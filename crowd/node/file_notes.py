@@ -289,11 +289,9 @@ def _chain_notes(configuration: Configuration) -> Iterator[str]:
             "two messages that crowd delivers to a route are both stored, even if they have one Idempotency-Key; "
             "to discard a producer's retry through a second cluster, as 0.5.0 did, set compare_users = false on that route"
         )
-    chains, consumers = (
-        ChainRoutes({x.path for x in configuration.routes}),
-        configuration.consumer_settings,
-    )
-    if any(each.exclude for each in consumers) and any(map(chains.of, consumers)):
+    consumers = configuration.consumer_settings
+    chains = ChainRoutes({each.path for each in configuration.routes}, consumers)
+    if any(each.exclude for each in consumers) and chains.targets:
         yield "a replay keeps a chain's filtered copies as restricted dead letters once their sender was edited; `crowd dlq replay --force` sends them"
     if any(map(THANKS.value_or_default, configuration.policies)):
         yield "crowd's own deliveries get no `redirect`; if a first route relays it to a browser, set it on that route instead"

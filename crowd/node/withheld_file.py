@@ -71,7 +71,6 @@ if TYPE_CHECKING:
     from crowd.config.configuration import Configuration
     from crowd.ledger import Ledger
     from crowd.ledger.dead_letters import DeadLetterEntry
-    from crowd.node.chain_edits import Misreading
     from crowd.node.config_record import ConfigRecord, FileDigests
     from crowd.node.route_edits import Bypass
 
@@ -142,7 +141,10 @@ def find_objections(
     yield from _undoing_objections(config, ledger, record, since_logged)
     yield from _rename_objections(config, ledger, since_logged[0])
     yield from deleted_table_objections(config, ledger, record.files)
-    yield from map(_chain_objection, find_misread_copies(config, ledger, record.files))
+    for found in find_misread_copies(config, ledger, record.files):
+        yield Objection(
+            found.cause, found.remedy, awaited=found.awaited, awaited_letter=found.letter
+        )
     if outdated := selection_outdated_by_file(config, ledger, since_logged):
         yield _outdated_selection_objection(outdated)
     for name, path in dict(extended_subscriptions(config, ledger)).items():
@@ -266,20 +268,6 @@ def deleted_table_objections(
         )
 
 
-def _chain_objection(found: Misreading) -> Objection:
-    sender, reader, path, is_reader_deleted = found
-    if is_reader_deleted:
-        return Objection(
-            f"this file changes what consumer {sender} sends through {path}, but has no table for consumer {reader}, which still reads the old form there",
-            f"make that edit with the table from `crowd consumer show {reader}`, and rename or delete it in a later one; or first run `crowd consumer remove {reader}`",
-        )
-    return Objection(
-        f"consumer {reader} may still get copies in the form that {sender} sends now, through {path}, and its edit would misread them",
-        f"use three edits: let {sender} write both forms; once the old copies are delivered, edit {reader}; then drop the old form. "
-        f"If {sender} does not lead there, edit one table at a time",
-    )
-
-
 def _deleted_table_remedy(name: str) -> str:
     return (
         f"first load a file without any route or key that only it serves, and run `crowd consumer remove {name}`. If it should receive those requests, "
@@ -379,7 +367,7 @@ def _discard_objection(discard: Discard, *, is_delivering: bool) -> Objection:
             awaited_letter=discard.letter,
         )
     remedy = (
-        "wait until they are delivered"
+        "wait until they are delivered; if they go to a route that this node refuses, restore the previous file first"
         if is_delivering
         else "restore the previous table, and reload"
     )

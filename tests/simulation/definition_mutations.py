@@ -929,7 +929,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a third route misreads old copies", "one edit changes both ends only behind the fence",
-        "crowd/node/withheld_file.py", "find_misread_copies(config, ledger, record.files))", "())",
+        "crowd/node/withheld_file.py", "in find_misread_copies(config, ledger, record.files):", "in ():",
         test="tests/unit/node/test_chain_edits.py::test_field_is_renamed_in_one_edit_only_behind_the_fence",
     ),
     Mutation(
@@ -941,6 +941,16 @@ DEFINITIONS = (
         "chain: a replay passes a new exclusion", "a filtered copy in an old form is restricted",
         "crowd/delivery/old_messages.py", "if may_be_excluded and is_outdated_copy(", "if False and is_outdated_copy(",
         test="tests/unit/replica/test_copy_fence.py::test_replay_sends_an_excluded_copy_in_an_old_form_only_by_force",
+    ),
+    Mutation(
+        "chain: a field that is read is dropped", "a later filter keeps its field",
+        "crowd/node/chain_edits.py", "in self._readers_of_dropped_fields(sender):", "in ():",
+        test="tests/unit/node/test_chain_edits.py::test_field_is_not_dropped_while_a_later_consumer_reads_it",
+    ),
+    Mutation(
+        "chain: the middle holds old copies", "the last consumer's edit waits for them",
+        "crowd/node/chain_edits.py", "if has_backlog or letter:", "if False:",
+        test="tests/unit/node/test_chain_edits.py::test_reader_is_edited_only_after_the_middle_has_delivered_its_old_copies",
     ),
     Mutation(
         "chain: a catch-all gets a renamed route", "a delivery waits for a member that has its route",

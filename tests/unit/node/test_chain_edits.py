@@ -5,6 +5,12 @@ from __future__ import annotations
 import pytest
 
 from crowd.cli import main
+from crowd.model.command import (
+    CreateDeadLetters,
+    DeadLetterPayload,
+    MarkMessagesDelivered,
+    PurgeDeadLetters,
+)
 from crowd.node.chain_routes import ChainRoutes
 from tests.unit.node.configured_cluster import parse
 from tests.unit.node.test_exposed_routes import objection
@@ -98,6 +104,70 @@ def test_filter_is_widened_behind_a_deleted_sender():
     assert not objection(start(chain("a", read("a"))), chain("b", read("a", "b"), first="next"))
 
 
+@pytest.mark.parametrize("option", READERS)
+@pytest.mark.parametrize("hops", [1, 2])
+def test_field_is_not_dropped_while_a_later_consumer_reads_it(option, hops):
+    def file(written):
+        return chain(written, READERS[option]("a"), hops=hops)
+
+    for old in "a", "ab", "":
+        cluster = start(file(old))
+        assert "last reads the field a, which first" in objection(cluster, file("b"))
+        assert not objection(cluster, file("ac"))
+    assert not objection(cluster.apply(file("b")), file("b"))
+
+
+def test_field_of_a_later_transform_is_not_the_first_ones():
+    old = chain("a", READERS["filter"]("a"), hops=2)
+    old = old.replace(
+        'path = "/1"\n[[consumer]]', 'path = "/1"\ntransform.a = "header:X"\n[[consumer]]'
+    )
+    assert not objection(start(old), old.replace('transform.a = "json:', 'transform.b = "json:'))
+
+
+@pytest.mark.parametrize("hops", [1, 2])
+def test_exclusion_moves_to_an_earlier_consumer_in_two_edits(hops):
+    exclusion = READERS["exclude"]("a")
+    old, new = (chain("a", each, hops=hops) + "# end\n" for each in (exclusion, ""))
+    both, new = (
+        x.replace('transform.a = "json:/kind"\n', f'transform.a = "json:/kind"\n{exclusion}')
+        for x in (old, new)
+    )
+    assert "moves a selection from consumer last to first" in objection(start(old), new)
+    assert not objection(roll_out(start(old), both), new)
+
+
+@pytest.mark.parametrize("held", ["a backlog", "dead letters"])
+def test_reader_is_edited_only_after_the_middle_has_delivered_its_old_copies(held):
+    def file(written, read):
+        return chain(written, READERS["exclude"](read), hops=2)
+
+    cluster = start(file("a", "a"))
+    leader, middle = cluster.engines[cluster.leader], cluster.ledger.consumer_id("hop1")
+    cluster.post(cluster.leader, route=cluster.ledger.route_id("/0"))
+    cluster.run(0.3)
+    assert not objection(cluster, file("a", "b"))
+    end = MarkMessagesDelivered(middle, ((1, 1),))
+    if held == "dead letters":
+        letter = DeadLetterPayload(1, "dead", "answer", 400, "no", 1, 0, 0, b"x")
+        assert leader.try_propose(CreateDeadLetters(consumer=middle, letters=(letter,)))
+        end = PurgeDeadLetters("operator", (1,))
+    roll_out(cluster, file("ab", "a")).post(cluster.leader, route=cluster.ledger.route_id("/0"))
+    assert f"hop1 has {held} from before" in objection(cluster, file("ab", "b"))
+
+    cluster.reload("a", file("ab", "b")).run(1)
+    assert not cluster.is_applied("a")
+    assert leader.try_propose(end)
+    cluster.sync()
+
+
+def test_route_for_one_value_of_a_variable_is_found():
+    paths = "/in/<shop>", "/stage/in/acme", "/stage/in/<int:n>", "/stage/out/acme"
+    text = "".join(f'[[route]]\npath = "{each}"\n' for each in paths)
+    text += consumer("x", paths[0]).replace("http://x", "http://lb/stage")
+    assert ChainRoutes(paths).of(parse(text).consumer_settings[0]) == {*paths[1:3]}
+
+
 def test_members_follow_an_edit_that_a_command_has_confirmed():
     old, new = (chain(each, READERS["filter"](each), hops=2) for each in "ab")
     assert not objection(start(old).apply(new), new)
@@ -147,7 +217,7 @@ def test_check_names_the_way_back(tmp_path, capsys):
     old, new = (chain(each, READERS["filter"](each), hops=2) for each in "ab")
     check(tmp_path, old, new)
     main(["check", str(tmp_path / "node.toml")])
-    assert "consumer first may lead to /0" in capsys.readouterr().err
+    assert "consumer first may be part of a chain through /0" in capsys.readouterr().err
 
 
 def test_check_names_restricted_copies_at_an_upgrade(tmp_path, capsys):

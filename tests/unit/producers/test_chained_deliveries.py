@@ -207,6 +207,14 @@ def test_delivered_form_is_not_redirected(tmp_path, deliver, error, status):
     assert producer.statuses == [status]
 
 
+def test_refusal_by_a_node_is_not_reported_as_throttling(tmp_path, deliver):
+    node = node_with(tmp_path)
+    producer = deliver(node)
+    node.log.submitted[0][2].errback(NoQuorumError("lost"))
+    node.reactor.advance(0)
+    assert "see `crowd status`" in failure_cause_and_advice(as_attempt(producer), "forward")[1]
+
+
 def test_changed_copy_of_an_event_is_another_event(tmp_path, post):
     node = node_with(tmp_path, 'idempotency = "json:/id"')
     node.log.chain_facts = ChainFacts({OLD: False, NEW: False})

@@ -100,16 +100,19 @@ class OldMessageGuard:
             self._check_producer(owner, position, message)
         if owner.settings.exclude or owner.id in self._ledger.route_layouts.transforms:
             self._check_layout(owner, position, message, is_dead_letter=bool(letter))
-        is_replay = owner.id != self._consumer
-        may_be_excluded = is_replay and owner.settings.exclude and owner.filtered.may_lack(position)
-        if may_be_excluded and is_outdated_copy(message, self._ledger):
-            raise UndeliverableError(_OLD_COPY.format(owner.settings.name))
+        if owner.id != self._consumer:
+            self._check_replayed_copy(owner, position, message)
         if (
             letter
             and letter.consumer == owner.id
             and self._precedes_checks(owner, position, message)
         ):
             raise UndeliverableError(_UNCHECKED.format(owner.settings.name))
+
+    def _check_replayed_copy(self, owner: Consumer, position: Position, message: Message) -> None:
+        may_be_excluded = owner.settings.exclude and owner.filtered.may_lack(position)
+        if may_be_excluded and is_outdated_copy(message, self._ledger):
+            raise UndeliverableError(_OLD_COPY.format(owner.settings.name))
 
     def _precedes_checks(self, owner: Consumer, position: Position, message: Message) -> bool:
         """Do for a dead letter what `crowd.node.restricting_edits` does for a backlog."""

@@ -152,9 +152,8 @@ def find_misread_copies(
 ) -> Iterator[Misreading]:
     """Yield each way in which `config` would give a later consumer a form that it cannot read."""
     if edits := _edits(config, ledger):
-        yield from _ChainEdit(
-            config, ledger, edits, deleted_consumers(config, ledger, recorded)
-        ).find()
+        deleted = deleted_consumers(config, ledger, recorded)
+        yield from _ChainEdit(config, ledger, edits, deleted).find()
 
 
 class _ChainEdit:
@@ -166,11 +165,12 @@ class _ChainEdit:
         deleted: Sequence[Consumer],
     ) -> None:
         self._ledger, self._edits, self._paths = ledger, edits, replaced_paths(config, ledger)
-        self._chains, self._fenced = (
-            _chains_in_force(config, ledger),
-            _fenced_routes(config, ledger),
-        )
-        self._tables = {each.name: each for each in config.consumer_settings}
+        self._chains = _chains_in_force(config, ledger)
+        self._fenced = _fenced_routes(config, ledger)
+        own = {each.name: each for each in config.consumer_settings}
+        self._tables = [own.get(x.settings.name, x.settings) for x in ledger.non_replay_consumers()]
+        relays = (each for each in self._tables if isinstance(each.transform, str))
+        self._relays = ChainRoutes(self._paths, relays)  # these pass a copy's fields on
         self._deleted = self._by_route(x for x in deleted if any(consumer_selectors(x.settings)))
 
     def find(self) -> Iterator[Misreading]:
@@ -239,15 +239,9 @@ class _ChainEdit:
         old, new = sender.current.settings.transform, sender.settings.transform
         if isinstance(new, str) or not (first := self._chains.of(sender.settings)):
             return
-        tables = [
-            self._tables.get(x.settings.name, x.settings)
-            for x in self._ledger.non_replay_consumers()
-        ]
-        unchanged = ChainRoutes(self._paths, (x for x in tables if isinstance(x.transform, str)))
-        reached = first | unchanged.after(first)
-        for reader in (
-            x for x in tables if x.name != sender.table.name and x.subscribed_among(reached)
-        ):
+        reached = first | self._relays.after(first)
+        others = (each for each in self._tables if each.name != sender.table.name)
+        for reader in (each for each in others if each.subscribed_among(reached)):
             fields = _fields_read_by(reader)
             missing = fields - new.keys()
             if not isinstance(old, str):

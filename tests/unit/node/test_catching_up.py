@@ -29,7 +29,7 @@ def render(values):
     [
         [{"keys": [1, 2]}, {"name": "orders"}],
         [{"name": "orders"}, {"keys": [2]}],
-        [{"has_audit": False}, {"keys": [1, 2]}],
+        [{"keys": [1, 2]}, {"has_audit": False}],
     ],
     ids=str,
 )
@@ -55,7 +55,7 @@ def test_same_edits_in_one_file_are_refused():
 
 def test_one_member_does_not_excuse_the_others():
     both = render(FIRST | {"keys": [1, 2], "has_audit": False})
-    cluster = roll_out(start(render(FIRST)), render(FIRST | {"has_audit": False}), "a")
+    cluster = roll_out(start(render(FIRST)), render(FIRST | {"keys": [1, 2]}), "a")
     assert "takes it from consumer audit" in objection(roll_out(cluster, both, "a"), both, "b")
 
 

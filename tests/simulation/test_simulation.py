@@ -149,7 +149,7 @@ def test_outdated_table_is_found_although_the_record_lost_the_logged_file():
 
 @pytest.mark.long
 def test_consumers_are_renamed_in_outdated_files():
-    cluster = Cluster(make_plan(1, profile="file-renames"))
+    cluster = Cluster(make_plan(4, profile="file-renames"))
     assert cluster.run().violation is None
     assert cluster.files.outdated_renames
 

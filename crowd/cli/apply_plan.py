@@ -181,14 +181,14 @@ def steps_without_gap(
 ) -> list[list[str]]:
     """Group the consumers by request. A message that moves between two of them must always have one.
 
-    If any gives up messages, all apply in one step, so that no other command comes between them.
+    If any gives up messages or edits a chain, all apply in one step, so that no other command comes between them.
     In a file that is too large for that, those come last, and together.
     """
 
     def fits(names: Iterable[str]) -> bool:
         return len(msgspec.json.encode([tables[x] for x in names])) <= REQUEST_BYTES_MAX
 
-    last = [name for name, each in effects.items() if each.gives_up_messages]
+    last = [name for name, each in effects.items() if each.depends_on_other_tables]
     if last and fits(effects):
         return [list(effects)]
     steps = [[name] for name in effects if name not in last]
@@ -196,7 +196,7 @@ def steps_without_gap(
         return [*steps, last]
     if len(last) > 1 and not force:
         raise _refusal(
-            f"the tables that give up messages exceed {REQUEST_BYTES_MAX:,} bytes, so a message "
+            f"the tables that give up messages or edit a chain exceed {REQUEST_BYTES_MAX:,} bytes, so a message "
             "that moves between them could reach none",
             "Reload a node with the file instead",
         )

@@ -80,7 +80,9 @@ def apply_consumer_file(options: argparse.Namespace) -> ExitStatus:
     could_downgrade = can_downgrade(endpoint)
     for number, names in enumerate(steps_without_gap(by_name, effects, force=options.force)):
         try:
-            is_checked = not options.force and any(effects[x].gives_up_messages for x in names)
+            is_checked = not options.force and any(
+                effects[x].depends_on_other_tables for x in names
+            )
             posted = _post_tables(endpoint, [by_name[x] for x in names], is_checked=is_checked)
             expected = [definition_to_json(definitions[name]) for name in names]
             is_applied = partial(_are_applied, endpoint, expected, posted.get("request"))

@@ -29,7 +29,7 @@ from crowd.delivery.restricted_letters import (
     UndeliverableError,
     is_restricted,
 )
-from crowd.ledger.definition_marks import is_outdated_copy
+from crowd.ledger.definition_marks import may_have_old_form
 from crowd.ledger.producer_names import ANY_NAME, REVOKED, producer_exclusions
 from crowd.model.command import PRODUCER_NAMES_SINCE
 from crowd.model.message import producer_name
@@ -64,8 +64,12 @@ _UNCHECKED: Final = (
     "credentials or forwarded values of {}. First check that the table fits it"
 )
 _OLD_COPY: Final = (
-    f"{RESTRICTED}: it was filtered, and the consumer that sent it to this route has changed since, so `exclude` "
+    f"{RESTRICTED}: it was filtered, and an earlier consumer of its chain has changed since, so `exclude` "
     "of {} may be written for another form. To select among such messages, first add a condition for their old form"
+)
+_OLD_RELAYED: Final = (
+    f"{RESTRICTED}: an earlier consumer of its chain has changed since, and it would reach consumer {{}}, whose "
+    "`exclude` may be written for another form. First check that it also has a condition for the old form"
 )
 _SPLIT: Final = (
     f"{TAKEN_ROUTE}: the destination, credentials or forwarded values of {{}} are newer than the route {{}}, "
@@ -111,8 +115,12 @@ class OldMessageGuard:
 
     def _check_replayed_copy(self, owner: Consumer, position: Position, message: Message) -> None:
         may_be_excluded = owner.settings.exclude and owner.filtered.may_lack(position)
-        if may_be_excluded and is_outdated_copy(message, self._ledger):
+        if may_be_excluded and may_have_old_form(message, self._ledger):
             raise UndeliverableError(_OLD_COPY.format(owner.settings.name))
+        if may_have_old_form(message, self._ledger):
+            for each in self._ledger.chain_links.consumers_after(owner, self._ledger.consumers):
+                if each.settings.exclude:
+                    raise UndeliverableError(_OLD_RELAYED.format(each.settings.name))
 
     def _precedes_checks(self, owner: Consumer, position: Position, message: Message) -> bool:
         """Do for a dead letter what `crowd.node.restricting_edits` does for a backlog."""

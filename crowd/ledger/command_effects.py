@@ -50,6 +50,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     - ``may_be_stale``: ``exclude`` stops reading a value whose layout has changed, but is not removed.
     - ``in_rollout``: an earlier filter still applies, because a member lacks an edit.
     - ``is_outvoted``: a member's file has this table, and most have another.
+    - ``edits_chain``: it changes a consumer that may send copies to the cluster's own routes, or get them.
     - ``set_variables``: the environment variables that have a value in a member's logged file.
     - ``routes_digests``: by member with a revision, the `StoredRoutes.digest` of its file, followed by
       the digest of its layouts if it has logged any.
@@ -76,6 +77,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     may_be_stale: bool = False
     in_rollout: bool = False
     is_outvoted: bool = False
+    edits_chain: bool = False
     set_variables: tuple[str, ...] = ()
     routes_digests: dict[str, str] = {}
 
@@ -95,6 +97,11 @@ class CommandEffects(msgspec.Struct, frozen=True):
     def gives_up_messages(self) -> bool:
         """Like `drops_more`, but also for a change to ``void:``."""
         return self.drops_more or "url" in self.discarding_options
+
+    @property
+    def depends_on_other_tables(self) -> bool:
+        """Whether it must be checked and applied together with them."""
+        return self.gives_up_messages or self.edits_chain
 
 
 def effects_of_command(

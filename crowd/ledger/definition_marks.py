@@ -1,6 +1,6 @@
 """The value of ``Crowd-Definition``, which names the definition under which a delivery was made. No I/O.
 
-It is the cluster's tag and a short digest of the options that decide what a consumer is sent, so it is
+It has a short digest of the options that decide what a consumer is sent, so it is
 equal on all members. A route of the same cluster compares it (`crowd.producers.chained_deliveries`).
 """
 
@@ -12,40 +12,53 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from crowd.ledger.revisions import consumer_label, digest_consumer
 from crowd.ledger.table_changes import options_beyond_pace
+from crowd.model.copy_marks import format_mark, sender_of
 from crowd.model.definition import CONSUMERS_MAX
-from crowd.model.message import sender_definition
+from crowd.model.message import ConsumerId, sender_definition
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from crowd.ledger import Ledger
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.definition import ConsumerDefinition
-    from crowd.model.message import ConsumerId, Message, MessageIdCodec
+    from crowd.model.message import Message, MessageIdCodec
 
 
 def definition_mark(
     ids: MessageIdCodec, consumer: ConsumerId, definition: ConsumerDefinition
 ) -> bytes:
-    """Return the mark of a consumer or replay. Its ID sets two equal replays apart."""
-    return ids.with_tag(_digest(consumer, definition))
+    return format_mark(ids, consumer, _digest(definition))
 
 
 @lru_cache(2 * CONSUMERS_MAX)  # It takes 0.6 ms, and each edit needs that of every consumer.
-def _digest(consumer: ConsumerId, definition: ConsumerDefinition) -> str:
+def _digest(definition: ConsumerDefinition) -> str:
     options = sorted(options_beyond_pace(definition).items())
-    return sha256(ascii((consumer, options)).encode()).hexdigest()[:8]
+    return sha256(ascii(options).encode()).hexdigest()[:8]
 
 
-def is_outdated_copy(message: Message, ledger: LedgerQueries) -> bool:
-    """Return whether a message is a chain's copy whose sender has changed since, and so may send another form."""
+def may_have_old_form(message: Message, ledger: LedgerQueries) -> bool:
+    """Return whether a message is a copy whose sender may now send another form.
+
+    A sender that passes copies on does so without an edit of its own.
+    """
     if not (mark := sender_definition(message)):
         return False
-    return all(
-        definition_mark(ledger.ids, n, x.definition) != mark for n, x in ledger.consumers.items()
-    )
+    sender = ledger.consumers.get(number) if (number := sender_of(mark)) else None
+    if sender is None or mark != definition_mark(ledger.ids, sender.id, sender.definition):
+        return True
+    return ledger.chain_links.relays_several_forms(sender, ledger.consumers)
 
 
-def accepted_marks(ledger: Ledger, node: str) -> dict[bytes, bool]:
+def accepted_marks(ledger: Ledger, node: str) -> Mapping[bytes, bool]:
     """Return the marks whose deliveries a member may accept, each with whether its table was deleted."""
+    cache, key = ledger.marks_by_member, (node, ledger.ids.tag)
+    if key not in cache:
+        cache[key] = find_accepted_marks(ledger, node)
+    return cache[key]
+
+
+def find_accepted_marks(ledger: Ledger, node: str) -> dict[bytes, bool]:
     revisions, tables = ledger.revisions, _Tables(ledger)
     marks = {}
     for each in ledger.consumers.values():

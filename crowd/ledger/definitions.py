@@ -16,6 +16,7 @@ import msgspec
 
 from crowd.config.codec import decode_consumer
 from crowd.ledger.access_history import AccessHistory
+from crowd.ledger.chain_links import ChainLinks
 from crowd.ledger.conflicts import ConflictTable
 from crowd.ledger.consumers import ALL_ROUTES, Consumer
 from crowd.ledger.diverted_routes import adds_destination, diverts, routes_taken_by
@@ -99,8 +100,11 @@ class RoutesAndConsumers:
         self.end_markers = EndMarkers()
         self.access_history = AccessHistory()
         self.retired_files = RetiredFiles()
+        self.chain_links = ChainLinks()
         self.conflicts = ConflictTable(self.revisions)
         self._served_routes: dict[str, frozenset[RouteId]] = {}  # cache, by member
+        self.marks_by_member: dict[tuple[str, str], dict[bytes, bool]] = {}
+        """The cache of `accepted_marks`."""
         self.subscriptions_token = object()
         self._last_route = 0  # highest route id assigned
         self._accepted_on_removed_routes = 0
@@ -132,6 +136,7 @@ class RoutesAndConsumers:
             for path in self._unused_route_paths(config, compactable_position, member_names):
                 del self.paths[self.routes[path].id]
                 self._accepted_on_removed_routes += self.accepted.pop(self.routes.pop(path).id)
+            self.chain_links.keep_routes(self.paths)
         for route in config.routes:
             known = self.routes.get(route.path)
             if known is None:
@@ -316,6 +321,7 @@ class RoutesAndConsumers:
 
     def _invalidate_caches(self) -> None:
         self._served_routes.clear()
+        self.marks_by_member.clear()
         self.subscriptions_token = object()
 
     def received_routes(self) -> int:
@@ -526,7 +532,11 @@ class RoutesAndConsumers:
         details += [self.retired_files.snapshot_state(), *self.end_markers.snapshot_state()]
         details += self.access_history.snapshot_state()
         details += [self.producer_names.abandoned.snapshot_state()]
-        details += self.revisions.commands.snapshot_state()
+        commands, links = (
+            self.revisions.commands.snapshot_state(),
+            self.chain_links.snapshot_state(),
+        )
+        details += [*(commands or [[], [], []]), links] if links else commands
         revisions += [*(rollouts or [[]]), *details] if any(details) else rollouts
         if self._route_mask_by_node or self._last_route != len(self.routes) or any(revisions):
             masks = [[node, f"{mask:x}"] for node, mask in sorted(self._route_mask_by_node.items())]
@@ -594,6 +604,7 @@ class RoutesAndConsumers:
             self.withheld_files.restore(revisions)
             self.retired_files.restore(revisions)
             self.end_markers.restore(revisions)
+            self.chain_links.restore(revisions, self.paths, self.consumers)
             self.access_history.restore(revisions.access_changes, revisions.access_rules)
 
     def _restore_removed_consumers(self, header: SnapshotHeader) -> None:

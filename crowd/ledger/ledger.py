@@ -103,13 +103,14 @@ from crowd.model.command import (
     Term,
     UpgradeLogFormat,
 )
+from crowd.model.copy_marks import may_hold_copy, sender_of, stored_mark
 from crowd.model.errors import MalformedError, UnsupportedFormatError
 from crowd.model.idempotency import (
     PRODUCER_TAGS_SINCE,
     PackedDuplicateRanges,
     batch_offsets_of_duplicates,
 )
-from crowd.model.message import MessageIdCodec, Position, PredecessorCluster
+from crowd.model.message import SELECTION_MARKS_SINCE, MessageIdCodec, Position, PredecessorCluster
 from crowd.model.tombstone import TOMBSTONE_UPPER_BOUND
 
 if TYPE_CHECKING:
@@ -252,6 +253,7 @@ class Ledger(LedgerQueries):
         self._definitions.update_subscriptions(self.format)
         for consumer, old in replaced:
             restrict_dead_letters(self, consumer, old)
+            self.chain_links.on_edit(consumer, old, self.last_position)
         gone = checks.producers_removed_by(RouteChecks.of_member(config.node, self))
         for each in self.non_replay_consumers():
             self._protect_old_messages(each, before.get(each.id, [None])[0], merged, gone)
@@ -611,6 +613,7 @@ class Ledger(LedgerQueries):
         self.dead_letters.on_consumer_removed(consumer.id)
         self.erasures.on_consumer_removed(self.applied_index, consumer)
         self.missed.on_consumer_removed(consumer.id)
+        self.chain_links.on_consumer_removed(consumer.id, self.last_position)
         self._retry_states.remove(consumer.id)
         for replay in self.replays_of(name):
             self._remove_consumer(replay)
@@ -778,10 +781,29 @@ class Ledger(LedgerQueries):
         )
         chain = hashlib.sha256(self._batch_hash)
         chain.update(header)
-        chain.update(b"".join(messages))
+        joined = b"".join(messages)
         if type(batch) is AcceptBulkRequest and messages:  # those of a duplicate may be erased
-            chain.update(batch.prefix + batch.suffix)
+            joined += batch.prefix + batch.suffix
+        chain.update(joined)
         self._batch_hash = chain.digest()
+        if may_hold_copy(joined):
+            self._record_copies(batch, duplicates, Position(first - 1))
+
+    def _record_copies(
+        self, batch: AcceptMessages, duplicates: PackedDuplicateRanges, before: Position
+    ) -> None:
+        if self.format < SELECTION_MARKS_SINCE:
+            return
+        offsets = _omit_items_at_offsets(
+            range(len(batch.routes)), batch_offsets_of_duplicates(duplicates)
+        )
+        if type(batch) is AcceptBulkRequest:  # they share their headers
+            offsets = offsets[:1]
+        for offset in offsets:
+            number = sender_of(stored_mark(batch.stored_messages[offset]))
+            if number and (sender := self.consumers.get(number)):
+                owner = self.consumer_id(sender.replay_of or sender.definition.name)
+                self.chain_links.record(owner or number, batch.routes[offset], before)
 
     def _assign_positions_to_new_messages(
         self,

@@ -93,6 +93,7 @@ class LedgerQueries:
         self.withheld_files = self._definitions.withheld_files
         self.retired_files = self._definitions.retired_files
         self.route_layouts = self._definitions.route_layouts
+        self.chain_links = self._definitions.chain_links
         self.relocations = self.position_index.relocations
         self.dead_letters = DeadLetterTable()
         self._retry_states = RetryStateTable()
@@ -257,6 +258,10 @@ class LedgerQueries:
     def subscriptions_token(self) -> object:
         """A cache key: a new object whenever a consumer's definition or a member's file changes."""
         return self._definitions.subscriptions_token
+
+    @property
+    def marks_by_member(self) -> dict[tuple[str, str], dict[bytes, bool]]:
+        return self._definitions.marks_by_member
 
     def route_bitmask_for_paths(self, paths: Sequence[str]) -> int:
         return self._definitions.route_bitmask_for_paths(paths)

@@ -399,11 +399,14 @@ _TableDigests = Annotated[tuple[Bytes16, ...], Meta(max_length=MEMBERS_MAX * TAB
 _MemberNames = Annotated[tuple[Name, ...], Meta(max_length=MEMBERS_MAX)]
 
 
+_Senders = Annotated[tuple[tuple[_Id, _Position | None], ...], Meta(max_length=CONSUMERS_MAX)]
+
+
 class RevisionsSnapshot(CborStruct, frozen=True):
     """Snapshot of `RevisionTable`, `PromiseTable` and `ConflictTable` (log format 5).
 
     The fields after ``rollouts`` are the state of `ProducerNames`, `UnstoredRoutes`, `RouteLayouts`, `WithheldFiles`, `RetiredFiles`, `EndMarkers`, `AccessHistory`,
-    `AbandonedProducers` and `CommandHistory`, absent while all are empty (log format 6).
+    `AbandonedProducers`, `CommandHistory` and `ChainLinks`, absent while all are empty (log format 6).
     """
 
     history: Annotated[tuple[Revision, ...], Meta(max_length=REVISIONS_MAX)]
@@ -446,6 +449,10 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     commanded: _ConsumerNames = ()
     replaced_tables: _TableDigests = ()
     unconfirmed_labels: _Labels = ()
+    chain_links: Annotated[
+        tuple[tuple[Annotated[RouteId, _POSITIVE], _Position, _Position, _Senders], ...],
+        Meta(max_length=ROUTES_MAX),
+    ] = ()
 
 
 class RemovedConsumersSnapshot(CborStruct, frozen=True):

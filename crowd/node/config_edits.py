@@ -39,6 +39,8 @@ from crowd.node.config_record import FileDigests
 from crowd.node.key_scope_warnings import key_scopes
 from crowd.node.opened_methods import open_methods_of
 from crowd.node.route_edits import route_shapes
+from crowd.producers.delivery_loops import routes_that_allow_loops
+from crowd.producers.idempotency import routes_that_compare_users
 from crowd.producers.shared_keys import kept_keys
 from crowd.replica.format_version import required_log_format
 
@@ -102,7 +104,14 @@ def record_entry(config: Configuration, earlier: Sequence[FileDigests] = ()) -> 
         digest_tables(config, earlier),
         open_methods=open_methods_of(config),
         whole_routes=digest_whole_routes(config),
+        unchecked_copies=tuple(sorted(routes_with_unchecked_copies(config))),
     )
+
+
+def routes_with_unchecked_copies(config: Configuration) -> set[str]:
+    """Return those that take a chain's retry in a new form for a duplicate, or store no mark."""
+    unbound = {each.path for each in config.routes} - routes_that_compare_users(config)
+    return unbound | routes_that_allow_loops(config)
 
 
 def digest_whole_routes(config: Configuration) -> dict[str, bytes]:

@@ -120,6 +120,8 @@ class FileDigests(msgspec.Struct, frozen=True):
     """For `crowd.node.unset_variables`. None in a record of 0.5.0 or earlier."""
     whole_routes: dict[str, bytes] = {}
     """By path, as in `config_edits.digest_whole_routes`."""
+    unchecked_copies: tuple[str, ...] = ()
+    """The result of `routes_with_unchecked_copies`."""
 
     def checks_of(self, path: str) -> object:
         """Return a value that is equal for files which admit and store the same requests on a route."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from crowd.ledger.table_changes import discards_at_delivery, omits_parts
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
-from crowd.node.chain_edits import find_chains_of_deleted_tables, find_misread_copies
+from crowd.node.chain_edits import find_chains_of_deleted_tables
 from crowd.node.combined_filters import OutdatedSelection, selection_outdated_by_file
 from crowd.node.compared_routes import ComparedRoutes, compared_routes
 from crowd.node.deleted_tables import (
@@ -27,6 +27,7 @@ from crowd.node.earlier_tables import (
 )
 from crowd.node.exposed_routes import Exposure, find_exposures
 from crowd.node.lost_edits import lost_edit_cause, lost_edit_remedy
+from crowd.node.misread_copies import find_misread_copies
 from crowd.node.missed_routes import (
     OtherName,
     find_early_exclusions,

@@ -5,11 +5,12 @@ would end the message, so a route refuses its own cluster's delivery in two case
 
 - **It was made under another definition** than this node accepts (`accepted_marks`). For example, an edit renames a
   field in the first consumer's ``transform`` and in the second one's filter, which would drop the copies
-  in flight. `crowd.replica.copy_fence` keeps the edit from overtaking the copy. Before log format 6 it
+  in flight. `crowd.replica.late_copies` keeps the edit from overtaking the copy. Before log format 6 it
   may do so, so the route checks again once the copy is stored.
 - **It is meant for a route that this node's file lacks**, and has matched a less specific one.
 
-A sender can forge the headers, which affects only its own request. See also `crowd.producers.delivery_loops`.
+A sender that knows a mark can forge it. That affects its own request, and makes the cluster guard a chain that
+does not exist (`crowd.ledger.chain_links`). See also `crowd.producers.delivery_loops`.
 """
 
 from __future__ import annotations

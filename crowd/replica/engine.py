@@ -30,6 +30,7 @@ from crowd.model.command import (
     encode_entry_timestamp,
     require_decodable,
 )
+from crowd.model.copy_marks import may_hold_copy
 from crowd.model.disclosure import describe_exception
 from crowd.model.errors import FatalError
 from crowd.peers.wire import KEYED_PROPOSALS_SINCE, ForwardedKeyedProposal, ForwardedProposal
@@ -37,12 +38,12 @@ from crowd.raft.consensus import RaftConsensus
 from crowd.raft.membership import Membership, MembershipState
 from crowd.replica.applier import EntryApplier
 from crowd.replica.backpressure import Backpressure
-from crowd.replica.copy_fence import CopyFence, may_hold_copy
 from crowd.replica.delivery_lease import DeliveryLease
 from crowd.replica.duplicate_bodies import DuplicateBodyComparer
 from crowd.replica.format_version import LogFormatNegotiator
 from crowd.replica.hooks import call_hooks
 from crowd.replica.housekeeper import Housekeeper
+from crowd.replica.late_copies import has_late_copy
 from crowd.replica.log_clock import EntryTimestampClock
 from crowd.replica.message_reader import LogMessageReader
 from crowd.replica.peer_dispatcher import PeerDispatcher
@@ -147,7 +148,6 @@ class RaftEngine(Service):
         self.scheduler = TickScheduler(
             clock, self._tick, self.housekeeper.poll, dependencies.on_fatal
         )
-        self._copies = CopyFence(self.ledger)
         self.proposer = Proposer(
             member.node,
             self.scheduler,
@@ -423,7 +423,9 @@ class RaftEngine(Service):
             if not self.backpressure.can_append_as_leader:
                 return False
             is_overtaken = is_checked and self._may_change_consumers()
-            if is_overtaken or self._is_fenced(command, encoded_command, self.ledger.applied_index):
+            if is_overtaken or self._is_outdated(
+                command, encoded_command, self.ledger.applied_index
+            ):
                 return False
             self._append_command(command, encoded_command)
             return True
@@ -450,7 +452,7 @@ class RaftEngine(Service):
 
         `sender_index` is the last log entry that the follower knew when it sent the command.
         """
-        if not self._is_fenced(command, encoded_command, sender_index):
+        if not self._is_outdated(command, encoded_command, sender_index):
             changed_index = max(self.applier.last_definition_index, self.installer.restored_index)
             is_behind = sender_index < changed_index or (
                 isinstance(command, ProposeRevision) and self.discards_messages(command)
@@ -465,13 +467,14 @@ class RaftEngine(Service):
         is_known = any(isinstance(each, DecidesTables) for each in self._unapplied_commands())
         return is_known or not self.raft.is_caught_up_leader
 
-    def _is_fenced(self, command: Command, encoded_command: bytes, sender_index: int) -> bool:
+    def _is_outdated(self, command: Command, encoded_command: bytes, sender_index: int) -> bool:
         """Return whether a batch may have a chain's outdated copy, or a key whose rejection its sender missed."""
         if not isinstance(command, AcceptMessages):
             return False
         if may_hold_copy(encoded_command):
             node = self.ledger.sessions.node_name(command.session) or ""
-            if self._may_change_consumers() or self._copies.refuses(node, command.stored_messages):
+            is_late = has_late_copy(self.ledger, node, command.stored_messages)
+            if is_late or self._may_change_consumers():
                 return True
         if not command.keys:
             return False

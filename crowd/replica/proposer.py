@@ -18,7 +18,7 @@ A request that was received before a rejection of its key is stale, and is never
 has applied the rejection (`crowd.replica.recent_rejections`). If it is already in a proposal, the
 proposer replaces its session. The ledger then shows definitively which proposals were accepted, and the
 other requests of the remaining ones are proposed again. So it does for a chain's outdated copy
-(`crowd.replica.copy_fence`).
+(`crowd.replica.late_copies`).
 
 The resend of an event whose first copy reached no consumer is not a duplicate: it is proposed under
 another key (`crowd.ledger.resends`).
@@ -43,6 +43,7 @@ from crowd.model.command import (
     OpenProposalSession,
     encode_command,
 )
+from crowd.model.copy_marks import may_hold_copy
 from crowd.model.errors import (
     BacklogFullError,
     DrainingError,
@@ -61,7 +62,7 @@ from crowd.model.idempotency import (
     unpack_duplicate_message_ranges,
 )
 from crowd.model.message import DEFINITION_HEADER, BulkMessages, Position
-from crowd.replica.copy_fence import OUTDATED_COPY_DETAIL, CopyFence, may_hold_copy
+from crowd.replica.late_copies import OUTDATED_COPY_DETAIL, has_late_copy
 from crowd.replica.proposal import (
     BATCH_BYTES_MAX,
     MESSAGE_OVERHEAD_BYTES,
@@ -166,7 +167,6 @@ class Proposer:
         )
         self._within_s = acknowledge_within_s
         self._ledger: Ledger | None = None
-        self._copies: CopyFence | None = None
         self._checked_token: object = None  # the copies in flight were checked under these tables
         self._nonce = b""
         self._session: SessionId | None = None
@@ -232,7 +232,7 @@ class Proposer:
 
         From now on, the caller must call `on_entries_applied` and `on_leader_changed`.
         """
-        self._ledger, self._copies = ledger, CopyFence(ledger)
+        self._ledger = ledger
         self._nonce = self._new_nonce()
         self._check_timeouts()
 
@@ -670,7 +670,7 @@ class Proposer:
     def _is_outdated_copy(self, stored: bytes | Sequence[bytes]) -> bool:
         """Check a request, whose messages all have the same headers."""
         first = stored if isinstance(stored, bytes) else stored[0]
-        return self._copies is not None and self._copies.refuses(self._node, first)
+        return self._ledger is not None and has_late_copy(self._ledger, self._node, first)
 
     def _resend_or_void_copies(self) -> None:
         """Handle the proposals that the leader may have dropped because of an edit."""

@@ -1,13 +1,18 @@
-"""A chain's copy never follows an edit of its sender in the log.
+"""A chain's copy never follows an edit of its sender in the log, and the ledger links the two.
 
 Some requests carry a consumer's ``Crowd-Definition``, as that consumer's deliveries to a route would.
 """
 
 from __future__ import annotations
 
-from crowd.ledger.definition_marks import accepted_marks, definition_mark
+from crowd.ledger.definition_marks import accepted_marks, definition_mark, find_accepted_marks
 from crowd.model.command import AcceptMessages
-from crowd.model.message import DEFINITION_HEADER, decode_message, sender_definition
+from crowd.model.message import (
+    DEFINITION_HEADER,
+    SELECTION_MARKS_SINCE,
+    decode_message,
+    sender_definition,
+)
 from tests.simulation.check import Check
 
 
@@ -35,11 +40,27 @@ class CopiesAreCurrent(Check):
         }
         if marks - in_force - {b""}:
             self.fail(f"entry {ledger.applied_index} stores a copy after an edit of its sender")
+        if not command.keys:  # a duplicate leaves no link
+            self._require_links(command, ledger)
+
+    def _require_links(self, command, ledger):
+        if ledger.format < SELECTION_MARKS_SINCE:
+            return
+        by_mark = {
+            definition_mark(ledger.ids, n, x.definition): x for n, x in ledger.consumers.items()
+        }
+        for route, stored in zip(command.routes, command.stored_messages, strict=True):
+            if sender := by_mark.get(sender_definition(decode_message(stored))):
+                owner = ledger.consumers[
+                    ledger.consumer_id(sender.replay_of or sender.definition.name)
+                ]
+                if route not in ledger.chain_links.routes_of(owner):
+                    self.fail(f"entry {ledger.applied_index} stores a copy without a link")
 
     def polled(self, process):
         """A leader with other marks than the proposer's would drop each resend of a batch."""
         engine = process.engine
         if engine.ledger.tag and self.cluster.plan.has_files:
-            cached = engine._copies._accepted_by(process.name)
-            if cached != accepted_marks(engine.ledger, process.name):
+            cached = accepted_marks(engine.ledger, process.name)
+            if cached != find_accepted_marks(engine.ledger, process.name):
                 self.fail(f"{process.name} has outdated marks")

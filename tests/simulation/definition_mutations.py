@@ -914,23 +914,23 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a copy follows an unapplied edit", "the leader waits until it knows the edit's effect",
-        "crowd/replica/engine.py", "self._may_change_consumers() or self._copies", "self._copies",
-        test="tests/unit/replica/test_copy_fence.py::test_copy_precedes_the_edit_or_is_not_stored",
+        "crowd/replica/engine.py", "is_late or self._may_change_consumers()", "is_late",
+        test="tests/unit/replica/test_late_copies.py::test_copy_precedes_the_edit_or_is_not_stored",
     ),
     Mutation(
         "chain: a late copy holds up its batch", "the other requests are proposed again",
         "crowd/replica/proposer.py", "                self._resend_or_void_copies()", "                pass",
-        test="tests/unit/replica/test_copy_fence.py::test_copy_precedes_the_edit_or_is_not_stored",
+        test="tests/unit/replica/test_late_copies.py::test_copy_precedes_the_edit_or_is_not_stored",
     ),
     Mutation(
         "chain: a pending copy passes a new exclusion", "a copy's filter is the one at its acceptance",
-        "crowd/delivery/filter_scanner.py", "accepted is not None and is_outdated_copy(message, self._ledger)", "False",
-        test="tests/unit/replica/test_copy_fence.py::test_pending_copy_stays_excluded_after_its_field_is_renamed",
+        "crowd/delivery/filter_scanner.py", "accepted is not None and may_have_old_form(message, self._ledger)", "False",
+        test="tests/unit/replica/test_late_copies.py::test_pending_copy_stays_excluded_after_its_field_is_renamed",
     ),
     Mutation(
-        "chain: a third route misreads old copies", "one edit changes both ends only behind the fence",
+        "chain: a third route misreads old copies", "one edit changes both ends only where copies are checked",
         "crowd/node/withheld_file.py", "in find_misread_copies(config, ledger, record.files):", "in ():",
-        test="tests/unit/node/test_chain_edits.py::test_field_is_renamed_in_one_edit_only_behind_the_fence",
+        test="tests/unit/node/test_chain_edits.py::test_field_is_renamed_in_one_edit_only_where_copies_are_checked",
     ),
     Mutation(
         "chain: a rollback bypasses a deleted sender", "its backlog keeps the filter that reads it",
@@ -939,18 +939,37 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a replay passes a new exclusion", "a filtered copy in an old form is restricted",
-        "crowd/delivery/old_messages.py", "if may_be_excluded and is_outdated_copy(", "if False and is_outdated_copy(",
-        test="tests/unit/replica/test_copy_fence.py::test_replay_sends_an_excluded_copy_in_an_old_form_only_by_force",
+        "crowd/delivery/old_messages.py", "if may_be_excluded and may_have_old_form(", "if False and may_have_old_form(",
+        test="tests/unit/replica/test_late_copies.py::test_replay_sends_an_excluded_copy_in_an_old_form_only_by_force",
     ),
     Mutation(
         "chain: a field that is read is dropped", "a later filter keeps its field",
-        "crowd/node/chain_edits.py", "in self._readers_of_dropped_fields(sender):", "in ():",
+        "crowd/node/misread_copies.py", "in self._readers_of_dropped_fields(sender):", "in ():",
         test="tests/unit/node/test_chain_edits.py::test_field_is_not_dropped_while_a_later_consumer_reads_it",
     ),
     Mutation(
         "chain: the middle holds old copies", "the last consumer's edit waits for them",
-        "crowd/node/chain_edits.py", "if has_backlog or letter:", "if False:",
+        "crowd/node/misread_copies.py", "if readers.of_new_form:", "if False:",
         test="tests/unit/node/test_chain_edits.py::test_reader_is_edited_only_after_the_middle_has_delivered_its_old_copies",
+    ),
+    Mutation(
+        "chain: a copy leaves no link", "the ledger knows every route that a consumer has reached",
+        "crowd/ledger/ledger.py", "if may_hold_copy(joined):", "if False:", profile="files",
+    ),
+    Mutation(
+        "chain: a proxy hides the next route", "a link counts like a matching path",
+        "crowd/node/chain_routes.py", " | self._linked(sender)", "",
+        test="tests/unit/node/test_chain_links.py::test_chain_is_known_from_its_first_copy",
+    ),
+    Mutation(
+        "chain: a command passes the guard", "it needs --force like any other risky table",
+        "crowd/admin/ops/consumers.py", "if misread := misreading_by_command(", "if misread := None and misreading_by_command(",
+        test="tests/unit/node/test_chain_links.py::test_command_is_checked_like_a_file",
+    ),
+    Mutation(
+        "chain: a relay's replay passes a later exclusion", "an old copy is restricted at every distance",
+        "crowd/delivery/old_messages.py", "if each.settings.exclude:", "if False:",
+        test="tests/unit/replica/test_late_copies.py::test_relay_replays_an_old_copy_to_an_exclusion_only_by_force",
     ),
     Mutation(
         "chain: a catch-all gets a renamed route", "a delivery waits for a member that has its route",

@@ -26,8 +26,10 @@ from crowd.model.command import (
 from crowd.model.errors import BacklogNotEmptyError, ChangeRefusedError, UnknownConsumerError
 from crowd.model.message import ConsumerId, Position
 from crowd.model.units import format_count
-from crowd.node.combined_filters import OutdatedSelection, selection_outdated_by_command
+from crowd.node.chain_edits import edits_chain
+from crowd.node.combined_filters import selection_outdated_by_command
 from crowd.node.config_edits import consumers_in_force
+from crowd.node.misread_copies import misreading_by_command
 from crowd.node.omitted_routes import routes_gained_by_omission
 from crowd.node.producer_filters import unlogged_new_names
 from crowd.node.redirect_report import describe_redirects
@@ -135,7 +137,7 @@ class ConsumerAdmin:
     ) -> list[dict[str, Any]]:
         """Like `propose_definition`, for tables that take effect in one log entry.
 
-        Without `force`, they may leave no message to a table that is not in force. The proposal ends
+        Without `force`, they may leave no message to a table that is not in force, nor make a chain misread its copies. The proposal ends
         if another change makes them do so.
         """
         command, ledger = self._defining_command(*tables), self.commands.ledger
@@ -154,13 +156,9 @@ class ConsumerAdmin:
         names = [each["name"] for each in changes]
         if not names or len(set(names)) < len(names):
             raise ValueError("request body: expected one or more tables with different names")
-        find_obstacle = (lambda: None) if force else self._outdated_selection_finder(command)
+        find_obstacle = (lambda: None) if force else self._obstacle_finder(command)
         if found := find_obstacle():
-            raise ChangeRefusedError(
-                f"this command {found.cause(f'the file of node {found.node}')}. Compare it with "
-                f"`crowd consumer show {found.consumer}`, and reload that node or apply both tables in one file. "
-                "To drop those messages, pass --force (force=true in the API)"
-            )
+            raise ChangeRefusedError(found)
         proposal = f"definition of {', '.join(names)}"
         request = self.commands.propose(
             proposal, command, lambda: find_obstacle() is not None, is_checked=not force
@@ -176,15 +174,21 @@ class ConsumerAdmin:
         own = (each for each in self._requests if name in each.consumers)
         return [each.id for each in own if not self.commands.is_proposing(each.proposal)]
 
-    def _outdated_selection_finder(
-        self, command: ApplyConfig
-    ) -> Callable[[], OutdatedSelection | None]:
-        tables = list(map(decode_consumer, command.consumers))
+    def _obstacle_finder(self, command: ApplyConfig) -> Callable[[], str | None]:
+        tables, ledger = list(map(decode_consumer, command.consumers)), self.commands.ledger
 
-        def find() -> OutdatedSelection | None:
+        def find() -> str | None:
             if (file := self.own_file()) is None:
                 return None
-            return selection_outdated_by_command(file, self.commands.ledger, tables)
+            if found := selection_outdated_by_command(file, ledger, tables):
+                return (
+                    f"this command {found.cause(f'the file of node {found.node}')}. Compare it with "
+                    f"`crowd consumer show {found.consumer}`, and reload that node or apply both tables in one file. "
+                    "To drop those messages, pass --force (force=true in the API)"
+                )
+            if misread := misreading_by_command(command.consumers, file, ledger):
+                return f"{misread.cause}; {misread.remedy}. Nothing was changed"
+            return None
 
         return find
 
@@ -196,7 +200,7 @@ class ConsumerAdmin:
         old, settings = consumers_in_force(ledger).get(new.name), decode_consumer(new)
         tables = decode_consumer(old or new), settings
         refused, warned = self.find_misfits(*tables)
-        shapes, names = self.own_shapes(), ledger.producer_names
+        shapes, names, file = self.own_shapes(), ledger.producer_names, self.own_file()
         if old is None:
             others = (each.settings for each in ledger.non_replay_consumers())
             undefined = undefined_in_new_consumer(others, settings, shapes)
@@ -212,6 +216,7 @@ class ConsumerAdmin:
             adopted_selectors=tuple(selectors_adopted_by_command(new, ledger)),
             schema_misfits=tuple(map(str, refused)),
             schema_warnings=tuple(map(str, warned)),
+            edits_chain=file is not None and edits_chain(new, file, ledger),
             set_variables=tuple(sorted(ledger.revisions.set_variables)),
         )
 

@@ -16,7 +16,7 @@ from tests.unit.delivery import wire
 
 TRACE = re.compile(
     r"X-Crowd-Trace: 0123abcd/1, 0123abcd/c[0-9a-f]{8}\r\n"
-    r"Crowd-Definition: 0123abcd-[0-9a-f]{8}\r\n"
+    r"Crowd-Definition: 0123abcd-[0-9]+-[0-9a-f]{8}\r\n"
 )
 SEEDS = range(5)
 SECRETS = {"TOKEN": "t" * 40, "SIGNING_SECRET": "whsec_" + "QUJD" * 8}

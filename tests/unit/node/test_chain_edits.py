@@ -53,12 +53,12 @@ def chain(written, reader, *, hops=1, route="", first="first"):
     ],
     ids=str,
 )
-def test_field_is_renamed_in_one_edit_only_behind_the_fence(option, shape, log_format):
+def test_field_is_renamed_in_one_edit_only_where_copies_are_checked(option, shape, log_format):
     read = READERS[option]
     cluster = start(chain("a", read("a"), **shape), first_format=log_format)
-    is_fenced = not shape and log_format == 6 and option != "transform"
+    is_checked = not shape and log_format == 6 and option != "transform"
     found = objection(cluster, chain("b", read("b"), **shape))
-    assert (bool(found), MISREAD in found) == (not is_fenced, not is_fenced)
+    assert (bool(found), MISREAD in found) == (not is_checked, not is_checked)
 
     for written, reads in ("ab", "a"), ("ab", "b"), ("b", "b"):
         step = chain(written, read(*reads), **shape)

@@ -113,3 +113,22 @@ def test_replay_sends_an_excluded_copy_in_an_old_form_only_by_force():
                 self.accept(stored(body, b"/in", ((DEFINITION_HEADER, b"old"),)), route=self._route)
 
     Copies(OLD, "delivered").load(NEW).assert_hr_needs_force()
+
+
+@pytest.mark.parametrize("has_exclusion", [True, False])
+def test_relay_replays_an_old_copy_to_an_exclusion_only_by_force(has_exclusion):
+    class Copies(Stored):
+        def post(self, *_):
+            ledger = self.ledger
+            relayed = definition_mark(ledger.ids, 1, ledger.consumers[1].definition)
+            for mark, path in (b"old", "/in"), (b"", "/in"), (relayed, "/next"):
+                headers = ((DEFINITION_HEADER, mark),) * bool(mark)
+                self.accept(stored(ORDER, path.encode(), headers), route=ledger.route_id(path))
+
+    exclusion = 'exclude."json:/type" = "order"' * has_exclusion
+    last = crm(f'routes = ["/next"]\n{exclusion}', "last", "last")
+    text = PLAIN + PLAIN.replace("/in", "/next") + crm('routes = ["/in"]') + last
+    if has_exclusion:
+        Copies(text, "delivered").assert_hr_needs_force()
+    else:
+        assert Copies(text, "delivered").send() == [1, 2]

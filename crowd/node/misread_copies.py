@@ -1,0 +1,239 @@
+"""Detects an edit after which a chain's later consumer would misread its copies. No I/O.
+
+`crowd.replica.late_copies` lets one edit change a ``transform`` and the next consumer's filter. Nothing
+converts a copy that is already stored, so a node refuses a file or command that goes beyond that:
+
+- **The reader's table was deleted**, so no file updates what it reads.
+- **A later consumer gets the old form after its edit**: through a further route, or for its own ``transform``.
+- **A later consumer still reads a field that the sender drops.**
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from crowd.config.codec import decode_consumer
+from crowd.config.selector_uses import consumer_selectors
+from crowd.ledger.chain_links import FORM_OPTIONS, RouteCopies
+from crowd.ledger.filter_history import lifts_condition, may_exclude_more
+from crowd.model.json_source import json_pointer_steps
+from crowd.model.message import SELECTION_MARKS_SINCE
+from crowd.node.chain_edits import TableEdit, chains_in_force, edits_by, edits_of_file
+from crowd.node.chain_routes import ChainRoutes
+from crowd.node.config_edits import routes_with_unchecked_copies
+from crowd.node.deleted_tables import deleted_consumers
+from crowd.node.previous_file import (
+    UNKNOWN_FILE,
+    is_file_in_force,
+    logged_file,
+    replaced_paths,
+)
+from crowd.producers.delivery_loops import routes_that_allow_loops
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+    from crowd.config.configuration import Configuration
+    from crowd.config.settings import ConsumerSettings
+    from crowd.ledger import Ledger
+    from crowd.ledger.consumers import Consumer
+    from crowd.ledger.dead_letters import DeadLetterEntry
+    from crowd.model.definition import ConsumerDefinition
+    from crowd.node.config_record import FileDigests
+
+_DELIVER_FIRST: Final = "deliver or purge them first. If it can read them, run `crowd consumer apply --force` with that table"
+
+
+class Misreading(NamedTuple):
+    """`awaited` and `letter` are the old copies whose delivery ends it."""
+
+    cause: str
+    remedy: str
+    awaited: Mapping[str, int] = {}
+    letter: DeadLetterEntry | None = None
+
+
+class _Readers(NamedTuple):
+    """By route, a consumer whose table needs the new form, does so beyond its filter, or lifts a condition; and a deleted one."""
+
+    of_new_form: Mapping[str, str]
+    beyond_filter: Mapping[str, str]
+    wider: Mapping[str, str]
+    deleted: Mapping[str, str]
+
+
+def find_misread_copies(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> Iterator[Misreading]:
+    """Yield each way in which `config` would give a later consumer a form that it cannot read."""
+    edits, added = edits_of_file(config, ledger), _new_exclusions(config.consumer_settings, ledger)
+    if edits or (added and not is_file_in_force(config, ledger)):
+        previous = logged_file(config.node.name, ledger, recorded) or UNKNOWN_FILE
+        edit = _ChainEdit(
+            config, ledger, edits, config.consumer_settings, previous.unchecked_copies
+        )
+        yield from edit.find(deleted_consumers(config, ledger, recorded))
+
+
+def misreading_by_command(
+    tables: Sequence[ConsumerDefinition], config: Configuration, ledger: Ledger
+) -> Misreading | None:
+    """Do the same for tables that one command applies on a node with the file `config`."""
+    edit = _ChainEdit(config, ledger, edits_by(tables, ledger), list(map(decode_consumer, tables)))
+    return next(edit.find(), None)
+
+
+def _new_exclusions(tables: Iterable[ConsumerSettings], ledger: Ledger) -> list[ConsumerSettings]:
+    return [each for each in tables if each.exclude and ledger.consumer_id(each.name) is None]
+
+
+class _ChainEdit:
+    """`tables` replace those in force. `unchecked` is the previous file's `routes_with_unchecked_copies`."""
+
+    def __init__(
+        self,
+        config: Configuration,
+        ledger: Ledger,
+        edits: Sequence[TableEdit],
+        tables: Sequence[ConsumerSettings],
+        unchecked: Iterable[str] = (),
+    ) -> None:
+        self._ledger, self._edits, self._paths = ledger, edits, replaced_paths(config, ledger)
+        self._chains = chains_in_force(config, ledger)
+        self._unchecked = routes_with_unchecked_copies(config).union(unchecked)
+        self._added = _new_exclusions(tables, ledger)
+        own = {each.name: each for each in tables}
+        self._tables = [own.get(x.settings.name, x.settings) for x in ledger.non_replay_consumers()]
+        # These pass a copy's fields on.
+        relays = (each for each in self._tables if isinstance(each.transform, str))
+        self._relays = ChainRoutes(self._paths, relays, ledger, routes_that_allow_loops(config))
+
+    def find(self, deleted: Iterable[Consumer] = ()) -> Iterator[Misreading]:
+        if not self._chains.targets:
+            return
+        readers = _Readers(
+            self._by_route(self._added)
+            | self._edited(lambda x: x.needs_new_form(is_filter_protected=False)),
+            self._edited(lambda x: x.needs_new_form(is_filter_protected=True)),
+            self._edited(lambda x: lifts_condition(x.current.definition, x.table)),
+            self._by_route(x.settings for x in deleted if any(consumer_selectors(x.settings))),
+        )
+        for sender in self._edits:
+            if sender.changed_options & FORM_OPTIONS:
+                yield from islice(self._after_new_form(sender, readers), 1)
+            if may_exclude_more(sender.current.definition, sender.table):
+                yield from self._moved_selection(sender, readers.wider)
+        if readers.of_new_form:
+            yield from self._held_copies(readers.of_new_form)
+
+    def _edited(self, is_affected: Callable[[TableEdit], bool]) -> dict[str, str]:
+        return self._by_route(each.current.settings for each in self._edits if is_affected(each))
+
+    def _protects_filters(self, path: str) -> bool:
+        """Return whether each of the route's pending and future copies has a mark (`crowd.replica.late_copies`)."""
+        ledger = self._ledger
+        if (
+            ledger.format < SELECTION_MARKS_SINCE
+            or path in self._unchecked
+            or path not in ledger.routes
+        ):
+            return False
+        route = ledger.routes[path].id
+        copies = ledger.chain_links.by_route.get(route, RouteCopies(ledger.last_position))
+        readers = (x for x in ledger.consumers.values() if x.route_mask_with_backlog >> route & 1)
+        return not any(_has_backlog_through(each, copies.first_after) for each in readers)
+
+    def _moved_selection(self, sender: TableEdit, wider: Mapping[str, str]) -> Iterator[Misreading]:
+        first = self._chains.of(sender.current.settings)
+        if paths := (first | self._chains.after(first)) & wider.keys():
+            name, reader = sender.table.name, wider[min(paths)]
+            yield Misreading(
+                f"this edit moves a selection from consumer {reader} to {name}, so the copies on their way to {min(paths)} would pass both",
+                f"edit {name} first, and {reader} once those copies are delivered",
+            )
+
+    def _by_route(self, readers: Iterable[ConsumerSettings]) -> dict[str, str]:
+        return {path: x.name for x in readers for path in x.subscribed_among(self._paths)}
+
+    def _after_new_form(self, sender: TableEdit, readers: _Readers) -> Iterator[Misreading]:
+        name, first = sender.table.name, self._chains.of(sender.current.settings)
+        later = self._chains.after(first)
+        for path in sorted(first | later):
+            if (deleted := readers.deleted.get(path)) and not sender.only_adds_fields:
+                yield Misreading(
+                    f"this file changes what consumer {name} sends through {path}, but has no table for consumer {deleted}, which still reads the old form there",
+                    f"make that edit with the table from `crowd consumer show {deleted}`, and rename or delete it in a later one; or first run `crowd consumer remove {deleted}`",
+                )
+            is_protected = path not in later and self._protects_filters(path)
+            if reader := (readers.beyond_filter if is_protected else readers.of_new_form).get(path):
+                yield Misreading(
+                    f"consumer {reader} may still get copies in the form that {name} sends now, through {path}, and its edit would misread them",
+                    f"use three edits: let {name} write both forms; once the old copies are delivered, edit {reader}; then drop the old form. "
+                    f"If {name} does not lead there, run `crowd consumer apply --force` with both tables",
+                )
+        for reader, field in self._readers_of_dropped_fields(sender):
+            yield Misreading(
+                f"consumer {reader} reads the field {field}, which {name} would no longer send it",
+                f"first make {reader} stop reading that field. If {name} does not lead there, or this is meant, run `crowd consumer apply --force` with its table",
+            )
+
+    def _readers_of_dropped_fields(self, sender: TableEdit) -> Iterator[tuple[str, str]]:
+        """Omit one that also reads a field which this edit adds, and those behind another ``transform``."""
+        old, new = sender.current.settings.transform, sender.settings.transform
+        if isinstance(new, str) or not (first := self._chains.of(sender.settings)):
+            return
+        reached = first | self._relays.after(first)
+        others = (each for each in self._tables if each.name != sender.table.name)
+        for reader in (each for each in others if each.subscribed_among(reached)):
+            fields = _fields_read_by(reader)
+            missing = fields - new.keys()
+            if not isinstance(old, str):
+                missing = set() if fields & (new.keys() - old.keys()) else missing & old.keys()
+            if missing:
+                yield reader.name, min(missing)
+
+    def _held_copies(self, readers: Mapping[str, str]) -> Iterator[Misreading]:
+        """Yield each consumer between the ends that still has copies from before its sender's last change."""
+        changed_at, letters = self._last_changes(), self._ledger.dead_letters
+        for each in self._ledger.non_replay_consumers():
+            own = each.definition.subscribed_among(changed_at)
+            through = max((changed_at[path] for path in own), default=0)
+            first = self._chains.of(each.settings) if through else set()
+            if not (paths := (first | self._chains.after(first)) & readers.keys()):
+                continue
+            name = each.definition.name
+            old = f"from before the last edit of its sender, and the new table of {readers[min(paths)]} could misread those copies"
+            held = (letters[x] for x in reversed(letters.numbers_sorted_by_position([each.id])))
+            if _has_backlog_through(each, through):
+                end = each.end_of_backlog_on(each.route_mask_with_backlog, through)
+                yield Misreading(
+                    f"consumer {name} has a backlog {old}", _DELIVER_FIRST, {name: end}
+                )
+            elif letter := next(
+                (x for x in held if x.position <= through and x.state != "unconfirmed"), None
+            ):
+                yield Misreading(
+                    f"consumer {name} has dead letters {old}", _DELIVER_FIRST, letter=letter
+                )
+
+    def _last_changes(self) -> dict[str, int]:
+        """Return the last position at which each route may have stored a copy in an earlier form."""
+        ledger, copies = self._ledger, self._ledger.chain_links.by_route
+        found = {
+            x: copies[each.id].old_through for x, each in ledger.routes.items() if each.id in copies
+        }
+        for each in ledger.non_replay_consumers():
+            for path in self._chains.of(each.settings):
+                found[path] = max(found.get(path, 0), each.destination.position)
+        return found
+
+
+def _has_backlog_through(consumer: Consumer, position: int) -> bool:
+    return any(each <= position for each in consumer.pending_positions(consumer.watermark, 1))
+
+
+def _fields_read_by(reader: ConsumerSettings) -> set[str]:
+    """Return the members of a JSON body that its selectors start with."""
+    selectors = (each for _, each in consumer_selectors(reader) if each.source == "json")
+    return {x.object_key for each in selectors for x in json_pointer_steps(each.name)[:1]}

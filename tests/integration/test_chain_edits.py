@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import json
-from contextlib import closing
+import re
+import tomllib
+from contextlib import closing, contextmanager
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
 
 import pytest
 from flask import Flask, request
 
 from crowd.cli import main
+from crowd.cli.toml_text import format_toml
 from tests.integration.applications import serving
 from tests.integration.cluster import Nodes, eventually
 
@@ -128,3 +133,52 @@ def test_messages_with_one_key_and_their_replay_all_arrive(tmp_path, api):
         eventually("both routes' messages", lambda: len(received) == 2 and not backlog(nodes))
         command(nodes, "replay", "first", "--since", "1h", "--yes")
         eventually("their replay", lambda: len(received) == 4)
+
+
+@contextmanager
+def rewriting_proxy(target):
+    """Yield the URL of a proxy that passes each request on to the path that it is given."""
+    application = Flask("proxy")
+
+    @application.post("/public")
+    def forward():
+        headers = {key: value for key, value in request.headers if key != "Host"}
+        try:
+            with urlopen(Request(target(), request.data, headers), timeout=10) as response:
+                return response.read(), response.status
+        except HTTPError as error:
+            with error:
+                return error.read(), error.code
+
+    with serving(application) as url:
+        yield url
+
+
+def test_command_cannot_drop_an_excluded_field_behind_a_rewriting_proxy(tmp_path, api, capsys):
+    url, received = api
+    with rewriting_proxy(lambda: f"{nodes.nodes['a'].http}/stage") as proxy:
+        fields = {"id": "json:/id", "old": "json:/kind"}
+        first = {"url": proxy, "path": "/public", "transform": fields}
+        with chain(tmp_path, url, first, {"exclude": {"json:/old": "secret"}}) as nodes:
+
+            def post(number, kind):
+                body = json.dumps({"id": number, "kind": kind}).encode()
+                assert nodes.post("a", body, "/in", JSON)[0] == 200
+
+            def apply(*tables):
+                (file := tmp_path / "tables.toml").write_text(format_toml({"consumer": [*tables]}))
+                return main(
+                    ["consumer", "apply", str(file), "--directory", str(tmp_path / "nodes")]
+                )
+
+            post(1, "open")
+            eventually("the first copy", lambda: received)
+            text = (tmp_path / "nodes" / "a.toml").read_text()
+            renamed = tomllib.loads(re.sub(r"\bold\b", "new", text))["consumer"]
+            assert apply(renamed[0]) != 0
+            assert "last reads the field old" in capsys.readouterr().err
+            assert apply(*renamed) == 0
+            post(2, "secret")
+            post(3, "open")
+            eventually("the last copy", lambda: 3 in ids(received) and not backlog(nodes))
+            assert ids(received) == {1, 3}

@@ -223,7 +223,7 @@ class FilterScanner:
     def _stays_filtered(self, position: Position, message: Message, view: MessageView) -> bool:
         """Return whether a message passes only because it has an earlier form than the filter reads."""
         accepted = self._ledger.consumers[self._consumer].filter_history.at(position)
-        if accepted is not None and may_have_old_form(message, self._ledger):
+        if accepted is not None and may_have_old_form(position, message, self._ledger):
             filters = accepted, *self._old_filters(position, message)
             if all(self._is_excluded_by(each, view) for each in filters):
                 return True

@@ -115,9 +115,9 @@ class OldMessageGuard:
 
     def _check_replayed_copy(self, owner: Consumer, position: Position, message: Message) -> None:
         may_be_excluded = owner.settings.exclude and owner.filtered.may_lack(position)
-        if may_be_excluded and may_have_old_form(message, self._ledger):
+        if may_be_excluded and may_have_old_form(position, message, self._ledger):
             raise UndeliverableError(_OLD_COPY.format(owner.settings.name))
-        if may_have_old_form(message, self._ledger):
+        if may_have_old_form(position, message, self._ledger):
             for each in self._ledger.chain_links.consumers_after(owner, self._ledger.consumers):
                 if each.settings.exclude:
                     raise UndeliverableError(_OLD_RELAYED.format(each.settings.name))

@@ -1,7 +1,8 @@
 """Which consumer's deliveries have reached which of the cluster's own routes (log format 6).
 
 A *link* is learned from the mark of a stored copy, so it also shows a chain that the tables do not, as through
-a proxy that rewrites the path. It decides no state transition: a node that reads an erased copy lacks its link.
+a proxy that rewrites the path. A node that reads only an erased copy lacks its link until the next one. So links
+decide no state transition, and are in the snapshot but not in the state digest.
 """
 
 from __future__ import annotations
@@ -11,22 +12,18 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from crowd.config.codec import decode_consumer
 from crowd.ledger.snapshot_header import require_consistent_snapshot
 from crowd.ledger.table_changes import changed_delivery_options
+from crowd.model.message import SELECTION_MARKS_SINCE
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Iterator, Mapping
+    from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 
-    from crowd.config.settings import ConsumerSettings
     from crowd.ledger.consumers import Consumer
-    from crowd.ledger.snapshot_header import RevisionsSnapshot, SnapshotFields
+    from crowd.ledger.snapshot_header import SnapshotFields, SnapshotHeader
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import ConsumerId, Position, RouteId
 
 FORM_OPTIONS: Final = frozenset({"transform", "headers", "forward_headers"})
 """They decide which values a copy has."""
-
-
-def has_same_address(one: ConsumerSettings, other: ConsumerSettings) -> bool:
-    return (one.urls, one.path) == (other.urls, other.path)
 
 
 class RouteCopies(NamedTuple):
@@ -39,53 +36,69 @@ class RouteCopies(NamedTuple):
 class ChainLinks:
     def __init__(self) -> None:
         self.by_route: dict[RouteId, RouteCopies] = {}
-        self._by_sender: dict[ConsumerId, dict[RouteId, Position | None]] = {}
-        """With each route, the last position before the sender got another address, if it has."""
+        self._by_sender: dict[ConsumerId, set[RouteId]] = {}
+        self.moved: dict[ConsumerId, dict[RouteId, Position]] = {}
+        """The links without a copy since their sender got another address, and the last position before that."""
 
-    def record(self, sender: ConsumerId, route: RouteId, before: Position) -> None:
-        """Record a copy that follows the position `before`."""
-        self._by_sender.setdefault(sender, {})[route] = None
+    def record(
+        self, sender: ConsumerId, route: RouteId, before: Position, old_through: int
+    ) -> None:
+        """Record copies that follow the position `before`."""
+        self._by_sender.setdefault(sender, set()).add(route)
+        self._keep_moved(sender, self.moved.get(sender, {}).keys() - {route})
         self.by_route.setdefault(route, RouteCopies(before))
+        if old_through:
+            self._outdate([route], old_through)
 
     def on_edit(self, sender: Consumer, old: ConsumerDefinition, position: Position) -> None:
-        if old == sender.definition or not (links := self._by_sender.get(sender.id)):
+        if old == sender.definition or not (routes := self.routes_of(sender.id)):
             return
-        if not has_same_address(decode_consumer(old), sender.settings):
-            self._by_sender[sender.id] = dict.fromkeys(self.routes_of(sender), position)
+        before, after = decode_consumer(old), sender.settings
+        if (before.urls, before.path) != (after.urls, after.path):
+            self.moved[sender.id] = dict.fromkeys(routes, position)
         if changed_delivery_options(old, sender.definition) & FORM_OPTIONS:
-            self._outdate(links, position)
+            self._outdate(routes, position)
+
+    def on_delivered(self, sender: ConsumerId, position: int) -> None:
+        """End the links that a delivery to the new address has not confirmed. Its copy would precede this."""
+        moved = self.moved.get(sender, {})
+        if ended := {route for route, after in moved.items() if position > after}:
+            self._by_sender[sender] -= ended
+            self._keep_moved(sender, moved.keys() - ended)
+
+    def _keep_moved(self, sender: ConsumerId, routes: Container[RouteId]) -> None:
+        if kept := {x: after for x, after in self.moved.pop(sender, {}).items() if x in routes}:
+            self.moved[sender] = kept
 
     def on_consumer_removed(self, sender: ConsumerId, position: Position) -> None:
         """Outdate its copies, because a successor may send another form."""
-        self._outdate(self._by_sender.pop(sender, {}), position)
+        self._outdate(self._by_sender.pop(sender, ()), position)
+        self.moved.pop(sender, None)
 
-    def _outdate(self, routes: Iterable[RouteId], position: Position) -> None:
+    def _outdate(self, routes: Iterable[RouteId], position: int) -> None:
         for route in routes:
             self.by_route[route] = self.by_route[route]._replace(old_through=position)
 
     def keep_routes(self, known: Container[RouteId]) -> None:
-        for route in [each for each in self.by_route if each not in known]:
-            del self.by_route[route]
-            for links in self._by_sender.values():
-                links.pop(route, None)
+        self.by_route = {x: each for x, each in self.by_route.items() if x in known}
+        for sender, routes in self._by_sender.items():
+            routes.intersection_update(self.by_route)
+            self._keep_moved(sender, routes)
 
-    def routes_of(self, sender: Consumer) -> list[RouteId]:
-        """Return its links. One outlasts a change of address until the sender has passed a newer message."""
-        links = self._by_sender.get(sender.id, {})
-        return [x for x, moved in links.items() if moved is None or sender.watermark <= moved]
+    def routes_of(self, sender: ConsumerId) -> Collection[RouteId]:
+        return self._by_sender.get(sender, ())
 
-    def relays_several_forms(
-        self, relay: Consumer, consumers: Mapping[ConsumerId, Consumer]
-    ) -> bool:
-        """Return whether a route before this consumer, at any distance, has had copies in two forms."""
-        mask, searched = relay.route_mask, 0
-        while routes := {x for x in self.by_route if (mask & ~searched) >> x & 1}:
-            if any(self.by_route[each].old_through for each in routes):
-                return True
-            searched = mask
-            for sender, links in self._by_sender.items():
-                mask |= consumers[sender].route_mask if routes & links.keys() else 0
-        return False
+    def may_relay_old_form(self, sender: Consumer, *, has_letters: bool) -> bool:
+        """Return whether a consumer or replay may still send old copies from its backlog, or from dead letters."""
+        through = 0 if has_letters else sender.watermark
+        return any(
+            each.old_through > through and sender.route_mask >> route & 1
+            for route, each in self.by_route.items()
+        )
+
+    def is_old(self, sender: ConsumerId, position: Position) -> bool:
+        """Return whether a copy that this consumer sent may have an earlier form."""
+        return any(position <= self.by_route[x].old_through for x in self.routes_of(sender))
 
     def consumers_after(
         self, sender: Consumer, consumers: Mapping[ConsumerId, Consumer]
@@ -93,7 +106,7 @@ class ChainLinks:
         """Yield those that get its deliveries, at any distance."""
         found, waiting = {sender.id}, [sender]
         while waiting:
-            mask = sum(1 << route for route in self.routes_of(waiting.pop()))
+            mask = sum(1 << route for route in self.routes_of(waiting.pop().id))
             for each in consumers.values() if mask else ():
                 if each.route_mask & mask and not each.replay_of and each.id not in found:
                     found.add(each.id)
@@ -101,25 +114,24 @@ class ChainLinks:
                     yield each
 
     def snapshot_state(self) -> SnapshotFields:
-        senders = sorted(self._by_sender.items())
-        return [
-            [
-                route,
-                *copies,
-                [[number, links[route]] for number, links in senders if route in links],
-            ]
-            for route, copies in sorted(self.by_route.items())
-        ]
+        senders: dict[RouteId, SnapshotFields] = {route: [] for route in self.by_route}
+        for number, routes in sorted(self._by_sender.items()):
+            for route in routes:
+                senders[route].append([number, self.moved.get(number, {}).get(route)])
+        return [[route, *each, senders[route]] for route, each in sorted(self.by_route.items())]
 
     def restore(
-        self,
-        snapshot: RevisionsSnapshot,
-        routes: Container[RouteId],
-        consumers: Container[ConsumerId],
+        self, header: SnapshotHeader, routes: Container[RouteId], consumers: Container[ConsumerId]
     ) -> None:
-        for route, first_after, old_through, senders in snapshot.chain_links:
-            are_known = all(number in consumers for number, _ in senders)
-            require_consistent_snapshot(route in routes, are_known, part="chain links")
+        for route, first_after, old_through, senders in header.chain_links:
+            require_consistent_snapshot(
+                header.format >= SELECTION_MARKS_SINCE,
+                route in routes,
+                all(number in consumers for number, _ in senders),
+                part="chain links",
+            )
             self.by_route[route] = RouteCopies(first_after, old_through)
             for number, moved in senders:
-                self._by_sender.setdefault(number, {})[route] = moved
+                self._by_sender.setdefault(number, set()).add(route)
+                if moved is not None:
+                    self.moved.setdefault(number, {})[route] = moved

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from crowd.ledger import Ledger
     from crowd.ledger.queries import LedgerQueries
     from crowd.model.definition import ConsumerDefinition
-    from crowd.model.message import Message, MessageIdCodec
+    from crowd.model.message import Message, MessageIdCodec, Position
 
 
 def definition_mark(
@@ -37,7 +37,7 @@ def _digest(definition: ConsumerDefinition) -> str:
     return sha256(ascii(options).encode()).hexdigest()[:8]
 
 
-def may_have_old_form(message: Message, ledger: LedgerQueries) -> bool:
+def may_have_old_form(position: Position, message: Message, ledger: LedgerQueries) -> bool:
     """Return whether a message is a copy whose sender may now send another form.
 
     A sender that passes copies on does so without an edit of its own.
@@ -47,7 +47,8 @@ def may_have_old_form(message: Message, ledger: LedgerQueries) -> bool:
     sender = ledger.consumers.get(number) if (number := sender_of(mark)) else None
     if sender is None or mark != definition_mark(ledger.ids, sender.id, sender.definition):
         return True
-    return ledger.chain_links.relays_several_forms(sender, ledger.consumers)
+    owner = ledger.consumer_id(sender.replay_of or sender.definition.name)
+    return ledger.chain_links.is_old(owner or sender.id, position)
 
 
 def accepted_marks(ledger: Ledger, node: str) -> Mapping[bytes, bool]:

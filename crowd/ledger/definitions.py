@@ -532,11 +532,7 @@ class RoutesAndConsumers:
         details += [self.retired_files.snapshot_state(), *self.end_markers.snapshot_state()]
         details += self.access_history.snapshot_state()
         details += [self.producer_names.abandoned.snapshot_state()]
-        commands, links = (
-            self.revisions.commands.snapshot_state(),
-            self.chain_links.snapshot_state(),
-        )
-        details += [*(commands or [[], [], []]), links] if links else commands
+        details += self.revisions.commands.snapshot_state()
         revisions += [*(rollouts or [[]]), *details] if any(details) else rollouts
         if self._route_mask_by_node or self._last_route != len(self.routes) or any(revisions):
             masks = [[node, f"{mask:x}"] for node, mask in sorted(self._route_mask_by_node.items())]
@@ -588,6 +584,7 @@ class RoutesAndConsumers:
             before = snapshot.id
         require_consistent_snapshot(len(self.consumer_ids) == len(self.consumers), part="consumers")
         self._restore_removed_consumers(header)
+        self.chain_links.restore(header, self.paths, self.consumers)
         self.file_hashes.update(header.file_hashes)
         require_consistent_snapshot(
             self.file_hashes.keys() <= {member.name for member in header.members.members},
@@ -604,7 +601,6 @@ class RoutesAndConsumers:
             self.withheld_files.restore(revisions)
             self.retired_files.restore(revisions)
             self.end_markers.restore(revisions)
-            self.chain_links.restore(revisions, self.paths, self.consumers)
             self.access_history.restore(revisions.access_changes, revisions.access_rules)
 
     def _restore_removed_consumers(self, header: SnapshotHeader) -> None:

@@ -517,6 +517,8 @@ class Ledger(LedgerQueries):
             self.missed.before_delivered(self, consumer, command.ranges)
             self._record_replayed_messages(consumer, command.ranges)
             consumer.settle(command.ranges)
+            if self.chain_links.moved:
+                self.chain_links.on_delivered(consumer.id, command.ranges[-1][1])
 
     def _create_dead_letters(self, command: CreateDeadLetters, consumer: Consumer | None) -> None:
         self.dead_letters.add_dead_letters(command, consumer, self.log_time_us)
@@ -799,11 +801,13 @@ class Ledger(LedgerQueries):
         )
         if type(batch) is AcceptBulkRequest:  # they share their headers
             offsets = offsets[:1]
-        for offset in offsets:
-            number = sender_of(stored_mark(batch.stored_messages[offset]))
-            if number and (sender := self.consumers.get(number)):
-                owner = self.consumer_id(sender.replay_of or sender.definition.name)
-                self.chain_links.record(owner or number, batch.routes[offset], before)
+        stored = batch.stored_messages
+        for mark, route in {(stored_mark(stored[x]), batch.routes[x]) for x in offsets}:
+            if (number := sender_of(mark)) and (sender := self.consumers.get(number)):
+                owner = self.consumer_id(sender.replay_of or sender.definition.name) or number
+                has_letters = self.dead_letters.count_replays_to(number) > 0
+                is_old = self.chain_links.may_relay_old_form(sender, has_letters=has_letters)
+                self.chain_links.record(owner, route, before, self.last_position if is_old else 0)
 
     def _assign_positions_to_new_messages(
         self,
@@ -912,7 +916,8 @@ class Ledger(LedgerQueries):
 
     def _encode_snapshot_header(self) -> bytes:
         index_state, digests = self.position_index.snapshot_state(), list(self.digests.items())
-        return pack([*self.snapshot_state(), index_state, digests])
+        links = self.chain_links.snapshot_state()
+        return pack([*self.snapshot_state(), index_state, digests, *([links] if links else [])])
 
     def restore(self, sections: Sequence[bytes]) -> None:
         """Replace the whole state with an untrusted snapshot made by `take_snapshot`.

@@ -399,14 +399,11 @@ _TableDigests = Annotated[tuple[Bytes16, ...], Meta(max_length=MEMBERS_MAX * TAB
 _MemberNames = Annotated[tuple[Name, ...], Meta(max_length=MEMBERS_MAX)]
 
 
-_Senders = Annotated[tuple[tuple[_Id, _Position | None], ...], Meta(max_length=CONSUMERS_MAX)]
-
-
 class RevisionsSnapshot(CborStruct, frozen=True):
     """Snapshot of `RevisionTable`, `PromiseTable` and `ConflictTable` (log format 5).
 
     The fields after ``rollouts`` are the state of `ProducerNames`, `UnstoredRoutes`, `RouteLayouts`, `WithheldFiles`, `RetiredFiles`, `EndMarkers`, `AccessHistory`,
-    `AbandonedProducers`, `CommandHistory` and `ChainLinks`, absent while all are empty (log format 6).
+    `AbandonedProducers` and `CommandHistory`, absent while all are empty (log format 6).
     """
 
     history: Annotated[tuple[Revision, ...], Meta(max_length=REVISIONS_MAX)]
@@ -449,10 +446,6 @@ class RevisionsSnapshot(CborStruct, frozen=True):
     commanded: _ConsumerNames = ()
     replaced_tables: _TableDigests = ()
     unconfirmed_labels: _Labels = ()
-    chain_links: Annotated[
-        tuple[tuple[Annotated[RouteId, _POSITIVE], _Position, _Position, _Senders], ...],
-        Meta(max_length=ROUTES_MAX),
-    ] = ()
 
 
 class RemovedConsumersSnapshot(CborStruct, frozen=True):
@@ -546,6 +539,10 @@ class PositionIndexSnapshot(CborStruct, frozen=True):
     relocated: bytes = b""
 
 
+_Senders = Annotated[tuple[tuple[_Id, _Position | None], ...], Meta(max_length=CONSUMERS_MAX)]
+_RouteCopies = tuple[Annotated[RouteId, _POSITIVE], _Position, _Position, _Senders]
+
+
 class SnapshotHeader(CborStruct, frozen=True):
     """The decoded first section of a snapshot of the replicated state machine.
 
@@ -571,6 +568,7 @@ class SnapshotHeader(CborStruct, frozen=True):
     keys: IdempotencyTableSnapshot
     position_index: PositionIndexSnapshot
     digests: Annotated[tuple[tuple[_Index, Bytes32], ...], Meta(max_length=DIGESTS_KEPT)]
+    chain_links: Annotated[tuple[_RouteCopies, ...], Meta(max_length=ROUTES_MAX)] = ()
 
     @property
     def last_route_id(self) -> int:

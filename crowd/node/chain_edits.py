@@ -18,7 +18,6 @@ from crowd.node.chain_routes import ChainRoutes
 from crowd.node.config_edits import digest_tables
 from crowd.node.deleted_tables import deleted_consumers
 from crowd.node.previous_file import edited_consumers, is_file_in_force, replaced_paths
-from crowd.producers.delivery_loops import routes_that_allow_loops
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -43,11 +42,7 @@ def chain_edit_notes(previous: FileDigests, config: Configuration) -> Iterator[s
             for key in (*FORM_OPTIONS, "filter", "exclude", "order")
         )
     )
-    chains = ChainRoutes(
-        {each.path for each in config.routes},
-        config.consumer_settings,
-        loops=routes_that_allow_loops(config),
-    )
+    chains = ChainRoutes({each.path for each in config.routes}, config.consumer_settings)
     for each in changed:
         if paths := chains.around(each):
             yield (
@@ -65,6 +60,14 @@ class TableEdit(NamedTuple):
     @property
     def changed_options(self) -> set[str]:
         return changed_delivery_options(self.current.definition, self.table)
+
+    @property
+    def changes_selectors(self) -> bool:
+        old, new = self.current, self.settings
+        has_same_filter = FilterText.of(old.definition) == FilterText.of(self.table)
+        return not has_same_filter or {*consumer_selectors(old.settings)} != {
+            *consumer_selectors(new)
+        }
 
     @property
     def only_adds_fields(self) -> bool:
@@ -111,17 +114,18 @@ def edits_by(tables: Iterable[ConsumerDefinition], ledger: Ledger) -> list[Table
 
 
 def edits_chain(table: ConsumerDefinition, config: Configuration, ledger: Ledger) -> bool:
-    """Return whether a table adds or changes a consumer that may send or get copies."""
-    edits = (x for x in edits_by([table], ledger) if x.table != x.current.definition)
-    consumers = [decode_consumer(table), *(each.current.settings for each in edits)]
-    is_changed = len(consumers) > 1 or ledger.consumer_id(table.name) is None
-    return is_changed and any(map(chains_in_force(config, ledger).around, consumers))
+    """Return whether a table adds a consumer that may send or get copies, or changes what one sends or reads."""
+    consumers = [decode_consumer(table)]
+    for edit in edits_by([table], ledger):
+        if not (edit.changed_options & FORM_OPTIONS or edit.changes_selectors):
+            return False
+        consumers.append(edit.current.settings)
+    return any(map(chains_in_force(config, ledger).around, consumers))
 
 
 def chains_in_force(config: Configuration, ledger: Ledger) -> ChainRoutes:
     consumers = (each.settings for each in ledger.non_replay_consumers())
-    loops = routes_that_allow_loops(config)
-    return ChainRoutes(replaced_paths(config, ledger), consumers, ledger, loops)
+    return ChainRoutes(replaced_paths(config, ledger), consumers, ledger)
 
 
 def find_chains_of_deleted_tables(
@@ -136,10 +140,20 @@ def find_chains_of_deleted_tables(
         return
     is_rollback = config.file_hash in ledger.revisions.history
     chains, stored = chains_in_force(config, ledger), {each.path for each in config.routes}
-    readers = (x.table for x in edits_of_file(config, ledger) if x.may_read_other_values)
+    removed = set() if is_rollback else replaced_paths(config, ledger) - stored
+    yield from chains_of_deleted(deleted, edits_of_file(config, ledger), chains, stored, removed)
+
+
+def chains_of_deleted(
+    deleted: Iterable[Consumer],
+    edits: Iterable[TableEdit],
+    chains: ChainRoutes,
+    stored: set[str],
+    removed: set[str],
+) -> Iterator[tuple[str, str]]:
+    readers = (x.table for x in edits if x.may_read_other_values)
     changed = {path for each in readers for path in each.subscribed_among(stored)}
     for each in deleted:
         first = chains.of(each.settings)
-        removed = set() if is_rollback else first - stored
-        for path in sorted(removed | (first | chains.after(first)) & changed):
+        for path in sorted(first & removed | (first | chains.after(first)) & changed):
             yield each.definition.name, path

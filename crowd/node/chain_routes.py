@@ -7,11 +7,11 @@ because it would match most other services' URLs too.
 
 from __future__ import annotations
 
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING
 
 from crowd.http.client.request import parse_destination
-from crowd.ledger.chain_links import has_same_address
+from crowd.model.definition import CONSUMERS_MAX
 from crowd.model.request_path import decode_path, normalize_path
 from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import parse_route_pattern
@@ -25,39 +25,33 @@ if TYPE_CHECKING:
 
 
 class ChainRoutes:
-    """The ways between `paths`, through `consumers`. A consumer's own route counts only among `loops`."""
+    """The ways between `paths`, through `consumers`."""
 
     def __init__(
         self,
         paths: Collection[str],
         consumers: Iterable[ConsumerSettings] = (),
         ledger: Ledger | None = None,
-        loops: Collection[str] = (),
     ) -> None:
-        self._paths, self._consumers = paths, tuple(consumers)
-        self._ledger, self._loops = ledger, loops
-        self._by_first_segment: dict[str, list[str]] = {}
-        for each in paths:
-            self._by_first_segment.setdefault(_first_segment(each), []).append(each)
-        self._rests: dict[str, OverlapIndex] = {}
+        self._index, self._consumers, self._ledger = (
+            _index_of(frozenset(paths)),
+            tuple(consumers),
+            ledger,
+        )
 
     def of(self, sender: ConsumerSettings) -> set[str]:
-        """Return the routes that may get a consumer's deliveries."""
-        found = set[str]()
-        for target in self._targets(sender):
-            routes = [target] if target in self._paths else self._candidates(target)
-            found.update(x for x in routes if parse_route_pattern(x).covers(target))
-        refused = sender.subscribed_among(found).difference(self._loops)
-        return found - refused | self._linked(sender)
+        """Return the routes that may get a consumer's deliveries. Its own would make a loop."""
+        return {*self._matching(sender), *self._hidden(sender.name)}.difference(sender.routes)
 
-    def _linked(self, sender: ConsumerSettings) -> set[str]:
-        if (ledger := self._ledger) is None or not (known := ledger.consumer_id(sender.name)):
+    def _matching(self, sender: ConsumerSettings) -> frozenset[str]:
+        return _matching_routes(self._index, sender.urls[0], sender.path, tuple(sender.routes))
+
+    def _hidden(self, name: str) -> set[str]:
+        """Return the links that the table in force does not show. An edit of its address may keep them."""
+        if (ledger := self._ledger) is None or not (known := ledger.consumer_id(name)):
             return set()
-        current = ledger.consumers[known]
-        routes = ledger.chain_links.routes_of(current)
-        if not (routes and has_same_address(current.settings, sender)):
-            return set()
-        return {path for path, route in ledger.routes.items() if route.id in routes}
+        linked = {ledger.route_path(each) for each in ledger.chain_links.routes_of(known)}
+        return {*self._index.paths & linked} - self._matching(ledger.consumers[known].settings)
 
     @cached_property
     def targets(self) -> set[str]:
@@ -77,42 +71,64 @@ class ChainRoutes:
             waiting += reached
         return found
 
-    def _targets(self, sender: ConsumerSettings) -> Iterator[str]:
-        """Yield examples of its decoded paths, unless they are those of its messages."""
-        if not is_http_url(sender.urls[0]):
-            return
-        address = parse_destination(sender.urls[0], sender.path)
+    @cached_property
+    def _next_by_route(self) -> dict[str, set[str]]:
+        found: dict[str, set[str]] = {}
+        for each in self._consumers:
+            reached = self.of(each)
+            for path in each.routes if reached else ():
+                found.setdefault(path, set()).update(reached)
+        return found
+
+
+class _RouteIndex:
+    def __init__(self, paths: frozenset[str]) -> None:
+        self.paths = paths
+        self._by_first_segment: dict[str, list[str]] = {}
+        for each in paths:
+            self._by_first_segment.setdefault(_first_segment(each), []).append(each)
+
+    def covering(self, target: str) -> Iterator[str]:
+        routes = [target] if target in self.paths else self._candidates(target)
+        return (each for each in routes if parse_route_pattern(each).covers(target))
+
+    def targets(self, url: str, path: str | None, routes: Iterable[str]) -> Iterator[str]:
+        """Yield examples of a consumer's decoded paths, unless they are those of its messages."""
+        address = parse_destination(url, path)
         if address.path is not None:
             yield decode_path(address.prefix + address.path.partition(b"?")[0])
         elif address.prefix and self._candidates(prefix := decode_path(address.prefix)):
-            for route in sender.routes or (self._paths if self._loops else ()):
+            for route in routes:
                 own = parse_route_pattern(route)
                 examples = [own.example_path(), *self._shared_examples(prefix, route)]
                 yield from (prefix + each for each in examples if own.covers(each))
 
     def _shared_examples(self, prefix: str, route: str) -> Iterator[str]:
         """Yield a path for each route that may take only some values of a variable."""
-        if not (own := parse_route_pattern(route)).names:
-            return
-        if prefix not in self._rests:
-            longer = (x for x in self._candidates(prefix) if x.startswith(f"{prefix}/"))
-            self._rests[prefix] = OverlapIndex(
-                x.removeprefix(prefix) for x in longer if "<" not in prefix
-            )
-        for rest in self._rests[prefix].overlapping(route):
-            yield own.example_path(parse_route_pattern(rest))
+        if (own := parse_route_pattern(route)).names and "<" not in prefix:
+            for rest in _rests_after(self, prefix).overlapping(route):
+                yield own.example_path(parse_route_pattern(rest))
 
     def _candidates(self, target: str) -> list[str]:
         return self._by_first_segment.get(_first_segment(target), [])
 
-    @cached_property
-    def _next_by_route(self) -> dict[str, set[str]]:
-        found: dict[str, set[str]] = {}
-        for each in self._consumers:
-            reached = self.of(each)
-            for path in each.subscribed_among(self._paths) if reached else ():
-                found.setdefault(path, set()).update(reached)
-        return found
+
+_index_of = lru_cache(4)(_RouteIndex)
+
+
+@lru_cache(16)
+def _rests_after(index: _RouteIndex, prefix: str) -> OverlapIndex:
+    return OverlapIndex(
+        x.removeprefix(prefix) for x in sorted(index.paths) if x.startswith(f"{prefix}/")
+    )
+
+
+@lru_cache(4 * CONSUMERS_MAX)  # Each table of a command needs those of every consumer.
+def _matching_routes(
+    index: _RouteIndex, url: str, path: str | None, routes: tuple[str, ...]
+) -> frozenset[str]:
+    targets = index.targets(url, path, routes) if routes and is_http_url(url) else ()
+    return frozenset(each for target in targets for each in index.covering(target))
 
 
 def _first_segment(path: str) -> str:

@@ -19,17 +19,20 @@ from crowd.ledger.chain_links import FORM_OPTIONS, RouteCopies
 from crowd.ledger.filter_history import lifts_condition, may_exclude_more
 from crowd.model.json_source import json_pointer_steps
 from crowd.model.message import SELECTION_MARKS_SINCE
-from crowd.node.chain_edits import TableEdit, chains_in_force, edits_by, edits_of_file
+from crowd.node.chain_edits import (
+    TableEdit,
+    chains_in_force,
+    chains_of_deleted,
+    edits_by,
+    edits_of_file,
+)
 from crowd.node.chain_routes import ChainRoutes
 from crowd.node.config_edits import routes_with_unchecked_copies
 from crowd.node.deleted_tables import deleted_consumers
 from crowd.node.previous_file import (
-    UNKNOWN_FILE,
     is_file_in_force,
-    logged_file,
     replaced_paths,
 )
-from crowd.producers.delivery_loops import routes_that_allow_loops
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -69,10 +72,8 @@ def find_misread_copies(
     """Yield each way in which `config` would give a later consumer a form that it cannot read."""
     edits, added = edits_of_file(config, ledger), _new_exclusions(config.consumer_settings, ledger)
     if edits or (added and not is_file_in_force(config, ledger)):
-        previous = logged_file(config.node.name, ledger, recorded) or UNKNOWN_FILE
-        edit = _ChainEdit(
-            config, ledger, edits, config.consumer_settings, previous.unchecked_copies
-        )
+        unchecked = (path for each in recorded for path in each.unchecked_copies)
+        edit = _ChainEdit(config, ledger, edits, config.consumer_settings, unchecked)
         yield from edit.find(deleted_consumers(config, ledger, recorded))
 
 
@@ -80,8 +81,16 @@ def misreading_by_command(
     tables: Sequence[ConsumerDefinition], config: Configuration, ledger: Ledger
 ) -> Misreading | None:
     """Do the same for tables that one command applies on a node with the file `config`."""
-    edit = _ChainEdit(config, ledger, edits_by(tables, ledger), list(map(decode_consumer, tables)))
-    return next(edit.find(), None)
+    edits, listed = edits_by(tables, ledger), {each.name for each in tables}
+    deleted = [x for x in deleted_consumers(config, ledger, ()) if x.settings.name not in listed]
+    chains, stored = chains_in_force(config, ledger), replaced_paths(config, ledger)
+    for name, path in chains_of_deleted(deleted, edits, chains, stored, set()):
+        return Misreading(
+            f"consumer {name}, whose table was deleted, may still deliver to {path} in the old form",
+            f"first run `crowd consumer remove {name}`. If the new table can read that form, pass --force",
+        )
+    edit = _ChainEdit(config, ledger, edits, list(map(decode_consumer, tables)))
+    return next(edit.find(deleted), None)
 
 
 def _new_exclusions(tables: Iterable[ConsumerSettings], ledger: Ledger) -> list[ConsumerSettings]:
@@ -89,7 +98,7 @@ def _new_exclusions(tables: Iterable[ConsumerSettings], ledger: Ledger) -> list[
 
 
 class _ChainEdit:
-    """`tables` replace those in force. `unchecked` is the previous file's `routes_with_unchecked_copies`."""
+    """`tables` replace those in force. `unchecked` is the earlier files' `routes_with_unchecked_copies`."""
 
     def __init__(
         self,
@@ -107,7 +116,7 @@ class _ChainEdit:
         self._tables = [own.get(x.settings.name, x.settings) for x in ledger.non_replay_consumers()]
         # These pass a copy's fields on.
         relays = (each for each in self._tables if isinstance(each.transform, str))
-        self._relays = ChainRoutes(self._paths, relays, ledger, routes_that_allow_loops(config))
+        self._relays = ChainRoutes(self._paths, relays, ledger)
 
     def find(self, deleted: Iterable[Consumer] = ()) -> Iterator[Misreading]:
         if not self._chains.targets:
@@ -131,7 +140,7 @@ class _ChainEdit:
         return self._by_route(each.current.settings for each in self._edits if is_affected(each))
 
     def _protects_filters(self, path: str) -> bool:
-        """Return whether each of the route's pending and future copies has a mark (`crowd.replica.late_copies`)."""
+        """Return whether each pending and future copy for the edited readers has a mark (`crowd.replica.late_copies`)."""
         ledger = self._ledger
         if (
             ledger.format < SELECTION_MARKS_SINCE
@@ -141,8 +150,8 @@ class _ChainEdit:
             return False
         route = ledger.routes[path].id
         copies = ledger.chain_links.by_route.get(route, RouteCopies(ledger.last_position))
-        readers = (x for x in ledger.consumers.values() if x.route_mask_with_backlog >> route & 1)
-        return not any(_has_backlog_through(each, copies.first_after) for each in readers)
+        readers = (x.current for x in self._edits if x.needs_new_form(is_filter_protected=False))
+        return not any(each.end_of_backlog_on(1 << route, copies.first_after) for each in readers)
 
     def _moved_selection(self, sender: TableEdit, wider: Mapping[str, str]) -> Iterator[Misreading]:
         first = self._chains.of(sender.current.settings)
@@ -150,7 +159,7 @@ class _ChainEdit:
             name, reader = sender.table.name, wider[min(paths)]
             yield Misreading(
                 f"this edit moves a selection from consumer {reader} to {name}, so the copies on their way to {min(paths)} would pass both",
-                f"edit {name} first, and {reader} once those copies are delivered",
+                f"edit {name} first, and {reader} once those copies are delivered. If they may pass, run `crowd consumer apply --force` with both tables",
             )
 
     def _by_route(self, readers: Iterable[ConsumerSettings]) -> dict[str, str]:
@@ -162,11 +171,13 @@ class _ChainEdit:
         for path in sorted(first | later):
             if (deleted := readers.deleted.get(path)) and not sender.only_adds_fields:
                 yield Misreading(
-                    f"this file changes what consumer {name} sends through {path}, but has no table for consumer {deleted}, which still reads the old form there",
+                    f"this edit changes what consumer {name} sends through {path}, but has no table for consumer {deleted}, which still reads the old form there",
                     f"make that edit with the table from `crowd consumer show {deleted}`, and rename or delete it in a later one; or first run `crowd consumer remove {deleted}`",
                 )
-            is_protected = path not in later and self._protects_filters(path)
-            if reader := (readers.beyond_filter if is_protected else readers.of_new_form).get(path):
+            reader = readers.of_new_form.get(path)
+            if reader and path not in later and self._protects_filters(path):
+                reader = readers.beyond_filter.get(path)
+            if reader:
                 yield Misreading(
                     f"consumer {reader} may still get copies in the form that {name} sends now, through {path}, and its edit would misread them",
                     f"use three edits: let {name} write both forms; once the old copies are delivered, edit {reader}; then drop the old form. "

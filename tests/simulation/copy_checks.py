@@ -54,7 +54,7 @@ class CopiesAreCurrent(Check):
                 owner = ledger.consumers[
                     ledger.consumer_id(sender.replay_of or sender.definition.name)
                 ]
-                if route not in ledger.chain_links.routes_of(owner):
+                if route not in ledger.chain_links.routes_of(owner.id):
                     self.fail(f"entry {ledger.applied_index} stores a copy without a link")
 
     def polled(self, process):

@@ -924,7 +924,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a pending copy passes a new exclusion", "a copy's filter is the one at its acceptance",
-        "crowd/delivery/filter_scanner.py", "accepted is not None and may_have_old_form(message, self._ledger)", "False",
+        "crowd/delivery/filter_scanner.py", "accepted is not None and may_have_old_form(position, message, self._ledger)", "False",
         test="tests/unit/replica/test_late_copies.py::test_pending_copy_stays_excluded_after_its_field_is_renamed",
     ),
     Mutation(
@@ -958,7 +958,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a proxy hides the next route", "a link counts like a matching path",
-        "crowd/node/chain_routes.py", " | self._linked(sender)", "",
+        "crowd/node/chain_routes.py", ", *self._hidden(sender.name)", ",",
         test="tests/unit/node/test_chain_links.py::test_chain_is_known_from_its_first_copy",
     ),
     Mutation(

@@ -106,7 +106,7 @@ def add_arguments(command: CommandParser) -> None:
     apply.add_argument(
         "--force",
         action="store_true",
-        help="apply the tables even if that drops messages which a reload of the file would keep",
+        help="apply the tables even if that may drop or expose messages",
     )
     for subcommand in (show, pending, pause, resume, retry, skip, remove):
         subcommand.add_name_argument("name", "consumers")

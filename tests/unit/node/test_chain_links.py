@@ -56,9 +56,7 @@ def test_chain_is_known_from_its_first_copy(shape):
     deliver(cluster, "first", "/0", shape)
     assert DROPPED in objection(cluster, new)
     copy = restored(cluster.ledger)
-    assert copy.chain_links.routes_of(copy.consumers[copy.consumer_id("first")]) == [
-        copy.route_id("/0")
-    ]
+    assert copy.chain_links.routes_of(copy.consumer_id("first")) == {copy.route_id("/0")}
 
 
 def test_route_with_a_leading_variable_is_known_from_a_copy():
@@ -71,18 +69,48 @@ def test_route_with_a_leading_variable_is_known_from_a_copy():
     assert DROPPED in objection(cluster, file("b"))
 
 
-def test_link_ends_once_the_sender_has_passed_a_message_at_another_address():
+@pytest.mark.parametrize("has_copy", [False, True])
+def test_link_ends_at_a_delivery_to_another_address_without_a_copy(has_copy):
     def file(written, host):
         return behind_proxy(chain(written, FILTER("a"))).replace("http://first", host)
 
-    cluster = start(file("a", "http://proxy"))
+    cluster, dropping = start(file("a", "http://proxy")), file("b", "http://other")
     deliver(cluster, "first", "/0")
+    assert DROPPED in objection(cluster, dropping)
     roll_out(cluster, file("a", "http://other"))
-    assert DROPPED in objection(cluster, file("b", "http://other"))
-    cluster.post(cluster.leader, route=cluster.ledger.route_id("/in"))
-    cluster.run(0.3)
+    for path in "/0", "/in":
+        cluster.post(cluster.leader, route=cluster.ledger.route_id(path))
+        cluster.run(0.3)
+        assert DROPPED in objection(cluster, dropping)
+    assert restored(cluster.ledger).chain_links.moved == cluster.ledger.chain_links.moved != {}
+    if has_copy:
+        deliver(cluster, "first", "/0")
     drain(cluster, "first")
-    assert not objection(cluster, file("b", "http://other"))
+    assert bool(objection(cluster, dropping)) == has_copy
+
+
+def test_link_that_the_table_shows_ends_with_its_path():
+    cluster = start(chain("a", FILTER("a")))
+    deliver(cluster, "first", "/0")
+    assert not objection(cluster, behind_proxy(chain("b", FILTER("a"))))
+
+
+def test_link_to_a_renamed_route_does_not_keep_a_table():
+    old = behind_proxy(chain("a", FILTER("a")))
+    cluster, new = start(old), old.replace('"/0"', '"/1"')
+    deliver(cluster, "first", "/0")
+    before, last = new.split("[[consumer]]")[::2]
+    assert not objection(roll_out(cluster, new), f"{before}[[consumer]]{last}# end\n")
+
+
+def test_links_are_not_in_the_state_digest():
+    """A member that reads only the erased copy has none."""
+    cluster = start(chain("a", FILTER("a")))
+    deliver(cluster, "first", "/0")
+    copy = restored(cluster.ledger)
+    copy.chain_links.keep_routes(())
+    assert copy.state_digest() == cluster.ledger.state_digest()
+    assert copy.take_snapshot() != cluster.ledger.take_snapshot()
 
 
 def test_removed_sender_leaves_no_link():
@@ -98,11 +126,11 @@ def test_malformed_mark_names_no_sender(mark):
 
 
 @pytest.mark.parametrize("option", ["allow_loops = true", "compare_users = false"])
-def test_rename_does_not_pass_with_the_edit_that_starts_to_check_copies(option):
+def test_field_is_not_renamed_on_a_route_that_had_unchecked_copies(option):
     cluster = start(chain("a", EXCLUDE("a"), route=option))
     assert MISREAD in objection(cluster, chain("b", EXCLUDE("b")))
     roll_out(cluster, chain("a", EXCLUDE("a")))
-    assert not objection(cluster, chain("b", EXCLUDE("b")))
+    assert MISREAD in objection(cluster, chain("b", EXCLUDE("b")))
 
 
 def test_rename_waits_for_pending_copies_without_a_mark():
@@ -115,12 +143,13 @@ def test_rename_waits_for_pending_copies_without_a_mark():
     assert not objection(cluster, new)
 
 
-def test_sender_without_routes_leads_to_a_route_that_allows_loops():
-    def file(written):
-        text = chain(written, FILTER("a"), route="allow_loops = true")
-        return text.replace('routes = ["/in"]\n', "")
-
-    assert DROPPED in objection(start(file("a")), file("b"))
+def test_another_consumers_backlog_does_not_delay_a_rename():
+    archive = consumer("archive", "/0")
+    cluster = start(chain("a", EXCLUDE("a")) + archive)
+    cluster.post(cluster.leader, route=cluster.ledger.route_id("/0"))
+    cluster.run(0.3)
+    drain(cluster, "last")
+    assert not objection(cluster, chain("b", EXCLUDE("b")) + archive)
 
 
 def test_middle_backlog_counts_after_the_first_transform():
@@ -144,14 +173,20 @@ def test_new_consumers_exclusion_waits_for_the_old_copies():
     assert not objection(cluster, added)
 
 
-def test_relayed_copy_may_have_an_old_form_after_any_earlier_sender_changed():
-    cluster = start(chain("a", "", hops=3))
-    senders = {"first": "/0", "hop1": "/1", "hop2": "/2"}
-    copies = [deliver(cluster, *each) for each in senders.items()]
-    assert not any(may_have_old_form(each, cluster.ledger) for each in copies)
+def test_relayed_copy_may_have_an_old_form_until_the_relays_have_passed_the_edit():
+    cluster, senders = start(chain("a", "", hops=3)), {"first": "/0", "hop1": "/1", "hop2": "/2"}
+
+    def are_old():
+        copies = [(deliver(cluster, *x), cluster.ledger.last_position) for x in senders.items()]
+        return [may_have_old_form(position, each, cluster.ledger) for each, position in copies]
+
+    assert are_old() == [False, False, False]
     roll_out(cluster, chain("ab", "", hops=3))
-    assert all(may_have_old_form(each, cluster.ledger) for each in copies)
-    assert not may_have_old_form(deliver(cluster, "first", "/0"), cluster.ledger)
+    assert are_old() == [False, True, True]
+    drain(cluster, "hop1")
+    assert are_old() == [False, False, True]
+    drain(cluster, "hop2")
+    assert are_old() == [False, False, False]
 
 
 def tables_of(text, *names):
@@ -179,3 +214,16 @@ def test_command_renames_a_field_at_both_ends_of_a_short_chain():
     admin_of(cluster).propose_definitions(tables_of(new, "first", "last"))
     cluster.run(1)
     assert "b" in cluster.ledger.consumers[cluster.ledger.consumer_id("first")].settings.transform
+
+
+@pytest.mark.parametrize(
+    ("renamed", "reason"),
+    [("first", "whose table was deleted"), ("last", "still reads the old form")],
+)
+def test_command_waits_for_the_removal_of_a_renamed_end(renamed, reason):
+    old, new = (chain(x, EXCLUDE(x)).replace(f'"{renamed}"', '"next"') for x in "ab")
+    cluster = roll_out(start(chain("a", EXCLUDE("a"))), old)
+    tables = tables_of(new, "first", "last", "next")
+    with pytest.raises(ChangeRefusedError, match=reason):
+        admin_of(cluster).propose_definitions(tables)
+    assert admin_of(cluster.remove(renamed)).propose_definitions(tables)

@@ -67,6 +67,10 @@ _OLD_COPY: Final = (
     f"{RESTRICTED}: it was filtered, and an earlier consumer of its chain has changed since, so `exclude` "
     "of {} may be written for another form. To select among such messages, first add a condition for their old form"
 )
+_OLDER_THAN_TABLE: Final = (
+    f"{RESTRICTED}: it is older than consumer {{}}, whose `exclude` may be written for another form, because an earlier "
+    "consumer of its chain has changed since. First check that it also has a condition for the old form"
+)
 _OLD_RELAYED: Final = (
     f"{RESTRICTED}: an earlier consumer of its chain has changed since, and it would reach consumer {{}}, whose "
     "`exclude` may be written for another form. First check that it also has a condition for the old form"
@@ -75,6 +79,14 @@ _SPLIT: Final = (
     f"{TAKEN_ROUTE}: the destination, credentials or forwarded values of {{}} are newer than the route {{}}, "
     "which takes such requests"
 )
+
+
+def _precedes_consumer(position: Position, consumer: Consumer) -> bool:
+    """Estimate its creation by its last move, if it started in the past."""
+    is_latest = consumer.settings.from_ == "latest"
+    return position <= (
+        consumer.from_position if is_latest else consumer.destination.moved_position
+    )
 
 
 class OldMessageGuard:
@@ -104,8 +116,7 @@ class OldMessageGuard:
             self._check_producer(owner, position, message)
         if owner.settings.exclude or owner.id in self._ledger.route_layouts.transforms:
             self._check_layout(owner, position, message, is_dead_letter=bool(letter))
-        if owner.id != self._consumer:
-            self._check_replayed_copy(owner, position, message)
+        self._check_copy(owner, position, message)
         if (
             letter
             and letter.consumer == owner.id
@@ -113,14 +124,19 @@ class OldMessageGuard:
         ):
             raise UndeliverableError(_UNCHECKED.format(owner.settings.name))
 
-    def _check_replayed_copy(self, owner: Consumer, position: Position, message: Message) -> None:
-        may_be_excluded = owner.settings.exclude and owner.filtered.may_lack(position)
-        if may_be_excluded and may_have_old_form(position, message, self._ledger):
-            raise UndeliverableError(_OLD_COPY.format(owner.settings.name))
-        if may_have_old_form(position, message, self._ledger):
-            for each in self._ledger.chain_links.consumers_after(owner, self._ledger.consumers):
-                if each.settings.exclude:
-                    raise UndeliverableError(_OLD_RELAYED.format(each.settings.name))
+    def _check_copy(self, owner: Consumer, position: Position, message: Message) -> None:
+        """Keep a chain's copy from an ``exclude`` that may be written for another form."""
+        is_replayed, name = owner.id != self._consumer, owner.settings.name
+        is_older = owner.settings.exclude and _precedes_consumer(position, owner)
+        if not ((is_replayed or is_older) and may_have_old_form(position, message, self._ledger)):
+            return
+        if is_older:
+            raise UndeliverableError(_OLDER_THAN_TABLE.format(name))
+        if owner.settings.exclude and owner.filtered.may_lack(position):
+            raise UndeliverableError(_OLD_COPY.format(name))
+        for each in self._ledger.chain_links.consumers_after(owner, self._ledger.consumers):
+            if each.settings.exclude:
+                raise UndeliverableError(_OLD_RELAYED.format(each.settings.name))
 
     def _precedes_checks(self, owner: Consumer, position: Position, message: Message) -> bool:
         """Do for a dead letter what `crowd.node.restricting_edits` does for a backlog."""

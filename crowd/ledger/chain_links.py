@@ -15,14 +15,14 @@ from crowd.ledger.table_changes import changed_delivery_options
 from crowd.model.message import SELECTION_MARKS_SINCE
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Container, Iterable, Iterator, Mapping
+    from collections.abc import Collection, Container, Iterator, Mapping
 
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.snapshot_header import SnapshotFields, SnapshotHeader
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import ConsumerId, Position, RouteId
 
-FORM_OPTIONS: Final = frozenset({"transform", "headers", "forward_headers"})
+FORM_OPTIONS: Final = frozenset({"transform", "headers", "forward_headers", "format"})
 """They decide which values a copy has."""
 
 
@@ -46,18 +46,23 @@ class ChainLinks:
         """Record copies that follow the position `before`."""
         self._by_sender.setdefault(sender, set()).add(route)
         self._keep_moved(sender, self.moved.get(sender, {}).keys() - {route})
-        self.by_route.setdefault(route, RouteCopies(before))
-        if old_through:
-            self._outdate([route], old_through)
+        known = self.by_route.get(route, RouteCopies(before))
+        self.by_route[route] = known._replace(old_through=max(known.old_through, old_through))
 
-    def on_edit(self, sender: Consumer, old: ConsumerDefinition, position: Position) -> None:
+    def on_edit(
+        self,
+        sender: Consumer,
+        old: ConsumerDefinition,
+        position: Position,
+        consumers: Mapping[ConsumerId, Consumer],
+    ) -> None:
         if old == sender.definition or not (routes := self.routes_of(sender.id)):
             return
         before, after = decode_consumer(old), sender.settings
         if (before.urls, before.path) != (after.urls, after.path):
             self.moved[sender.id] = dict.fromkeys(routes, position)
         if changed_delivery_options(old, sender.definition) & FORM_OPTIONS:
-            self._outdate(routes, position)
+            self._outdate_after(sender, position, consumers)
 
     def on_delivered(self, sender: ConsumerId, position: int) -> None:
         """End the links that a delivery to the new address has not confirmed. Its copy would precede this."""
@@ -70,14 +75,20 @@ class ChainLinks:
         if kept := {x: after for x, after in self.moved.pop(sender, {}).items() if x in routes}:
             self.moved[sender] = kept
 
-    def on_consumer_removed(self, sender: ConsumerId, position: Position) -> None:
+    def on_consumer_removed(
+        self, sender: Consumer, position: Position, consumers: Mapping[ConsumerId, Consumer]
+    ) -> None:
         """Outdate its copies, because a successor may send another form."""
-        self._outdate(self._by_sender.pop(sender, ()), position)
-        self.moved.pop(sender, None)
+        self._outdate_after(sender, position, consumers)
+        self._by_sender.pop(sender.id, None)
+        self.moved.pop(sender.id, None)
 
-    def _outdate(self, routes: Iterable[RouteId], position: int) -> None:
-        for route in routes:
-            self.by_route[route] = self.by_route[route]._replace(old_through=position)
+    def _outdate_after(
+        self, sender: Consumer, position: Position, consumers: Mapping[ConsumerId, Consumer]
+    ) -> None:
+        for each in (sender, *self.consumers_after(sender, consumers)):
+            for route in self.routes_of(each.id):
+                self.by_route[route] = self.by_route[route]._replace(old_through=position)
 
     def keep_routes(self, known: Container[RouteId]) -> None:
         self.by_route = {x: each for x, each in self.by_route.items() if x in known}

@@ -253,7 +253,7 @@ class Ledger(LedgerQueries):
         self._definitions.update_subscriptions(self.format)
         for consumer, old in replaced:
             restrict_dead_letters(self, consumer, old)
-            self.chain_links.on_edit(consumer, old, self.last_position)
+            self.chain_links.on_edit(consumer, old, self.last_position, self.consumers)
         gone = checks.producers_removed_by(RouteChecks.of_member(config.node, self))
         for each in self.non_replay_consumers():
             self._protect_old_messages(each, before.get(each.id, [None])[0], merged, gone)
@@ -615,7 +615,7 @@ class Ledger(LedgerQueries):
         self.dead_letters.on_consumer_removed(consumer.id)
         self.erasures.on_consumer_removed(self.applied_index, consumer)
         self.missed.on_consumer_removed(consumer.id)
-        self.chain_links.on_consumer_removed(consumer.id, self.last_position)
+        self.chain_links.on_consumer_removed(consumer, self.last_position, self.consumers)
         self._retry_states.remove(consumer.id)
         for replay in self.replays_of(name):
             self._remove_consumer(replay)

@@ -39,7 +39,7 @@ def chain_edit_notes(previous: FileDigests, config: Configuration) -> Iterator[s
         if any(
             previous.options.get(label := consumer_label(x.name), options[label]).get(key)
             != options[label].get(key)
-            for key in (*FORM_OPTIONS, "filter", "exclude", "order")
+            for key in (*FORM_OPTIONS, "filter", "exclude", "order", "from")
         )
     )
     chains = ChainRoutes({each.path for each in config.routes}, config.consumer_settings)

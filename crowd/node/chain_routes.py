@@ -50,7 +50,13 @@ class ChainRoutes:
         """Return the links that the table in force does not show. An edit of its address may keep them."""
         if (ledger := self._ledger) is None or not (known := ledger.consumer_id(name)):
             return set()
-        linked = {ledger.route_path(each) for each in ledger.chain_links.routes_of(known)}
+        routes = ledger.chain_links.routes_of(known)
+        linked = {ledger.route_path(each) for each in routes}
+        # The consumers of a renamed route still have its copies, and the sender has no link to its new name yet.
+        retired = sum(1 << x for x in routes if ledger.route_path(x) not in self._index.paths)
+        for each in ledger.non_replay_consumers() if retired else ():
+            if each.end_of_backlog_on(retired):
+                linked |= each.definition.subscribed_among(self._index.paths)
         return {*self._index.paths & linked} - self._matching(ledger.consumers[known].settings)
 
     @cached_property

@@ -5,7 +5,7 @@ converts a copy that is already stored, so a node refuses a file or command that
 
 - **The reader's table was deleted**, so no file updates what it reads.
 - **A later consumer gets the old form after its edit**: through a further route, or for its own ``transform``.
-- **A later consumer still reads a field that the sender drops.**
+- **A later consumer reads a value that the sender does not write** (`crowd.node.chain_forms`).
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from crowd.config.codec import decode_consumer
 from crowd.config.selector_uses import consumer_selectors
 from crowd.ledger.chain_links import FORM_OPTIONS, RouteCopies
 from crowd.ledger.filter_history import lifts_condition, may_exclude_more
-from crowd.model.json_source import json_pointer_steps
 from crowd.model.message import SELECTION_MARKS_SINCE
 from crowd.node.chain_edits import (
     TableEdit,
@@ -26,6 +25,7 @@ from crowd.node.chain_edits import (
     edits_by,
     edits_of_file,
 )
+from crowd.node.chain_forms import Change, dropped_value, unwritten_value
 from crowd.node.chain_routes import ChainRoutes
 from crowd.node.config_edits import routes_with_unchecked_copies
 from crowd.node.deleted_tables import deleted_consumers
@@ -70,7 +70,7 @@ def find_misread_copies(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> Iterator[Misreading]:
     """Yield each way in which `config` would give a later consumer a form that it cannot read."""
-    edits, added = edits_of_file(config, ledger), _new_exclusions(config.consumer_settings, ledger)
+    edits, added = edits_of_file(config, ledger), _new_tables(config.consumer_settings, ledger)
     if edits or (added and not is_file_in_force(config, ledger)):
         unchecked = (path for each in recorded for path in each.unchecked_copies)
         edit = _ChainEdit(config, ledger, edits, config.consumer_settings, unchecked)
@@ -93,8 +93,8 @@ def misreading_by_command(
     return next(edit.find(deleted), None)
 
 
-def _new_exclusions(tables: Iterable[ConsumerSettings], ledger: Ledger) -> list[ConsumerSettings]:
-    return [each for each in tables if each.exclude and ledger.consumer_id(each.name) is None]
+def _new_tables(tables: Iterable[ConsumerSettings], ledger: Ledger) -> list[ConsumerSettings]:
+    return [each for each in tables if ledger.consumer_id(each.name) is None]
 
 
 class _ChainEdit:
@@ -111,18 +111,19 @@ class _ChainEdit:
         self._ledger, self._edits, self._paths = ledger, edits, replaced_paths(config, ledger)
         self._chains = chains_in_force(config, ledger)
         self._unchecked = routes_with_unchecked_copies(config).union(unchecked)
-        self._added = _new_exclusions(tables, ledger)
+        self._added = _new_tables(tables, ledger)
         own = {each.name: each for each in tables}
-        self._tables = [own.get(x.settings.name, x.settings) for x in ledger.non_replay_consumers()]
+        current = (each.settings for each in ledger.non_replay_consumers())
+        self._tables = [Change(each, own.get(each.name, each)) for each in current]
         # These pass a copy's fields on.
-        relays = (each for each in self._tables if isinstance(each.transform, str))
+        relays = (each.new for each in self._tables if isinstance(each.new.transform, str))
         self._relays = ChainRoutes(self._paths, relays, ledger)
 
     def find(self, deleted: Iterable[Consumer] = ()) -> Iterator[Misreading]:
         if not self._chains.targets:
             return
         readers = _Readers(
-            self._by_route(self._added)
+            self._by_route(each for each in self._added if each.exclude)
             | self._edited(lambda x: x.needs_new_form(is_filter_protected=False)),
             self._edited(lambda x: x.needs_new_form(is_filter_protected=True)),
             self._edited(lambda x: lifts_condition(x.current.definition, x.table)),
@@ -133,6 +134,8 @@ class _ChainEdit:
                 yield from islice(self._after_new_form(sender, readers), 1)
             if may_exclude_more(sender.current.definition, sender.table):
                 yield from self._moved_selection(sender, readers.wider)
+        yield from self._missing_values()
+        yield from self._new_relays()
         if readers.of_new_form:
             yield from self._held_copies(readers.of_new_form)
 
@@ -183,38 +186,66 @@ class _ChainEdit:
                     f"use three edits: let {name} write both forms; once the old copies are delivered, edit {reader}; then drop the old form. "
                     f"If {name} does not lead there, run `crowd consumer apply --force` with both tables",
                 )
-        for reader, field in self._readers_of_dropped_fields(sender):
-            yield Misreading(
-                f"consumer {reader} reads the field {field}, which {name} would no longer send it",
-                f"first make {reader} stop reading that field. If {name} does not lead there, or this is meant, run `crowd consumer apply --force` with its table",
-            )
 
-    def _readers_of_dropped_fields(self, sender: TableEdit) -> Iterator[tuple[str, str]]:
-        """Omit one that also reads a field which this edit adds, and those behind another ``transform``."""
-        old, new = sender.current.settings.transform, sender.settings.transform
-        if isinstance(new, str) or not (first := self._chains.of(sender.settings)):
-            return
-        reached = first | self._relays.after(first)
-        others = (each for each in self._tables if each.name != sender.table.name)
-        for reader in (each for each in others if each.subscribed_among(reached)):
-            fields = _fields_read_by(reader)
-            missing = fields - new.keys()
-            if not isinstance(old, str):
-                missing = set() if fields & (new.keys() - old.keys()) else missing & old.keys()
-            if missing:
-                yield reader.name, min(missing)
+    def _missing_values(self) -> Iterator[Misreading]:
+        """Compare each sender with its readers, except those behind another ``transform``."""
+        edited = {each.table.name for each in self._edits}
+        for sender in self._tables:
+            name, first = sender.new.name, self._chains.of(sender.new)
+            reached = first | self._relays.after(first)
+            for reader in (
+                (x for x in self._tables if edited & {name, x.new.name}) if reached else ()
+            ):
+                if reader is sender or not reader.new.subscribed_among(reached):
+                    continue
+                if selector := dropped_value(sender, reader.new):
+                    yield Misreading(
+                        f"consumer {reader.new.name} reads {selector}, which {name} would no longer send it",
+                        f"first make {reader.new.name} stop reading that value. If {name} does not lead there, or this is meant, run `crowd consumer apply --force` with its table",
+                    )
+                elif selector := unwritten_value(sender, reader):
+                    yield Misreading(
+                        f"consumer {reader.new.name} would read {selector}, which {name} does not send it",
+                        f"first let {name} write that value too. If it does not lead there, or this is meant, run `crowd consumer apply --force` with the table of {reader.new.name}",
+                    )
+
+    def _new_relays(self) -> Iterator[Misreading]:
+        """Yield each new consumer that would pass stored copies in an old form on to an ``exclude``."""
+        ledger, copies = self._ledger, self._ledger.chain_links.by_route
+        old = {
+            x
+            for x, route in ledger.routes.items()
+            if copies.get(route.id, RouteCopies(0)).old_through
+        }
+        excluding = self._by_route(each.new for each in self._tables if each.new.exclude)
+        for each in self._added:
+            first = (
+                self._chains.of(each)
+                if each.from_ != "latest" and each.subscribed_among(old)
+                else set()
+            )
+            if paths := (first | self._chains.after(first)) & excluding.keys():
+                yield Misreading(
+                    f"the new consumer {each.name} would send stored copies in an earlier form to {excluding[min(paths)]}, whose `exclude` could misread them",
+                    "remove its `from`. If that `exclude` reads every form, run `crowd consumer apply --force` with its table",
+                )
 
     def _held_copies(self, readers: Mapping[str, str]) -> Iterator[Misreading]:
-        """Yield each consumer between the ends that still has copies from before its sender's last change."""
+        """Yield each consumer between the ends that still has copies from before an earlier one's last change."""
         changed_at, letters = self._last_changes(), self._ledger.dead_letters
+        # Its old `exclude` still applies to a consumer's own backlog, but its old `transform` does not.
+        transforming = {
+            x.table.name for x in self._edits if x.needs_new_form(is_filter_protected=True)
+        }
         for each in self._ledger.non_replay_consumers():
             own = each.definition.subscribed_among(changed_at)
             through = max((changed_at[path] for path in own), default=0)
             first = self._chains.of(each.settings) if through else set()
-            if not (paths := (first | self._chains.after(first)) & readers.keys()):
+            name, paths = each.definition.name, (first | self._chains.after(first)) & readers.keys()
+            if not (paths or (first and name in transforming)):
                 continue
-            name = each.definition.name
-            old = f"from before the last edit of its sender, and the new table of {readers[min(paths)]} could misread those copies"
+            reader = readers[min(paths)] if paths else name
+            old = f"from before an earlier consumer's last edit, and the new table of {reader} could misread those copies"
             held = (letters[x] for x in reversed(letters.numbers_sorted_by_position([each.id])))
             if _has_backlog_through(each, through):
                 end = each.end_of_backlog_on(each.route_mask_with_backlog, through)
@@ -235,16 +266,11 @@ class _ChainEdit:
             x: copies[each.id].old_through for x, each in ledger.routes.items() if each.id in copies
         }
         for each in ledger.non_replay_consumers():
-            for path in self._chains.of(each.settings):
+            first = self._chains.of(each.settings)
+            for path in first | self._chains.after(first):
                 found[path] = max(found.get(path, 0), each.destination.position)
         return found
 
 
 def _has_backlog_through(consumer: Consumer, position: int) -> bool:
     return any(each <= position for each in consumer.pending_positions(consumer.watermark, 1))
-
-
-def _fields_read_by(reader: ConsumerSettings) -> set[str]:
-    """Return the members of a JSON body that its selectors start with."""
-    selectors = (each for _, each in consumer_selectors(reader) if each.source == "json")
-    return {x.object_key for each in selectors for x in json_pointer_steps(each.name)[:1]}

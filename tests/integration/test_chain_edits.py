@@ -176,7 +176,7 @@ def test_command_cannot_drop_an_excluded_field_behind_a_rewriting_proxy(tmp_path
             text = (tmp_path / "nodes" / "a.toml").read_text()
             renamed = tomllib.loads(re.sub(r"\bold\b", "new", text))["consumer"]
             assert apply(renamed[0]) != 0
-            assert "last reads the field old" in capsys.readouterr().err
+            assert "last reads json:/old" in capsys.readouterr().err
             assert apply(*renamed) == 0
             post(2, "secret")
             post(3, "open")

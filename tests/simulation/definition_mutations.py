@@ -939,12 +939,12 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a replay passes a new exclusion", "a filtered copy in an old form is restricted",
-        "crowd/delivery/old_messages.py", "if may_be_excluded and may_have_old_form(", "if False and may_have_old_form(",
+        "crowd/delivery/old_messages.py", "if owner.settings.exclude and owner.filtered.may_lack(position):", "if False:",
         test="tests/unit/replica/test_late_copies.py::test_replay_sends_an_excluded_copy_in_an_old_form_only_by_force",
     ),
     Mutation(
         "chain: a field that is read is dropped", "a later filter keeps its field",
-        "crowd/node/misread_copies.py", "in self._readers_of_dropped_fields(sender):", "in ():",
+        "crowd/node/misread_copies.py", "yield from self._missing_values()", "pass",
         test="tests/unit/node/test_chain_edits.py::test_field_is_not_dropped_while_a_later_consumer_reads_it",
     ),
     Mutation(
@@ -970,6 +970,16 @@ DEFINITIONS = (
         "chain: a relay's replay passes a later exclusion", "an old copy is restricted at every distance",
         "crowd/delivery/old_messages.py", "if each.settings.exclude:", "if False:",
         test="tests/unit/replica/test_late_copies.py::test_relay_replays_an_old_copy_to_an_exclusion_only_by_force",
+    ),
+    Mutation(
+        "chain: an edit outdates only the next route", "copies are old at any distance",
+        "crowd/ledger/chain_links.py", "(sender, *self.consumers_after(sender, consumers))", "(sender,)",
+        test="tests/unit/node/test_chain_links.py::test_reader_waits_for_old_copies_at_any_distance",
+    ),
+    Mutation(
+        "chain: a new consumer misreads old copies", "its exclusion is not written for them",
+        "crowd/delivery/old_messages.py", "and _precedes_consumer(position, owner)", "and False",
+        test="tests/unit/replica/test_late_copies.py::test_new_consumer_gets_an_old_copy_only_by_force",
     ),
     Mutation(
         "chain: a catch-all gets a renamed route", "a delivery waits for a member that has its route",

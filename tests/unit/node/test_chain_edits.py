@@ -112,7 +112,7 @@ def test_field_is_not_dropped_while_a_later_consumer_reads_it(option, hops):
 
     for old in "a", "ab", "":
         cluster = start(file(old))
-        assert "last reads the field a, which first" in objection(cluster, file("b"))
+        assert "last reads json:/a, which first" in objection(cluster, file("b"))
         assert not objection(cluster, file("ac"))
     assert not objection(cluster.apply(file("b")), file("b"))
 
@@ -142,11 +142,11 @@ def test_reader_is_edited_only_after_the_middle_has_delivered_its_old_copies(hel
     def file(written, read):
         return chain(written, READERS["exclude"](read), hops=2)
 
-    cluster = start(file("a", "a"))
+    cluster = start(file("ac", "a"))
     leader, middle = cluster.engines[cluster.leader], cluster.ledger.consumer_id("hop1")
     cluster.post(cluster.leader, route=cluster.ledger.route_id("/0"))
     cluster.run(0.3)
-    assert not objection(cluster, file("a", "b"))
+    assert not objection(cluster, file("ac", "c"))
     end = MarkMessagesDelivered(middle, ((1, 1),))
     if held == "dead letters":
         letter = DeadLetterPayload(1, "dead", "answer", 400, "no", 1, 0, 0, b"x")

@@ -21,7 +21,7 @@ from tests.unit.node.test_revisions import roll_out, start
 from tests.unit.replica.test_late_copies import large_bulk, small_bulk
 
 EXCLUDE, FILTER = READERS["exclude"], READERS["filter"]
-DROPPED = "last reads the field a, which first"
+DROPPED = "last reads json:/a, which first"
 
 
 def deliver(cluster, sender, path, shape=bytes):
@@ -187,6 +187,54 @@ def test_relayed_copy_may_have_an_old_form_until_the_relays_have_passed_the_edit
     assert are_old() == [False, False, True]
     drain(cluster, "hop2")
     assert are_old() == [False, False, False]
+
+
+@pytest.mark.parametrize("is_relayed_first", [True, False])
+def test_reader_waits_for_old_copies_at_any_distance(is_relayed_first):
+    cluster = start(behind_proxy(chain("a", EXCLUDE("a"), hops=3)))
+    both, new = (behind_proxy(chain("ab", EXCLUDE(each), hops=3)) for each in "ab")
+    deliver(cluster, "first", "/0")
+    if not is_relayed_first:
+        roll_out(cluster, both)
+    copy, position = deliver(cluster, "hop1", "/1"), cluster.ledger.last_position
+    drain(cluster, "hop1")
+    assert "hop2 has a backlog from before" in objection(roll_out(cluster, both), new)
+    assert may_have_old_form(position, copy, cluster.ledger)
+    drain(cluster, "hop2")
+    assert not objection(cluster, new)
+
+
+def test_renamed_route_behind_a_proxy_counts_while_its_copies_are_pending():
+    old, new = (behind_proxy(chain(x, EXCLUDE(x), hops=2)) for x in "ab")
+    cluster = start(old)
+    deliver(cluster, "first", "/0")
+    roll_out(cluster, old.replace('"/0"', '"/renamed"'))
+    assert MISREAD in objection(cluster, new.replace('"/0"', '"/renamed"'))
+
+
+def test_new_relay_does_not_start_at_old_copies():
+    cluster, both = start(chain("a", EXCLUDE("a"), hops=2)), chain("ab", EXCLUDE("a"), hops=2)
+    relay = consumer("second", "/0", 'path = "/1"\n')
+    deliver(cluster, "first", "/0")
+    assert "the new consumer second would send" in objection(
+        roll_out(cluster, both), both + relay + 'from = "earliest"\n'
+    )
+    assert not objection(cluster, both + relay)
+
+
+def test_relays_transform_is_not_changed_for_its_old_copies():
+    def file(written, read):
+        old = 'path = "/1"\n[[consumer]]'
+        new = f'path = "/1"\ntransform.a = "json:/{read}"\n[[consumer]]'
+        return chain(written, EXCLUDE("a"), hops=2).replace(old, new)
+
+    cluster = start(file("a", "a"))
+    deliver(cluster, "first", "/0")
+    admin = admin_of(roll_out(cluster, file("ab", "a")))
+    with pytest.raises(ChangeRefusedError, match="hop1 has a backlog from before"):
+        admin.propose_definitions(tables_of(file("ab", "b"), "hop1"))
+    drain(cluster, "hop1")
+    assert admin.propose_definitions(tables_of(file("ab", "b"), "hop1"))
 
 
 def tables_of(text, *names):

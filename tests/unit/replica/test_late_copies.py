@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from crowd.config.replays import build_replay_consumer
 from crowd.ledger.definition_marks import definition_mark
-from crowd.model.command import PauseOrResumeConsumer
+from crowd.model.command import NO_FILE_HASH, ApplyConfig, PauseOrResumeConsumer
 from crowd.model.errors import RefusedError
 from crowd.model.message import (
     DEFINITION_HEADER,
@@ -132,3 +133,22 @@ def test_relay_replays_an_old_copy_to_an_exclusion_only_by_force(has_exclusion):
         Copies(text, "delivered").assert_hr_needs_force()
     else:
         assert Copies(text, "delivered").send() == [1, 2]
+
+
+@pytest.mark.parametrize("start_at", ["earliest", "latest"])
+def test_new_consumer_gets_an_old_copy_only_by_force(start_at):
+    class Copies(Stored):
+        def post(self, *_):
+            for headers in ((DEFINITION_HEADER, b"old"),), ():
+                self.accept(stored(ORDER, b"/in", headers), route=self._route)
+
+    added = crm(f'exclude."json:/type" = "order"\nfrom = "{start_at}"', "new", "new")
+    stage = Copies(PLAIN + crm(), "delivered").load(PLAIN + crm() + added)
+    if start_at == "latest":
+        replay = build_replay_consumer(
+            stage.ledger.consumers[2].definition, "again", ("/in",), "100/s", 1, 2
+        )
+        stage.cluster.append(ApplyConfig("a", NO_FILE_HASH, (), (replay,)))
+    stage.node.pass_s(5)
+    assert stage.positions("new") + stage.positions("again") == [2]
+    assert [stage.ledger.dead_letters[1].position] == [1]

@@ -1,0 +1,68 @@
+"""No edit of one end makes a chain's later consumer read a value that its copies lack."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.node.test_chain_edits import READERS, chain, consumer
+from tests.unit.node.test_exposed_routes import objection
+from tests.unit.node.test_revisions import start
+
+EXCLUDE = READERS["exclude"]
+EVENT = 'format = "cloudevents-structured"\n'
+
+
+def file(sender, *selectors):
+    exclusions = ", ".join(f'{{"{each}" = "1"}}' for each in selectors)
+    text = chain("", f"exclude = [{exclusions}]\n")
+    return text.replace('path = "/0"\n[[consumer]]', f'path = "/0"\n{sender}\n[[consumer]]')
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "selector", "is_dropped"),
+    [
+        ("", EVENT, "json:/type", True),
+        (EVENT, "", "json:/data/a", True),
+        (
+            EVENT + 'transform.a = "json:/x"',
+            EVENT + 'transform.b = "json:/x"',
+            "json:/data/a",
+            True,
+        ),
+        ("", 'format = "cloudevents-binary"', "json:/a", False),
+        ('transform.u.a = "json:/x"', 'transform.u.b = "json:/x"', "json:/u/a", True),
+        ('transform.u.a = "json:/x"', 'transform.u = "json:/y"', "json:/u/a", False),
+        ('transform.a = "json:/x"', "", "json:/a", True),
+        ('transform.a = "json:/a"', "", "json:/a", False),
+        ("", 'transform.data = "json:/data"', "json:/data/a", False),
+        ("", 'forward_headers = ["Accept"]', "header:X-Private", True),
+        ("", 'forward_headers = ["X-PRIVATE"]', "header:X-Private", False),
+        ("", 'forward_headers = ["Accept"]', "header:Content-Type", False),
+        ('headers.X-Private = "1"', "", "header:X-Private", True),
+    ],
+)
+def test_sender_keeps_a_value_that_is_read(old, new, selector, is_dropped):
+    found = objection(start(file(old, selector)), file(new, selector))
+    assert ("which first would no longer send it" in found, bool(found)) == (is_dropped, is_dropped)
+
+
+def test_body_is_wrapped_together_with_the_exclusion():
+    assert not objection(start(file("", "json:/a")), file(EVENT, "json:/data/a"))
+
+
+@pytest.mark.parametrize("hops", [1, 2])
+def test_reader_does_not_switch_before_its_sender(hops):
+    cluster = start(chain("a", EXCLUDE("a"), hops=hops))
+    assert "would read json:/b, which first" in objection(
+        cluster, chain("a", EXCLUDE("b"), hops=hops)
+    )
+    assert not objection(cluster, chain("a", EXCLUDE("a", "b"), hops=hops))
+
+
+def test_rename_does_not_omit_a_second_sender():
+    other = '[[route]]\npath = "/more"\n' + consumer(
+        "other", "/more", 'path = "/0"\ntransform.a = "json:/x"\n'
+    )
+    cluster, new = start(chain("a", EXCLUDE("a")) + other), chain("b", EXCLUDE("b"))
+    assert "which other does not send it" in objection(cluster, new + other)
+    assert not objection(cluster, new + other.replace("transform.a", "transform.b"))

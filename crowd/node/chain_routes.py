@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
+    from crowd.ledger.consumers import Consumer
 
 
 class ChainRoutes:
@@ -41,23 +42,34 @@ class ChainRoutes:
 
     def of(self, sender: ConsumerSettings) -> set[str]:
         """Return the routes that may get a consumer's deliveries. Its own would make a loop."""
-        return {*self._matching(sender), *self._hidden(sender.name)}.difference(sender.routes)
+        return {*self._matching(sender), *self._linked(sender)}.difference(sender.routes)
 
     def _matching(self, sender: ConsumerSettings) -> frozenset[str]:
         return _matching_routes(self._index, sender.urls[0], sender.path, tuple(sender.routes))
 
-    def _hidden(self, name: str) -> set[str]:
-        """Return the links that the table in force does not show. An edit of its address may keep them."""
-        if (ledger := self._ledger) is None or not (known := ledger.consumer_id(name)):
+    def _linked(self, sender: ConsumerSettings) -> set[str]:
+        """Return its hidden links, which an edit of its address may keep. A new consumer has those of its address."""
+        if (ledger := self._ledger) is None:
             return set()
-        routes = ledger.chain_links.routes_of(known)
+        if known := ledger.consumer_id(sender.name):
+            return self._hidden(ledger.consumers[known], ledger)
+        alike = (
+            x
+            for x in ledger.non_replay_consumers()
+            if x.settings.path == sender.path and {*x.settings.urls} & {*sender.urls}
+        )
+        return {path for each in alike for path in self._hidden(each, ledger)}
+
+    def _hidden(self, sender: Consumer, ledger: Ledger) -> set[str]:
+        """Return the links that the table in force does not show."""
+        routes = ledger.chain_links.routes_of(sender.id)
         linked = {ledger.route_path(each) for each in routes}
         # The consumers of a renamed route still have its copies, and the sender has no link to its new name yet.
         retired = sum(1 << x for x in routes if ledger.route_path(x) not in self._index.paths)
         for each in ledger.non_replay_consumers() if retired else ():
             if each.end_of_backlog_on(retired):
                 linked |= each.definition.subscribed_among(self._index.paths)
-        return {*self._index.paths & linked} - self._matching(ledger.consumers[known].settings)
+        return {*self._index.paths & linked} - self._matching(sender.settings)
 
     @cached_property
     def targets(self) -> set[str]:

@@ -958,7 +958,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a proxy hides the next route", "a link counts like a matching path",
-        "crowd/node/chain_routes.py", ", *self._hidden(sender.name)", ",",
+        "crowd/node/chain_routes.py", ", *self._linked(sender)", ",",
         test="tests/unit/node/test_chain_links.py::test_chain_is_known_from_its_first_copy",
     ),
     Mutation(

@@ -222,6 +222,19 @@ def test_new_relay_does_not_start_at_old_copies():
     assert not objection(cluster, both + relay)
 
 
+def test_new_relay_has_the_links_of_its_address():
+    old, both = (
+        chain(each, EXCLUDE("a"), hops=2).replace('"/1"\n[[consumer]]', '"/x"\n[[consumer]]')
+        for each in ("a", "ab")
+    )
+    cluster = start(old)
+    deliver(cluster, "first", "/0")
+    deliver(cluster, "hop1", "/1")
+    relay = consumer("second", "/0", 'path = "/x"\nfrom = "earliest"\n')
+    assert not objection(roll_out(cluster, both), both + relay)
+    assert "second would send" in objection(cluster, both + relay.replace("//second", "//hop1"))
+
+
 def test_relays_transform_is_not_changed_for_its_old_copies():
     def file(written, read):
         old = 'path = "/1"\n[[consumer]]'

@@ -67,8 +67,8 @@ _OLD_COPY: Final = (
     f"{RESTRICTED}: it was filtered, and an earlier consumer of its chain has changed since, so `exclude` "
     "of {} may be written for another form. To select among such messages, first add a condition for their old form"
 )
-_OLDER_THAN_TABLE: Final = (
-    f"{RESTRICTED}: it is older than consumer {{}}, whose `exclude` may be written for another form, because an earlier "
+_FOREIGN_COPY: Final = (
+    f"{RESTRICTED}: it was not stored for consumer {{}}, whose `exclude` may be written for another form, because an earlier "
     "consumer of its chain has changed since. First check that it also has a condition for the old form"
 )
 _OLD_RELAYED: Final = (
@@ -79,14 +79,6 @@ _SPLIT: Final = (
     f"{TAKEN_ROUTE}: the destination, credentials or forwarded values of {{}} are newer than the route {{}}, "
     "which takes such requests"
 )
-
-
-def _precedes_consumer(position: Position, consumer: Consumer) -> bool:
-    """Estimate its creation by its last move, if it started in the past."""
-    is_latest = consumer.settings.from_ == "latest"
-    return position <= (
-        consumer.from_position if is_latest else consumer.destination.moved_position
-    )
 
 
 class OldMessageGuard:
@@ -116,7 +108,7 @@ class OldMessageGuard:
             self._check_producer(owner, position, message)
         if owner.settings.exclude or owner.id in self._ledger.route_layouts.transforms:
             self._check_layout(owner, position, message, is_dead_letter=bool(letter))
-        self._check_copy(owner, position, message)
+        self._check_copy(owner, position, message, letter)
         if (
             letter
             and letter.consumer == owner.id
@@ -124,19 +116,32 @@ class OldMessageGuard:
         ):
             raise UndeliverableError(_UNCHECKED.format(owner.settings.name))
 
-    def _check_copy(self, owner: Consumer, position: Position, message: Message) -> None:
+    def _check_copy(
+        self, owner: Consumer, position: Position, message: Message, letter: DeadLetterEntry | None
+    ) -> None:
         """Keep a chain's copy from an ``exclude`` that may be written for another form."""
         is_replayed, name = owner.id != self._consumer, owner.settings.name
-        is_older = owner.settings.exclude and _precedes_consumer(position, owner)
-        if not ((is_replayed or is_older) and may_have_old_form(position, message, self._ledger)):
+        is_foreign = owner.settings.exclude and self._was_for_others(owner, position, letter)
+        if not ((is_replayed or is_foreign) and may_have_old_form(position, message, self._ledger)):
             return
-        if is_older:
-            raise UndeliverableError(_OLDER_THAN_TABLE.format(name))
+        if is_foreign:
+            raise UndeliverableError(_FOREIGN_COPY.format(name))
         if owner.settings.exclude and owner.filtered.may_lack(position):
             raise UndeliverableError(_OLD_COPY.format(name))
         for each in self._ledger.chain_links.consumers_after(owner, self._ledger.consumers):
             if each.settings.exclude:
                 raise UndeliverableError(_OLD_RELAYED.format(each.settings.name))
+
+    def _was_for_others(
+        self, owner: Consumer, position: Position, letter: DeadLetterEntry | None
+    ) -> bool:
+        """Return whether a message may have been stored before the consumer got its route, or for another one."""
+        if letter and letter.consumer not in {owner.id, self._consumer}:
+            return True
+        if owner.settings.from_ != "latest" and position <= owner.destination.moved_position:
+            return True  # Its last move stands in for its creation.
+        is_replayed = owner.id != self._consumer and not letter
+        return is_replayed and not owner.was_subscribed_to(position)
 
     def _precedes_checks(self, owner: Consumer, position: Position, message: Message) -> bool:
         """Do for a dead letter what `crowd.node.restricting_edits` does for a backlog."""

@@ -13,7 +13,7 @@ from crowd.config.selector_uses import consumer_selectors
 from crowd.ledger.chain_links import FORM_OPTIONS
 from crowd.ledger.filter_history import FilterText, may_exclude_more
 from crowd.ledger.revisions import consumer_label
-from crowd.ledger.table_changes import changed_delivery_options
+from crowd.ledger.table_changes import changed_delivery_options, options_beyond_pace, sets_pace
 from crowd.node.chain_routes import ChainRoutes
 from crowd.node.config_edits import digest_tables
 from crowd.node.deleted_tables import deleted_consumers
@@ -37,9 +37,9 @@ def chain_edit_notes(previous: FileDigests, config: Configuration) -> Iterator[s
         x
         for x in config.consumer_settings
         if any(
-            previous.options.get(label := consumer_label(x.name), options[label]).get(key)
-            != options[label].get(key)
-            for key in (*FORM_OPTIONS, "filter", "exclude", "order", "from")
+            not sets_pace(key)
+            for key, _ in previous.options.get(consumer_label(x.name), {}).items()
+            ^ options[consumer_label(x.name)].items()
         )
     )
     chains = ChainRoutes({each.path for each in config.routes}, config.consumer_settings)
@@ -62,12 +62,10 @@ class TableEdit(NamedTuple):
         return changed_delivery_options(self.current.definition, self.table)
 
     @property
-    def changes_selectors(self) -> bool:
-        old, new = self.current, self.settings
-        has_same_filter = FilterText.of(old.definition) == FilterText.of(self.table)
-        return not has_same_filter or {*consumer_selectors(old.settings)} != {
-            *consumer_selectors(new)
-        }
+    def only_sets_pace(self) -> bool:
+        old, new = self.current.definition, self.table
+        selects_alike = (old.routes, FilterText.of(old)) == (new.routes, FilterText.of(new))
+        return selects_alike and options_beyond_pace(old) == options_beyond_pace(new)
 
     @property
     def only_adds_fields(self) -> bool:
@@ -114,10 +112,10 @@ def edits_by(tables: Iterable[ConsumerDefinition], ledger: Ledger) -> list[Table
 
 
 def edits_chain(table: ConsumerDefinition, config: Configuration, ledger: Ledger) -> bool:
-    """Return whether a table adds a consumer that may send or get copies, or changes what one sends or reads."""
+    """Return whether a table adds a consumer that may send or get copies, or changes more than its pace."""
     consumers = [decode_consumer(table)]
     for edit in edits_by([table], ledger):
-        if not (edit.changed_options & FORM_OPTIONS or edit.changes_selectors):
+        if edit.only_sets_pace:
             return False
         consumers.append(edit.current.settings)
     return any(map(chains_in_force(config, ledger).around, consumers))

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple
+from urllib.parse import parse_qs
 
 from crowd.config.selector_uses import consumer_selectors
-from crowd.model.header_classes import ALWAYS_FORWARDED
+from crowd.model.header_classes import ALWAYS_FORWARDED, is_event_attribute
 from crowd.model.json_source import json_pointer_steps
 from crowd.model.selector import MessageFieldSelector
 
@@ -33,25 +34,59 @@ class Change(NamedTuple):
     new: ConsumerSettings
 
 
-def dropped_value(sender: Change, reader: ConsumerSettings) -> str | None:
+class Reads(NamedTuple):
+    """The selectors by which a consumer reads a route's copies, before and after an edit."""
+
+    old: frozenset[MessageFieldSelector]
+    new: frozenset[MessageFieldSelector]
+
+    @classmethod
+    def of(cls, reader: Change) -> Reads:
+        return cls(*(frozenset(x for _, x in consumer_selectors(each)) for each in reader))
+
+    def before(self, relay: Change) -> Reads:
+        """Return where those values are in the messages that a relay gets."""
+        sources = (
+            (_source(table, x) for x in each) for table, each in zip(relay, self, strict=True)
+        )
+        return Reads(*(frozenset(filter(None, each)) for each in sources))
+
+
+def dropped_value(sender: Change, reads: Reads) -> str | None:
     """Return a selector whose value the sender stops sending, unless the reader also reads one that it adds."""
-    values = {each: _values(sender, each) for each in _selectors(reader)}
+    values = {each: _values(sender, each) for each in reads.new}
     if any(_is_lost(new, old) for old, new in values.values()):
         return None
     return min((str(x) for x, (old, new) in values.items() if _is_lost(old, new)), default=None)
 
 
-def unwritten_value(sender: Change, reader: Change) -> str | None:
+def unwritten_value(sender: Change, reads: Reads) -> str | None:
     """Return a selector that the sender does not write, if such selectors replace one that it wrote."""
-    before, after = _selectors(reader.old), _selectors(reader.new)
-    had_value = any(_values(sender, each)[0] is not _Value.MISSING for each in before - after)
-    if had_value and all(_values(sender, each)[1] is _Value.MISSING for each in after - before):
-        return min(map(str, after - before), default=None)
+    lost, gained = reads.old - reads.new, reads.new - reads.old
+    had_value = any(_values(sender, each)[0] is not _Value.MISSING for each in lost)
+    if had_value and all(_values(sender, each)[1] is _Value.MISSING for each in gained):
+        return min(map(str, gained), default=None)
     return None
 
 
-def _selectors(reader: ConsumerSettings) -> set[MessageFieldSelector]:
-    return {each for _, each in consumer_selectors(reader)}
+def _source(relay: ConsumerSettings, selector: MessageFieldSelector) -> MessageFieldSelector | None:
+    """Return None for a value that the relay does not pass on, or that its own selector reads whole."""
+    if selector.source != "json":
+        return selector if _request_value(relay, selector) is _Value.PASSED else None
+    pointer, transform = selector.name, relay.transform
+    if _wraps_body(relay):
+        if not pointer.startswith("/data/"):
+            return None
+        pointer = pointer.removeprefix("/data")
+    if isinstance(transform, str):
+        return MessageFieldSelector("json", pointer)
+    steps = json_pointer_steps(pointer)
+    found, depth = _template_value(transform, [each.object_key for each in steps])
+    if isinstance(found, MessageFieldSelector) and found.source == "json" and depth < len(steps):
+        return MessageFieldSelector(
+            "json", "/".join([found.name, *pointer.split("/")[depth + 1 :]])
+        )
+    return None
 
 
 def _is_lost(old: _Value, new: _Value) -> bool:
@@ -62,38 +97,69 @@ def _is_lost(old: _Value, new: _Value) -> bool:
 
 def _values(sender: Change, selector: MessageFieldSelector) -> list[_Value]:
     """Return what a selector finds in the old copies, and in the new ones."""
-    if selector.source == "header":
-        return [_header_value(each, selector.name) for each in sender]
     if selector.source != "json":
-        return [_Value.PASSED, _Value.PASSED]
+        return [_request_value(each, selector) for each in sender]
     keys = [each.object_key for each in json_pointer_steps(selector.name)]
-    are_events = [each.format == "cloudevents-structured" and not each.batch for each in sender]
-    is_data = any(are_events) and keys[:1] == ["data"]
+    is_data = any(map(_wraps_body, sender)) and keys[:1] == ["data"]
     return [
-        _field_value(each.transform, keys[is_data:]) if is_event == is_data else _Value.MISSING
-        for each, is_event in zip(sender, are_events, strict=True)
+        _field_value(x.transform, keys[is_data:]) if _wraps_body(x) == is_data else _Value.MISSING
+        for x in sender
     ]
+
+
+def _wraps_body(sender: ConsumerSettings) -> bool:
+    is_event_batch = sender.batch is not None and sender.batch.format == "cloudevents"
+    return is_event_batch or sender.format == "cloudevents-structured"
+
+
+def _request_value(sender: ConsumerSettings, selector: MessageFieldSelector) -> _Value:
+    """Judge any selector but a JSON pointer. A batch has none of its messages' headers or queries."""
+    if selector.source == "header":
+        return _header_value(sender, selector.name)
+    if selector.source == "query" and (query := (sender.path or "").partition("?")[2]):
+        return (
+            _Value.WRITTEN
+            if selector.name in parse_qs(query, keep_blank_values=True)
+            else _Value.MISSING
+        )
+    is_converted = sender.transform != "original" or _wraps_body(sender)
+    if selector.source in {"form", "form-json"} and is_converted:
+        return _Value.MISSING
+    return _Value.MISSING if selector.source == "query" and sender.batch else _Value.PASSED
 
 
 def _header_value(sender: ConsumerSettings, name: str) -> _Value:
     if any(name == each.lower() for each, _ in sender.headers):
         return _Value.WRITTEN
+    if sender.batch:
+        return _Value.MISSING
+    if sender.format != "request" and is_event_attribute(name.encode()):
+        return _Value.MISSING if _wraps_body(sender) else _Value.WRITTEN
+    if name == "host":
+        return _Value.PASSED if sender.keep_host else _Value.MISSING
     listed = sender.forward_headers
-    is_passed = (
-        listed is None or name in map(str.lower, listed) or name.encode() in ALWAYS_FORWARDED
-    )
-    return _Value.PASSED if is_passed else _Value.MISSING
+    is_listed = listed is None or name in map(str.lower, listed)
+    return _Value.PASSED if is_listed or name.encode() in ALWAYS_FORWARDED else _Value.MISSING
 
 
 def _field_value(transform: str | BodyTemplate, keys: Sequence[str]) -> _Value:
     if isinstance(transform, str):
         return _Value.PASSED
+    found, depth = _template_value(transform, keys)
+    if not isinstance(found, MessageFieldSelector):
+        return _Value.MISSING if found is None else _Value.WRITTEN
+    if found.source not in {"json", "form-json"}:  # a text has no members
+        return _Value.WRITTEN if depth == len(keys) else _Value.MISSING
+    source = json_pointer_steps(found.name) if found.source == "json" else ()
+    return _Value.KEPT if [x.object_key for x in source] == keys[:depth] else _Value.WRITTEN
+
+
+def _template_value(
+    template: BodyTemplate, keys: Sequence[str]
+) -> tuple[MessageFieldSelector | BodyTemplate | None, int]:
+    """Follow `keys` as far as the template's tables go. Return the value there, and the number of keys used."""
     for depth, key in enumerate(keys, 1):
-        if (found := transform.get(key)) is None:
-            return _Value.MISSING
-        if isinstance(found, MessageFieldSelector):
-            source = json_pointer_steps(found.name) if found.source == "json" else ()
-            is_same = [each.object_key for each in source] == keys[:depth]
-            return _Value.KEPT if is_same else _Value.WRITTEN
-        transform = found
-    return _Value.WRITTEN
+        if not isinstance(found := template.get(key), dict):
+            return found, depth
+        template = found
+    return template, len(keys)

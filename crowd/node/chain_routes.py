@@ -48,17 +48,16 @@ class ChainRoutes:
         return _matching_routes(self._index, sender.urls[0], sender.path, tuple(sender.routes))
 
     def _linked(self, sender: ConsumerSettings) -> set[str]:
-        """Return its hidden links, which an edit of its address may keep. A new consumer has those of its address."""
+        """Return its hidden links, which an edit of its address may keep, and those of a new address."""
         if (ledger := self._ledger) is None:
             return set()
-        if known := ledger.consumer_id(sender.name):
-            return self._hidden(ledger.consumers[known], ledger)
-        alike = (
-            x
-            for x in ledger.non_replay_consumers()
-            if x.settings.path == sender.path and {*x.settings.urls} & {*sender.urls}
-        )
-        return {path for each in alike for path in self._hidden(each, ledger)}
+        known = ledger.consumer_id(sender.name)
+        senders = [ledger.consumers[known]] if known else []
+        if not any(_share_address(each.settings, sender) for each in senders):
+            senders += (
+                x for x in ledger.non_replay_consumers() if _share_address(x.settings, sender)
+            )
+        return {path for each in senders for path in self._hidden(each, ledger)}
 
     def _hidden(self, sender: Consumer, ledger: Ledger) -> set[str]:
         """Return the links that the table in force does not show."""
@@ -147,6 +146,10 @@ def _matching_routes(
 ) -> frozenset[str]:
     targets = index.targets(url, path, routes) if routes and is_http_url(url) else ()
     return frozenset(each for target in targets for each in index.covering(target))
+
+
+def _share_address(one: ConsumerSettings, other: ConsumerSettings) -> bool:
+    return one.path == other.path and not {*one.urls}.isdisjoint(other.urls)
 
 
 def _first_segment(path: str) -> str:

@@ -10,6 +10,8 @@ converts a copy that is already stored, so a node refuses a file or command that
 
 from __future__ import annotations
 
+from collections import deque
+from functools import reduce
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -25,8 +27,7 @@ from crowd.node.chain_edits import (
     edits_by,
     edits_of_file,
 )
-from crowd.node.chain_forms import Change, dropped_value, unwritten_value
-from crowd.node.chain_routes import ChainRoutes
+from crowd.node.chain_forms import Change, Reads, dropped_value, unwritten_value
 from crowd.node.config_edits import routes_with_unchecked_copies
 from crowd.node.deleted_tables import deleted_consumers
 from crowd.node.previous_file import (
@@ -115,15 +116,13 @@ class _ChainEdit:
         own = {each.name: each for each in tables}
         current = (each.settings for each in ledger.non_replay_consumers())
         self._tables = [Change(each, own.get(each.name, each)) for each in current]
-        # These pass a copy's fields on.
-        relays = (each.new for each in self._tables if isinstance(each.new.transform, str))
-        self._relays = ChainRoutes(self._paths, relays, ledger)
+        self._excluding = self._by_route(each.new for each in self._tables if each.new.exclude)
 
     def find(self, deleted: Iterable[Consumer] = ()) -> Iterator[Misreading]:
         if not self._chains.targets:
             return
         readers = _Readers(
-            self._by_route(each for each in self._added if each.exclude)
+            self._new_exclusions()
             | self._edited(lambda x: x.needs_new_form(is_filter_protected=False)),
             self._edited(lambda x: x.needs_new_form(is_filter_protected=True)),
             self._edited(lambda x: lifts_condition(x.current.definition, x.table)),
@@ -136,8 +135,15 @@ class _ChainEdit:
                 yield from self._moved_selection(sender, readers.wider)
         yield from self._missing_values()
         yield from self._new_relays()
-        if readers.of_new_form:
-            yield from self._held_copies(readers.of_new_form)
+        yield from self._held_copies(readers.of_new_form)
+
+    def _new_exclusions(self) -> dict[str, str]:
+        """Return, by route, a consumer with an ``exclude`` that is new there."""
+        found = self._by_route(each for each in self._added if each.exclude)
+        for old, new in (each for each in self._tables if each.new.exclude and each.old.routes):
+            gained = new.subscribed_among(self._paths).difference(old.routes)
+            found |= dict.fromkeys(gained, new.name)
+        return found
 
     def _edited(self, is_affected: Callable[[TableEdit], bool]) -> dict[str, str]:
         return self._by_route(each.current.settings for each in self._edits if is_affected(each))
@@ -188,26 +194,38 @@ class _ChainEdit:
                 )
 
     def _missing_values(self) -> Iterator[Misreading]:
-        """Compare each sender with its readers, except those behind another ``transform``."""
         edited = {each.table.name for each in self._edits}
         for sender in self._tables:
-            name, first = sender.new.name, self._chains.of(sender.new)
-            reached = first | self._relays.after(first)
-            for reader in (
-                (x for x in self._tables if edited & {name, x.new.name}) if reached else ()
-            ):
-                if reader is sender or not reader.new.subscribed_among(reached):
+            name = sender.new.name
+            for *relays, reader in self._ways_from(sender):
+                if edited.isdisjoint(each.new.name for each in (sender, *relays, reader)):
                     continue
-                if selector := dropped_value(sender, reader.new):
+                reads, later = (
+                    reduce(Reads.before, reversed(relays), Reads.of(reader)),
+                    reader.new.name,
+                )
+                if selector := dropped_value(sender, reads):
                     yield Misreading(
-                        f"consumer {reader.new.name} reads {selector}, which {name} would no longer send it",
-                        f"first make {reader.new.name} stop reading that value. If {name} does not lead there, or this is meant, run `crowd consumer apply --force` with its table",
+                        f"consumer {later} reads {selector}, which {name} would no longer send it",
+                        f"first make {later} stop reading that value. If {name} does not lead there, or this is meant, run `crowd consumer apply --force` with its table",
                     )
-                elif selector := unwritten_value(sender, reader):
+                elif selector := unwritten_value(sender, reads):
                     yield Misreading(
-                        f"consumer {reader.new.name} would read {selector}, which {name} does not send it",
-                        f"first let {name} write that value too. If it does not lead there, or this is meant, run `crowd consumer apply --force` with the table of {reader.new.name}",
+                        f"consumer {later} would read {selector}, which {name} does not send it",
+                        f"first let {name} write that value too. If it does not lead there, or this is meant, run `crowd consumer apply --force` with the edited table",
                     )
+
+    def _ways_from(self, sender: Change) -> Iterator[list[Change]]:
+        """Yield a shortest way to each later consumer: the relays, and then that consumer."""
+        found, ways = {sender.new.name}, deque[list[Change]]([[]])
+        while ways:
+            way = ways.popleft()
+            reached = self._chains.of((way[-1] if way else sender).new)
+            for each in self._tables if reached else ():
+                if each.new.name not in found and each.new.subscribed_among(reached):
+                    found.add(each.new.name)
+                    ways.append([*way, each])
+                    yield ways[-1]
 
     def _new_relays(self) -> Iterator[Misreading]:
         """Yield each new consumer that would pass stored copies in an old form on to an ``exclude``."""
@@ -217,7 +235,7 @@ class _ChainEdit:
             for x, route in ledger.routes.items()
             if copies.get(route.id, RouteCopies(0)).old_through
         }
-        excluding = self._by_route(each.new for each in self._tables if each.new.exclude)
+        excluding = self._excluding
         for each in self._added:
             first = (
                 self._chains.of(each)
@@ -237,15 +255,12 @@ class _ChainEdit:
         transforming = {
             x.table.name for x in self._edits if x.needs_new_form(is_filter_protected=True)
         }
-        for each in self._ledger.non_replay_consumers():
-            own = each.definition.subscribed_among(changed_at)
+        for each, table in zip(self._ledger.non_replay_consumers(), self._tables, strict=True):
+            name, own = table.new.name, each.definition.subscribed_among(changed_at)
             through = max((changed_at[path] for path in own), default=0)
-            first = self._chains.of(each.settings) if through else set()
-            name, paths = each.definition.name, (first | self._chains.after(first)) & readers.keys()
-            if not (paths or (first and name in transforming)):
+            if not (reader := through and self._misreader(table, readers, transforming)):
                 continue
-            reader = readers[min(paths)] if paths else name
-            old = f"from before an earlier consumer's last edit, and the new table of {reader} could misread those copies"
+            old = f"from before an earlier consumer's last edit, and {reader} could misread those copies after this edit"
             held = (letters[x] for x in reversed(letters.numbers_sorted_by_position([each.id])))
             if _has_backlog_through(each, through):
                 end = each.end_of_backlog_on(each.route_mask_with_backlog, through)
@@ -258,6 +273,15 @@ class _ChainEdit:
                 yield Misreading(
                     f"consumer {name} has dead letters {old}", _DELIVER_FIRST, letter=letter
                 )
+
+    def _misreader(self, relay: Change, readers: Mapping[str, str], transforming: set[str]) -> str:
+        """Name a consumer whose table is new to the copies that `relay` holds, or return ""."""
+        before, after = (x | self._chains.after(x) for x in map(self._chains.of, relay))
+        affected = {x: self._excluding[x] for x in (after - before) & self._excluding.keys()}
+        affected |= {x: readers[x] for x in (before | after) & readers.keys()}
+        if affected:
+            return affected[min(affected)]
+        return relay.new.name if after and relay.new.name in transforming else ""
 
     def _last_changes(self) -> dict[str, int]:
         """Return the last position at which each route may have stored a copy in an earlier form."""

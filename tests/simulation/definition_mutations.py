@@ -84,7 +84,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "stored: more routes count as a destination", "a dead letter is replayed to an unchanged destination",
-        "crowd/delivery/old_messages.py", "owner.destination.moved_position", "owner.destination.position",
+        "crowd/delivery/old_messages.py", "is_revoked and position <= owner.destination.moved_position", "is_revoked and position <= owner.destination.position",
         test="tests/unit/delivery/test_old_messages.py::test_more_routes_neither_restrict_nor_release_a_revoked_producers_dead_letter",
     ),
     Mutation(
@@ -949,7 +949,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: the middle holds old copies", "the last consumer's edit waits for them",
-        "crowd/node/misread_copies.py", "if readers.of_new_form:", "if False:",
+        "crowd/node/misread_copies.py", "yield from self._held_copies(readers.of_new_form)", "pass",
         test="tests/unit/node/test_chain_edits.py::test_reader_is_edited_only_after_the_middle_has_delivered_its_old_copies",
     ),
     Mutation(
@@ -978,7 +978,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a new consumer misreads old copies", "its exclusion is not written for them",
-        "crowd/delivery/old_messages.py", "and _precedes_consumer(position, owner)", "and False",
+        "crowd/delivery/old_messages.py", "and self._was_for_others(owner, position, letter)", "and False",
         test="tests/unit/replica/test_late_copies.py::test_new_consumer_gets_an_old_copy_only_by_force",
     ),
     Mutation(

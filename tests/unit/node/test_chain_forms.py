@@ -39,11 +39,40 @@ def file(sender, *selectors):
         ("", 'forward_headers = ["X-PRIVATE"]', "header:X-Private", False),
         ("", 'forward_headers = ["Accept"]', "header:Content-Type", False),
         ('headers.X-Private = "1"', "", "header:X-Private", True),
+        ("", 'batch.format = "json"', "header:X-Private", True),
+        ("", 'batch.format = "json"', "query:tier", True),
+        ("", 'batch.format = "json"', "json:/a", False),
+        ('batch.format = "json"', 'batch.format = "cloudevents"', "json:/a", True),
+        ('format = "cloudevents-binary"', EVENT, "header:ce-type", True),
+        ('format = "cloudevents-binary"', "", "header:ce-type", True),
+        ("keep_host = true", "", "header:Host", True),
+        ("", 'transform = "json"', "form:tier", True),
+        ('transform.u.a = "json:/x"', 'transform.u = "header:X"', "json:/u/a", True),
     ],
 )
 def test_sender_keeps_a_value_that_is_read(old, new, selector, is_dropped):
     found = objection(start(file(old, selector)), file(new, selector))
     assert ("which first would no longer send it" in found, bool(found)) == (is_dropped, is_dropped)
+
+
+@pytest.mark.parametrize(("query", "is_dropped"), [("src=a", True), ("tier=1", False)])
+def test_query_in_the_path_replaces_the_producers(query, is_dropped):
+    old = file("", "query:tier")
+    new = old.replace('["/in"]\npath = "/0"', f'["/in"]\npath = "/0?{query}"')
+    assert ("reads query:tier" in objection(start(old), new)) == is_dropped
+
+
+@pytest.mark.parametrize(
+    ("relay", "selector"), [(EVENT, "json:/data/u/a"), ('transform.v = "json:/u"\n', "json:/v/a")]
+)
+def test_value_is_followed_through_a_relay_that_moves_it(relay, selector):
+    def through_relay(*written):
+        text = chain([f"u.{x}" for x in written], f'exclude."{selector}" = "1"\n', hops=2)
+        return text.replace('"/1"\n[[consumer]]', f'"/1"\n{relay}[[consumer]]')
+
+    cluster = start(through_relay("a"))
+    assert "last reads json:/u/a, which first" in objection(cluster, through_relay("b"))
+    assert not objection(cluster, through_relay("a", "b"))
 
 
 def test_body_is_wrapped_together_with_the_exclusion():

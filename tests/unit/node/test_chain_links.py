@@ -235,6 +235,20 @@ def test_new_relay_has_the_links_of_its_address():
     assert "second would send" in objection(cluster, both + relay.replace("//second", "//hop1"))
 
 
+@pytest.mark.parametrize(
+    "edit",
+    [('routes = ["/other"]', 'routes = ["/other", "/1"]'), ('"/1"\n[[cons', '"/other"\n[[cons')],
+    ids=["the reader gains a route", "the relay gets another path"],
+)
+def test_old_copies_reach_no_exclusion_through_a_new_link(edit):
+    other = '[[route]]\npath = "/other"\n' + consumer("partner", "/other", EXCLUDE("b"))
+    cluster, both = start(chain("a", "", hops=2) + other), chain("ab", "", hops=2) + other
+    deliver(cluster, "first", "/0")
+    assert "partner could misread" in objection(roll_out(cluster, both), both.replace(*edit))
+    drain(cluster, "hop1")
+    assert not objection(cluster, both.replace(*edit))
+
+
 def test_relays_transform_is_not_changed_for_its_old_copies():
     def file(written, read):
         old = 'path = "/1"\n[[consumer]]'

@@ -6,7 +6,7 @@ import pytest
 
 from crowd.config.replays import build_replay_consumer
 from crowd.ledger.definition_marks import definition_mark
-from crowd.model.command import NO_FILE_HASH, ApplyConfig, PauseOrResumeConsumer
+from crowd.model.command import NO_FILE_HASH, ApplyConfig, PauseOrResumeConsumer, ReplayDeadLetters
 from crowd.model.errors import RefusedError
 from crowd.model.message import (
     DEFINITION_HEADER,
@@ -135,15 +135,16 @@ def test_relay_replays_an_old_copy_to_an_exclusion_only_by_force(has_exclusion):
         assert Copies(text, "delivered").send() == [1, 2]
 
 
+class OldCopyAndRequest(Stored):
+    def post(self, *_):
+        for headers in ((DEFINITION_HEADER, b"old"),), ():
+            self.accept(stored(ORDER, b"/in", headers), route=self._route)
+
+
 @pytest.mark.parametrize("start_at", ["earliest", "latest"])
 def test_new_consumer_gets_an_old_copy_only_by_force(start_at):
-    class Copies(Stored):
-        def post(self, *_):
-            for headers in ((DEFINITION_HEADER, b"old"),), ():
-                self.accept(stored(ORDER, b"/in", headers), route=self._route)
-
     added = crm(f'exclude."json:/type" = "order"\nfrom = "{start_at}"', "new", "new")
-    stage = Copies(PLAIN + crm(), "delivered").load(PLAIN + crm() + added)
+    stage = OldCopyAndRequest(PLAIN + crm(), "delivered").load(PLAIN + crm() + added)
     if start_at == "latest":
         replay = build_replay_consumer(
             stage.ledger.consumers[2].definition, "again", ("/in",), "100/s", 1, 2
@@ -152,3 +153,24 @@ def test_new_consumer_gets_an_old_copy_only_by_force(start_at):
     stage.node.pass_s(5)
     assert stage.positions("new") + stage.positions("again") == [2]
     assert [stage.ledger.dead_letters[1].position] == [1]
+
+
+def with_partner(routes):
+    partner = crm(f'exclude."json:/type" = "order"\nroutes = {routes}', "partner", "partner")
+    return PLAIN + PLAIN.replace("/in", "/other") + crm() + partner
+
+
+def test_replay_to_a_consumer_that_gained_the_route_restricts_an_old_copy():
+    stage = OldCopyAndRequest(with_partner(["/other"]), "delivered")
+    table = stage.load(with_partner(["/other", "/in"])).ledger.consumers[2].definition
+    replay = build_replay_consumer(table, "again", ("/in",), "100/s", 1, 2)
+    stage.cluster.append(ApplyConfig("a", NO_FILE_HASH, (), (replay,)))
+    stage.node.pass_s(5)
+    assert (stage.positions("again"), stage.ledger.dead_letters[1].position) == ([2], 1)
+
+
+def test_another_consumers_dead_letter_in_an_old_form_is_restricted():
+    stage = OldCopyAndRequest(with_partner(["/other"]), "dead")
+    stage.cluster.append(ReplayDeadLetters(2, tuple(stage.ledger.dead_letters)))
+    stage.node.pass_s(5)
+    assert stage.positions("partner") == [2]

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from crowd.config.value_types import BodyTemplate
 
 
-class _Value(Enum):
+class _Origin(Enum):
     """How a copy gets a value."""
 
     MISSING = auto()
@@ -63,8 +63,8 @@ def dropped_value(sender: Change, reads: Reads) -> str | None:
 def unwritten_value(sender: Change, reads: Reads) -> str | None:
     """Return a selector that the sender does not write, if such selectors replace one that it wrote."""
     lost, gained = reads.old - reads.new, reads.new - reads.old
-    had_value = any(_values(sender, each)[0] is not _Value.MISSING for each in lost)
-    if had_value and all(_values(sender, each)[1] is _Value.MISSING for each in gained):
+    had_value = any(_values(sender, each)[0] is not _Origin.MISSING for each in lost)
+    if had_value and all(_values(sender, each)[1] is _Origin.MISSING for each in gained):
         return min(map(str, gained), default=None)
     return None
 
@@ -72,7 +72,7 @@ def unwritten_value(sender: Change, reads: Reads) -> str | None:
 def _source(relay: ConsumerSettings, selector: MessageFieldSelector) -> MessageFieldSelector | None:
     """Return None for a value that the relay does not pass on, or that its own selector reads whole."""
     if selector.source != "json":
-        return selector if _request_value(relay, selector) is _Value.PASSED else None
+        return selector if _request_value(relay, selector) is _Origin.PASSED else None
     pointer, transform = selector.name, relay.transform
     if _wraps_body(relay):
         if not pointer.startswith("/data/"):
@@ -89,20 +89,20 @@ def _source(relay: ConsumerSettings, selector: MessageFieldSelector) -> MessageF
     return None
 
 
-def _is_lost(old: _Value, new: _Value) -> bool:
-    if new is _Value.MISSING:
-        return old is not _Value.MISSING
-    return old is _Value.WRITTEN and new is _Value.PASSED
+def _is_lost(old: _Origin, new: _Origin) -> bool:
+    if new is _Origin.MISSING:
+        return old is not _Origin.MISSING
+    return old is _Origin.WRITTEN and new is _Origin.PASSED
 
 
-def _values(sender: Change, selector: MessageFieldSelector) -> list[_Value]:
+def _values(sender: Change, selector: MessageFieldSelector) -> list[_Origin]:
     """Return what a selector finds in the old copies, and in the new ones."""
     if selector.source != "json":
         return [_request_value(each, selector) for each in sender]
     keys = [each.object_key for each in json_pointer_steps(selector.name)]
     is_data = any(map(_wraps_body, sender)) and keys[:1] == ["data"]
     return [
-        _field_value(x.transform, keys[is_data:]) if _wraps_body(x) == is_data else _Value.MISSING
+        _field_value(x.transform, keys[is_data:]) if _wraps_body(x) == is_data else _Origin.MISSING
         for x in sender
     ]
 
@@ -112,46 +112,46 @@ def _wraps_body(sender: ConsumerSettings) -> bool:
     return is_event_batch or sender.format == "cloudevents-structured"
 
 
-def _request_value(sender: ConsumerSettings, selector: MessageFieldSelector) -> _Value:
+def _request_value(sender: ConsumerSettings, selector: MessageFieldSelector) -> _Origin:
     """Judge any selector but a JSON pointer. A batch has none of its messages' headers or queries."""
     if selector.source == "header":
         return _header_value(sender, selector.name)
     if selector.source == "query" and (query := (sender.path or "").partition("?")[2]):
         return (
-            _Value.WRITTEN
+            _Origin.WRITTEN
             if selector.name in parse_qs(query, keep_blank_values=True)
-            else _Value.MISSING
+            else _Origin.MISSING
         )
     is_converted = sender.transform != "original" or _wraps_body(sender)
     if selector.source in {"form", "form-json"} and is_converted:
-        return _Value.MISSING
-    return _Value.MISSING if selector.source == "query" and sender.batch else _Value.PASSED
+        return _Origin.MISSING
+    return _Origin.MISSING if selector.source == "query" and sender.batch else _Origin.PASSED
 
 
-def _header_value(sender: ConsumerSettings, name: str) -> _Value:
+def _header_value(sender: ConsumerSettings, name: str) -> _Origin:
     if any(name == each.lower() for each, _ in sender.headers):
-        return _Value.WRITTEN
+        return _Origin.WRITTEN
     if sender.batch:
-        return _Value.MISSING
+        return _Origin.MISSING
     if sender.format != "request" and is_event_attribute(name.encode()):
-        return _Value.MISSING if _wraps_body(sender) else _Value.WRITTEN
+        return _Origin.MISSING if _wraps_body(sender) else _Origin.WRITTEN
     if name == "host":
-        return _Value.PASSED if sender.keep_host else _Value.MISSING
+        return _Origin.PASSED if sender.keep_host else _Origin.MISSING
     listed = sender.forward_headers
     is_listed = listed is None or name in map(str.lower, listed)
-    return _Value.PASSED if is_listed or name.encode() in ALWAYS_FORWARDED else _Value.MISSING
+    return _Origin.PASSED if is_listed or name.encode() in ALWAYS_FORWARDED else _Origin.MISSING
 
 
-def _field_value(transform: str | BodyTemplate, keys: Sequence[str]) -> _Value:
+def _field_value(transform: str | BodyTemplate, keys: Sequence[str]) -> _Origin:
     if isinstance(transform, str):
-        return _Value.PASSED
+        return _Origin.PASSED
     found, depth = _template_value(transform, keys)
     if not isinstance(found, MessageFieldSelector):
-        return _Value.MISSING if found is None else _Value.WRITTEN
+        return _Origin.MISSING if found is None else _Origin.WRITTEN
     if found.source not in {"json", "form-json"}:  # a text has no members
-        return _Value.WRITTEN if depth == len(keys) else _Value.MISSING
+        return _Origin.WRITTEN if depth == len(keys) else _Origin.MISSING
     source = json_pointer_steps(found.name) if found.source == "json" else ()
-    return _Value.KEPT if [x.object_key for x in source] == keys[:depth] else _Value.WRITTEN
+    return _Origin.KEPT if [x.object_key for x in source] == keys[:depth] else _Origin.WRITTEN
 
 
 def _template_value(

@@ -37,7 +37,7 @@ ITEMS = [
             Position(number),
             1,
             trace=b"0123abcd/1, 0123abcd/c5c3a9e07",
-            definition=b"0123abcd-7d41e9b2",
+            definition=b"0123abcd-1-7d41e9b2",
         ),
     )
     for number, body in enumerate((b'{ "a": 1 }', b"[2, 3]", b"plain"), 1)

@@ -74,7 +74,7 @@ def find_misread_copies(
     edits, added = edits_of_file(config, ledger), _new_tables(config.consumer_settings, ledger)
     if edits or (added and not is_file_in_force(config, ledger)):
         unchecked = (path for each in recorded for path in each.unchecked_copies)
-        edit = _ChainEdit(config, ledger, edits, config.consumer_settings, unchecked)
+        edit = _ChainEdit(config, ledger, edits, added, unchecked)
         yield from edit.find(deleted_consumers(config, ledger, recorded))
 
 
@@ -90,7 +90,7 @@ def misreading_by_command(
             f"consumer {name}, whose table was deleted, may still deliver to {path} in the old form",
             f"first run `crowd consumer remove {name}`. If the new table can read that form, pass --force",
         )
-    edit = _ChainEdit(config, ledger, edits, list(map(decode_consumer, tables)))
+    edit = _ChainEdit(config, ledger, edits, _new_tables(map(decode_consumer, tables), ledger))
     return next(edit.find(deleted), None)
 
 
@@ -99,21 +99,20 @@ def _new_tables(tables: Iterable[ConsumerSettings], ledger: Ledger) -> list[Cons
 
 
 class _ChainEdit:
-    """`tables` replace those in force. `unchecked` is the earlier files' `routes_with_unchecked_copies`."""
+    """`added` are the new consumers. `unchecked` is the earlier files' `routes_with_unchecked_copies`."""
 
     def __init__(
         self,
         config: Configuration,
         ledger: Ledger,
         edits: Sequence[TableEdit],
-        tables: Sequence[ConsumerSettings],
+        added: Sequence[ConsumerSettings],
         unchecked: Iterable[str] = (),
     ) -> None:
         self._ledger, self._edits, self._paths = ledger, edits, replaced_paths(config, ledger)
         self._chains = chains_in_force(config, ledger)
         self._unchecked = routes_with_unchecked_copies(config).union(unchecked)
-        self._added = _new_tables(tables, ledger)
-        own = {each.name: each for each in tables}
+        self._added, own = added, {each.table.name: each.settings for each in edits}
         current = (each.settings for each in ledger.non_replay_consumers())
         self._tables = [Change(each, own.get(each.name, each)) for each in current]
         self._excluding = self._by_route(each.new for each in self._tables if each.new.exclude)
@@ -200,10 +199,8 @@ class _ChainEdit:
             for *relays, reader in self._ways_from(sender):
                 if edited.isdisjoint(each.new.name for each in (sender, *relays, reader)):
                     continue
-                reads, later = (
-                    reduce(Reads.before, reversed(relays), Reads.of(reader)),
-                    reader.new.name,
-                )
+                reads = reduce(Reads.before, reversed(relays), Reads.of(reader))
+                later = reader.new.name
                 if selector := dropped_value(sender, reads):
                     yield Misreading(
                         f"consumer {later} reads {selector}, which {name} would no longer send it",
@@ -229,22 +226,13 @@ class _ChainEdit:
 
     def _new_relays(self) -> Iterator[Misreading]:
         """Yield each new consumer that would pass stored copies in an old form on to an ``exclude``."""
-        ledger, copies = self._ledger, self._ledger.chain_links.by_route
-        old = {
-            x
-            for x, route in ledger.routes.items()
-            if copies.get(route.id, RouteCopies(0)).old_through
-        }
-        excluding = self._excluding
-        for each in self._added:
-            first = (
-                self._chains.of(each)
-                if each.from_ != "latest" and each.subscribed_among(old)
-                else set()
-            )
-            if paths := (first | self._chains.after(first)) & excluding.keys():
+        changed = {x for x, each in self._ledger.chain_links.by_route.items() if each.old_through}
+        old = {path for path, route in self._ledger.routes.items() if route.id in changed}
+        for each in (x for x in self._added if x.from_ != "latest" and x.subscribed_among(old)):
+            first = self._chains.of(each)
+            if paths := (first | self._chains.after(first)) & self._excluding.keys():
                 yield Misreading(
-                    f"the new consumer {each.name} would send stored copies in an earlier form to {excluding[min(paths)]}, whose `exclude` could misread them",
+                    f"the new consumer {each.name} would send stored copies in an earlier form to {self._excluding[min(paths)]}, whose `exclude` could misread them",
                     "remove its `from`. If that `exclude` reads every form, run `crowd consumer apply --force` with its table",
                 )
 

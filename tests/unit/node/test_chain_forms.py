@@ -95,3 +95,8 @@ def test_rename_does_not_omit_a_second_sender():
     cluster, new = start(chain("a", EXCLUDE("a")) + other), chain("b", EXCLUDE("b"))
     assert "which other does not send it" in objection(cluster, new + other)
     assert not objection(cluster, new + other.replace("transform.a", "transform.b"))
+
+
+def test_reader_is_compared_with_the_sender_in_force():
+    cluster = start(chain("a", EXCLUDE("a"))).apply(chain("ab", EXCLUDE("a")))
+    assert "does not send it" not in objection(cluster, chain("a", EXCLUDE("b")))

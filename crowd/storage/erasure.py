@@ -59,7 +59,7 @@ CHUNK_BYTES: Final = 256 << 10
 PAUSE_S: Final = 0.01
 """Pause between chunks. A gigabyte then takes a minute and a tenth of the reactor's time."""
 RETRY_DELAY_S: Final = 0.5
-"""Delay before retrying an entry that is corrupt, not yet durable, or in the log's last batch."""
+"""Delay before retrying an entry that is corrupt, not yet durable, in the log's last batch or on a full disk."""
 REPAIR_TIMEOUT_S: Final = 60.0
 """Time to wait for a corrupt entry to be repaired from a peer before skipping it."""
 _TAG_OFFSET: Final = len(REGULAR) + len(encode_entry_timestamp(0)) + 1

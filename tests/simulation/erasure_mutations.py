@@ -12,6 +12,18 @@ ERASED = (
         profile="erased", seeds=40,
     ),
     Mutation(
+        "erase without a redo file on a full disk", "a crash during an erasure tears no record",
+        "crowd/storage/journal/rewrite.py",
+        'raise NoSpaceError(f"no disk space for a redo file of {len(rest):,} bytes") from error', "return",
+        test="tests/unit/storage/journal/test_overwrite.py::test_crash_during_an_erasure_on_a_full_disk_tears_no_record",
+    ),
+    Mutation(
+        "replace a redo file that is still needed", "an overwrite that ran out of space is finished",
+        "crowd/storage/journal/rewrite.py", "            finish_interrupted_erasure(filesystem, directory)\n", "            pass\n",
+        test="tests/unit/storage/journal/test_overwrite.py"
+        "::test_overwrite_that_ran_out_of_space_is_finished_before_its_redo_file_is_replaced",
+    ),
+    Mutation(
         "erase only the original", "a re-proposed batch is erased too", "crowd/storage/erasure.py",
         "        return own | duplicates\n", "        return own\n",
         profile="erased", seeds=200,

@@ -35,10 +35,12 @@ from tests.simulation.world import START_S, World
 KEY_COUNTERS = ("replayed", "reused", "evicted", "expired")
 PARKS_INTO_A_FULL_QUEUE = range(830_529, 830_530)
 REPLAYS_LETTERS_OF_ONE_KEY = range(1_216_291, 1_216_292)
+ERASES_ON_A_FULL_DISK = range(1_742_047, 1_742_048)
 SEEDS = (
     range(2),
     PARKS_INTO_A_FULL_QUEUE,
     REPLAYS_LETTERS_OF_ONE_KEY,
+    ERASES_ON_A_FULL_DISK,
     pytest.param(range(2, 16), marks=pytest.mark.long),
     pytest.param(range(16, 40), marks=[pytest.mark.long, pytest.mark.extended]),
 )

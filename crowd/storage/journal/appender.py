@@ -206,7 +206,8 @@ class Appender:
     def overwrite_segment_bytes(self, overwrite: SegmentOverwrite) -> Succeeded:
         """Overwrite log bytes on disk, for repair or erasure; return whether they read back intact.
 
-        It also returns False if the file is gone or the bytes do not fit. An I/O error is fatal.
+        It also returns False if the file is gone or the bytes do not fit. It may be retried after
+        NoSpaceError. An I/O error is fatal.
         """
         with self._treat_io_errors_as_fatal("overwrite a log record"):
             return overwrite.apply_to_segment_file(self._filesystem, self._directory)

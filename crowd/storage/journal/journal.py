@@ -402,8 +402,8 @@ class Journal:
     def overwrite_entry(self, entry: Entry, on_done: Callable[[Succeeded], object]) -> None:
         """Replace an intact entry with another of the same length, to erase its content.
 
-        The result is reported as by `repair_entry`. Until then, reads from this journal return
-        either the old or the new entry, and do not mistake the half-written record for corruption.
+        The result is reported as by `repair_entry`. It is False on a full disk. Until then, reads
+        return the old or the new entry, and do not mistake the half-written record for corruption.
         """
         index = entry[1]
         if not self.first_index <= index <= self.durable_index or self._stopped:

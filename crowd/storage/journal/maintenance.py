@@ -73,6 +73,7 @@ class SegmentMaintenance:
         self._scrubber = Scrubber(self._filesystem, self._directory)
         self._scrub_number = 0
         self._scrubbing = self._indexing = self._is_disk_full = self._closed = False
+        self._overwrite_lacks_space = False
         self.counters = MaintenanceCounters()
         self._reader.on_offsets_rebuilt = self.write_missing_index_files
 
@@ -239,17 +240,24 @@ class SegmentMaintenance:
         def written(result: bool | BaseException) -> None:  # noqa: FBT001  writer callback
             if self._closed:
                 return
-            if isinstance(result, BaseException):
+            lacks_space = isinstance(result, NoSpaceError)
+            if lacks_space and not self._overwrite_lacks_space:
+                work = "erasure" if overwrite.uses_redo else "repair"
+                self._log.warn(
+                    "{error}; {work} is paused until space is freed", error=result, work=work
+                )
+            self._overwrite_lacks_space = lacks_space
+            if isinstance(result, BaseException) and not lacks_space:
                 self._on_fatal(result)
                 return
-            if result and not overwrite.uses_redo:
+            if result is True and not overwrite.uses_redo:
                 self.counters.repairs += 1
                 self._log.info(
                     "repaired log segment {name} at offset {offset}",
                     name=overwrite.name,
                     offset=overwrite.start,
                 )
-            on_done(result)
+            on_done(result is True)
 
         self._writer.submit(partial(self._appender.overwrite_segment_bytes, overwrite), written)
 

@@ -14,7 +14,12 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from twisted.logger import Logger
 
-from crowd.model.errors import CorruptDataError, DataDirectoryError, StorageFailedError
+from crowd.model.errors import (
+    CorruptDataError,
+    DataDirectoryError,
+    NoSpaceError,
+    StorageFailedError,
+)
 from crowd.storage.journal.appender import Appender
 from crowd.storage.journal.filesystem import NO_SPACE
 from crowd.storage.journal.format import (
@@ -117,7 +122,7 @@ def open_journal(  # noqa: PLR0913  keyword-only dependencies and sizes
             _initialize_empty_log(found, appender)
         # The previous run's preallocated file was deleted along with the other temporary files.
         appender.reserve_next_segment()
-    except OSError as error:
+    except (OSError, NoSpaceError) as error:
         lock.close()
         raise StorageFailedError(f"{directory}: could not open the journal: {error}") from error
     except BaseException:

@@ -12,7 +12,7 @@ A torn erasure would destroy an intact record, permanently in a single-node clus
 bytes are first saved in a redo file, which startup replays before it reads the log. The order is:
 write and sync the redo file, rename it, sync the directory, overwrite the segment, delete the redo
 file. If it reappears after a crash, replaying it is harmless: the segment has only been appended to
-since.
+since. Without space for the redo file, the erasure waits.
 
 Bytes outside the range are not changed. The log's last batch is never overwritten, because a tear
 there would look like a torn append and be truncated.
@@ -27,7 +27,13 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from google_crc32c import extend as crc32c
 
-from crowd.storage.journal.filesystem import NO_SPACE, TEMP_SUFFIX, remove_if_exists
+from crowd.model.errors import NoSpaceError
+from crowd.storage.journal.filesystem import (
+    NO_SPACE,
+    TEMP_SUFFIX,
+    remove_if_exists,
+    translate_disk_full_error,
+)
 from crowd.storage.journal.format import (
     BATCH_HEADER_BYTES,
     RECORD_HEADER_BYTES,
@@ -70,7 +76,12 @@ class SegmentOverwrite(msgspec.Struct, frozen=True):
     def apply_to_segment_file(
         self, filesystem: BadSectorTolerantFileSystem, directory: str
     ) -> Succeeded:
-        """Overwrite the bytes in the segment, sync, and return whether they read back correctly."""
+        """Overwrite the bytes in the segment, sync, and return whether they read back correctly.
+
+        Raises NoSpaceError, after which it may be retried.
+        """
+        if self.uses_redo:  # an earlier one may have run out of space, and still need its redo file
+            finish_interrupted_erasure(filesystem, directory)
         try:
             file = filesystem.open(f"{directory}/{self.name}")
         except FileNotFoundError:
@@ -78,10 +89,10 @@ class SegmentOverwrite(msgspec.Struct, frozen=True):
         with closing(file):
             if not self._data_ends_at_record_boundary(file):
                 return False
-            # Proceed even without space for the redo file: the erased data may fill the disk.
-            uses_redo = self.uses_redo and self._save_copy_for_crash_recovery(filesystem, directory)
+            if self.uses_redo:
+                self._save_copy_for_crash_recovery(filesystem, directory)
             succeeded = self._write_data_and_verify(file)
-            if uses_redo and succeeded:
+            if self.uses_redo and succeeded:
                 filesystem.remove(f"{directory}/{REDO_FILE_NAME}")
             return succeeded
 
@@ -109,12 +120,8 @@ class SegmentOverwrite(msgspec.Struct, frozen=True):
             return True
         if not (self.has_replica or file.is_readable(len(self.data), self.start)):
             return False
-        try:
+        with translate_disk_full_error(f"an overwrite in {self.name}"):  # with copy-on-write
             file.overwrite(self.data, self.start)
-        except OSError as error:
-            if error.errno not in NO_SPACE:  # ENOSPC is possible with copy-on-write
-                raise
-            return False
         # Sync before reporting the entry as repaired.
         file.sync()
         file.drop_page_cache()
@@ -122,8 +129,8 @@ class SegmentOverwrite(msgspec.Struct, frozen=True):
 
     def _save_copy_for_crash_recovery(
         self, filesystem: BadSectorTolerantFileSystem, directory: str
-    ) -> Succeeded:
-        """Durably save this overwrite, to be replayed after a crash; False if the disk is full."""
+    ) -> None:
+        """Durably save this overwrite, to be replayed after a crash."""
         path, name = f"{directory}/{REDO_FILE_NAME}", self.name.encode()
         rest = _REDO_HEAD.pack(_REDO_MAGIC, 0, len(name), self.start)[_CRC_END:] + name + self.data
         is_syncing = False
@@ -138,18 +145,17 @@ class SegmentOverwrite(msgspec.Struct, frozen=True):
             if is_syncing or error.errno not in NO_SPACE:
                 raise
             remove_if_exists(filesystem, path + TEMP_SUFFIX)
-            return False
+            raise NoSpaceError(f"no disk space for a redo file of {len(rest):,} bytes") from error
         filesystem.sync_directory(directory)
-        return True
 
 
 def finish_interrupted_erasure(
     filesystem: BadSectorTolerantFileSystem, directory: str
 ) -> SegmentFileName | None:
-    """At startup, finish an erasure in a log segment that a crash may have left half written.
+    """Finish an erasure in a log segment that a crash or a full disk may have left half written.
 
     The new bytes were saved beforehand in the redo file, which is now deleted. Returns the name of
-    the segment file that was written, or None.
+    the segment file that was written, or None. Raises NoSpaceError.
     """
     path, names = f"{directory}/{REDO_FILE_NAME}", filesystem.list_directory(directory)
     if REDO_FILE_NAME not in names:
@@ -163,7 +169,8 @@ def finish_interrupted_erasure(
         is_intact = crc32c(0, stored[_CRC_END:]) == checksum
         if is_intact and (name := body[:name_bytes].decode()) in names:
             with closing(filesystem.open(f"{directory}/{name}")) as file:
-                file.write(body[name_bytes:], start)
+                with translate_disk_full_error(f"an overwrite in {name}"):
+                    file.write(body[name_bytes:], start)
                 file.sync()
             replayed = name
     filesystem.remove(path)

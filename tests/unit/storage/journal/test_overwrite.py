@@ -7,6 +7,7 @@ import errno
 import random
 
 import pytest
+from twisted.logger import capturedLogs, formatEvent
 
 from tests.unit.storage.journal.fakes import PowerCutError
 from tests.unit.storage.journal.rig import DIRECTORY, Rig
@@ -117,11 +118,42 @@ def test_failed_sync_of_the_redo_file_is_fatal_even_on_a_full_disk():
 
 
 @pytest.mark.parametrize("step", ["create", "write", "rename"])
-def test_entry_is_erased_without_redo_file_on_full_disk(step):
-    """The data being erased may be what keeps the disk full."""
+def test_erasure_waits_for_space_for_its_redo_file_and_says_so_once(step):
     rig = filled()
-    index = index_of_secret(rig)
-    rig.system.fail(step, errno.ENOSPC)
-    assert erase(rig, index) == [True]
-    assert rig.journal.entry(index)[0] == bytes(30)
+    model, index = rig.log, index_of_secret(rig)
+    rig.system.fail(step, errno.ENOSPC, times=2)
+    with capturedLogs() as events:
+        assert erase(rig, index) == erase(rig, index) == [False]
+    [warning] = map(formatEvent, events)
+    assert "erasure is paused until space is freed" in warning
+    assert (rig.log, rig.fatal) == (model, [])
     assert not [name for name in rig.system.list_directory(DIRECTORY) if name.startswith("redo")]
+    assert erase(rig, index) == [True]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_crash_during_an_erasure_on_a_full_disk_tears_no_record(seed):
+    for steps in range(8):
+        rig = filled()
+        model = rig.log
+        rig.system.fail("create", errno.ENOSPC)
+        rig.system.steps_left = steps
+        with contextlib.suppress(PowerCutError):
+            erase(rig, index_of_secret(rig))
+        rig.system.crash(random.Random(seed))
+        rig.open()
+        assert rig.log == model
+
+
+def test_overwrite_that_ran_out_of_space_is_finished_before_its_redo_file_is_replaced():
+    """With copy-on-write, an overwrite needs space too."""
+    rig = filled()
+    model, index = rig.log, index_of_secret(rig)
+    rig.system.fail("write", errno.ENOSPC, after=1, times=2)
+    assert erase(rig, index) == [False]
+    assert erase(rig, index + 3) == [False]
+    assert erase(rig, index + 3) == [True]
+    rig.kill_and_open()
+    for each in (index, index + 3):
+        model[each - 1] = (bytes(len(model[each - 1][0])), each, 1)
+    assert rig.log == model

@@ -103,7 +103,7 @@ from crowd.model.command import (
     Term,
     UpgradeLogFormat,
 )
-from crowd.model.copy_marks import may_hold_copy, sender_of, stored_mark
+from crowd.model.copy_marks import may_hold_copy, sender_of, shared_mark, stored_mark
 from crowd.model.errors import MalformedError, UnsupportedFormatError
 from crowd.model.idempotency import (
     PRODUCER_TAGS_SINCE,
@@ -800,9 +800,10 @@ class Ledger(LedgerQueries):
             range(len(batch.routes)), batch_offsets_of_duplicates(duplicates)
         )
         if type(batch) is AcceptBulkRequest:  # they share their headers
-            offsets = offsets[:1]
-        stored = batch.stored_messages
-        for mark, route in {(stored_mark(stored[x]), batch.routes[x]) for x in offsets}:
+            copies = {(shared_mark(batch), batch.routes[x]) for x in offsets[:1]}
+        else:
+            copies = {(stored_mark(batch.messages[x]), batch.routes[x]) for x in offsets}
+        for mark, route in copies:
             if (number := sender_of(mark)) and (sender := self.consumers.get(number)):
                 owner = self.consumer_id(sender.replay_of or sender.definition.name) or number
                 has_letters = self.dead_letters.count_replays_to(number) > 0

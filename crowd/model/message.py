@@ -249,7 +249,7 @@ class BulkMessages(Sequence[bytes]):
         return self._build_message(self.bodies[offset])
 
     def _build_message(self, body: bytes) -> bytes:
-        if not body or not body[0]:  # an erased message is all zeros (`crowd.model.tombstone`)
+        if not body or not body[0]:  # an erased body is all zeros (`crowd.model.tombstone`)
             return body
         return b"".join((self.prefix, body, self.suffix))
 

@@ -6,6 +6,8 @@ The ledger determines which messages are erased (`crowd.model.command.EraseMessa
 A tombstone is a run of zero bytes as long as the message it replaces, so entry offsets and message
 sizes do not change. It is unambiguous because a stored message is a CBOR array and never starts
 with a zero byte. Nor does a body in `AcceptBulkRequest`, which is a CBOR byte string.
+
+A chain's copy keeps its mark, so that a node which reads only the tombstone learns the same link.
 """
 
 from __future__ import annotations
@@ -13,6 +15,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+
+from crowd.model.command import AcceptBulkRequest
+from crowd.model.copy_marks import blank_except_for_mark, shared_mark, stored_mark
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -36,10 +41,19 @@ def erase_messages[Batch: (AcceptMessages, RelocateMessages)](
 ) -> Batch:
     """Return `batch` with tombstones in place of the messages at the zero-based `offsets`."""
     messages = tuple(
-        bytes(len(message)) if offset in offsets else message
+        blank_except_for_mark(len(message), stored_mark(message)) if offset in offsets else message
         for offset, message in enumerate(batch.messages)
     )
     return msgspec.structs.replace(batch, messages=messages)
+
+
+def erase_unused_shared_fields(batch: AcceptMessages) -> AcceptMessages:
+    """Blank the target, headers and client address of a bulk request with its last message."""
+    if isinstance(batch, AcceptBulkRequest) and all(map(is_tombstone, batch.messages)):
+        split = len(batch.prefix)
+        blank = blank_except_for_mark(split + len(batch.suffix), shared_mark(batch))
+        return msgspec.structs.replace(batch, prefix=blank[:split], suffix=blank[split:])
+    return batch
 
 
 def erase_payloads_in_command(

@@ -29,7 +29,6 @@ from twisted.logger import Logger
 
 from crowd.config.replays import erase_replay_search_text
 from crowd.model.command import (
-    AcceptBulkRequest,
     AcceptMessages,
     ApplyConfig,
     CreateDeadLetters,
@@ -42,7 +41,12 @@ from crowd.model.command import (
     split_timestamp_and_command,
 )
 from crowd.model.errors import CorruptEntryError, MalformedError
-from crowd.model.tombstone import erase_messages, erase_payloads_in_command, is_tombstone
+from crowd.model.tombstone import (
+    erase_messages,
+    erase_payloads_in_command,
+    erase_unused_shared_fields,
+    is_tombstone,
+)
 from crowd.raft.interfaces import REGULAR
 
 if TYPE_CHECKING:
@@ -132,7 +136,7 @@ class _LogErasurePass:
             value = erase_messages(
                 value, self._batch_offsets_of_messages_to_erase(value, index, ledger)
             )
-            value = _erase_unused_shared_fields(value)
+            value = erase_unused_shared_fields(value)
         elif isinstance(value, RelocateMessages):
             erased = {at for at, each in enumerate(value.positions) if each in self._positions}
             value = erase_messages(value, erased | self.offsets_by_index.get(index, set()))
@@ -179,14 +183,6 @@ class _LogErasurePass:
             offset for offset in offsets if not positions.has_non_duplicate_message_at(here, offset)
         }
         return own | duplicates
-
-
-def _erase_unused_shared_fields(batch: AcceptMessages) -> AcceptMessages:
-    """Blank the target, headers and client address of a bulk request with its last message."""
-    if isinstance(batch, AcceptBulkRequest) and all(map(is_tombstone, batch.messages)):
-        prefix, suffix = bytes(len(batch.prefix)), bytes(len(batch.suffix))
-        return msgspec.structs.replace(batch, prefix=prefix, suffix=suffix)
-    return batch
 
 
 @dataclass(eq=False)

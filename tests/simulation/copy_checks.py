@@ -29,6 +29,7 @@ class CopiesAreCurrent(Check):
     def __init__(self, checks):
         super().__init__(checks)
         self._refused = 0
+        self._links = {}
 
     def command_applied(self, command, ledger):
         if not isinstance(command, AcceptMessages) or ledger.refused != self._refused:
@@ -60,7 +61,14 @@ class CopiesAreCurrent(Check):
     def polled(self, process):
         """A leader with other marks than the proposer's would drop each resend of a batch."""
         engine = process.engine
+        self._require_same_links(process.name, engine.ledger)
         if engine.ledger.tag and self.cluster.plan.has_files:
             cached = accepted_marks(engine.ledger, process.name)
             if cached != find_accepted_marks(engine.ledger, process.name):
                 self.fail(f"{process.name} has outdated marks")
+
+    def _require_same_links(self, name, ledger):
+        """A member that reads only erased copies has them too."""
+        links = ledger.chain_links.snapshot_state()
+        if links != self._links.setdefault((ledger.tag, ledger.applied_index), links):
+            self.fail(f"{name} has other links than a member had at entry {ledger.applied_index}")

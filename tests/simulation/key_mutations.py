@@ -344,14 +344,14 @@ KEYED = (
     ),
     Mutation(
         "shared headers are erased early", "headers stay until the last message is erased",
-        "crowd/storage/erasure.py",
+        "crowd/model/tombstone.py",
         "all(map(is_tombstone, batch.messages))", "any(map(is_tombstone, batch.messages))",
         profile="bulk",
     ),
     Mutation(
         "shared headers are never erased", "headers are erased with the last message",
         "crowd/storage/erasure.py",
-        "            value = _erase_unused_shared_fields(value)\n", "",
+        "            value = erase_unused_shared_fields(value)\n", "",
         test="tests/unit/replica/test_large_bulk.py::test_headers_are_erased_with_the_last_message",
     ),
     # --- Responses to producers -------------------------------------------------------------------

@@ -18,18 +18,19 @@ from tests.unit.node.test_combined_filters import admin_of
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_restricting_edits import restored
 from tests.unit.node.test_revisions import roll_out, start
+from tests.unit.replica.test_erasure import SECRET, erase, files_containing, settled
 from tests.unit.replica.test_late_copies import large_bulk, small_bulk
 
 EXCLUDE, FILTER = READERS["exclude"], READERS["filter"]
 DROPPED = "last reads json:/a, which first"
 
 
-def deliver(cluster, sender, path, shape=bytes):
+def deliver(cluster, sender, path, shape=bytes, body=b"{}"):
     """Store a delivery of `sender` on a route, and return it."""
     ledger, proposer = cluster.ledger, cluster.engines[cluster.leader].proposer
     table = ledger.consumers[ledger.consumer_id(sender)]
     mark = definition_mark(ledger.ids, table.id, table.definition)
-    copy, before = stored(b"{}", path.encode(), ((DEFINITION_HEADER, mark),)), ledger.last_position
+    copy, before = stored(body, path.encode(), ((DEFINITION_HEADER, mark),)), ledger.last_position
     accept = proposer.accept_message if shape is bytes else proposer.accept_bulk_request
     accept(ledger.route_id(path), shape(copy))
     cluster.run(0.3)
@@ -57,6 +58,22 @@ def test_chain_is_known_from_its_first_copy(shape):
     assert DROPPED in objection(cluster, new)
     copy = restored(cluster.ledger)
     assert copy.chain_links.routes_of(copy.consumer_id("first")) == {copy.route_id("/0")}
+
+
+@pytest.mark.parametrize("shape", [bytes, small_bulk, large_bulk])
+@pytest.mark.parametrize("is_partial", [False, True])
+def test_link_outlives_the_erasure_of_its_copies_and_a_restart(shape, is_partial):
+    old, new = (behind_proxy(chain(each, FILTER("a"))) for each in "ab")
+    cluster = start(old)
+    deliver(cluster, "first", "/0", shape, body=SECRET)
+    links, last = cluster.ledger.chain_links.snapshot_state(), cluster.ledger.last_position
+    erase(cluster, *range(1, 2 if is_partial else last + 1))
+    cluster.run_until(lambda: settled(cluster))
+    assert is_partial or not files_containing(cluster)
+    for name in "abc":
+        cluster.restart(name).sync()
+    assert [x.ledger.chain_links.snapshot_state() for x in cluster.engines.values()] == [links] * 3
+    assert DROPPED in objection(cluster, new)
 
 
 def test_route_with_a_leading_variable_is_known_from_a_copy():
@@ -104,7 +121,7 @@ def test_link_to_a_renamed_route_does_not_keep_a_table():
 
 
 def test_links_are_not_in_the_state_digest():
-    """A member that reads only the erased copy has none."""
+    """A repaired log may lack the copy."""
     cluster = start(chain("a", FILTER("a")))
     deliver(cluster, "first", "/0")
     copy = restored(cluster.ledger)

@@ -1,7 +1,7 @@
 """Which consumer's deliveries have reached which of the cluster's own routes (log format 6).
 
 A *link* is learned from the mark of a stored copy, so it also shows a chain that the tables do not, as through
-a proxy that rewrites the path. A node that reads only an erased copy lacks its link until the next one. So links
+a proxy that rewrites the path. An erased copy keeps its mark, but one that `crowd repair` replaced does not. So links
 decide no state transition, and are in the snapshot but not in the state digest.
 """
 
@@ -17,13 +17,27 @@ from crowd.model.message import SELECTION_MARKS_SINCE
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Iterator, Mapping
 
+    from crowd.config.settings import ConsumerSettings
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.snapshot_header import SnapshotFields, SnapshotHeader
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import ConsumerId, Position, RouteId
 
-FORM_OPTIONS: Final = frozenset({"transform", "headers", "forward_headers", "format"})
-"""They decide which values a copy has."""
+_FORM_OPTIONS: Final = frozenset(
+    {"batch", "batch.format", "format", "forward_headers", "headers", "keep_host", "transform"}
+)
+
+
+def changed_form_options(old: ConsumerDefinition, new: ConsumerDefinition) -> set[str]:
+    """Return the changed options that decide which values a copy has. ``path`` does so by its query."""
+    keys = changed_delivery_options(old, new) & _FORM_OPTIONS
+    before, after = (fixed_query(decode_consumer(each)) for each in (old, new))
+    return keys if before == after else {*keys, "path"}
+
+
+def fixed_query(sender: ConsumerSettings) -> str:
+    """Return the query that replaces each message's own; empty if there is none."""
+    return (sender.path or "").partition("?")[2]
 
 
 class RouteCopies(NamedTuple):
@@ -61,7 +75,7 @@ class ChainLinks:
         before, after = decode_consumer(old), sender.settings
         if (before.urls, before.path) != (after.urls, after.path):
             self.moved[sender.id] = dict.fromkeys(routes, position)
-        if changed_delivery_options(old, sender.definition) & FORM_OPTIONS:
+        if changed_form_options(old, sender.definition):
             self._outdate_after(sender, position, consumers)
 
     def on_delivered(self, sender: ConsumerId, position: int) -> None:

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import parse_qs
 
 from crowd.config.selector_uses import consumer_selectors
-from crowd.model.header_classes import ALWAYS_FORWARDED, is_event_attribute
+from crowd.ledger.chain_links import fixed_query
+from crowd.model.header_classes import ALWAYS_FORWARDED, is_event_attribute, is_reserved_attribute
 from crowd.model.json_source import json_pointer_steps
 from crowd.model.selector import MessageFieldSelector
 
@@ -25,6 +26,7 @@ class _Origin(Enum):
     PASSED = auto()  # if the producer sent it
     KEPT = auto()  # a ``transform`` lists it under its own name
     WRITTEN = auto()
+    CONSTANT = auto()  # ``headers`` or ``path`` replaces the producer's
 
 
 class Change(NamedTuple):
@@ -60,6 +62,23 @@ def dropped_value(sender: Change, reads: Reads) -> str | None:
     return min((str(x) for x, (old, new) in values.items() if _is_lost(old, new)), default=None)
 
 
+def overwritten_value(sender: Change, reads: Reads) -> str | None:
+    """Return a selector that the reader keeps, and that now finds a constant, or a field in place of an event's attribute."""
+    is_unwrapped = _wraps_body(sender.old) and not _wraps_body(sender.new)
+
+    def is_overwritten(selector: MessageFieldSelector) -> bool:
+        if is_unwrapped and selector.source == "json" and _is_attribute(selector.name[1:]):
+            return MessageFieldSelector("json", f"/data{selector.name}") not in reads.new
+        old, new = _values(sender, selector)
+        return old in {_Origin.PASSED, _Origin.WRITTEN} and new is _Origin.CONSTANT
+
+    return min(map(str, filter(is_overwritten, reads.old & reads.new)), default=None)
+
+
+def _is_attribute(key: str) -> bool:
+    return key in {"id", "source", "subject", "time", "type"} or is_reserved_attribute(key)
+
+
 def unwritten_value(sender: Change, reads: Reads) -> str | None:
     """Return a selector that the sender does not write, if such selectors replace one that it wrote."""
     lost, gained = reads.old - reads.new, reads.new - reads.old
@@ -69,30 +88,48 @@ def unwritten_value(sender: Change, reads: Reads) -> str | None:
     return None
 
 
+def source_through(
+    senders: Sequence[ConsumerSettings], selector: MessageFieldSelector
+) -> MessageFieldSelector | None:
+    """Return where a value of a copy is in the message that the first of these consumers got."""
+    found: MessageFieldSelector | None = selector
+    for each in reversed(senders):
+        found = found and _source(each, found)
+    return found
+
+
 def _source(relay: ConsumerSettings, selector: MessageFieldSelector) -> MessageFieldSelector | None:
-    """Return None for a value that the relay does not pass on, or that its own selector reads whole."""
+    """Return None for a value that the relay does not pass on, or that its own selector reads whole from the body."""
+    if selector.reads_sender or selector.source == "path":  # the next route supplies it
+        return None
     if selector.source != "json":
         return selector if _request_value(relay, selector) is _Origin.PASSED else None
-    pointer, transform = selector.name, relay.transform
+    return _field_source(relay, selector.name)
+
+
+def _field_source(relay: ConsumerSettings, pointer: str) -> MessageFieldSelector | None:
+    transform = relay.transform
     if _wraps_body(relay):
         if not pointer.startswith("/data/"):
-            return None
+            return MessageFieldSelector("producer") if pointer == "/crowdproducer" else None
         pointer = pointer.removeprefix("/data")
     if isinstance(transform, str):
         return MessageFieldSelector("json", pointer)
     steps = json_pointer_steps(pointer)
     found, depth = _template_value(transform, [each.object_key for each in steps])
-    if isinstance(found, MessageFieldSelector) and found.source == "json" and depth < len(steps):
+    if not isinstance(found, MessageFieldSelector):
+        return None
+    if found.source == "json" and depth < len(steps):
         return MessageFieldSelector(
             "json", "/".join([found.name, *pointer.split("/")[depth + 1 :]])
         )
-    return None
+    return None if found.reads_body else found
 
 
 def _is_lost(old: _Origin, new: _Origin) -> bool:
     if new is _Origin.MISSING:
         return old is not _Origin.MISSING
-    return old is _Origin.WRITTEN and new is _Origin.PASSED
+    return old in {_Origin.WRITTEN, _Origin.CONSTANT} and new is _Origin.PASSED
 
 
 def _values(sender: Change, selector: MessageFieldSelector) -> list[_Origin]:
@@ -116,9 +153,9 @@ def _request_value(sender: ConsumerSettings, selector: MessageFieldSelector) -> 
     """Judge any selector but a JSON pointer. A batch has none of its messages' headers or queries."""
     if selector.source == "header":
         return _header_value(sender, selector.name)
-    if selector.source == "query" and (query := (sender.path or "").partition("?")[2]):
+    if selector.source == "query" and (query := fixed_query(sender)):
         return (
-            _Origin.WRITTEN
+            _Origin.CONSTANT
             if selector.name in parse_qs(query, keep_blank_values=True)
             else _Origin.MISSING
         )
@@ -130,7 +167,7 @@ def _request_value(sender: ConsumerSettings, selector: MessageFieldSelector) -> 
 
 def _header_value(sender: ConsumerSettings, name: str) -> _Origin:
     if any(name == each.lower() for each, _ in sender.headers):
-        return _Origin.WRITTEN
+        return _Origin.CONSTANT
     if sender.batch:
         return _Origin.MISSING
     if sender.format != "request" and is_event_attribute(name.encode()):

@@ -19,6 +19,7 @@ from crowd.node.api_warnings import replaced_api_warnings
 from crowd.node.auth_warnings import lost_auth_warnings, required_auth
 from crowd.node.bypassed_consumers import bypass_warnings
 from crowd.node.chain_edits import chain_edit_notes
+from crowd.node.chain_inputs import changed_input_notes
 from crowd.node.chain_routes import ChainRoutes
 from crowd.node.config_edits import (
     digest_options,
@@ -124,6 +125,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         yield from _route_edit_notes(files[-1], configuration)
         yield from _revocation_notes(files[-1], configuration)
         yield from chain_edit_notes(files[-1], configuration)
+        yield from changed_input_notes(files[-1], configuration)
         yield from discarding_edit_notes(files[-1], configuration)
         yield from renamed_consumer_notes(files[-1], configuration)
         yield from earlier_restriction_notes(files, configuration)

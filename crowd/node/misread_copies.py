@@ -10,14 +10,13 @@ converts a copy that is already stored, so a node refuses a file or command that
 
 from __future__ import annotations
 
-from collections import deque
 from functools import reduce
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.codec import decode_consumer
 from crowd.config.selector_uses import consumer_selectors
-from crowd.ledger.chain_links import FORM_OPTIONS, RouteCopies
+from crowd.ledger.chain_links import RouteCopies
 from crowd.ledger.filter_history import lifts_condition, may_exclude_more
 from crowd.model.message import SELECTION_MARKS_SINCE
 from crowd.node.chain_edits import (
@@ -26,8 +25,10 @@ from crowd.node.chain_edits import (
     chains_of_deleted,
     edits_by,
     edits_of_file,
+    table_changes,
+    ways_from,
 )
-from crowd.node.chain_forms import Change, Reads, dropped_value, unwritten_value
+from crowd.node.chain_forms import Change, Reads, dropped_value, overwritten_value, unwritten_value
 from crowd.node.config_edits import routes_with_unchecked_copies
 from crowd.node.deleted_tables import deleted_consumers
 from crowd.node.previous_file import (
@@ -50,12 +51,13 @@ _DELIVER_FIRST: Final = "deliver or purge them first. If it can read them, run `
 
 
 class Misreading(NamedTuple):
-    """`awaited` and `letter` are the old copies whose delivery ends it."""
+    """`awaited` and `letter` are the old copies whose delivery ends it. `paths` are the routes that cause it."""
 
     cause: str
     remedy: str
     awaited: Mapping[str, int] = {}
     letter: DeadLetterEntry | None = None
+    paths: frozenset[str] = frozenset()
 
 
 class _Readers(NamedTuple):
@@ -112,9 +114,7 @@ class _ChainEdit:
         self._ledger, self._edits, self._paths = ledger, edits, replaced_paths(config, ledger)
         self._chains = chains_in_force(config, ledger)
         self._unchecked = routes_with_unchecked_copies(config).union(unchecked)
-        self._added, own = added, {each.table.name: each.settings for each in edits}
-        current = (each.settings for each in ledger.non_replay_consumers())
-        self._tables = [Change(each, own.get(each.name, each)) for each in current]
+        self._added, self._tables = added, table_changes(ledger, edits)
         self._excluding = self._by_route(each.new for each in self._tables if each.new.exclude)
 
     def find(self, deleted: Iterable[Consumer] = ()) -> Iterator[Misreading]:
@@ -128,7 +128,7 @@ class _ChainEdit:
             self._by_route(x.settings for x in deleted if any(consumer_selectors(x.settings))),
         )
         for sender in self._edits:
-            if sender.changed_options & FORM_OPTIONS:
+            if sender.form_options:
                 yield from islice(self._after_new_form(sender, readers), 1)
             if may_exclude_more(sender.current.definition, sender.table):
                 yield from self._moved_selection(sender, readers.wider)
@@ -196,12 +196,12 @@ class _ChainEdit:
         edited = {each.table.name for each in self._edits}
         for sender in self._tables:
             name = sender.new.name
-            for *relays, reader in self._ways_from(sender):
+            for *relays, reader in ways_from(sender, self._tables, self._chains):
                 if edited.isdisjoint(each.new.name for each in (sender, *relays, reader)):
                     continue
                 reads = reduce(Reads.before, reversed(relays), Reads.of(reader))
                 later = reader.new.name
-                if selector := dropped_value(sender, reads):
+                if selector := dropped_value(sender, reads) or overwritten_value(sender, reads):
                     yield Misreading(
                         f"consumer {later} reads {selector}, which {name} would no longer send it",
                         f"first make {later} stop reading that value. If {name} does not lead there, or this is meant, run `crowd consumer apply --force` with its table",
@@ -211,18 +211,6 @@ class _ChainEdit:
                         f"consumer {later} would read {selector}, which {name} does not send it",
                         f"first let {name} write that value too. If it does not lead there, or this is meant, run `crowd consumer apply --force` with the edited table",
                     )
-
-    def _ways_from(self, sender: Change) -> Iterator[list[Change]]:
-        """Yield a shortest way to each later consumer: the relays, and then that consumer."""
-        found, ways = {sender.new.name}, deque[list[Change]]([[]])
-        while ways:
-            way = ways.popleft()
-            reached = self._chains.of((way[-1] if way else sender).new)
-            for each in self._tables if reached else ():
-                if each.new.name not in found and each.new.subscribed_among(reached):
-                    found.add(each.new.name)
-                    ways.append([*way, each])
-                    yield ways[-1]
 
     def _new_relays(self) -> Iterator[Misreading]:
         """Yield each new consumer that would pass stored copies in an old form on to an ``exclude``."""

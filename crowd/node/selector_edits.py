@@ -66,14 +66,14 @@ def changed_selector_warnings(previous: FileDigests, config: Configuration) -> I
                 f"another sender's ID is discarded. A node may refuse the edit; {ID_REMEDY}"
             )
         for each in route_selectors(route):
-            if not each.reads_producer and _may_change(each, old, new):
+            if not each.reads_producer and may_change_value(each, old, new):
                 yield (
                     f"route {path} deduplicates by {each}, which may now be another value, so events "
                     f"could be discarded. A node may refuse the edit; {ID_REMEDY}"
                 )
         for consumer, each in orders:
             is_moved = each.source == "path" and moves_variable(each.name, old_path, path)
-            if consumer.subscribes_to(path) and (is_moved or _may_change(each, old, new)):
+            if consumer.subscribes_to(path) and (is_moved or may_change_value(each, old, new)):
                 yield (
                     f"consumer {consumer.name} is ordered by {each}, which may change on {path}, so new messages "
                     f"can overtake its backlog. A node may refuse the edit; {ORDER_REMEDY}"
@@ -104,7 +104,7 @@ def changed_body_notes(previous: FileDigests, config: Configuration) -> Iterator
         yield f"this file changes `bulk` on {path}. A node refuses that if a consumer reads those bodies with an unedited `transform`; {TRANSFORM_REMEDY}"
 
 
-def _may_change(selector: MessageFieldSelector, old: MessageShape, new: MessageShape) -> bool:
+def may_change_value(selector: MessageFieldSelector, old: MessageShape, new: MessageShape) -> bool:
     if selector.reads_producer:
         return bool(possible_renames(old.producers, new.producers))
     return old.values.get(value_read_by(selector)) != new.values.get(value_read_by(selector))

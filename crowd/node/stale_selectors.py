@@ -59,7 +59,7 @@ def find_stale_selectors(
             had_old = old_path in current.subscribed_paths(before)
             gets_both = had_old and path in table.subscribed_paths(after)
             is_renamed = each.reads_producer and path in renaming
-            if gets_both and (is_renamed or _changes_key(each, old_path, path, old, new)):
+            if gets_both and (is_renamed or changes_value(each, old_path, path, old, new)):
                 yield StaleSelector(path, str(each), table.name)
     for order in orders:
         yield from _keys_of_regained_requests(config, ledger, before, *order)
@@ -80,16 +80,17 @@ def _keys_of_regained_requests(
         if (
             path in gained
             and is_own
-            and _changes_key(key, old_path, path, before[old_path], after[path])
+            and changes_value(key, old_path, path, before[old_path], after[path])
         ):
             mask = ledger.route_bitmask_for_paths([old_path])
             if awaited := backlog_ends(ledger.consumers[consumer], mask, ledger):
                 yield StaleSelector(path, str(key), table.name, awaited)
 
 
-def _changes_key(
+def changes_value(
     key: MessageFieldSelector, old_path: str, path: str, old: Layout, new: Layout
 ) -> bool:
+    """Return whether a selector may find another value in a request that gets this route and layout."""
     is_moved = key.source == "path" and moves_variable(key.name, old_path, path)
     return is_moved or replaces_value(key, old, new)
 

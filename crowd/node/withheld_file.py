@@ -12,6 +12,7 @@ from crowd.ledger.table_changes import discards_at_delivery, omits_parts
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
 from crowd.node.chain_edits import find_chains_of_deleted_tables
+from crowd.node.chain_inputs import find_changed_inputs
 from crowd.node.combined_filters import OutdatedSelection, selection_outdated_by_file
 from crowd.node.compared_routes import ComparedRoutes, compared_routes
 from crowd.node.deleted_tables import (
@@ -142,10 +143,7 @@ def find_objections(
     yield from _undoing_objections(config, ledger, record, since_logged)
     yield from _rename_objections(config, ledger, since_logged[0])
     yield from deleted_table_objections(config, ledger, record.files)
-    for found in find_misread_copies(config, ledger, record.files):
-        yield Objection(
-            found.cause, found.remedy, awaited=found.awaited, awaited_letter=found.letter
-        )
+    yield from _chain_objections(config, ledger, record.files)
     if outdated := selection_outdated_by_file(config, ledger, since_logged):
         yield _outdated_selection_objection(outdated)
     for name, path in dict(extended_subscriptions(config, ledger)).items():
@@ -184,6 +182,14 @@ def find_objections(
         is_meant = is_meant_for_backlog and all(omits_parts([each]) for each in discard.options)
         if discard.letter or not is_meant:
             yield _discard_objection(discard, is_delivering=is_delivering)
+
+
+def _chain_objections(
+    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+) -> Iterator[Objection]:
+    for find in find_changed_inputs, find_misread_copies:
+        for x in find(config, ledger, recorded):
+            yield Objection(x.cause, x.remedy, x.paths, x.awaited, awaited_letter=x.letter)
 
 
 def _undoing_objections(

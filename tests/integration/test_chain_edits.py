@@ -182,3 +182,32 @@ def test_command_cannot_drop_an_excluded_field_behind_a_rewriting_proxy(tmp_path
             post(3, "open")
             eventually("the last copy", lambda: 3 in ids(received) and not backlog(nodes))
             assert ids(received) == {1, 3}
+
+
+def test_bulk_is_not_removed_under_a_later_exclusion(tmp_path, api, capsys):
+    url, received = api
+    first, last = {"routes": ["/bulk"]}, {"exclude": {"json:/kind": "secret"}}
+    with chain(tmp_path, url, first, last, {"path": "/bulk", "bulk": "json:/items"}) as nodes:
+        file = nodes.directory / "nodes" / "a.toml"
+        tables = tomllib.loads(file.read_text())
+
+        def post(number, kind):
+            body = {"id": number, "items": [{"id": number, "kind": kind}]}
+            assert nodes.post("a", json.dumps(body).encode(), "/bulk", JSON)[0] == 200
+
+        def reload():
+            file.write_text(format_toml(tables))
+            return main(["reload", str(nodes.nodes["a"].pid)])
+
+        command(nodes, "consumer", "pause", "first")
+        post(1, "secret")
+        del tables["route"][-1]["bulk"]
+        assert reload() != 0
+        assert "changes json:/kind on /bulk" in capsys.readouterr().err
+        tables["consumer"][1]["exclude"] = [last["exclude"], {"json:/items/*/kind": "secret"}]
+        assert reload() == 0
+        post(2, "secret")
+        post(3, "open")
+        command(nodes, "consumer", "resume", "first")
+        eventually("the last copy", lambda: 3 in ids(received) and not backlog(nodes))
+        assert ids(received) == {3}

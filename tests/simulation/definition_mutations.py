@@ -929,7 +929,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a third route misreads old copies", "one edit changes both ends only where copies are checked",
-        "crowd/node/withheld_file.py", "in find_misread_copies(config, ledger, record.files):", "in ():",
+        "crowd/node/withheld_file.py", "in find_changed_inputs, find_misread_copies:", "in (find_changed_inputs,):",
         test="tests/unit/node/test_chain_edits.py::test_field_is_renamed_in_one_edit_only_where_copies_are_checked",
     ),
     Mutation(
@@ -955,6 +955,26 @@ DEFINITIONS = (
     Mutation(
         "chain: a copy leaves no link", "the ledger knows every route that a consumer has reached",
         "crowd/ledger/ledger.py", "if may_hold_copy(joined):", "if False:", profile="files",
+    ),
+    Mutation(
+        "chain: an erased copy loses its mark", "a member that reads only tombstones has the same links",
+        "crowd/model/copy_marks.py", "(mark and _ERASED_COPY + mark)", 'b""',
+        test="tests/unit/node/test_chain_links.py::test_link_outlives_the_erasure_of_its_copies_and_a_restart",
+    ),
+    Mutation(
+        "chain: a producer is renamed under a later filter", "that filter lists both names",
+        "crowd/node/chain_inputs.py", "if not new.treats_alike(name, renamed):", "if False:",
+        test="tests/unit/node/test_chain_inputs.py::test_renamed_producer_needs_both_names",
+    ),
+    Mutation(
+        "chain: a later filter reads only the new body", "it keeps the form from before `bulk` changed",
+        "crowd/node/chain_inputs.py", "changed <= new.inputs(key) and ", "",
+        test="tests/unit/node/test_chain_inputs.py::test_other_bulk_needs_an_edit_that_keeps_the_old_form",
+    ),
+    Mutation(
+        "chain: a constant replaces a value", "a later consumer keeps the producer's header",
+        "crowd/node/misread_copies.py", " or overwritten_value(sender, reads)", "",
+        test="tests/unit/node/test_chain_forms.py::test_sender_keeps_a_value_that_is_read",
     ),
     Mutation(
         "chain: a proxy hides the next route", "a link counts like a matching path",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.node.test_chain_edits import READERS, chain, consumer
+from tests.unit.node.test_chain_edits import MISREAD, READERS, chain, consumer
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_revisions import start
 
@@ -23,6 +23,8 @@ def file(sender, *selectors):
     [
         ("", EVENT, "json:/type", True),
         (EVENT, "", "json:/data/a", True),
+        (EVENT, "", "json:/subject", True),
+        (EVENT, "", "json:/a", False),
         (
             EVENT + 'transform.a = "json:/x"',
             EVENT + 'transform.b = "json:/x"',
@@ -39,6 +41,8 @@ def file(sender, *selectors):
         ("", 'forward_headers = ["X-PRIVATE"]', "header:X-Private", False),
         ("", 'forward_headers = ["Accept"]', "header:Content-Type", False),
         ('headers.X-Private = "1"', "", "header:X-Private", True),
+        ("", 'headers.X-Private = "2"', "header:X-Private", True),
+        ('headers.X-Private = "1"', 'headers.X-Private = "2"', "header:X-Private", False),
         ("", 'batch.format = "json"', "header:X-Private", True),
         ("", 'batch.format = "json"', "query:tier", True),
         ("", 'batch.format = "json"', "json:/a", False),
@@ -55,11 +59,41 @@ def test_sender_keeps_a_value_that_is_read(old, new, selector, is_dropped):
     assert ("which first would no longer send it" in found, bool(found)) == (is_dropped, is_dropped)
 
 
-@pytest.mark.parametrize(("query", "is_dropped"), [("src=a", True), ("tier=1", False)])
-def test_query_in_the_path_replaces_the_producers(query, is_dropped):
+@pytest.mark.parametrize("query", ["src=a", "tier=1"])
+def test_query_in_the_path_replaces_the_producers(query):
     old = file("", "query:tier")
     new = old.replace('["/in"]\npath = "/0"', f'["/in"]\npath = "/0?{query}"')
-    assert ("reads query:tier" in objection(start(old), new)) == is_dropped
+    assert "reads query:tier" in objection(start(old), new)
+
+
+def test_constant_header_is_added_together_with_its_reader():
+    old = file("", "json:/a")
+    assert not objection(start(old), file('headers.X-Env = "1"', "json:/a", "header:X-Env"))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "before", "after"),
+    [
+        ('batch.format = "json"', 'batch.format = "cloudevents"', "json:/a", "json:/data/a"),
+        ("keep_host = true", 'headers.X-Site = "1"', "header:Host", "header:X-Site"),
+    ],
+)
+def test_any_change_of_form_waits_for_the_copies_behind_a_relay(old, new, before, after):
+    def through_relay(sender, selector):
+        text = chain("", f'exclude."{selector}" = "1"\n', hops=2)
+        return text.replace('path = "/0"\n[[consumer]]', f'path = "/0"\n{sender}\n[[consumer]]')
+
+    assert MISREAD in objection(start(through_relay(old, before)), through_relay(new, after))
+
+
+def test_renamed_query_waits_for_the_copies_behind_a_relay():
+    old, new = (
+        chain("", f'exclude."query:{x}" = "1"\n', hops=2).replace(
+            '["/in"]\npath = "/0"', f'["/in"]\npath = "/0?{x}=1"'
+        )
+        for x in "ab"
+    )
+    assert MISREAD in objection(start(old), new)
 
 
 @pytest.mark.parametrize(

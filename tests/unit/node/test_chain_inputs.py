@@ -1,0 +1,137 @@
+"""No edit of a chain's first route makes a later consumer misread the value that it is passed."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+
+import pytest
+
+from crowd.cli import main
+from tests.unit.node.test_chain_edits import chain
+from tests.unit.node.test_exposed_routes import objection
+from tests.unit.node.test_kept_keys import check
+from tests.unit.node.test_revisions import roll_out, start
+
+WHO = 'transform.who = "producer"\n'
+BULK = 'bulk = "json:/batch"\n'
+ITEM, BOTH = (
+    'exclude."json:/tier" = "x"\n',
+    'exclude = [{"json:/tier" = "x"}, {"json:/batch/*/tier" = "x"}]\n',
+)
+
+
+def file(route, sender, reader, hops=1):
+    text = chain("", reader, hops=hops).replace('path = "/in"\n', f'path = "/in"\n{route}')
+    return text.replace('["/in"]\npath = "/0"\n', f'["/in"]\npath = "/0"\n{sender}')
+
+
+def keys(**secrets):
+    tables = (
+        f'{{name = "{name}", sha256 = "{sha256(each.encode()).hexdigest()}"}}'
+        for name, each in secrets.items()
+    )
+    return f"key = [{', '.join(tables)}]\n"
+
+
+OLD_KEYS, RENAMED = keys(shop="1", staging="2"), keys(shop="1", preprod="2")
+
+
+@pytest.mark.parametrize("hops", [1, 2])
+@pytest.mark.parametrize("option", ["filter", "exclude"])
+@pytest.mark.parametrize(
+    ("sender", "selector"),
+    [(WHO, "json:/who"), ('format = "cloudevents-structured"\n', "json:/crowdproducer")],
+)
+def test_renamed_producer_needs_both_names(sender, selector, option, hops):
+    def text(route, *names):
+        return file(route, sender, f'{option}."{selector}" = {list(names)}\n', hops)
+
+    cluster = start(text(OLD_KEYS, "staging"))
+    for name in "staging", "preprod":
+        assert "staging may become preprod on /in" in objection(cluster, text(RENAMED, name))
+    assert not objection(cluster, text(RENAMED, "staging", "preprod"))
+
+
+@pytest.mark.parametrize(
+    "route",
+    [
+        keys(store="1", staging="2"),
+        keys(shop="1", staging="3"),
+        keys(shop="1"),
+        keys(shop="1", staging="2", new="3"),
+    ],
+    ids=["another is renamed", "rotated", "revoked", "added"],
+)
+def test_other_changes_of_keys_are_accepted(route):
+    reader = 'exclude."json:/who" = "staging"\n'
+    assert not objection(start(file(OLD_KEYS, WHO, reader)), file(route, WHO, reader))
+
+
+@pytest.mark.parametrize(
+    "reader", ['exclude."json:/who" = "staging"\n', 'exclude.producer = "stag*"\n']
+)
+def test_name_that_is_not_passed_on_may_change(reader):
+    assert not objection(start(file(OLD_KEYS, "", reader)), file(RENAMED, "", reader))
+
+
+def test_route_is_not_opened_under_an_exclusion_by_name():
+    reader = 'exclude."json:/who" = "staging"\n'
+    cluster = start(file(OLD_KEYS, WHO, reader))
+    assert "staging may become anonymous" in objection(cluster, file("", WHO, reader))
+
+
+@pytest.mark.parametrize("hops", [1, 2])
+@pytest.mark.parametrize(("old", "new"), [(BULK, ""), ("", BULK)])
+def test_other_bulk_needs_an_edit_that_keeps_the_old_form(old, new, hops):
+    cluster = start(file(old, "", ITEM, hops))
+    for reader in ITEM, ITEM.replace("/tier", "/batch/*/tier"):
+        assert "changes json:/tier on /in" in objection(cluster, file(new, "", reader, hops))
+    edited = file(new, "", BOTH, hops)
+    assert not objection(cluster, edited)
+    roll_out(cluster, edited)
+
+
+def test_edit_that_a_command_has_applied_still_confirms():
+    edited = file("", "", BOTH)
+    cluster = start(file(BULK, "", ITEM))
+    assert not objection(cluster.apply(edited), edited)
+
+
+def test_later_transform_keeps_its_fields():
+    reader = 'transform.tier = "json:/tier"\n'
+    assert "whose `transform`" in objection(start(file(BULK, "", reader)), file("", "", reader))
+
+
+def test_header_is_not_affected_by_bulk():
+    reader = 'exclude."header:X-Tier" = "x"\n'
+    assert not objection(start(file(BULK, "", reader)), file("", "", reader))
+
+
+def test_renamed_route_keeps_its_bulk():
+    cluster = start(file(BULK, "", ITEM))
+    assert "on /new" in objection(cluster, file("", "", ITEM).replace('"/in"', '"/new"'))
+    assert not objection(cluster, file(BULK, "", ITEM).replace('"/in"', '"/new"'))
+
+
+def test_more_specific_route_keeps_a_variable():
+    old = file("", 'transform.shop = "path:shop"\n', 'exclude."json:/shop" = "a"\n')
+    old = old.replace('"/in"', '"/in/<shop>"')
+    new = '[[route]]\npath = "/in/a"\n' + old.replace('["/in/<shop>"]', '["/in/<shop>", "/in/a"]')
+    assert "changes path:shop on /in/a" in objection(start(old), new)
+
+
+def test_restarted_node_refuses_the_route():
+    cluster = start(file(BULK, "", ITEM))
+    cluster.restart("a", file("", "", ITEM)).run(3)
+    assert not cluster.is_applied("a")
+    assert "/in" in cluster.proposers["a"].route_gate.refused_paths()
+
+
+@pytest.mark.parametrize(
+    ("new", "is_named"), [(RENAMED, True), (keys(shop="1", staging="3"), False)]
+)
+def test_check_names_the_way_back(tmp_path, capsys, new, is_named):
+    reader = 'exclude."json:/who" = "staging"\n'
+    check(tmp_path, file(new, WHO, reader), file(OLD_KEYS, WHO, reader))
+    main(["check", str(tmp_path / "node.toml")])
+    assert ("which consumer first passes on to last" in capsys.readouterr().err) == is_named

@@ -98,6 +98,19 @@ class ChainRoutes:
         return found
 
 
+def routes_with_copies_of(positions: Collection[int], ledger: Ledger) -> set[str]:
+    """Return the routes that may have stored copies of these messages, at any distance."""
+    consumers, index = list(ledger.non_replay_consumers()), ledger.position_index
+    chains, first = ChainRoutes(ledger.routes, (x.settings for x in consumers), ledger), set[str]()
+    for each in consumers:
+        if (reached := chains.of(each.settings) - first) and any(
+            x < index.first or index.last_position_on_routes(x, x, each.route_mask)
+            for x in positions
+        ):
+            first |= reached
+    return first | chains.after(first)
+
+
 class _RouteIndex:
     def __init__(self, paths: frozenset[str]) -> None:
         self.paths = paths

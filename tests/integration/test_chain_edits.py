@@ -211,3 +211,14 @@ def test_bulk_is_not_removed_under_a_later_exclusion(tmp_path, api, capsys):
         command(nodes, "consumer", "resume", "first")
         eventually("the last copy", lambda: 3 in ids(received) and not backlog(nodes))
         assert ids(received) == {3}
+
+
+def test_erasure_names_the_route_with_a_copy(tmp_path, api, capsys):
+    url, received = api
+    with chain(tmp_path, url, {"transform": {"id": "json:/id"}}, {}) as nodes:
+        assert nodes.post("a", b'{"id": 1, "mail": "ana@example.com"}', "/in", JSON)[0] == 200
+        eventually("the copy", lambda: received)
+        capsys.readouterr()
+        command(nodes, "find", "ana@example.com", "--json")
+        command(nodes, "erase", json.loads(capsys.readouterr().out)["id"], "--yes")
+        assert "copies on /stage" in capsys.readouterr().err

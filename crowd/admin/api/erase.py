@@ -16,6 +16,7 @@ from crowd.http.server.problems import BAD_CHANGE, NOT_FOUND
 from crowd.ledger.erasures import ERASED_RANGES_MAX
 from crowd.model.command import ERASE_BATCH_MAX, EraseMessages
 from crowd.model.errors import ChangeRefusedError
+from crowd.node.chain_routes import routes_with_copies_of
 
 if TYPE_CHECKING:
     from crowd.admin.auth import AdminAuth
@@ -72,9 +73,12 @@ class EraseApi:
         request_id = self.commands.propose(
             f"erasure of {positions}", EraseMessages(tuple(positions))
         )
-        return json_response(
-            202, {"asked": "erase", "order": request_id.hex(), "messages": messages}
-        )
+        return json_response(202, {
+            "asked": "erase",
+            "order": request_id.hex(),
+            "messages": messages,
+            "copied_to": sorted(routes_with_copies_of(positions, ledger)),
+        })  # fmt: skip
 
     @route("GET", "/api/erase/<erasure>")
     def get_erasure_progress(self, _request: Any, erasure: str) -> Reply:

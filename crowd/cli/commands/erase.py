@@ -144,10 +144,11 @@ def erase_messages(
         )
     if not ids:
         return 1
+    copied_to = set[str]()
     for start in range(0, len(ids), ERASE_BATCH_MAX):
         batch = ids[start : start + ERASE_BATCH_MAX]
         try:
-            request_id = _commit_erase_batch(endpoint, token, batch, report)
+            request_id, routes = _commit_erase_batch(endpoint, token, batch, report)
         except CrowdError:
             if start:
                 print_error(
@@ -155,6 +156,7 @@ def erase_messages(
                     f"repeat the command from {batch[0]}"
                 )
             raise
+        copied_to.update(routes)
     # A search no longer finds these messages, but erasing any one waits for all.
     confirm = (
         f"the erasure is committed; to confirm it on every member later, run `crowd erase {ids[0]}`"
@@ -166,7 +168,7 @@ def erase_messages(
         raise
     for line in (*problems, confirm) if problems else ():
         print_error(line)
-    _warn_about_unerased_copies(endpoint)
+    _warn_about_unerased_copies(endpoint, copied_to)
     return 1 if problems or absent else 0
 
 
@@ -179,8 +181,13 @@ def _split_by_restore(ids: Sequence[str], status: JsonObject) -> tuple[list[str]
     return present, absent
 
 
-def _warn_about_unerased_copies(endpoint: AdminEndpoint) -> None:
-    """Warn if checkpoints or a replay's search text may still contain the erased data."""
+def _warn_about_unerased_copies(endpoint: AdminEndpoint, copied_to: set[str]) -> None:
+    """Warn if a chain's copies, checkpoints or a replay's search text may still contain the erased data."""
+    if copied_to:
+        print_error(
+            f"note: a chain may have stored copies on {', '.join(sorted(copied_to))}. They are separate messages, and may lack "
+            "the text that you searched for; run `crowd find` with a value that they keep, and erase those too"
+        )
     if endpoint.request("GET", "/api/status").get("checkpoints"):
         print_error(
             "note: existing checkpoints are not rewritten, so they and new backups can hold a message or an error "
@@ -196,8 +203,8 @@ def _warn_about_unerased_copies(endpoint: AdminEndpoint) -> None:
 
 def _commit_erase_batch(
     endpoint: AdminEndpoint, token: str, ids: Sequence[str], report: ResultPrinter
-) -> EraseRequestId:
-    """Submit one batch of message IDs and wait until it is applied; return the request ID."""
+) -> tuple[EraseRequestId, list[str]]:
+    """Submit one batch of message IDs and wait until it is applied. Also return the routes with copies."""
     response = endpoint.request("POST", "/api/erase", {"messages": list(ids)}, token=token)
     request_id: str = response["order"]
     deadline_s = time.monotonic() + COMMIT_TIMEOUT_S
@@ -220,7 +227,7 @@ def _commit_erase_batch(
             else "no deliveries were pending"
         )
         report(f"{message['id']}: {outcome}", message)
-    return request_id
+    return request_id, response.get("copied_to", [])  # up to 0.5.0, a node does not report them
 
 
 def _wait_until_all_members_erased(

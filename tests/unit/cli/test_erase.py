@@ -86,6 +86,12 @@ def test_a_member_that_may_still_hold_the_data_is_named(erase, node, clock, repo
     assert f"`crowd erase {ID}`" in err
 
 
+def test_routes_with_copies_are_named_once(erase, node):
+    node.routes["/api/erase"] |= {"copied_to": ["/0", "/1"]}
+    code, _, err = erase(*[ID] * 300)
+    assert (code, err.count("a chain may have stored copies on /0, /1")) == (0, 1)
+
+
 def test_nothing_is_submitted_to_a_node_without_a_leader(erase, node):
     node.routes["/api/status"] = status(members="abc", leader=None)
     code, out, err = erase()

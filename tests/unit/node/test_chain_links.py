@@ -12,6 +12,7 @@ from crowd.model.command import MarkMessagesDelivered
 from crowd.model.copy_marks import sender_of
 from crowd.model.errors import ChangeRefusedError
 from crowd.model.message import DEFINITION_HEADER, decode_message
+from crowd.node.chain_routes import routes_with_copies_of
 from tests.unit.delivery.rig import stored
 from tests.unit.node.test_chain_edits import MISREAD, READERS, chain, consumer
 from tests.unit.node.test_combined_filters import admin_of
@@ -74,6 +75,16 @@ def test_link_outlives_the_erasure_of_its_copies_and_a_restart(shape, is_partial
         cluster.restart(name).sync()
     assert [x.ledger.chain_links.snapshot_state() for x in cluster.engines.values()] == [links] * 3
     assert DROPPED in objection(cluster, new)
+
+
+def test_routes_with_copies_are_those_after_the_messages_route():
+    cluster = start(behind_proxy(chain("a", "", hops=2)))
+    cluster.post(cluster.leader, route=cluster.ledger.route_id("/in"))
+    cluster.run(0.3)
+    deliver(cluster, "first", "/0")
+    deliver(cluster, "hop1", "/1")
+    found = [routes_with_copies_of([each], cluster.ledger) for each in (1, 2, 3)]
+    assert found == [{"/0", "/1"}, {"/1"}, set()]
 
 
 def test_route_with_a_leading_variable_is_known_from_a_copy():

@@ -120,6 +120,7 @@ class _LogErasurePass:
         self.last_index = max(each.last_index for each in erasures)
         self.first_request_index = min(each.last_index for each in erasures)
         """The entry that requested the oldest of the erasures. No checkpoint may cover it yet."""
+        self.last_redacted: Entry | None = None
 
     def redact_entry(self, entry: Entry, ledger: Ledger) -> Entry | None:
         """Return a copy of a log entry with the data blanked that an operator asked to erase.
@@ -291,14 +292,15 @@ class LogEraser:
             self._unreadable.discard(entry[1])
             redacted = log_pass.redact_entry(entry, self._ledger)
             if redacted is not None:
-                self._is_rewriting = True
-                self._journal.overwrite_entry(
-                    redacted, partial(self._on_entry_overwritten, log_pass)
-                )
+                self._overwrite(log_pass, redacted)
                 return True
             log_pass.next_index = entry[1] + 1
         self._schedule_erasing(PAUSE_S)
         return True
+
+    def _overwrite(self, log_pass: _LogErasurePass, redacted: Entry) -> None:
+        self._is_rewriting, log_pass.last_redacted = True, redacted
+        self._journal.overwrite_entry(redacted, partial(self._on_entry_overwritten, log_pass))
 
     def _on_entry_overwritten(self, log_pass: _LogErasurePass, succeeded: bool) -> None:  # noqa: FBT001  callback
         self._is_rewriting = False
@@ -321,4 +323,6 @@ class LogEraser:
             self._corrupt_since_s = None
             self._unreadable.add(error.index)
             log_pass.next_index += 1
+        elif (redacted := log_pass.last_redacted) and redacted[1] == error.index:
+            self._overwrite(log_pass, redacted)  # a full copy-on-write disk has torn it
         self._schedule_erasing(RETRY_DELAY_S)

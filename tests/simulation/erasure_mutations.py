@@ -24,6 +24,16 @@ ERASED = (
         "::test_overwrite_that_ran_out_of_space_is_finished_before_its_redo_file_is_replaced",
     ),
     Mutation(
+        "erasure waits for compaction's space", "the redo file borrows the spare segment's",
+        "crowd/storage/journal/preallocation.py", "file.truncate(kept_bytes)", "pass",
+        test="tests/unit/storage/journal/test_overwrite.py::test_redo_file_borrows_the_spare_segments_space",
+    ),
+    Mutation(
+        "erasure skips the record that it tore", "it writes that record again",
+        "crowd/storage/erasure.py", "and redacted[1] == error.index:", "and False:",
+        test="tests/unit/storage/journal/test_overwrite.py::test_eraser_completes_a_record_that_a_full_disk_has_torn",
+    ),
+    Mutation(
         "erase only the original", "a re-proposed batch is erased too", "crowd/storage/erasure.py",
         "        return own | duplicates\n", "        return own\n",
         profile="erased", seeds=200,

@@ -210,7 +210,13 @@ class Appender:
         NoSpaceError. An I/O error is fatal.
         """
         with self._treat_io_errors_as_fatal("overwrite a log record"):
-            return overwrite.apply_to_segment_file(self._filesystem, self._directory)
+            try:
+                return overwrite.apply_to_segment_file(self._filesystem, self._directory)
+            except NoSpaceError:
+                if not (overwrite.uses_redo and self.next_segment.has_disk_space):
+                    raise
+            with self.next_segment.lending_space(overwrite.redo_bytes_max):
+                return overwrite.apply_to_segment_file(self._filesystem, self._directory)
 
     def mark_shutdown(self) -> None:
         """Record the last durable batch, so that the next startup detects its loss."""

@@ -242,9 +242,9 @@ class SegmentMaintenance:
                 return
             lacks_space = isinstance(result, NoSpaceError)
             if lacks_space and not self._overwrite_lacks_space:
-                work = "erasure" if overwrite.uses_redo else "repair"
+                work = "erasure, and so compaction," if overwrite.uses_redo else "repair"
                 self._log.warn(
-                    "{error}; {work} is paused until space is freed", error=result, work=work
+                    "{error}; {work} waits until you free some space", error=result, work=work
                 )
             self._overwrite_lacks_space = lacks_space
             if isinstance(result, BaseException) and not lacks_space:

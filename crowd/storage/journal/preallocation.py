@@ -8,16 +8,20 @@ zero-filled after a large batch, where the metadata cost is negligible and the z
 the bytes written.
 
 The space is reserved long before it is zero-filled. On a full disk, this reserve lets the node
-write the entries that allow space to be freed.
+write the entries that allow space to be freed, and finish an erasure, which compaction waits for.
 """
 
 from __future__ import annotations
 
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
+from crowd.model.errors import NoSpaceError
 from crowd.storage.journal.filesystem import NO_SPACE, TEMP_SUFFIX, translate_disk_full_error
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from crowd.storage.journal.interfaces import File, FileSystem
 
 CHUNK_BYTES: Final = 512 << 10
@@ -74,6 +78,19 @@ class PreallocatedSegment:
         self._zeroed_bytes += len(zeros)
         # Sync each chunk, because one large sync at the end would delay the next batch.
         file.sync()
+
+    @contextmanager
+    def lending_space(self, size_bytes: int) -> Iterator[None]:
+        """Free that much of the reserved space for the block, and then try to get it back."""
+        file, kept_bytes = self._ensure_open(), max(0, self._segment_bytes - size_bytes)
+        with translate_disk_full_error("a shorter spare segment"):
+            file.truncate(kept_bytes)
+        self._zeroed_bytes = min(self._zeroed_bytes, kept_bytes)
+        try:
+            yield
+        finally:
+            with suppress(NoSpaceError), translate_disk_full_error("the spare segment"):
+                file.allocate(self._segment_bytes)
 
     def convert_to_segment(self, path: str, size_bytes: int, header: bytes) -> File:
         """Turn the preallocated file into the log segment `path`, and return it open.

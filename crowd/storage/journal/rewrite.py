@@ -12,7 +12,7 @@ A torn erasure would destroy an intact record, permanently in a single-node clus
 bytes are first saved in a redo file, which startup replays before it reads the log. The order is:
 write and sync the redo file, rename it, sync the directory, overwrite the segment, delete the redo
 file. If it reappears after a crash, replaying it is harmless: the segment has only been appended to
-since. Without space for the redo file, the erasure waits.
+since. On a full disk, the redo file borrows the spare segment's space, or else the erasure waits.
 
 Bytes outside the range are not changed. The log's last batch is never overwritten, because a tear
 there would look like a torn append and be truncated.
@@ -50,6 +50,8 @@ REDO_FILE_NAME: Final = "redo"
 _REDO_MAGIC: Final = b"\x89crowdR\n"
 _REDO_HEAD: Final = struct.Struct("<8sIHQ")  # magic, checksum of the rest, name length, offset
 _CRC_END: Final = 12
+_REDO_OVERHEAD_BYTES: Final = 64 << 10
+"""Room for the head of a redo file, and for the file system's metadata and block size."""
 
 SegmentFileName = str
 
@@ -72,6 +74,10 @@ class SegmentOverwrite(msgspec.Struct, frozen=True):
     next_start: int
     has_replica: bool = False
     uses_redo: bool = False
+
+    @property
+    def redo_bytes_max(self) -> int:
+        return len(self.data) + _REDO_OVERHEAD_BYTES
 
     def apply_to_segment_file(
         self, filesystem: BadSectorTolerantFileSystem, directory: str

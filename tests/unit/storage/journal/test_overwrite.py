@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import itertools
 import random
 
 import pytest
+from twisted.internet.task import Clock
 from twisted.logger import capturedLogs, formatEvent
 
+from crowd.ledger.erasures import ErasureTask
+from crowd.storage.erasure import LogEraser, _LogErasurePass
 from tests.unit.storage.journal.fakes import PowerCutError
 from tests.unit.storage.journal.rig import DIRECTORY, Rig
 
@@ -121,11 +125,11 @@ def test_failed_sync_of_the_redo_file_is_fatal_even_on_a_full_disk():
 def test_erasure_waits_for_space_for_its_redo_file_and_says_so_once(step):
     rig = filled()
     model, index = rig.log, index_of_secret(rig)
-    rig.system.fail(step, errno.ENOSPC, times=2)
+    rig.system.fail(step, errno.ENOSPC, times=4)
     with capturedLogs() as events:
         assert erase(rig, index) == erase(rig, index) == [False]
     [warning] = map(formatEvent, events)
-    assert "erasure is paused until space is freed" in warning
+    assert "erasure, and so compaction, waits until you free some space" in warning
     assert (rig.log, rig.fatal) == (model, [])
     assert not [name for name in rig.system.list_directory(DIRECTORY) if name.startswith("redo")]
     assert erase(rig, index) == [True]
@@ -136,7 +140,7 @@ def test_crash_during_an_erasure_on_a_full_disk_tears_no_record(seed):
     for steps in range(8):
         rig = filled()
         model = rig.log
-        rig.system.fail("create", errno.ENOSPC)
+        rig.system.fail("create", errno.ENOSPC, times=2)
         rig.system.steps_left = steps
         with contextlib.suppress(PowerCutError):
             erase(rig, index_of_secret(rig))
@@ -149,7 +153,7 @@ def test_overwrite_that_ran_out_of_space_is_finished_before_its_redo_file_is_rep
     """With copy-on-write, an overwrite needs space too."""
     rig = filled()
     model, index = rig.log, index_of_secret(rig)
-    rig.system.fail("write", errno.ENOSPC, after=1, times=2)
+    rig.system.fail("write", errno.ENOSPC, after=1, times=4)
     assert erase(rig, index) == [False]
     assert erase(rig, index + 3) == [False]
     assert erase(rig, index + 3) == [True]
@@ -157,3 +161,57 @@ def test_overwrite_that_ran_out_of_space_is_finished_before_its_redo_file_is_rep
     for each in (index, index + 3):
         model[each - 1] = (bytes(len(model[each - 1][0])), each, 1)
     assert rig.log == model
+
+
+def patch_writes(monkeypatch, rig, before_write):
+    """Call `before_write` with the bytes and a function that writes some of them."""
+    kind = type(rig.system.open(f"{DIRECTORY}/memory"))
+    write = kind.write
+
+    def patched(file, data, offset):
+        before_write(data, lambda part: write(file, part, offset))
+        write(file, data, offset)
+
+    monkeypatch.setattr(kind, "write", patched)
+
+
+@pytest.mark.parametrize("steps", [*range(14), None])
+def test_redo_file_borrows_the_spare_segments_space(monkeypatch, steps):
+    """Otherwise the erasure and the compaction that would free space wait for each other."""
+    rig = filled()
+    model, index, spare = rig.log, index_of_secret(rig), rig.inode("spare.new")
+
+    def fail_unless_lent(*_):
+        if len(spare.seen) == rig.segment_bytes:
+            raise OSError(errno.ENOSPC, "full")
+
+    patch_writes(monkeypatch, rig, fail_unless_lent)
+    rig.system.steps_left = steps
+    with contextlib.suppress(PowerCutError):
+        assert erase(rig, index) == [True] or steps is not None
+    assert len(spare.seen) == rig.segment_bytes or steps is not None
+    monkeypatch.undo()
+    rig.system.crash(random.Random(steps or 0))
+    rig.open()
+    erased = [*model[: index - 1], (bytes(30), index, 1), *model[index:]]
+    assert rig.log in ([erased] if steps is None else [model, erased])
+
+
+def test_eraser_completes_a_record_that_a_full_disk_has_torn(monkeypatch):
+    rig, clock = filled(), Clock()
+    index, writes = index_of_secret(rig), itertools.count()
+
+    def tear(data, write):
+        if 0 < next(writes) < 6:  # the first is the redo file's
+            write(data[: len(data) // 2])
+            raise OSError(errno.ENOSPC, "full")
+
+    patch_writes(monkeypatch, rig, tear)
+    monkeypatch.setattr(_LogErasurePass, "redact_entry", lambda *_: (bytes(30), index, 1))
+    eraser = LogEraser(clock, rig.journal, None, lambda _: None, lambda: None)
+    eraser.enqueue([ErasureTask(index, index, frozenset(), {})])
+    for _ in range(20):
+        clock.advance(0.5)
+        rig.settle()
+    assert eraser.are_erasures_done_up_to_index(index)
+    assert rig.journal.entry(index)[0] == bytes(30)

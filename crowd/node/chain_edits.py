@@ -6,7 +6,6 @@ the later ones. `crowd.node.misread_copies` checks the other edits.
 
 from __future__ import annotations
 
-from collections import deque
 from typing import TYPE_CHECKING, NamedTuple
 
 from crowd.config.codec import decode_consumer
@@ -15,7 +14,6 @@ from crowd.ledger.chain_links import changed_form_options
 from crowd.ledger.filter_history import FilterText, may_exclude_more
 from crowd.ledger.revisions import consumer_label
 from crowd.ledger.table_changes import options_beyond_pace, sets_pace
-from crowd.node.chain_forms import Change
 from crowd.node.chain_routes import ChainRoutes
 from crowd.node.config_edits import digest_tables
 from crowd.node.deleted_tables import deleted_consumers
@@ -109,28 +107,6 @@ def edits_by(tables: Iterable[ConsumerDefinition], ledger: Ledger) -> list[Table
         for table in tables
         if (known := ledger.consumer_id(table.name)) is not None
     ]
-
-
-def table_changes(ledger: Ledger, edits: Iterable[TableEdit]) -> list[Change]:
-    """Return every consumer, whether or not it is edited."""
-    own = {each.table.name: each.settings for each in edits}
-    current = (each.settings for each in ledger.non_replay_consumers())
-    return [Change(each, own.get(each.name, each)) for each in current]
-
-
-def ways_from(
-    sender: Change, tables: Sequence[Change], chains: ChainRoutes
-) -> Iterator[list[Change]]:
-    """Yield a shortest way to each later consumer: the relays, and then that consumer."""
-    found, ways = {sender.new.name}, deque[list[Change]]([[]])
-    while ways:
-        way = ways.popleft()
-        reached = chains.of((way[-1] if way else sender).new)
-        for each in tables if reached else ():
-            if each.new.name not in found and each.new.subscribed_among(reached):
-                found.add(each.new.name)
-                ways.append([*way, each])
-                yield ways[-1]
 
 
 def edits_chain(table: ConsumerDefinition, config: Configuration, ledger: Ledger) -> bool:

@@ -10,10 +10,11 @@ from crowd.config.selector_uses import consumer_selectors
 from crowd.ledger.chain_links import fixed_query
 from crowd.model.header_classes import ALWAYS_FORWARDED, is_event_attribute, is_reserved_attribute
 from crowd.model.json_source import json_pointer_steps
+from crowd.model.message import claim_event_attribute
 from crowd.model.selector import MessageFieldSelector
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from crowd.config.settings import ConsumerSettings
     from crowd.config.value_types import BodyTemplate
@@ -89,13 +90,23 @@ def unwritten_value(sender: Change, reads: Reads) -> str | None:
 
 
 def source_through(
-    senders: Sequence[ConsumerSettings], selector: MessageFieldSelector
+    senders: Sequence[ConsumerSettings],
+    selector: MessageFieldSelector,
+    own_headers: Iterable[str] = (),
 ) -> MessageFieldSelector | None:
-    """Return where a value of a copy is in the message that the first of these consumers got."""
+    """Return where a value of a copy is in the message that the first of these consumers got.
+
+    `own_headers` are those that the message's route may add. An event has them as attributes.
+    """
+    first, *relays = senders
     found: MessageFieldSelector | None = selector
-    for each in reversed(senders):
+    for each in reversed(relays):
         found = found and _source(each, found)
-    return found
+    if found and found.source == "json" and _wraps_body(first):
+        for name in ("crowd-producer", *own_headers):
+            if claim_event_attribute(name.encode()).decode() == found.name[1:]:
+                return MessageFieldSelector("header", name)
+    return found and _source(first, found)
 
 
 def _source(relay: ConsumerSettings, selector: MessageFieldSelector) -> MessageFieldSelector | None:
@@ -111,7 +122,7 @@ def _field_source(relay: ConsumerSettings, pointer: str) -> MessageFieldSelector
     transform = relay.transform
     if _wraps_body(relay):
         if not pointer.startswith("/data/"):
-            return MessageFieldSelector("producer") if pointer == "/crowdproducer" else None
+            return None
         pointer = pointer.removeprefix("/data")
     if isinstance(transform, str):
         return MessageFieldSelector("json", pointer)

@@ -12,18 +12,16 @@ This needs log format 6.
 from __future__ import annotations
 
 from itertools import product
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-from msgspec.structs import replace
+from typing import TYPE_CHECKING, Final
 
 from crowd.config.credentials import credentials_of
 from crowd.config.selector_uses import consumer_selectors
 from crowd.config.stored_values import has_producers, layouts_of
 from crowd.ledger.revisions import consumer_label
-from crowd.model.message_filter import MessageFilter
-from crowd.node.chain_edits import chains_in_force, edits_of_file, table_changes, ways_from
-from crowd.node.chain_forms import Change, source_through
+from crowd.node.chain_edits import chains_in_force, edits_of_file
+from crowd.node.chain_forms import Change
 from crowd.node.chain_routes import ChainRoutes
+from crowd.node.chain_ways import ChainWays, TracedReader
 from crowd.node.config_edits import digest_tables
 from crowd.node.misread_copies import Misreading
 from crowd.node.previous_file import (
@@ -32,22 +30,20 @@ from crowd.node.previous_file import (
     replaced_credentials,
     replaced_layouts,
 )
-from crowd.node.producer_filters import possible_renames, selects_alike
+from crowd.node.producer_filters import defined_producers, possible_renames
 from crowd.node.route_edits import moves_variable, route_shapes
-from crowd.node.selector_edits import may_change_value, routes_and_predecessors
+from crowd.node.selector_edits import ORDER_REMEDY, may_change_value, routes_and_predecessors
 from crowd.node.stale_selectors import changes_value
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from crowd.config.configuration import Configuration
-    from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
-    from crowd.model.message_filter import AnyOfConditionSets
     from crowd.model.selector import MessageFieldSelector
-    from crowd.node.config_record import FileDigests
+    from crowd.node.config_record import FileDigests, RouteShape
 
-_OPTIONS: Final = ("filter", "exclude", "transform")
+_OPTIONS: Final = ("filter", "exclude", "transform", "order")
 _NAME_REMEDY: Final = "list both names there until the messages with the old one are delivered. To revoke a producer, add no key in the same edit"
 _VALUE_REMEDY: Final = (
     "in the same edit, let that option read both the old and the new form. If it needs no change, confirm "
@@ -55,49 +51,32 @@ _VALUE_REMEDY: Final = (
 )
 
 
-class _Way(NamedTuple):
-    """A sender and its relays, and the consumer that gets their copies."""
-
-    senders: Sequence[ConsumerSettings]
-    reader: ConsumerSettings
-
-    def inputs(self, key: str) -> set[MessageFieldSelector]:
-        """Return the values of the sender's messages that an option of the reader depends on."""
-        read = (x for each, x in consumer_selectors(self.reader) if each == key)
-        return {source for x in read if (source := source_through(self.senders, x))}
-
-    def all_inputs(self) -> list[tuple[str, MessageFieldSelector]]:
-        return [(key, x) for key in _OPTIONS for x in sorted(self.inputs(key), key=str)]
-
-    def treats_alike(self, name: str, renamed: str) -> bool:
-        tables = MessageFilter(*map(self._on_inputs, (self.reader.filter, self.reader.exclude)))
-        return selects_alike(tables, name, renamed) and selects_alike(tables, renamed, name)
-
-    def _on_inputs(self, tables: AnyOfConditionSets | None) -> AnyOfConditionSets:
-        """Omit the conditions that do not depend on the sender's messages."""
-        return tuple(
-            tuple(
-                replace(x, selector=source)
-                for x in table
-                if (source := source_through(self.senders, x.selector))
-            )
-            for table in tables or ()
-        )
-
-
 def find_changed_inputs(
     config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
 ) -> Iterator[Misreading]:
-    if is_file_in_force(config, ledger) or not (chains := chains_in_force(config, ledger)).targets:
+    if is_file_in_force(config, ledger) or not chains_in_force(config, ledger).targets:
         return
     edit = _InputEdit(config, ledger, recorded)
-    tables = table_changes(ledger, edits_of_file(config, ledger))
-    for sender in tables:
-        if changed := edit.changed_routes(sender):
-            for *relays, reader in ways_from(sender, tables, chains):
-                old, new = map(_Way, zip(sender, *relays, strict=True), reader, strict=True)
-                for old_path, path in changed:
-                    yield from edit.misreadings(old, new, old_path, path)
+    ways = ChainWays.after_edits(config, ledger, edits_of_file(config, ledger))
+    for sender in ways.tables:
+        if routes := edit.changed_routes(sender):
+            for *relays, reader in ways.starting_at(sender):
+                tables = zip(zip(sender, *relays, strict=True), reader, strict=True)
+                old, new = (TracedReader(*each, edit.own_headers) for each in tables)
+                for old_path, path in routes:
+                    yield from edit.misread_names(new, old_path, path)
+                    yield from edit.misread_values(old, new, old_path, path)
+
+
+def _own_headers(*files: Mapping[str, RouteShape]) -> set[str]:
+    values = (
+        x
+        for each in files
+        for route in each.values()
+        if route.message
+        for x in route.message.values
+    )
+    return {each.removeprefix("header:") for each in values if each.startswith("header:crowd-")}
 
 
 class _InputEdit:
@@ -105,7 +84,8 @@ class _InputEdit:
         self, config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
     ) -> None:
         self._before, shapes = replaced_layouts(config, ledger, recorded)
-        self._after = dict(layouts_of(config))
+        self._after, self._old_shapes = dict(layouts_of(config)), shapes
+        self.own_headers = _own_headers(shapes, route_shapes(config))
         self._moves = {(old, x.path) for x, old in routes_and_predecessors(config, shapes)}
         self._files = logged_file(config.node.name, ledger, recorded), digest_tables(config)
         self._old_names = dict(replaced_credentials(config.node.name, ledger))
@@ -130,57 +110,95 @@ class _InputEdit:
         if not has_producers(self._before[old_path]):
             return []
         if not has_producers(self._after[path]):
-            return [(each, "") for each in sorted({*self._old_names.values()})]
+            names = defined_producers([self._old_shapes[old_path]]) or {*self._old_names.values()}
+            return [(each, "") for each in sorted(names)]
         return [(old, new) for old, new in self._renames if new in self._names[path]]
 
-    def misreadings(self, old: _Way, new: _Way, old_path: str, path: str) -> Iterator[Misreading]:
-        reader, sender, paths = new.reader.name, new.senders[0].name, frozenset({path})
+    def misread_names(self, reader: TracedReader, old_path: str, path: str) -> Iterator[Misreading]:
         for name, renamed in self._renames_on(old_path, path):
-            if not new.treats_alike(name, renamed):
+            cause = f"producer {name} may become {renamed or 'anonymous'} on {path}. Consumer {reader.sender} passes the name on to {reader.table.name}"
+            if not reader.treats_alike(name, renamed):
+                remedy = _NAME_REMEDY if renamed else f"first remove {name} from that filter"
                 yield Misreading(
-                    f"producer {name} may become {renamed or 'anonymous'} on {path}. Consumer {sender} passes the name on to {reader}, whose filter treats the two differently",
-                    _NAME_REMEDY if renamed else f"first remove {name} from that filter",
-                    paths=paths,
+                    f"{cause}, whose filter treats the two differently",
+                    remedy,
+                    paths=frozenset({path}),
                 )
-        layouts = self._before[old_path], self._after[path]
-        for key in _OPTIONS:
-            read = (x for x in old.inputs(key) if not x.reads_producer)
-            changed = {x for x in read if changes_value(x, old_path, path, *layouts)}
-            if changed and not (changed <= new.inputs(key) and self._is_edited(old, new, key)):
+            elif any(each.reads_producer for each in reader.inputs("order").values()):
                 yield Misreading(
-                    f"this file changes {min(map(str, changed))} on {path}. Consumer {sender} passes that value on to {reader}, whose `{key}` could misread it",
-                    _VALUE_REMEDY,
-                    paths=paths,
+                    f"{cause}, which is ordered by it", ORDER_REMEDY, paths=frozenset({path})
                 )
 
-    def _is_edited(self, old: _Way, new: _Way, key: str) -> bool:
-        """Also find, by the previous file, an edit that a command or another member's file has already applied."""
-        label = consumer_label(new.reader.name)
-        digests = [x.options[label].get(key) for x in self._files if x and label in x.options]
-        return getattr(old.reader, key) != getattr(new.reader, key) or len({*digests}) > 1
+    def misread_values(
+        self, old: TracedReader, new: TracedReader, old_path: str, path: str
+    ) -> Iterator[Misreading]:
+        layouts = self._before[old_path], self._after[path]
+        for key in _OPTIONS:
+            inputs = (new if key == "order" else old).inputs(key)
+            changed = {
+                each: x
+                for each, x in inputs.items()
+                if not x.reads_producer and changes_value(x, old_path, path, *layouts)
+            }
+            if changed and (key == "order" or not self._is_adapted(old, new, key, changed)):
+                yield Misreading(
+                    f"this file changes {min(map(str, changed.values()))} on {path}. Consumer {new.sender} passes that value on to {new.table.name}, whose `{key}` could misread it",
+                    ORDER_REMEDY if key == "order" else _VALUE_REMEDY,
+                    paths=frozenset({path}),
+                )
+
+    def _is_adapted(
+        self,
+        old: TracedReader,
+        new: TracedReader,
+        key: str,
+        changed: Mapping[MessageFieldSelector, MessageFieldSelector],
+    ) -> bool:
+        """Return whether an option keeps those selectors, and is edited or gets their values from elsewhere.
+
+        The previous file shows an edit that a command or another member's file has already applied.
+        """
+        if not changed.keys() <= {
+            x for option, x in consumer_selectors(new.table) if option == key
+        }:
+            return False
+        label, inputs = consumer_label(new.table.name), new.inputs(key)
+        digests = {x.options[label].get(key) for x in self._files if x and label in x.options}
+        is_edited = getattr(old.table, key) != getattr(new.table, key) or len(digests) > 1
+        return is_edited or all(inputs.get(each) != x for each, x in changed.items())
 
 
 def changed_input_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
     """Name one edit that may be refused, without the cluster's links."""
-    shapes, tables = route_shapes(config), [Change(x, x) for x in config.consumer_settings]
-    chains = ChainRoutes({each.path for each in config.routes}, config.consumer_settings)
+    shapes = route_shapes(config)
     for route, old_path in routes_and_predecessors(config, previous.routes):
         path = route.path
         old, new = previous.routes[old_path].message, shapes[path].message
         if old is None or new is None or (old, old_path) == (new, path):
             continue
-        for way in _ways_from_route(path, tables, chains):
-            for key, each in way.all_inputs():
+        for reader, key in product(
+            _readers_after(path, config, _own_headers(previous.routes, shapes)), _OPTIONS
+        ):
+            for each in reader.inputs(key).values():
                 is_moved = each.source == "path" and moves_variable(each.name, old_path, path)
                 if is_moved or may_change_value(each, old, new):
+                    remedy = (
+                        ORDER_REMEDY
+                        if key == "order"
+                        else "let it cover both the old and the new value; if it needs no change, add an unused value"
+                    )
                     yield (
-                        f"this file may change {each} on {path}, which consumer {way.senders[0].name} passes on to {way.reader.name}. A node "
-                        f"refuses that unless its `{key}` covers both the old and the new value; if it needs no change, add an unused value"
+                        f"this file may change {each} on {path}, which consumer {reader.sender} passes on to {reader.table.name}. "
+                        f"A node may refuse that because of its `{key}`; {remedy}"
                     )
                     return
 
 
-def _ways_from_route(path: str, tables: Sequence[Change], chains: ChainRoutes) -> Iterator[_Way]:
-    for sender in (each for each in tables if each.new.subscribes_to(path)):
-        for *relays, reader in ways_from(sender, tables, chains):
-            yield _Way([each.new for each in (sender, *relays)], reader.new)
+def _readers_after(
+    path: str, config: Configuration, own_headers: set[str]
+) -> Iterator[TracedReader]:
+    chains = ChainRoutes({each.path for each in config.routes})
+    ways = ChainWays([Change(x, x) for x in config.consumer_settings], chains)
+    for sender in (each for each in ways.tables if each.new.subscribes_to(path)):
+        for *relays, reader in ways.starting_at(sender):
+            yield TracedReader([each.new for each in (sender, *relays)], reader.new, own_headers)

@@ -25,10 +25,9 @@ from crowd.node.chain_edits import (
     chains_of_deleted,
     edits_by,
     edits_of_file,
-    table_changes,
-    ways_from,
 )
 from crowd.node.chain_forms import Change, Reads, dropped_value, overwritten_value, unwritten_value
+from crowd.node.chain_ways import ChainWays
 from crowd.node.config_edits import routes_with_unchecked_copies
 from crowd.node.deleted_tables import deleted_consumers
 from crowd.node.previous_file import (
@@ -114,7 +113,8 @@ class _ChainEdit:
         self._ledger, self._edits, self._paths = ledger, edits, replaced_paths(config, ledger)
         self._chains = chains_in_force(config, ledger)
         self._unchecked = routes_with_unchecked_copies(config).union(unchecked)
-        self._added, self._tables = added, table_changes(ledger, edits)
+        self._ways = ChainWays.after_edits(config, ledger, edits)
+        self._added, self._tables = added, self._ways.tables
         self._excluding = self._by_route(each.new for each in self._tables if each.new.exclude)
 
     def find(self, deleted: Iterable[Consumer] = ()) -> Iterator[Misreading]:
@@ -196,7 +196,7 @@ class _ChainEdit:
         edited = {each.table.name for each in self._edits}
         for sender in self._tables:
             name = sender.new.name
-            for *relays, reader in ways_from(sender, self._tables, self._chains):
+            for *relays, reader in self._ways.starting_at(sender):
                 if edited.isdisjoint(each.new.name for each in (sender, *relays, reader)):
                     continue
                 reads = reduce(Reads.before, reversed(relays), Reads.of(reader))

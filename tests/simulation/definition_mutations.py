@@ -963,12 +963,12 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a producer is renamed under a later filter", "that filter lists both names",
-        "crowd/node/chain_inputs.py", "if not new.treats_alike(name, renamed):", "if False:",
+        "crowd/node/chain_inputs.py", "if not reader.treats_alike(name, renamed):", "if False:",
         test="tests/unit/node/test_chain_inputs.py::test_renamed_producer_needs_both_names",
     ),
     Mutation(
         "chain: a later filter reads only the new body", "it keeps the form from before `bulk` changed",
-        "crowd/node/chain_inputs.py", "changed <= new.inputs(key) and ", "",
+        "crowd/node/chain_inputs.py", "if not changed.keys() <= {", "if False and not changed.keys() <= {",
         test="tests/unit/node/test_chain_inputs.py::test_other_bulk_needs_an_edit_that_keeps_the_old_form",
     ),
     Mutation(

@@ -8,6 +8,8 @@ import pytest
 
 from crowd.cli import main
 from tests.unit.node.test_chain_edits import chain
+from tests.unit.node.test_chain_forms import EVENT
+from tests.unit.node.test_chain_links import deliver, drain
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_kept_keys import check
 from tests.unit.node.test_revisions import roll_out, start
@@ -118,6 +120,63 @@ def test_more_specific_route_keeps_a_variable():
     old = old.replace('"/in"', '"/in/<shop>"')
     new = '[[route]]\npath = "/in/a"\n' + old.replace('["/in/<shop>"]', '["/in/<shop>", "/in/a"]')
     assert "changes path:shop on /in/a" in objection(start(old), new)
+
+
+@pytest.mark.parametrize("option", ["filter", "exclude"])
+def test_another_table_does_not_hide_the_name(option):
+    sender = WHO + 'transform.tier = "json:/tier"\n'
+    reader = f'{option} = [{{"json:/who" = "staging"}}, {{"json:/tier" = "x"}}]\n'
+    assert "may become" in objection(
+        start(file(OLD_KEYS, sender, reader)), file(RENAMED, sender, reader)
+    )
+
+
+@pytest.mark.parametrize("is_hidden", [False, True])
+@pytest.mark.parametrize(("route", "sender"), [("", ""), (BULK, 'transform.id = "json:/id"\n')])
+def test_renamed_second_route_does_not_hide_the_reader(route, sender, is_hidden):
+    def text(*parts):
+        found = file(*parts, ITEM)
+        return found.replace('["/in"]\npath = "/0"', '["/in"]\npath = "/x"') if is_hidden else found
+
+    cluster = start(text(BULK, ""))
+    deliver(cluster, "first", "/0")
+    drain(cluster, "first")
+    assert not objection(cluster, text(BULK, "").replace('"/0"', '"/9"'))
+    assert "json:/tier" in objection(cluster, text(route, sender).replace('"/0"', '"/9"'))
+
+
+def claim(name, header):
+    claims = f'claim_to_headers = {{{name} = "Crowd-Claim-{header}"}}'
+    return f'jwt = {{issuer = "https://idp.example", audience = "x", {claims}}}\n'
+
+
+@pytest.mark.parametrize(
+    ("sender", "field"),
+    [('transform.a = "header:Crowd-Claim-Org-Id"\n', "a"), (EVENT, "crowdclaimorgid")],
+)
+def test_header_does_not_get_another_claim(sender, field):
+    old, new = (
+        file(claim(x, "Org-Id"), sender, f'exclude."json:/{field}" = "x"\n')
+        for x in ("org", "team")
+    )
+    assert "changes header:crowd-claim-org-id" in objection(start(old), new)
+
+
+def test_sender_may_adapt_in_place_of_the_reader():
+    old, new = (
+        file(claim("tier", x), f'transform.tier = "header:Crowd-Claim-{x}"\n', ITEM) for x in "AB"
+    )
+    assert not objection(start(old), new)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "sender", "key"), [(BULK, "", "", "id"), (OLD_KEYS, RENAMED, WHO, "who")]
+)
+def test_ordering_key_changes_only_under_a_total_order(old, new, sender, key):
+    reader = f'order = "json:/{key}"\n'
+    cluster = start(file(old, sender, reader))
+    assert 'order = "all"' in objection(cluster, file(new, sender, reader))
+    assert not objection(cluster, file(new, sender, 'order = "all"\n'))
 
 
 def test_restarted_node_refuses_the_route():

@@ -1,0 +1,105 @@
+"""The ways from a sender to a chain's later consumers, and the values that travel them. No I/O."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from crowd.config.selector_uses import consumer_selectors
+from crowd.model.message_filter import MessageFilter
+from crowd.model.selector import MessageFieldSelector
+from crowd.node.chain_forms import Change, source_through
+from crowd.node.chain_routes import ChainRoutes
+from crowd.node.previous_file import replaced_paths
+from crowd.node.producer_filters import selects_alike
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Iterator, Sequence
+
+    from crowd.config.configuration import Configuration
+    from crowd.config.settings import ConsumerSettings
+    from crowd.ledger import Ledger
+    from crowd.model.message_filter import FilterCondition
+    from crowd.node.chain_edits import TableEdit
+
+_OTHER_VALUE: Final = MessageFieldSelector("json")
+
+
+class ChainWays:
+    """The ways after an edit. `tables` has every consumer, and `removed` the routes that the edit deletes."""
+
+    def __init__(
+        self, tables: Sequence[Change], chains: ChainRoutes, removed: Collection[str] = ()
+    ) -> None:
+        self.tables, self._chains, self._removed = tables, chains, {*removed}
+
+    @classmethod
+    def after_edits(
+        cls, config: Configuration, ledger: Ledger, edits: Iterable[TableEdit]
+    ) -> ChainWays:
+        own = {each.table.name: each.settings for each in edits}
+        current = (each.settings for each in ledger.non_replay_consumers())
+        tables = [Change(each, own.get(each.name, each)) for each in current]
+        old, new = replaced_paths(config, ledger), {each.path for each in config.routes}
+        return cls(tables, ChainRoutes(old | new, (), ledger), old - new)
+
+    def starting_at(self, sender: Change) -> Iterator[list[Change]]:
+        """Yield a shortest way to each later consumer: the relays, and then that consumer."""
+        found, ways = {sender.new.name}, deque[list[Change]]([[]])
+        while ways:
+            way = ways.popleft()
+            reached = self._chains.of((way[-1] if way else sender).new)
+            for each in self.tables if reached else ():
+                if each.new.name not in found and self._receives(each, reached):
+                    found.add(each.new.name)
+                    ways.append([*way, each])
+                    yield ways[-1]
+
+    def _receives(self, reader: Change, paths: set[str]) -> bool:
+        """Count a route that may be renamed, because a link shows only its old name."""
+        old, new = reader
+        if new.subscribed_among(paths):
+            return True
+        return bool(old.subscribed_among(paths & self._removed) and {*new.routes} - {*old.routes})
+
+
+class TracedReader:
+    """A later consumer's options, in terms of the messages that the first of `senders` gets.
+
+    `own_headers` are those that its routes add, such as a claim's.
+    """
+
+    def __init__(
+        self,
+        senders: Sequence[ConsumerSettings],
+        table: ConsumerSettings,
+        own_headers: Collection[str],
+    ) -> None:
+        self.sender, self.table = senders[0].name, table
+        self._sources = {
+            (key, each): source
+            for key, each in consumer_selectors(table)
+            if (source := source_through(senders, each, own_headers))
+        }
+
+    def inputs(self, key: str) -> dict[MessageFieldSelector, MessageFieldSelector]:
+        """Return the source of each selector of an option, if it has one."""
+        return {each: x for (option, each), x in self._sources.items() if option == key}
+
+    def treats_alike(self, name: str, renamed: str) -> bool:
+        """Return whether the filter does the same with two names of a producer on the first route."""
+        if not any(each.reads_producer for each in self._sources.values()):
+            return True
+        only, unless = (
+            tuple(tuple(self._on_input(key, x) for x in each) for each in tables or ())
+            for key, tables in (("filter", self.table.filter), ("exclude", self.table.exclude))
+        )
+        traced = MessageFilter(only, unless)
+        return selects_alike(traced, name, renamed) and selects_alike(traced, renamed, name)
+
+    def _on_input(self, key: str, condition: FilterCondition) -> FilterCondition:
+        return replace(
+            condition, selector=self._sources.get((key, condition.selector), _OTHER_VALUE)
+        )

@@ -249,7 +249,7 @@ def _wait_until_all_members_erased(
         print_error(f"{name}: has never connected, so it has nothing to erase")
         remaining.remove(name)
     started_s = time.monotonic()
-    reported_s = dict.fromkeys(remaining, started_s)
+    reported_s, explained = dict.fromkeys(remaining, started_s), set[str]()
     while remaining and time.monotonic() < started_s + ERASE_TIMEOUT_S:
         view = fetch_peer_status_reports(endpoint)
         for name in list(remaining):
@@ -275,6 +275,7 @@ def _wait_until_all_members_erased(
                     "to confirm, run the command with --directory, or with that node's --admin"
                 )
             else:
+                _explain_low_disk(name, node.get("said") or {}, explained)
                 continue
             remaining.remove(name)
         if remaining:
@@ -283,6 +284,16 @@ def _wait_until_all_members_erased(
         f"{name}: still erasing after {ERASE_TIMEOUT_S:g} s; erasure continues in the background"
         for name in remaining
     ]
+
+
+def _explain_low_disk(name: str, status: JsonObject, explained: set[str]) -> None:
+    if name not in explained and status.get("disk_free_bytes", 0) < status.get(
+        "disk_floor_bytes", 0
+    ):
+        explained.add(name)
+        print_error(
+            f"{name}: its disk is nearly full; if the erasure does not finish, free some space there"
+        )
 
 
 def _describe_unerased_entries(progress: JsonObject) -> str:

@@ -86,6 +86,14 @@ def test_a_member_that_may_still_hold_the_data_is_named(erase, node, clock, repo
     assert f"`crowd erase {ID}`" in err
 
 
+def test_full_disk_is_named_once_while_the_command_waits(erase, node, clock):
+    third_member(
+        node, lambda: peer("c", erasing=clock[0] < 20, disk_free_bytes=0, disk_floor_bytes=9)
+    )
+    code, _, err = erase()
+    assert (code, err.count("c: its disk is nearly full")) == (0, 1)
+
+
 def test_routes_with_copies_are_named_once(erase, node):
     node.routes["/api/erase"] |= {"copied_to": ["/0", "/1"]}
     code, _, err = erase(*[ID] * 300)

@@ -59,6 +59,10 @@ def requirements_of(layout: Layout) -> bytes:
     return dict(layout).get(_digest(_ADMITTED), b"")
 
 
+def without_requirements(layout: Layout) -> Layout:
+    return tuple(each for each in layout if each[0] != _digest(_ADMITTED))
+
+
 def has_producers(layout: Layout) -> bool:
     return _digest(_NAMED) in dict(layout)
 

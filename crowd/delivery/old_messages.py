@@ -122,13 +122,15 @@ class OldMessageGuard:
         """Keep a chain's copy from an ``exclude`` that may be written for another form."""
         is_replayed, name = owner.id != self._consumer, owner.settings.name
         is_foreign = owner.settings.exclude and self._was_for_others(owner, position, letter)
-        if not ((is_replayed or is_foreign) and may_have_old_form(position, message, self._ledger)):
+        if not (is_replayed or is_foreign):
             return
-        if is_foreign:
+        links, is_old = self._ledger.chain_links, may_have_old_form(position, message, self._ledger)
+        if is_old and is_foreign:
             raise UndeliverableError(_FOREIGN_COPY.format(name))
-        if owner.settings.exclude and owner.filtered.may_lack(position):
+        if is_old and owner.settings.exclude and owner.filtered.may_lack(position):
             raise UndeliverableError(_OLD_COPY.format(name))
-        for each in self._ledger.chain_links.consumers_after(owner, self._ledger.consumers):
+        is_old = is_old or (is_replayed and links.may_get_old_form(owner, position))
+        for each in links.consumers_after(owner, self._ledger.consumers) if is_old else ():
             if each.settings.exclude:
                 raise UndeliverableError(_OLD_RELAYED.format(each.settings.name))
 

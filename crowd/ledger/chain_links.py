@@ -41,7 +41,7 @@ def fixed_query(sender: ConsumerSettings) -> str:
 
 
 class RouteCopies(NamedTuple):
-    """Marked copies start after `first_after`. Those through `old_through` may have an earlier form."""
+    """Marked copies start after `first_after`. Messages through `old_through` may have an earlier form."""
 
     first_after: int
     old_through: int = 0
@@ -77,6 +77,21 @@ class ChainLinks:
             self.moved[sender.id] = dict.fromkeys(routes, position)
         if changed_form_options(old, sender.definition):
             self._outdate_after(sender, position, consumers)
+
+    def on_routes_edited(
+        self,
+        routes: Collection[RouteId],
+        position: Position,
+        consumers: Mapping[ConsumerId, Consumer],
+    ) -> None:
+        """Outdate the messages and copies of routes that now store other values, even before a first link."""
+        for route in routes:
+            known = self.by_route.get(route, RouteCopies(position))
+            self.by_route[route] = known._replace(old_through=position)
+        mask = sum(1 << route for route in routes)
+        for each in consumers.values():
+            if each.route_mask & mask:
+                self._outdate_after(each, position, consumers)
 
     def on_delivered(self, sender: ConsumerId, position: int) -> None:
         """End the links that a delivery to the new address has not confirmed. Its copy would precede this."""
@@ -115,9 +130,12 @@ class ChainLinks:
 
     def may_relay_old_form(self, sender: Consumer, *, has_letters: bool) -> bool:
         """Return whether a consumer or replay may still send old copies from its backlog, or from dead letters."""
-        through = 0 if has_letters else sender.watermark
+        return self.may_get_old_form(sender, 1 if has_letters else sender.watermark + 1)
+
+    def may_get_old_form(self, consumer: Consumer, position: int) -> bool:
+        """Return whether a consumer's message at this position may have an earlier form."""
         return any(
-            each.old_through > through and sender.route_mask >> route & 1
+            each.old_through >= position and consumer.route_mask >> route & 1
             for route, each in self.by_route.items()
         )
 

@@ -359,6 +359,8 @@ class Ledger(LedgerQueries):
             self._retire_file(previous.file_hash, [old], [new])
         elif not previous and len(self.revisions.files) == 1:
             self._retire_file(UNKNOWN_HASH, RouteChecks.before_restore(self), [new])
+        changed = (self.routes[x].id for x in old.paths_with_other_values(new) if x in self.routes)
+        self.chain_links.on_routes_edited({*changed}, self.last_position, self.consumers)
         has_old_checks = layouts.revives_layout(file)
         self.producer_names.record_file(node, file.credentials, *now)
         layouts.record_file(file, self.members, self.applied_index, now)

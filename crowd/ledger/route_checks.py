@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from crowd.config.credentials import credentials_of
-from crowd.config.stored_values import has_producers, layouts_of
-from crowd.ledger.producer_names import LAST_MEMBER
+from crowd.config.stored_values import has_producers, layouts_of, without_requirements
+from crowd.ledger.producer_names import LAST_MEMBER, successors_by_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -46,6 +46,24 @@ class RouteChecks(NamedTuple):
             if path in new.layouts
             and (new.layouts[path] != layout or (revokes and has_producers(layout)))
         ]
+
+    def paths_with_other_values(self, new: RouteChecks) -> set[str]:
+        """Return the routes whose messages may have a value, or a producer's name, that those of `new` lack."""
+        later, loses_name = new.under_paths_of(self).layouts, bool(self.lost_names(new))
+        return {
+            path
+            for path, layout in self.layouts.items()
+            if (loses_name and has_producers(layout))
+            or without_requirements(layout) != without_requirements(later.get(path, layout))
+        }
+
+    def lost_names(self, new: RouteChecks) -> set[str]:
+        """Return the producers that `new` revokes or renames."""
+        return (
+            set()
+            if self.credentials == new.credentials
+            else {*successors_by_name(self.credentials, new.credentials)}
+        )
 
     def under_paths_of(self, old: RouteChecks) -> RouteChecks:
         """Add the paths that only `old` has, each with the layout of a route that may be its new name."""

@@ -110,7 +110,7 @@ def source_through(
 
 
 def _source(relay: ConsumerSettings, selector: MessageFieldSelector) -> MessageFieldSelector | None:
-    """Return None for a value that the relay does not pass on, or that its own selector reads whole from the body."""
+    """Return None for a value that the relay does not get from the message."""
     if selector.reads_sender or selector.source == "path":  # the next route supplies it
         return None
     if selector.source != "json":
@@ -134,7 +134,7 @@ def _field_source(relay: ConsumerSettings, pointer: str) -> MessageFieldSelector
         return MessageFieldSelector(
             "json", "/".join([found.name, *pointer.split("/")[depth + 1 :]])
         )
-    return None if found.reads_body else found
+    return found
 
 
 def _is_lost(old: _Origin, new: _Origin) -> bool:

@@ -5,23 +5,23 @@
     3. An edit renames that producer. No table changes, and `last` would get its messages.
 
 Another ``bulk``, claim header or path variable does the same. `crowd.node.stale_filters` checks a route's own
-consumers. The ledger does not know which copies have the old value, so a later consumer must read both.
-This needs log format 6.
+consumers. Copies with both values are then on their way, so a later consumer must read both, until
+`crowd.node.chain_rollouts` lets it stop. This needs log format 6.
 """
 
 from __future__ import annotations
 
+from functools import cache
 from itertools import product
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.credentials import credentials_of
-from crowd.config.selector_uses import consumer_selectors
-from crowd.config.stored_values import has_producers, layouts_of
+from crowd.config.stored_values import has_producers, layout_value, layouts_of
 from crowd.ledger.revisions import consumer_label
 from crowd.node.chain_edits import chains_in_force, edits_of_file
 from crowd.node.chain_forms import Change
 from crowd.node.chain_routes import ChainRoutes
-from crowd.node.chain_ways import ChainWays, TracedReader
+from crowd.node.chain_ways import ChainWays, TracedReader, own_headers_of
 from crowd.node.config_edits import digest_tables
 from crowd.node.misread_copies import Misreading
 from crowd.node.previous_file import (
@@ -39,15 +39,24 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from crowd.config.configuration import Configuration
+    from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
+    from crowd.model.command import Layout
     from crowd.model.selector import MessageFieldSelector
-    from crowd.node.config_record import FileDigests, RouteShape
+    from crowd.node.config_record import FileDigests
+
+type _Sources = Mapping[MessageFieldSelector, MessageFieldSelector]
 
 _OPTIONS: Final = ("filter", "exclude", "transform", "order")
 _NAME_REMEDY: Final = "list both names there until the messages with the old one are delivered. To revoke a producer, add no key in the same edit"
+_OPEN_REMEDY: Final = "give that route authentication, or another sender. If the filter is obsolete, remove the name in an earlier edit"
 _VALUE_REMEDY: Final = (
     "in the same edit, let that option read both the old and the new form. If it needs no change, confirm "
     "that by adding an unused value. If the file has no table for it, add the one from `crowd consumer show`"
+)
+_CLAIM_REMEDY: Final = (
+    "in the same edit, let the sender write the new claim header to that field; or to another one, which that option "
+    "reads too. If the claim is obsolete, stop reading it in an earlier edit"
 )
 
 
@@ -60,23 +69,10 @@ def find_changed_inputs(
     ways = ChainWays.after_edits(config, ledger, edits_of_file(config, ledger))
     for sender in ways.tables:
         if routes := edit.changed_routes(sender):
-            for *relays, reader in ways.starting_at(sender):
-                tables = zip(zip(sender, *relays, strict=True), reader, strict=True)
-                old, new = (TracedReader(*each, edit.own_headers) for each in tables)
+            for old, new in ways.readers_after(sender, edit.own_headers):
                 for old_path, path in routes:
                     yield from edit.misread_names(new, old_path, path)
                     yield from edit.misread_values(old, new, old_path, path)
-
-
-def _own_headers(*files: Mapping[str, RouteShape]) -> set[str]:
-    values = (
-        x
-        for each in files
-        for route in each.values()
-        if route.message
-        for x in route.message.values
-    )
-    return {each.removeprefix("header:") for each in values if each.startswith("header:crowd-")}
 
 
 class _InputEdit:
@@ -85,12 +81,13 @@ class _InputEdit:
     ) -> None:
         self._before, shapes = replaced_layouts(config, ledger, recorded)
         self._after, self._old_shapes = dict(layouts_of(config)), shapes
-        self.own_headers = _own_headers(shapes, route_shapes(config))
+        self.own_headers = own_headers_of(shapes, route_shapes(config))
         self._moves = {(old, x.path) for x, old in routes_and_predecessors(config, shapes)}
         self._files = logged_file(config.node.name, ledger, recorded), digest_tables(config)
         self._old_names = dict(replaced_credentials(config.node.name, ledger))
         self._names = {x.path: {*dict(credentials_of([x])).values()} for x in config.policies}
         self._renames = possible_renames(self._old_names, dict(credentials_of(config.policies)))
+        self._renames_on, self._changes = cache(self._find_renames), cache(self._find_change)
 
     def changed_routes(self, sender: Change) -> list[tuple[str, str]]:
         """Return each of its old routes with a new one that may store the same requests differently."""
@@ -106,7 +103,7 @@ class _InputEdit:
             if (x, self._before[x]) != (y, self._after[y]) or self._renames_on(x, y)
         ]
 
-    def _renames_on(self, old_path: str, path: str) -> list[tuple[str, str]]:
+    def _find_renames(self, old_path: str, path: str) -> list[tuple[str, str]]:
         if not has_producers(self._before[old_path]):
             return []
         if not has_producers(self._after[path]):
@@ -118,7 +115,7 @@ class _InputEdit:
         for name, renamed in self._renames_on(old_path, path):
             cause = f"producer {name} may become {renamed or 'anonymous'} on {path}. Consumer {reader.sender} passes the name on to {reader.table.name}"
             if not reader.treats_alike(name, renamed):
-                remedy = _NAME_REMEDY if renamed else f"first remove {name} from that filter"
+                remedy = _NAME_REMEDY if renamed else _OPEN_REMEDY
                 yield Misreading(
                     f"{cause}, whose filter treats the two differently",
                     remedy,
@@ -132,40 +129,41 @@ class _InputEdit:
     def misread_values(
         self, old: TracedReader, new: TracedReader, old_path: str, path: str
     ) -> Iterator[Misreading]:
-        layouts = self._before[old_path], self._after[path]
         for key in _OPTIONS:
             inputs = (new if key == "order" else old).inputs(key)
-            changed = {
-                each: x
-                for each, x in inputs.items()
-                if not x.reads_producer and changes_value(x, old_path, path, *layouts)
-            }
-            if changed and (key == "order" or not self._is_adapted(old, new, key, changed)):
+            changed = {x: y for x, y in inputs.items() if self._changes(y, old_path, path)}
+            if changed and (remedy := self._remedy(old, new, key, changed, self._after[path])):
                 yield Misreading(
                     f"this file changes {min(map(str, changed.values()))} on {path}. Consumer {new.sender} passes that value on to {new.table.name}, whose `{key}` could misread it",
-                    ORDER_REMEDY if key == "order" else _VALUE_REMEDY,
+                    remedy,
                     paths=frozenset({path}),
                 )
 
-    def _is_adapted(
-        self,
-        old: TracedReader,
-        new: TracedReader,
-        key: str,
-        changed: Mapping[MessageFieldSelector, MessageFieldSelector],
-    ) -> bool:
-        """Return whether an option keeps those selectors, and is edited or gets their values from elsewhere.
+    def _find_change(self, value: MessageFieldSelector, old_path: str, path: str) -> bool:
+        layouts = self._before[old_path], self._after[path]
+        return not value.reads_producer and changes_value(value, old_path, path, *layouts)
 
-        The previous file shows an edit that a command or another member's file has already applied.
-        """
-        if not changed.keys() <= {
-            x for option, x in consumer_selectors(new.table) if option == key
-        }:
-            return False
-        label, inputs = consumer_label(new.table.name), new.inputs(key)
+    def _remedy(
+        self, old: TracedReader, new: TracedReader, key: str, changed: _Sources, layout: Layout
+    ) -> str:
+        """Return "" if an option keeps those selectors, and is edited or gets their values from elsewhere."""
+        if key == "order":
+            return ORDER_REMEDY
+        inputs = new.inputs(key)
+        if not all(new.reads(key, each) for each in changed):
+            return _VALUE_REMEDY
+        if all(inputs.get(each) != x for each, x in changed.items()):
+            return ""
+        claims = (x for x in inputs.values() if x.reads_sender and not x.reads_producer)
+        if (values := {*map(layout_value, claims)}) and values.isdisjoint(dict(layout)):
+            return _CLAIM_REMEDY
+        return "" if self._is_edited(old.table, new.table, key) else _VALUE_REMEDY
+
+    def _is_edited(self, old: ConsumerSettings, new: ConsumerSettings, key: str) -> bool:
+        """Also find, by the previous file, an edit that a command or another member's file has already applied."""
+        label = consumer_label(new.name)
         digests = {x.options[label].get(key) for x in self._files if x and label in x.options}
-        is_edited = getattr(old.table, key) != getattr(new.table, key) or len(digests) > 1
-        return is_edited or all(inputs.get(each) != x for each, x in changed.items())
+        return getattr(old, key) != getattr(new, key) or len(digests) > 1
 
 
 def changed_input_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
@@ -177,7 +175,7 @@ def changed_input_notes(previous: FileDigests, config: Configuration) -> Iterato
         if old is None or new is None or (old, old_path) == (new, path):
             continue
         for reader, key in product(
-            _readers_after(path, config, _own_headers(previous.routes, shapes)), _OPTIONS
+            _readers_after(path, config, own_headers_of(previous.routes, shapes)), _OPTIONS
         ):
             for each in reader.inputs(key).values():
                 is_moved = each.source == "path" and moves_variable(each.name, old_path, path)
@@ -200,5 +198,4 @@ def _readers_after(
     chains = ChainRoutes({each.path for each in config.routes})
     ways = ChainWays([Change(x, x) for x in config.consumer_settings], chains)
     for sender in (each for each in ways.tables if each.new.subscribes_to(path)):
-        for *relays, reader in ways.starting_at(sender):
-            yield TracedReader([each.new for each in (sender, *relays)], reader.new, own_headers)
+        yield from (new for _, new in ways.readers_after(sender, own_headers))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -13,16 +14,17 @@ from crowd.model.selector import MessageFieldSelector
 from crowd.node.chain_forms import Change, source_through
 from crowd.node.chain_routes import ChainRoutes
 from crowd.node.previous_file import replaced_paths
-from crowd.node.producer_filters import selects_alike
+from crowd.node.producer_filters import keeps_selection, selects_alike
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Sequence
+    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
     from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
     from crowd.model.message_filter import FilterCondition
     from crowd.node.chain_edits import TableEdit
+    from crowd.node.config_record import RouteShape
 
 _OTHER_VALUE: Final = MessageFieldSelector("json")
 
@@ -57,6 +59,17 @@ class ChainWays:
                     ways.append([*way, each])
                     yield ways[-1]
 
+    def readers_after(
+        self, sender: Change, own_headers: Collection[str], among: Collection[str] | None = None
+    ) -> Iterator[tuple[TracedReader, TracedReader]]:
+        """Yield each later consumer that reads a value, before and after the edit."""
+        for *relays, reader in self.starting_at(sender):
+            if among is None or reader.new.name in among:
+                tables = zip(zip(sender, *relays, strict=True), reader, strict=True)
+                old, new = (TracedReader(*each, own_headers) for each in tables)
+                if old.has_inputs or new.has_inputs:
+                    yield old, new
+
     def _receives(self, reader: Change, paths: set[str]) -> bool:
         """Count a route that may be renamed, because a link shows only its old name."""
         old, new = reader
@@ -83,6 +96,10 @@ class TracedReader:
             for key, each in consumer_selectors(table)
             if (source := source_through(senders, each, own_headers))
         }
+        self.has_inputs = bool(self._sources)
+
+    def reads(self, key: str, selector: MessageFieldSelector) -> bool:
+        return (key, selector) in consumer_selectors(self.table)
 
     def inputs(self, key: str) -> dict[MessageFieldSelector, MessageFieldSelector]:
         """Return the source of each selector of an option, if it has one."""
@@ -92,14 +109,28 @@ class TracedReader:
         """Return whether the filter does the same with two names of a producer on the first route."""
         if not any(each.reads_producer for each in self._sources.values()):
             return True
-        only, unless = (
-            tuple(tuple(self._on_input(key, x) for x in each) for each in tables or ())
-            for key, tables in (("filter", self.table.filter), ("exclude", self.table.exclude))
-        )
-        traced = MessageFilter(only, unless)
+        traced = self._traced.message_filter or MessageFilter()
         return selects_alike(traced, name, renamed) and selects_alike(traced, renamed, name)
 
-    def _on_input(self, key: str, condition: FilterCondition) -> FilterCondition:
-        return replace(
-            condition, selector=self._sources.get((key, condition.selector), _OTHER_VALUE)
+    def selects_like(self, other: TracedReader, name: str) -> bool:
+        """Return whether two versions of the filter do the same with a producer on the first route."""
+        return keeps_selection(self._traced, other._traced, name, name)
+
+    @cached_property
+    def _traced(self) -> ConsumerSettings:
+        only, unless = (
+            tables and tuple(tuple(self._on_input(key, x) for x in each) for each in tables)
+            for key, tables in (("filter", self.table.filter), ("exclude", self.table.exclude))
         )
+        return replace(self.table, filter=only, exclude=unless)
+
+    def _on_input(self, key: str, condition: FilterCondition) -> FilterCondition:
+        source = self._sources.get((key, condition.selector), _OTHER_VALUE)
+        return replace(condition, selector=source)
+
+
+def own_headers_of(*files: Mapping[str, RouteShape]) -> set[str]:
+    """Return the headers that these routes add to their messages."""
+    shapes = (x.message for each in files for x in each.values() if x.message)
+    values = {x for each in shapes for x in each.values if x.startswith("header:crowd-")}
+    return {each.removeprefix("header:") for each in values}

@@ -236,7 +236,7 @@ class _ChainEdit:
             through = max((changed_at[path] for path in own), default=0)
             if not (reader := through and self._misreader(table, readers, transforming)):
                 continue
-            old = f"from before an earlier consumer's last edit, and {reader} could misread those copies after this edit"
+            old = f"from before the last edit of an earlier route or consumer, and {reader} could misread those copies after this edit"
             held = (letters[x] for x in reversed(letters.numbers_sorted_by_position([each.id])))
             if _has_backlog_through(each, through):
                 end = each.end_of_backlog_on(each.route_mask_with_backlog, through)

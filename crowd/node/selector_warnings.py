@@ -16,6 +16,7 @@ from crowd.model.message import CLAIM_HEADER_PREFIX
 from crowd.model.message_filter import ANY_VALUE, form_only_fields
 from crowd.model.selector import MessageFieldSelector
 from crowd.model.work_budget import SAFE_WORK_LIMIT_US
+from crowd.node.chain_routes import ChainRoutes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -31,12 +32,16 @@ _JSONPATH_INDEX: Final = re.compile(r"\[(?:\*|\d+)\]")
 
 def selector_warnings(configuration: Configuration) -> Iterator[str]:
     has_proxies = bool(configuration.node.trusted_proxies)
+    copied_to = ChainRoutes(
+        {x.path for x in configuration.routes}, configuration.consumer_settings
+    ).targets
     for consumer in configuration.consumer_settings:
         routes = consumer.subscribed_paths([each.path for each in configuration.routes])
         policies = [each for each in configuration.policies if each.path in routes]
         for key, selector in dict.fromkeys(consumer_selectors(consumer)):
             reasons = (
                 _reason_on_every_route(selector, has_proxies=has_proxies),
+                _reason_of_copies(selector, policies) if copied_to.intersection(routes) else "",
                 _reason_of_claim(selector, policies),
                 _reason_of_consumer(selector, consumer),
                 *(_reason_of_route(selector, each) for each in policies),
@@ -94,6 +99,13 @@ def _reason_of_claim(selector: MessageFieldSelector, policies: list[AdmissionPol
     passed = (header.lower() for table in tables for _, header in table)
     if _is_claim(selector) and selector.name not in passed:
         return "none of its routes has that header in jwt.claim_to_headers"
+    return ""
+
+
+def _reason_of_copies(selector: MessageFieldSelector, policies: list[AdmissionPolicy]) -> str:
+    is_supplied = any(x.requires_auth if selector.reads_producer else x.jwt for x in policies)
+    if selector.reads_sender and not is_supplied:
+        return "a chain's copy does not name the first route's sender; let the earlier consumer's `transform` write it to a field"
     return ""
 
 

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from crowd.ledger.table_changes import discards_at_delivery, omits_parts
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
-from crowd.node.chain_edits import find_chains_of_deleted_tables
+from crowd.node.chain_edits import edits_of_file, find_chains_of_deleted_tables
 from crowd.node.chain_inputs import find_changed_inputs
+from crowd.node.chain_rollouts import find_early_drops
 from crowd.node.combined_filters import OutdatedSelection, selection_outdated_by_file
 from crowd.node.compared_routes import ComparedRoutes, compared_routes
 from crowd.node.deleted_tables import (
@@ -190,6 +191,8 @@ def _chain_objections(
     for find in find_changed_inputs, find_misread_copies:
         for x in find(config, ledger, recorded):
             yield Objection(x.cause, x.remedy, x.paths, x.awaited, awaited_letter=x.letter)
+    for x in find_early_drops(config, ledger, edits_of_file(config, ledger)):
+        yield Objection(x.cause, x.remedy)
 
 
 def _undoing_objections(

@@ -939,7 +939,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a replay passes a new exclusion", "a filtered copy in an old form is restricted",
-        "crowd/delivery/old_messages.py", "if owner.settings.exclude and owner.filtered.may_lack(position):", "if False:",
+        "crowd/delivery/old_messages.py", "if is_old and owner.settings.exclude and owner.filtered.may_lack(position):", "if False:",
         test="tests/unit/replica/test_late_copies.py::test_replay_sends_an_excluded_copy_in_an_old_form_only_by_force",
     ),
     Mutation(
@@ -968,13 +968,28 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a later filter reads only the new body", "it keeps the form from before `bulk` changed",
-        "crowd/node/chain_inputs.py", "if not changed.keys() <= {", "if False and not changed.keys() <= {",
+        "crowd/node/chain_inputs.py", "if not all(new.reads(key, each) for each in changed):", "if False:",
         test="tests/unit/node/test_chain_inputs.py::test_other_bulk_needs_an_edit_that_keeps_the_old_form",
     ),
     Mutation(
         "chain: a constant replaces a value", "a later consumer keeps the producer's header",
         "crowd/node/misread_copies.py", " or overwritten_value(sender, reads)", "",
         test="tests/unit/node/test_chain_forms.py::test_sender_keeps_a_value_that_is_read",
+    ),
+    Mutation(
+        "chain: a route's edit outdates nothing", "a later exclusion stays until the earlier messages have passed",
+        "crowd/ledger/chain_links.py", "        for route in routes:\n            known =", "        for route in (routes := ()):\n            known =",
+        test="tests/unit/node/test_chain_inputs.py::test_old_form_is_read_until_every_member_and_sender_has_passed_the_edit",
+    ),
+    Mutation(
+        "chain: a member still stores the old value", "a later exclusion stays until every member has the edit",
+        "crowd/node/chain_rollouts.py", "if not edited:", "if True:",
+        test="tests/unit/node/test_chain_inputs.py::test_old_form_is_read_until_every_member_and_sender_has_passed_the_edit",
+    ),
+    Mutation(
+        "chain: the first consumer replays an old value", "it is restricted before a later exclusion",
+        "crowd/delivery/old_messages.py", "(is_replayed and links.may_get_old_form(owner, position))", "False",
+        test="tests/unit/replica/test_late_copies.py::test_message_from_before_a_routes_edit_reaches_a_later_exclusion_only_by_force",
     ),
     Mutation(
         "chain: a proxy hides the next route", "a link counts like a matching path",

@@ -26,7 +26,8 @@ from crowd.model.command import (
 from crowd.model.errors import BacklogNotEmptyError, ChangeRefusedError, UnknownConsumerError
 from crowd.model.message import ConsumerId, Position
 from crowd.model.units import format_count
-from crowd.node.chain_edits import edits_chain
+from crowd.node.chain_edits import edits_by, edits_chain
+from crowd.node.chain_rollouts import find_early_drops
 from crowd.node.combined_filters import selection_outdated_by_command
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.misread_copies import misreading_by_command
@@ -186,7 +187,10 @@ class ConsumerAdmin:
                     f"`crowd consumer show {found.consumer}`, and reload that node or apply both tables in one file. "
                     "To drop those messages, pass --force (force=true in the API)"
                 )
-            if misread := misreading_by_command(command.consumers, file, ledger):
+            early = find_early_drops(file, ledger, edits_by(command.consumers, ledger))
+            if misread := misreading_by_command(command.consumers, file, ledger) or next(
+                early, None
+            ):
                 return f"{misread.cause}; {misread.remedy}. Nothing was changed"
             return None
 

@@ -7,9 +7,11 @@ from hashlib import sha256
 import pytest
 
 from crowd.cli import main
+from crowd.model.errors import ChangeRefusedError
 from tests.unit.node.test_chain_edits import chain
 from tests.unit.node.test_chain_forms import EVENT
-from tests.unit.node.test_chain_links import deliver, drain
+from tests.unit.node.test_chain_links import deliver, drain, tables_of
+from tests.unit.node.test_combined_filters import admin_of
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_kept_keys import check
 from tests.unit.node.test_revisions import roll_out, start
@@ -177,6 +179,73 @@ def test_ordering_key_changes_only_under_a_total_order(old, new, sender, key):
     cluster = start(file(old, sender, reader))
     assert 'order = "all"' in objection(cluster, file(new, sender, reader))
     assert not objection(cluster, file(new, sender, 'order = "all"\n'))
+
+
+def test_name_is_followed_through_a_second_transform():
+    def text(route):
+        found = file(route, WHO, 'exclude."json:/p" = "staging"\n', hops=2)
+        return found.replace('"/1"\n[[consumer]]', '"/1"\ntransform.p = "json:/who"\n[[consumer]]')
+
+    assert "staging may become preprod" in objection(start(text(OLD_KEYS)), text(RENAMED))
+
+
+def test_edit_of_the_reader_does_not_confirm_a_claim_that_it_no_longer_gets():
+    sender = 'transform.tier = "header:Crowd-Claim-A"\n'
+    cluster = start(file(claim("tier", "A"), sender, ITEM))
+    reader = 'exclude = [{"json:/tier" = "x"}, {"json:/b" = "x"}]\n'
+    assert "let the sender write" in objection(cluster, file(claim("tier", "B"), sender, reader))
+    sender += 'transform.b = "header:Crowd-Claim-B"\n'
+    assert not objection(cluster, file(claim("tier", "B"), sender, reader))
+
+
+def excluding(*names):
+    return f'exclude."json:/who" = {list(names)}\n'
+
+
+STEPS = {
+    "rename": [
+        (OLD_KEYS, WHO, excluding("staging")),
+        (RENAMED, WHO, excluding("staging", "preprod")),
+        (RENAMED, WHO, excluding("preprod")),
+    ],
+    "revocation": [
+        (OLD_KEYS, WHO, excluding("staging")),
+        (keys(shop="1"), WHO, excluding("staging")),
+        (keys(shop="1"), WHO, ""),
+    ],
+    "bulk": [(BULK, "", ITEM), ("", "", BOTH), ("", "", ITEM.replace("/tier", "/batch/*/tier"))],
+}
+
+
+@pytest.mark.parametrize("hops", [1, 2])
+@pytest.mark.parametrize("edit", STEPS)
+def test_old_form_is_read_until_every_member_and_sender_has_passed_the_edit(edit, hops):
+    old, both, new = (file(*each, hops) for each in STEPS[edit])
+    cluster = start(old)
+    assert objection(cluster, new)
+    cluster.post(cluster.leader, route=cluster.ledger.route_id("/in"))
+    cluster.run(0.3).reload("a", both).sync()
+    assert "the last accepted file of member b has" in objection(cluster, new)
+    assert "first has a backlog from before" in objection(roll_out(cluster, both), new)
+    deliver(cluster, "first", "/0")
+    drain(cluster, "first")
+    if hops > 1:
+        assert "hop1 has a backlog from before" in objection(cluster, new)
+        drain(cluster, "hop1")
+    assert not objection(cluster, new)
+
+
+def test_command_does_not_drop_a_name_that_a_member_still_has():
+    old, both, new = (file(*each) for each in STEPS["rename"])
+    cluster = start(old)
+    admin = admin_of(cluster.reload(cluster.leader, both).sync())
+    with pytest.raises(ChangeRefusedError, match="has producer staging on /in"):
+        admin.propose_definitions(tables_of(new, "last"))
+
+
+def test_check_warns_of_a_sender_that_a_copy_does_not_name(tmp_path):
+    [warning] = check(tmp_path, file("", "", 'exclude."header:Crowd-Subject" = "x"\n'))
+    assert "a chain's copy does not name the first route's sender" in warning
 
 
 def test_restarted_node_refuses_the_route():

@@ -15,7 +15,7 @@ from crowd.model.message import (
     decode_message,
 )
 from tests.unit.delivery.rig import stored
-from tests.unit.delivery.test_old_layouts import PLAIN, Stored
+from tests.unit.delivery.test_old_layouts import BULK, PLAIN, Stored
 from tests.unit.delivery.test_old_messages import crm
 from tests.unit.node.test_revisions import start
 from tests.unit.producers.test_chained_deliveries import chain
@@ -133,6 +133,24 @@ def test_relay_replays_an_old_copy_to_an_exclusion_only_by_force(has_exclusion):
         Copies(text, "delivered").assert_hr_needs_force()
     else:
         assert Copies(text, "delivered").send() == [1, 2]
+
+
+@pytest.mark.parametrize("has_exclusion", [True, False])
+def test_message_from_before_a_routes_edit_reaches_a_later_exclusion_only_by_force(has_exclusion):
+    class Relayed(Stored):
+        def post(self, *_):
+            ledger = self.ledger
+            mark = definition_mark(ledger.ids, 1, ledger.consumers[1].definition)
+            for path, headers in ("/in", ()), ("/in", ()), ("/next", ((DEFINITION_HEADER, mark),)):
+                self.accept(stored(ORDER, path.encode(), headers), route=ledger.route_id(path))
+
+    exclusion = 'exclude."json:/type" = "order"' * has_exclusion
+    last = crm(f'routes = ["/next"]\n{exclusion}', "last", "last")
+    rest = PLAIN.replace("/in", "/next") + crm('routes = ["/in"]') + last
+    assert Relayed(BULK + rest, "delivered").send() == [1, 2]
+    assert Relayed(BULK + rest, "delivered").load(PLAIN + rest).send() == [1, 2] * (
+        not has_exclusion
+    )
 
 
 class OldCopyAndRequest(Stored):

@@ -389,6 +389,8 @@ class Cluster:
         while self.world.now < until_s and self.world.violation is None and uncut:
             self.world.run(self.world.now + HEAL_POLL_S)
             engines = {process.name: process.engine for process in self.processes()}
+            if not engines:  # the only node is restarting
+                continue
             last = max(engine.ledger.applied_index for engine in engines.values())
             uncut = [
                 name

@@ -232,7 +232,9 @@ class ConfigReloader:
             result = await self._reload()
         finally:
             self.reload_consumer_files()
-            send_reload_result(result)
+            # A later signal may be the command's, and its file may have another result.
+            if not (self._is_scheduled or self._reload_lock.waiting):
+                send_reload_result(result)
 
     async def _reload(self) -> bytes:
         """Return the result for `crowd reload`."""

@@ -1,7 +1,7 @@
 """Reporting of a reload's result to `crowd reload`, since a signal cannot return one.
 
 The command listens on an abstract UNIX socket that is named after the node's PID, and the node
-sends one datagram there after every reload. Any local user can listen, so the datagram has no
+sends one datagram there after a reload, unless another one is waiting. Any local user can listen, so the datagram has no
 error text. Abstract sockets exist only on Linux.
 """
 

@@ -281,9 +281,10 @@ def test_sighup_during_startup_reloads_once_the_node_runs(node, file, path):
     assert len(node.used) == 1
 
 
-def test_reloads_run_off_the_reactor_one_at_a_time(file):
-    """Nothing changes until the read completes, and a second reload waits for the first."""
-    node, calls = Node(file), []
+def test_reloads_run_off_the_reactor_one_at_a_time(file, monkeypatch):
+    """Nothing changes until the read completes. A second reload waits, and only it is reported."""
+    node, calls, results = Node(file), [], []
+    monkeypatch.setattr("crowd.node.reload.send_reload_result", results.append)
 
     def run_in_thread(call, *arguments):
         calls.append((Deferred(), call, arguments))
@@ -302,7 +303,7 @@ def test_reloads_run_off_the_reactor_one_at_a_time(file):
     for location, used in enumerate((1, 1)):
         done, call, arguments = calls[location]
         done.callback(call(*arguments))
-        assert len(node.used) == used
+        assert (len(node.used), len(results)) == (used, location)
     assert first.called
     assert second.called
     assert len(calls) == 2

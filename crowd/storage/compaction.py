@@ -181,11 +181,11 @@ class LogCompactor:
         )
 
     def _on_checkpoint_done(self, result: Checkpoint | NoSpaceError) -> None:
-        self._is_out_of_space = isinstance(result, NoSpaceError)
-        if self._is_out_of_space:
-            self._log.warn("could not write a checkpoint: {error}", error=result)
-        else:
+        is_known, self._is_out_of_space = self._is_out_of_space, isinstance(result, NoSpaceError)
+        if not self._is_out_of_space:
             self.compact_log()
+        elif not is_known:
+            self._log.warn("could not write a checkpoint: {error}", error=result)
 
     def next_command(self) -> AllowCompaction | None:
         """Return the command that permits further log compaction, if the leader should propose one.

@@ -64,16 +64,16 @@ _UNCHECKED: Final = (
     "credentials or forwarded values of {}. First check that the table fits it"
 )
 _OLD_COPY: Final = (
-    f"{RESTRICTED}: it was filtered, and an earlier consumer of its chain has changed since, so `exclude` "
-    "of {} may be written for another form. To select among such messages, first add a condition for their old form"
+    f"{RESTRICTED}: it was filtered, and an earlier route or consumer of its chain has changed since, so the table "
+    "of {} may no longer exclude it. To select among such messages, first add a condition for their old form"
 )
 _FOREIGN_COPY: Final = (
     f"{RESTRICTED}: it was not stored for consumer {{}}, whose `exclude` may be written for another form, because an earlier "
     "consumer of its chain has changed since. First check that it also has a condition for the old form"
 )
 _OLD_RELAYED: Final = (
-    f"{RESTRICTED}: an earlier consumer of its chain has changed since, and it would reach consumer {{}}, whose "
-    "`exclude` may be written for another form. First check that it also has a condition for the old form"
+    f"{RESTRICTED}: a route or consumer of its chain has changed since, and it would reach consumer {{}}, whose "
+    "table may no longer exclude it. First check that it has a condition for the old form"
 )
 _SPLIT: Final = (
     f"{TAKEN_ROUTE}: the destination, credentials or forwarded values of {{}} are newer than the route {{}}, "
@@ -127,11 +127,11 @@ class OldMessageGuard:
         links, is_old = self._ledger.chain_links, may_have_old_form(position, message, self._ledger)
         if is_old and is_foreign:
             raise UndeliverableError(_FOREIGN_COPY.format(name))
-        if is_old and owner.settings.exclude and owner.filtered.may_lack(position):
+        if is_old and owner.filtered.may_lack(position):
             raise UndeliverableError(_OLD_COPY.format(name))
         is_old = is_old or (is_replayed and links.may_get_old_form(owner, position))
         for each in links.consumers_after(owner, self._ledger.consumers) if is_old else ():
-            if each.settings.exclude:
+            if each.settings.exclude or each.filtered.count:  # it may have had one
                 raise UndeliverableError(_OLD_RELAYED.format(each.settings.name))
 
     def _was_for_others(

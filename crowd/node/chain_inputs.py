@@ -41,22 +41,24 @@ if TYPE_CHECKING:
     from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger import Ledger
-    from crowd.model.command import Layout
     from crowd.model.selector import MessageFieldSelector
     from crowd.node.config_record import FileDigests
 
 type _Sources = Mapping[MessageFieldSelector, MessageFieldSelector]
 
 _OPTIONS: Final = ("filter", "exclude", "transform", "order")
-_NAME_REMEDY: Final = "list both names there until the messages with the old one are delivered. To revoke a producer, add no key in the same edit"
+_REVOKING: Final = "To revoke a producer, add no key in the same edit"
+_NAME_REMEDY: Final = (
+    f"list both names there until the messages with the old one are delivered. {_REVOKING}"
+)
 _OPEN_REMEDY: Final = "give that route authentication, or another sender. If the filter is obsolete, remove the name in an earlier edit"
 _VALUE_REMEDY: Final = (
     "in the same edit, let that option read both the old and the new form. If it needs no change, confirm "
     "that by adding an unused value. If the file has no table for it, add the one from `crowd consumer show`"
 )
 _CLAIM_REMEDY: Final = (
-    "in the same edit, let the sender write the new claim header to that field; or to another one, which that option "
-    "reads too. If the claim is obsolete, stop reading it in an earlier edit"
+    "first let the sender write the old and the new claim header to separate fields, and that option read both; then "
+    "change the route, and confirm that by adding an unused value. If the claim is obsolete, stop reading it in an earlier edit"
 )
 
 
@@ -123,7 +125,9 @@ class _InputEdit:
                 )
             elif any(each.reads_producer for each in reader.inputs("order").values()):
                 yield Misreading(
-                    f"{cause}, which is ordered by it", ORDER_REMEDY, paths=frozenset({path})
+                    f"{cause}, which is ordered by it",
+                    f"{ORDER_REMEDY}. {_REVOKING}",
+                    paths=frozenset({path}),
                 )
 
     def misread_values(
@@ -132,7 +136,7 @@ class _InputEdit:
         for key in _OPTIONS:
             inputs = (new if key == "order" else old).inputs(key)
             changed = {x: y for x, y in inputs.items() if self._changes(y, old_path, path)}
-            if changed and (remedy := self._remedy(old, new, key, changed, self._after[path])):
+            if changed and (remedy := self._remedy(old, new, key, changed)):
                 yield Misreading(
                     f"this file changes {min(map(str, changed.values()))} on {path}. Consumer {new.sender} passes that value on to {new.table.name}, whose `{key}` could misread it",
                     remedy,
@@ -141,23 +145,22 @@ class _InputEdit:
 
     def _find_change(self, value: MessageFieldSelector, old_path: str, path: str) -> bool:
         layouts = self._before[old_path], self._after[path]
-        return not value.reads_producer and changes_value(value, old_path, path, *layouts)
+        if value.reads_producer or (
+            value.reads_sender and layout_value(value) not in dict(layouts[0])
+        ):
+            return False  # a claim that is new cannot be misread
+        return changes_value(value, old_path, path, *layouts)
 
-    def _remedy(
-        self, old: TracedReader, new: TracedReader, key: str, changed: _Sources, layout: Layout
-    ) -> str:
+    def _remedy(self, old: TracedReader, new: TracedReader, key: str, changed: _Sources) -> str:
         """Return "" if an option keeps those selectors, and is edited or gets their values from elsewhere."""
         if key == "order":
             return ORDER_REMEDY
         inputs = new.inputs(key)
-        if not all(new.reads(key, each) for each in changed):
-            return _VALUE_REMEDY
-        if all(inputs.get(each) != x for each, x in changed.items()):
+        is_redirected = all(inputs.get(each) != x for each, x in changed.items())
+        is_kept = all(new.reads(key, each) for each in changed)
+        if is_kept and (is_redirected or self._is_edited(old.table, new.table, key)):
             return ""
-        claims = (x for x in inputs.values() if x.reads_sender and not x.reads_producer)
-        if (values := {*map(layout_value, claims)}) and values.isdisjoint(dict(layout)):
-            return _CLAIM_REMEDY
-        return "" if self._is_edited(old.table, new.table, key) else _VALUE_REMEDY
+        return _CLAIM_REMEDY if any(x.reads_sender for x in changed.values()) else _VALUE_REMEDY
 
     def _is_edited(self, old: ConsumerSettings, new: ConsumerSettings, key: str) -> bool:
         """Also find, by the previous file, an edit that a command or another member's file has already applied."""

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING
 
 from crowd.config.stored_values import has_producers, replaces_value
 from crowd.ledger.route_checks import RouteChecks
+from crowd.node.chain_edits import chains_in_force
+from crowd.node.chain_supply import find_unsupplied_inputs
 from crowd.node.chain_ways import ChainWays, own_headers_of
 from crowd.node.misread_copies import Misreading
 from crowd.node.route_edits import route_shapes
@@ -26,7 +28,16 @@ if TYPE_CHECKING:
     from crowd.node.chain_ways import TracedReader
 
 
-def find_early_drops(
+def find_misread_inputs(
+    config: Configuration, ledger: Ledger, edits: Sequence[TableEdit]
+) -> Iterator[Misreading]:
+    """Compare the tables after `edits`, of a file or a command, with the values that routes store."""
+    if chains_in_force(config, ledger).targets:
+        yield from find_unsupplied_inputs(config, ledger, edits)
+        yield from _find_early_drops(config, ledger, edits)
+
+
+def _find_early_drops(
     config: Configuration, ledger: Ledger, edits: Sequence[TableEdit]
 ) -> Iterator[Misreading]:
     edited = {x.table.name for x in edits if x.needs_new_form(is_filter_protected=False)}

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from crowd.http.client.request import parse_destination
 from crowd.model.definition import CONSUMERS_MAX
+from crowd.model.message import Position
 from crowd.model.request_path import decode_path, normalize_path
 from crowd.model.route_overlap import OverlapIndex
 from crowd.model.route_pattern import parse_route_pattern
@@ -104,7 +105,9 @@ def routes_with_copies_of(positions: Collection[int], ledger: Ledger) -> set[str
     chains, first = ChainRoutes(ledger.routes, (x.settings for x in consumers), ledger), set[str]()
     for each in consumers:
         if (reached := chains.of(each.settings) - first) and any(
-            x < index.first or index.last_position_on_routes(x, x, each.route_mask)
+            x < index.first
+            or index.last_position_on_routes(x, x, each.route_mask)
+            or each.was_subscribed_to(Position(x)) is not False
             for x in positions
         ):
             first |= reached

@@ -13,7 +13,7 @@ from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
 from crowd.node.chain_edits import edits_of_file, find_chains_of_deleted_tables
 from crowd.node.chain_inputs import find_changed_inputs
-from crowd.node.chain_rollouts import find_early_drops
+from crowd.node.chain_rollouts import find_misread_inputs
 from crowd.node.combined_filters import OutdatedSelection, selection_outdated_by_file
 from crowd.node.compared_routes import ComparedRoutes, compared_routes
 from crowd.node.deleted_tables import (
@@ -40,6 +40,7 @@ from crowd.node.missed_routes import (
 from crowd.node.omitted_routes import OMISSION_REMEDY, find_omitted_routes, omission_cause
 from crowd.node.outdated_renames import find_outdated_renames
 from crowd.node.partial_rollbacks import OUTSIDE_TABLE_REMEDY, find_partial_rollbacks
+from crowd.node.previous_file import is_file_in_force
 from crowd.node.relaxing_edits import (
     RELAXATION_REMEDY,
     find_relaxed_for_deleted_tables,
@@ -191,8 +192,9 @@ def _chain_objections(
     for find in find_changed_inputs, find_misread_copies:
         for x in find(config, ledger, recorded):
             yield Objection(x.cause, x.remedy, x.paths, x.awaited, awaited_letter=x.letter)
-    for x in find_early_drops(config, ledger, edits_of_file(config, ledger)):
-        yield Objection(x.cause, x.remedy)
+    if not is_file_in_force(config, ledger):
+        for x in find_misread_inputs(config, ledger, edits_of_file(config, ledger)):
+            yield Objection(x.cause, x.remedy, x.paths)
 
 
 def _undoing_objections(

@@ -939,7 +939,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a replay passes a new exclusion", "a filtered copy in an old form is restricted",
-        "crowd/delivery/old_messages.py", "if is_old and owner.settings.exclude and owner.filtered.may_lack(position):", "if False:",
+        "crowd/delivery/old_messages.py", "if is_old and owner.filtered.may_lack(position):", "if False:",
         test="tests/unit/replica/test_late_copies.py::test_replay_sends_an_excluded_copy_in_an_old_form_only_by_force",
     ),
     Mutation(
@@ -968,7 +968,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a later filter reads only the new body", "it keeps the form from before `bulk` changed",
-        "crowd/node/chain_inputs.py", "if not all(new.reads(key, each) for each in changed):", "if False:",
+        "crowd/node/chain_inputs.py", "if is_kept and (", "if (",
         test="tests/unit/node/test_chain_inputs.py::test_other_bulk_needs_an_edit_that_keeps_the_old_form",
     ),
     Mutation(
@@ -992,6 +992,11 @@ DEFINITIONS = (
         test="tests/unit/replica/test_late_copies.py::test_message_from_before_a_routes_edit_reaches_a_later_exclusion_only_by_force",
     ),
     Mutation(
+        "chain: a sender's route lacks a value", "a later filter's claim or variable is on every route",
+        "crowd/node/chain_supply.py", "if not ledger.route_layouts.uses:", "if True:",
+        test="tests/unit/node/test_chain_inputs.py::test_added_route_supplies_what_a_later_filter_reads",
+    ),
+    Mutation(
         "chain: a proxy hides the next route", "a link counts like a matching path",
         "crowd/node/chain_routes.py", ", *self._linked(sender)", ",",
         test="tests/unit/node/test_chain_links.py::test_chain_is_known_from_its_first_copy",
@@ -1003,7 +1008,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a relay's replay passes a later exclusion", "an old copy is restricted at every distance",
-        "crowd/delivery/old_messages.py", "if each.settings.exclude:", "if False:",
+        "crowd/delivery/old_messages.py", "if each.settings.exclude or each.filtered.count:", "if False:",
         test="tests/unit/replica/test_late_copies.py::test_relay_replays_an_old_copy_to_an_exclusion_only_by_force",
     ),
     Mutation(

@@ -27,7 +27,7 @@ from crowd.model.errors import BacklogNotEmptyError, ChangeRefusedError, Unknown
 from crowd.model.message import ConsumerId, Position
 from crowd.model.units import format_count
 from crowd.node.chain_edits import edits_by, edits_chain
-from crowd.node.chain_rollouts import find_early_drops
+from crowd.node.chain_rollouts import find_misread_inputs
 from crowd.node.combined_filters import selection_outdated_by_command
 from crowd.node.config_edits import consumers_in_force
 from crowd.node.misread_copies import misreading_by_command
@@ -187,7 +187,7 @@ class ConsumerAdmin:
                     f"`crowd consumer show {found.consumer}`, and reload that node or apply both tables in one file. "
                     "To drop those messages, pass --force (force=true in the API)"
                 )
-            early = find_early_drops(file, ledger, edits_by(command.consumers, ledger))
+            early = find_misread_inputs(file, ledger, edits_by(command.consumers, ledger))
             if misread := misreading_by_command(command.consumers, file, ledger) or next(
                 early, None
             ):

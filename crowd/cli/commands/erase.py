@@ -157,6 +157,11 @@ def erase_messages(
                 )
             raise
         copied_to.update(routes)
+    if copied_to:
+        print_error(
+            f"note: a chain may have stored copies on {', '.join(sorted(copied_to))}. They are separate messages, and may lack "
+            "the text that you searched for; run `crowd find` with a value that they keep, and erase those too"
+        )
     # A search no longer finds these messages, but erasing any one waits for all.
     confirm = (
         f"the erasure is committed; to confirm it on every member later, run `crowd erase {ids[0]}`"
@@ -168,7 +173,7 @@ def erase_messages(
         raise
     for line in (*problems, confirm) if problems else ():
         print_error(line)
-    _warn_about_unerased_copies(endpoint, copied_to)
+    _warn_about_unerased_copies(endpoint)
     return 1 if problems or absent else 0
 
 
@@ -181,13 +186,8 @@ def _split_by_restore(ids: Sequence[str], status: JsonObject) -> tuple[list[str]
     return present, absent
 
 
-def _warn_about_unerased_copies(endpoint: AdminEndpoint, copied_to: set[str]) -> None:
-    """Warn if a chain's copies, checkpoints or a replay's search text may still contain the erased data."""
-    if copied_to:
-        print_error(
-            f"note: a chain may have stored copies on {', '.join(sorted(copied_to))}. They are separate messages, and may lack "
-            "the text that you searched for; run `crowd find` with a value that they keep, and erase those too"
-        )
+def _warn_about_unerased_copies(endpoint: AdminEndpoint) -> None:
+    """Warn if checkpoints or a replay's search text may still contain the erased data."""
     if endpoint.request("GET", "/api/status").get("checkpoints"):
         print_error(
             "note: existing checkpoints are not rewritten, so they and new backups can hold a message or an error "

@@ -87,7 +87,7 @@ def valid_senders():
     return found
 
 
-@pytest.mark.parametrize("selector", map(MessageFieldSelector.parse, SELECTORS), ids=str)
+@pytest.mark.parametrize("selector", [*map(MessageFieldSelector.parse, SELECTORS)], ids=str)
 def test_every_lost_value_is_predicted_and_no_kept_one(selector):
     senders, reads = valid_senders(), Reads(frozenset({selector}), frozenset({selector}))
     sending = [each for each in senders if value(each[2], selector)]
@@ -97,7 +97,7 @@ def test_every_lost_value_is_predicted_and_no_kept_one(selector):
         assert is_lost == (value(copy, selector) is None), (before, after)
 
 
-@pytest.mark.parametrize("selector", map(MessageFieldSelector.parse, SELECTORS), ids=str)
+@pytest.mark.parametrize("selector", [*map(MessageFieldSelector.parse, SELECTORS)], ids=str)
 def test_traced_value_is_the_one_in_the_copy(selector):
     original = MessageView.from_message(ORIGINAL)
     for options, table, copy in valid_senders():

@@ -193,9 +193,70 @@ def test_edit_of_the_reader_does_not_confirm_a_claim_that_it_no_longer_gets():
     sender = 'transform.tier = "header:Crowd-Claim-A"\n'
     cluster = start(file(claim("tier", "A"), sender, ITEM))
     reader = 'exclude = [{"json:/tier" = "x"}, {"json:/b" = "x"}]\n'
-    assert "let the sender write" in objection(cluster, file(claim("tier", "B"), sender, reader))
+    assert "route /in does not supply" in objection(
+        cluster, file(claim("tier", "B"), sender, reader)
+    )
     sender += 'transform.b = "header:Crowd-Claim-B"\n'
     assert not objection(cluster, file(claim("tier", "B"), sender, reader))
+
+
+def test_sender_does_not_switch_to_a_claim_before_its_route():
+    old, new = (
+        file(claim("tier", "A"), f'transform.tier = "header:Crowd-Claim-{x}"\n', ITEM) for x in "AB"
+    )
+    cluster = start(old)
+    assert "route /in does not supply header:crowd-claim-b" in objection(cluster, new)
+    with pytest.raises(ChangeRefusedError, match="does not supply"):
+        admin_of(cluster).propose_definitions(tables_of(new, "first"))
+    assert not objection(cluster.apply(new), new.replace('"Crowd-Claim-A"', '"Crowd-Claim-B"'))
+
+
+def test_claim_header_is_renamed_as_the_refusal_says():
+    def text(header, fields, reader):
+        return file(
+            claim("tier", header),
+            "".join(f'transform.{x} = "header:Crowd-Claim-{x}"\n' for x in fields),
+            reader,
+        )
+
+    first, both = 'exclude."json:/A" = "x"\n', 'exclude = [{"json:/A" = "x"}, {"json:/B" = "x"}]\n'
+    cluster = start(text("A", "A", first))
+    assert "to separate fields" in objection(cluster, text("B", "A", first))
+    confirmed = both.replace('"x"}]', '["x", "unused"]}]')
+    for step in ("A", "AB", both), ("B", "AB", confirmed), ("B", "B", first.replace("A", "B")):
+        assert not objection(cluster, text(*step))
+        roll_out(cluster, text(*step))
+
+
+@pytest.mark.parametrize(
+    ("value", "route", "path", "other", "reason"),
+    [
+        ("header:Crowd-Claim-A", claim("tier", "A"), "/eu/<shop>", claim("tier", "A"), ""),
+        (
+            "header:Crowd-Claim-A",
+            claim("tier", "A"),
+            "/eu/<shop>",
+            claim("tier", "B"),
+            "does not supply",
+        ),
+        ("path:shop", "", "/eu/<shop>", "", ""),
+        ("path:shop", "", "/eu/<store>", "", "does not supply"),
+        ("producer", keys(x="1"), "/eu", keys(other="2"), ""),
+        ("producer", keys(x="1"), "/eu", keys(other="1"), "x is other on /eu"),
+    ],
+)
+def test_added_route_supplies_what_a_later_filter_reads(value, route, path, other, reason):
+    old = file(route, f'transform.tier = "{value}"\n', ITEM).replace('"/in"', '"/in/<shop>"')
+    new = f'[[route]]\npath = "{path}"\n{other}' + old.replace(
+        '["/in/<shop>"]', f'["/in/<shop>", "{path}"]'
+    )
+    found = objection(start(old), new)
+    assert (reason in found, bool(found)) == (True, bool(reason))
+
+
+def test_route_and_variable_are_renamed_together_with_the_transform():
+    old = file("", 'transform.tier = "path:shop"\n', ITEM).replace('"/in"', '"/in/<shop>"')
+    assert not objection(start(old), old.replace("shop", "store"))
 
 
 def excluding(*names):

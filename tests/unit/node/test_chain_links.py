@@ -85,6 +85,9 @@ def test_routes_with_copies_are_those_after_the_messages_route():
     deliver(cluster, "hop1", "/1")
     found = [routes_with_copies_of([each], cluster.ledger) for each in (1, 2, 3)]
     assert found == [{"/0", "/1"}, {"/1"}, set()]
+    drain(cluster, "first")
+    roll_out(cluster, behind_proxy(chain("a", "", hops=2)).replace('"/in"', '"/new"'))
+    assert routes_with_copies_of([1], cluster.ledger) == {"/0", "/1"}
 
 
 def test_route_with_a_leading_variable_is_known_from_a_copy():

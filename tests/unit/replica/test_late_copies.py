@@ -107,13 +107,14 @@ def test_pending_copy_stays_excluded_after_its_field_is_renamed(mark, outcome):
     assert ledger.final_outcome(1, 3) == outcome
 
 
-def test_replay_sends_an_excluded_copy_in_an_old_form_only_by_force():
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_replay_sends_an_excluded_copy_in_an_old_form_only_by_force(is_deleted):
     class Copies(Stored):
         def post(self, *_):
             for body in ORDER, b'{"kind": "lead"}':
                 self.accept(stored(body, b"/in", ((DEFINITION_HEADER, b"old"),)), route=self._route)
 
-    Copies(OLD, "delivered").load(NEW).assert_hr_needs_force()
+    Copies(OLD, "delivered").load(PLAIN + crm() if is_deleted else NEW).assert_hr_needs_force()
 
 
 @pytest.mark.parametrize("has_exclusion", [True, False])

@@ -293,8 +293,8 @@ def _chain_notes(configuration: Configuration) -> Iterator[str]:
         )
     consumers = configuration.consumer_settings
     chains = ChainRoutes({each.path for each in configuration.routes}, consumers)
-    if any(each.exclude for each in consumers) and chains.targets:
-        yield "once an earlier consumer was edited, a replay keeps a chain's filtered copies, and those for a later or newer `exclude`, as restricted dead letters; `crowd dlq replay --force` sends them"
+    if any(each.message_filter for each in consumers) and chains.targets:
+        yield "once an earlier route or consumer was edited, a replay keeps a chain's filtered copies, and those for a later or newer `exclude`, as restricted dead letters; `crowd dlq replay --force` sends them"
     if any(map(THANKS.value_or_default, configuration.policies)):
         yield "crowd's own deliveries get no `redirect`; if a first route relays it to a browser, set it on that route instead"
     if any(each.many for each in configuration.policies) and configuration.consumers:

@@ -1003,7 +1003,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a command passes the guard", "it needs --force like any other risky table",
-        "crowd/admin/ops/consumers.py", "if misread := misreading_by_command(", "if misread := None and misreading_by_command(",
+        "crowd/admin/ops/consumers.py", "            if misread:", "            if False:",
         test="tests/unit/node/test_chain_links.py::test_command_is_checked_like_a_file",
     ),
     Mutation(

@@ -187,10 +187,9 @@ class ConsumerAdmin:
                     f"`crowd consumer show {found.consumer}`, and reload that node or apply both tables in one file. "
                     "To drop those messages, pass --force (force=true in the API)"
                 )
-            early = find_misread_inputs(file, ledger, edits_by(command.consumers, ledger))
-            if misread := misreading_by_command(command.consumers, file, ledger) or next(
-                early, None
-            ):
+            inputs = find_misread_inputs(file, ledger, edits_by(command.consumers, ledger))
+            misread = misreading_by_command(command.consumers, file, ledger) or next(inputs, None)
+            if misread:
                 return f"{misread.cause}; {misread.remedy}. Nothing was changed"
             return None
 

@@ -220,8 +220,9 @@ def test_check_names_the_way_back(tmp_path, capsys):
     assert "consumer first may be part of a chain through /0" in capsys.readouterr().err
 
 
-def test_check_names_restricted_copies_at_an_upgrade(tmp_path, capsys):
-    text = chain("a", READERS["exclude"]("a"))
+@pytest.mark.parametrize("option", ["filter", "exclude"])
+def test_check_names_restricted_copies_at_an_upgrade(tmp_path, capsys, option):
+    text = chain("a", READERS[option]("a"))
     check(tmp_path, text, text, routes={}, restrictions={})
     main(["check", str(tmp_path / "node.toml")])
     assert "a chain's filtered copies" in capsys.readouterr().err

@@ -9,11 +9,13 @@ from __future__ import annotations
 import math
 from itertools import pairwise
 
+from crowd.config.codec import decode_consumer
 from crowd.config.settings import DEFAULT_MAX_DURATION_US
 from crowd.delivery.progress_reporter import SETTLE_PROPOSED_MAX
 from crowd.delivery.scheduling.outcome import ConsumerResponse
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import ProposeDetailedRevision
+from crowd.model.copy_marks import sender_of, stored_mark
 from crowd.model.message import decode_message, producer_name
 from tests.simulation import bugs
 from tests.simulation.check import Check
@@ -162,6 +164,8 @@ class RetriesBounded(Check):
         owner = self.truth.model.consumers[key[0]]
         if letter_payload.reason == "undeliverable" and self._is_blocked(owner, letter, older):
             return
+        if "of its chain" in letter_payload.detail and self._is_replay_in_chain(owner, letter):
+            return
         due = state is not None and self._is_due(letter_payload.reason, state, owner)
         if due and older is None and letter_payload.reason != "window":
             self._check_others_delivered(letter, state, owner)
@@ -170,6 +174,20 @@ class RetriesBounded(Check):
                 f"position {letter.position} of {owner.name} is dead-lettered for {letter_payload.reason} after "
                 f"{state.total if state else 0} counted attempts"
             )
+
+    def _is_replay_in_chain(self, replay, letter):
+        """Return whether a replay's message is a copy, or would become one, in a cluster with a filter."""
+        model, stored = self.truth.model, self.truth.positions
+        if not replay.replay_of:
+            return False
+        tables = (x for each in model.consumers.values() for _, x in each.defined)
+        if not any(decode_consumer(each).message_filter for each in tables):
+            return False
+        senders = {sender_of(stored_mark(each[1])) for each in stored.values()}
+        return (
+            bool(stored_mark(stored[letter.position][1]))
+            or model.names[replay.replay_of] in senders
+        )
 
     def _is_removed_tenant(self, producer):
         files = {file.node: file for _, file, _ in self._files}.values()

@@ -24,7 +24,7 @@ DELAY_FIRST_S: Final = 0.05
 """First redial delay. It is short because a restarted peer is back within a second."""
 
 DELAY_STABLE_S: Final = 0.005
-"""First redial delay after a stable connection. The peer may still run, as after the removal of a CA,
+"""First redial delay after a stable connection. The peer may still run, as after a reset,
 and a follower may start an election after 50 ms.
 """
 

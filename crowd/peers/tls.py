@@ -79,6 +79,7 @@ class MutualTLS:
         self._context, self.expires = self._build_context(certificate, private_key, authority)
         self._own, self._authorities = (certificate, private_key), _identities(authority)
         self._creator: Any = _CertificateErrorReporter(lambda: self._context)
+        self._rotated_out: weakref.WeakSet[Any] = weakref.WeakSet()
 
     def reload_credentials(
         self, now: datetime, *, certificate: bytes, private_key: bytes, authority: bytes
@@ -91,6 +92,8 @@ class MutualTLS:
         context, expires = self._build_context(certificate, private_key, authority)
         if problem := _date_problem(certificate, expires, now) or _trust_problem(context):
             raise ConfigurationError((problem,))
+        if not _share_issuer(self._own[0], certificate, authority):
+            self._rotated_out |= self._creator.protocols
         self._context, self.expires, self._own = context, expires, (certificate, private_key)
         return self._close_untrusted(authority)
 
@@ -111,7 +114,16 @@ class MutualTLS:
         earlier, self._authorities = self._authorities, _identities(authority)
         if earlier <= self._authorities:
             return 0
-        return close_revoked_connections(self._creator.protocols, self._authorities)
+        closed = close_revoked_connections(self._creator.protocols, self._authorities)
+        self._rotated_out.update(closed)
+        return len(closed)
+
+    def predates_rotation(self, transport: Any) -> bool:
+        """Return whether a connection depends on a CA that this node has removed, or left for another one.
+
+        Either end closes such a connection when it removes that CA, although both keep running.
+        """
+        return transport in self._rotated_out
 
     def _build_context(
         self, certificate: bytes, private_key: bytes, authority: bytes
@@ -184,6 +196,15 @@ class MutualTLS:
 
 def _identities(authorities: bytes) -> set[bytes]:
     return set(map(authority_identity, read_certificates(authorities)))
+
+
+def _share_issuer(one: bytes, other: bytes, authorities: bytes) -> bool:
+    """Return whether one of these CAs has signed a certificate of each chain."""
+    chains = read_certificates(one), read_certificates(other)
+    return any(
+        all(any(is_issued_by(each, issuer) for each in chain) for chain in chains)
+        for issuer in read_certificates(authorities)
+    )
 
 
 def _identify_peer(

@@ -74,6 +74,9 @@ LOGGED_ERRORS_MAX: Final = 64
 REPLACED_REASON: Final = "replaced by a newer connection"
 """The reason that the listener receives when a peer connects while it is already connected."""
 
+ROTATION_REASON: Final = "the connection used an earlier cluster CA"
+"""The reason that the listener receives if the peer is expected to reconnect with a new certificate."""
+
 _BULK_MESSAGES: Final = (
     wire.ForwardedProposal,
     wire.SnapshotChunk,
@@ -383,7 +386,8 @@ class PeerTransport(Service):
         peer = connection.dialed_peer or connection.name or ""
         dialer = self._dialers.get(peer)
         if dialer is not None and not self._has_connection(peer):
-            dialer.on_connection_closed(was_stable=self._is_long_lived(connection))
+            was_stable = self._is_long_lived(connection) or self._is_rotated_out(connection)
+            dialer.on_connection_closed(was_stable=was_stable)
         self._finish_stop_if_disconnected()
 
     def _notify_listener_of_disconnect(self, connection: PeerConnection) -> None:
@@ -391,10 +395,14 @@ class PeerTransport(Service):
         peer = connection.name
         if peer is not None and self._active.get(peer) is connection:
             del self._active[peer]
-            self.log.info(
-                "disconnected from peer {peer}: {why}", peer=peer, why=connection.close_reason
-            )
-            self.listener.on_peer_disconnected(peer, connection.close_reason)
+            reason = why = connection.close_reason
+            if self._is_rotated_out(connection):
+                reason, why = ROTATION_REASON, f"{why}; {ROTATION_REASON}"
+            self.log.info("disconnected from peer {peer}: {why}", peer=peer, why=why)
+            self.listener.on_peer_disconnected(peer, reason)
+
+    def _is_rotated_out(self, connection: PeerConnection) -> bool:
+        return self.security.predates_rotation(connection.transport)
 
     def _log_connection_error(self, peer_label: str, detail: str, address: str = "") -> None:
         """Log why there is no connection to `peer_label`, demoting recent repeats to debug level."""

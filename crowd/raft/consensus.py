@@ -414,8 +414,11 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if self.is_leader:
             self._update_match_indexes()
 
-    def on_peer_disconnected(self, peer: str) -> None:
-        """Record a disconnect. A follower that lost its leader starts a pre-vote soon."""
+    def on_peer_disconnected(self, peer: str, *, is_expected: bool = False) -> None:
+        """Record a disconnect. A follower that lost its leader starts a pre-vote soon.
+
+        If the disconnect `is_expected`, the leader has the ordinary election timeout to reconnect.
+        """
         self._outstanding_pre_votes.forget_peer(peer)
         self._SyncObj__connectedNodes.discard(_node_by_name(peer))
         self._replication.on_peer_disconnected(peer)
@@ -423,8 +426,9 @@ class RaftConsensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if self.leader == peer:
             self._SyncObj__raftLeader = None
             self._leader_contact_s = float("-inf")
-            wait_s = self._rng.uniform(LEADER_LOST_MIN_S, LEADER_LOST_MAX_S)
-            self._SyncObj__raftElectionDeadline = self._now() + wait_s
+            if not is_expected:
+                wait_s = self._rng.uniform(LEADER_LOST_MIN_S, LEADER_LOST_MAX_S)
+                self._SyncObj__raftElectionDeadline = self._now() + wait_s
             self._report_role_if_changed()
 
     def on_config_changed(self) -> None:

@@ -23,7 +23,7 @@ from crowd.model.command import (
 )
 from crowd.model.errors import CrowdError, MalformedError, NoQuorumError, PeerRejectedError
 from crowd.peers import wire
-from crowd.peers.transport import REPLACED_REASON
+from crowd.peers.transport import REPLACED_REASON, ROTATION_REASON
 from crowd.raft.membership import FOREIGN_CLUSTER_ERROR
 from crowd.replica.duplicate_peers import DuplicatePeers
 from crowd.replica.foreign_peers import ForeignPeers
@@ -235,11 +235,11 @@ class PeerDispatcher:
         replica.formats.forget_peer(peer)
         replica.log_clock.on_peer_lost(peer, replica.clock.seconds())
         replica.snapshots.on_peer_disconnected(peer)
-        replica.scheduler.call_or_stop_node(self._unregister_peer, peer)
+        replica.scheduler.call_or_stop_node(self._unregister_peer, peer, reason)
 
-    def _unregister_peer(self, peer: str) -> None:
+    def _unregister_peer(self, peer: str, reason: str) -> None:
         self._replica.letters.on_peer_disconnected(peer)
-        self._replica.raft.on_peer_disconnected(peer)
+        self._replica.raft.on_peer_disconnected(peer, is_expected=reason == ROTATION_REASON)
         self._replica.scheduler.schedule_tick()
 
     def on_partial_message_transferred(self, peer: str) -> None:

@@ -84,15 +84,15 @@ def key_matches_certificate(key: Any, certificate: x509.Certificate) -> bool:
         return False
 
 
-def close_revoked_connections(protocols: Iterable[Any], trusted: Container[bytes]) -> int:
-    """Abort the connections that a removed CA may have verified, and return their number.
+def close_revoked_connections(protocols: Iterable[Any], trusted: Container[bytes]) -> list[Any]:
+    """Abort the connections that a removed CA may have verified, and return them.
 
     `trusted` has the `authority_identity` of each remaining CA.
     """
     revoked = [x for x in protocols if x.connected and _may_be_revoked(x.getHandle(), trusted)]
     for each in revoked:
         each.abortConnection()
-    return len(revoked)
+    return revoked
 
 
 def _may_be_revoked(connection: SSL.Connection, trusted: Container[bytes]) -> bool:

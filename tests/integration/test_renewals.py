@@ -51,7 +51,7 @@ def served_serial(nodes, name, files):
         return int(peer.getpeercert()["serialNumber"], 16)
 
 
-@pytest.mark.alone  # the peers have 50 ms to reconnect when the old CA is removed
+@pytest.mark.alone  # other clusters could delay a heartbeat, which causes an election too
 def test_certificate_rotation_under_load_causes_no_election(nodes):
     """The CA changes too: nodes first trust both CAs, then switch to certificates of the new one."""
     files, names = nodes.directory / "nodes", tuple(nodes.nodes)

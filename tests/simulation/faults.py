@@ -18,6 +18,7 @@ import random
 
 import msgspec
 
+from crowd.peers.transport import ROTATION_REASON
 from crowd.raft.interfaces import Role
 from crowd.storage.journal import sectors
 from tests.simulation.disk import DIRECTORY, Trap
@@ -146,7 +147,13 @@ class Injector:
         self._cluster.network.half_open(node.name, self._other(fault, node))
 
     def _reset(self, fault, node):
-        self._cluster.network.reset(node.name, self._other(fault, node))
+        """Reset one connection, or all of a node's, as its removal of a CA does."""
+        network = self._cluster.network
+        if fault.draw < 0.75:
+            network.reset(node.name, self._other(fault, node))
+            return
+        for other in (each for each in self._cluster.names if each != node.name):
+            network.reset(node.name, other, ROTATION_REASON)
 
     # --- Disk -------------------------------------------------------------------------------------
 

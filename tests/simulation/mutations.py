@@ -138,6 +138,11 @@ MUTATIONS = (
     ),
     # --- Elections (D8, D14, D15) ----------------------------------------------------------------
     Mutation(
+        "a CA rotation causes an election", "a leader has the election timeout to reconnect",
+        "crowd/raft/consensus.py", "if not is_expected:", "if True:",
+        test="tests/unit/replica/test_engine.py::test_leader_has_the_election_timeout_to_reconnect_in_a_ca_rotation",
+    ),
+    Mutation(
         "D8 send votes before fsync", "a vote is durable before it is sent",
         "crowd/raft/consensus.py",
         "        if self._log.vote_pending:\n            self._deferred.append",

@@ -166,12 +166,12 @@ class Network:
                 connection.is_half_open = True
         self.poll()
 
-    def reset(self, first, second):
+    def reset(self, first, second, reason="connection reset"):
         """Reset the connection between two nodes; both ends see it at once."""
         for connection in list(self.connections):
             if first in connection.ends and second in connection.ends:
                 for end in list(connection.ends.values()):
-                    self._drop(end, "connection reset", notify=True)
+                    self._drop(end, reason, notify=True)
 
     def process_died(self, process, *, power):
         """Drop a dead process's connections.

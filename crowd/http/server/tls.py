@@ -104,7 +104,7 @@ class ProducerTLS:
                 self._load_files(self._read_only_client_cas, valid_at=None)
         if earlier_cas - self._client_cas:
             connections = (each for factory in self._factories for each in factory.protocols)
-            count = close_revoked_connections(connections, self._client_cas)
+            count = len(close_revoked_connections(connections, self._client_cas))
             self._log.info("a client CA was removed; connections closed: {count}", count=count)
         return is_loaded
 

@@ -193,6 +193,9 @@ class FakeAuthenticator:
             raise PeerRejectedError(f"found {transport.remote_name}; expected {candidates}")
         return transport.remote_name
 
+    def predates_rotation(self, transport):
+        return False
+
     def authenticate_cluster_node(self, transport):
         name = transport.remote_name
         if not name or "." in name:  # a host name, or a node of another cluster

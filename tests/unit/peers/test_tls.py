@@ -22,6 +22,7 @@ from zope.interface import implementer
 from crowd.model.errors import ConfigurationError, PeerRejectedError
 from crowd.peers.certificates import create_cluster_ca, create_node_certificate
 from crowd.peers.tls import ImmediateWriteTransport, MutualTLS
+from crowd.peers.transport import ROTATION_REASON
 from crowd.peers.wire import AppendEntries, AppendResponse, encode_hello
 from crowd.sockets.frames import encode_frame
 from crowd.sockets.tls import make_certificate_options, read_certificates, read_private_key
@@ -644,3 +645,61 @@ def test_expiry_agrees_with_openssl(authority, chained, sent, trusted, root_days
         security = MutualTLS(None, cluster="leads", name="a", **files)
         is_accepted = not security.connection_problem(datetime.now(UTC))
     assert is_accepted == is_valid
+
+
+@pytest.mark.parametrize("remover", MEMBERS)
+@pytest.mark.parametrize("renewed", [MEMBERS, ("a",), ("b",)])
+def test_ends_that_know_of_a_rotation_expect_the_disconnect(
+    start, run_reactor_until, authority, renewed, remover
+):
+    b, b_recorder = start("b")
+    a, a_recorder = start("a", {"b": b.listen_address.port})
+    ends, new = {"a": (a, a_recorder), "b": (b, b_recorder)}, create_cluster_ca("leads")
+    run_reactor_until(lambda: a.connected_peers and b.connected_peers)
+    for name in {*renewed, remover}:
+        renew(ends[name][0], new, trusted=authority[0] + new[0])
+    ends[remover][0].security.reload_authorities(datetime.now(UTC), new[0])
+    run_reactor_until(lambda: all(reasons_of(each) for _, each in ends.values()))
+    expecting = {x for x, (_, each) in ends.items() if reasons_of(each)[0] == ROTATION_REASON}
+    assert expecting == {*renewed, remover}
+
+
+def test_node_with_the_new_certificate_expects_the_disconnect_that_it_causes(
+    start, run_reactor_until, authority
+):
+    new = create_cluster_ca("leads")
+    b, b_recorder = start("b")
+    renew(b, new, trusted=authority[0] + new[0])
+    a, _ = start("a", {"b": b.listen_address.port})
+    a.security.reload_authorities(datetime.now(UTC), authority[0] + new[0])
+    run_reactor_until(lambda: a.connected_peers and b.connected_peers)
+    assert b.security.reload_authorities(datetime.now(UTC), new[0]) == 1
+    run_reactor_until(lambda: reasons_of(b_recorder))
+    assert reasons_of(b_recorder) == [ROTATION_REASON]
+
+
+@pytest.mark.parametrize("has_new_ca", [False, True])
+def test_renewal_by_the_same_ca_or_before_the_connection_explains_no_disconnect(
+    start, run_reactor_until, authority, has_new_ca
+):
+    issuer = create_cluster_ca("leads") if has_new_ca else authority
+    b, _ = start("b")
+    a, a_recorder = start("a", {"b": b.listen_address.port})
+    for each in a, b:
+        renew(each, issuer, trusted=authority[0] + issuer[0])
+    run_reactor_until(lambda: a.connected_peers and b.connected_peers)
+    renew(a, issuer, trusted=authority[0] + issuer[0])
+    b.stopService()
+    run_reactor_until(lambda: reasons_of(a_recorder))
+    assert reasons_of(a_recorder) != [ROTATION_REASON]
+
+
+def renew(links, issuer, *, trusted):
+    certificate, key = create_node_certificate(*issuer, "leads", links.node_name)
+    links.security.reload_credentials(
+        datetime.now(UTC), certificate=certificate, private_key=key, authority=trusted
+    )
+
+
+def reasons_of(recorder):
+    return [each[2] for each in recorder.events if each[0] == "disconnected"]

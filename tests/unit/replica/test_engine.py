@@ -19,6 +19,7 @@ from crowd.model.errors import (
     OutcomeUnknownError,
 )
 from crowd.model.message import ConsumerId
+from crowd.peers.transport import ROTATION_REASON
 from crowd.peers.wire import (
     AppendEntries,
     AppendResponse,
@@ -402,6 +403,24 @@ def test_followers_elect_within_one_second_of_leader_crash(cluster):
     cluster.crash(cluster.leader)
     cluster.run(0.9)
     assert cluster.leader
+
+
+@pytest.mark.parametrize(
+    ("reason", "gap_s", "is_kept"),
+    [(ROTATION_REASON, 0.45, True), (ROTATION_REASON, 2.0, False), ("reset", 0.45, False)],
+)
+def test_leader_has_the_election_timeout_to_reconnect_in_a_ca_rotation(
+    cluster, reason, gap_s, is_kept
+):
+    leader, wires = cluster.leader, cluster.wires
+    for follower in sorted(wires.ends.keys() - {leader}):
+        wires.disconnect(leader, follower, reason)
+    wires.partition(leader)
+    cluster.run(gap_s)
+    wires.heal()
+    cluster.run(2)
+    assert cluster.leader
+    assert (cluster.leader == leader) == is_kept
 
 
 def test_i4_new_leader_waits_for_previous_lease_to_expire(cluster):

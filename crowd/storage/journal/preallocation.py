@@ -13,8 +13,10 @@ write the entries that allow space to be freed, and finish an erasure, which com
 
 from __future__ import annotations
 
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
+
+from twisted.logger import Logger
 
 from crowd.model.errors import NoSpaceError
 from crowd.storage.journal.filesystem import NO_SPACE, TEMP_SUFFIX, translate_disk_full_error
@@ -23,6 +25,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from crowd.storage.journal.interfaces import File, FileSystem
+
+_log = Logger()
 
 CHUNK_BYTES: Final = 512 << 10
 """Chunk size for zero-filling: about a millisecond of disk time."""
@@ -89,8 +93,14 @@ class PreallocatedSegment:
         try:
             yield
         finally:
-            with suppress(NoSpaceError), translate_disk_full_error("the spare segment"):
-                file.allocate(self._segment_bytes)
+            try:
+                with translate_disk_full_error("the spare segment"):
+                    file.allocate(self._segment_bytes)
+            except NoSpaceError:
+                _log.warn(
+                    "the disk is full, and an erasure has used up to {size:,} bytes of the log's reserve; free some space",
+                    size=self._segment_bytes - kept_bytes,
+                )
 
     def convert_to_segment(self, path: str, size_bytes: int, header: bytes) -> File:
         """Turn the preallocated file into the log segment `path`, and return it open.

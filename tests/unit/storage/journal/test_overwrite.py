@@ -197,6 +197,21 @@ def test_redo_file_borrows_the_spare_segments_space(monkeypatch, steps):
     assert rig.log in ([erased] if steps is None else [model, erased])
 
 
+def test_spare_that_does_not_regain_its_space_is_reported_and_still_used(monkeypatch):
+    rig = filled()
+    spare = rig.inode("spare.new")
+
+    def step(kind):
+        if kind == "allocate" or (kind == "write" and len(spare.seen) == rig.segment_bytes):
+            raise OSError(errno.ENOSPC, "full")
+
+    monkeypatch.setattr(rig.system, "step", step)
+    with capturedLogs() as events:
+        assert erase(rig, index_of_secret(rig)) == [True]
+    assert any("of the log's reserve" in formatEvent(each) for each in events)
+    assert rig.journal.is_next_segment_reserved
+
+
 def test_eraser_completes_a_record_that_a_full_disk_has_torn(monkeypatch):
     rig, clock = filled(), Clock()
     index, writes = index_of_secret(rig), itertools.count()

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import parse_qs
 
 from crowd.config.selector_uses import consumer_selectors
 from crowd.ledger.chain_links import fixed_query
 from crowd.model.header_classes import ALWAYS_FORWARDED, is_event_attribute, is_reserved_attribute
 from crowd.model.json_source import json_pointer_steps
-from crowd.model.message import claim_event_attribute
+from crowd.model.message import CLAIM_HEADER_PREFIX, claim_event_attribute
 from crowd.model.selector import MessageFieldSelector
 
 if TYPE_CHECKING:
@@ -18,6 +18,13 @@ if TYPE_CHECKING:
 
     from crowd.config.settings import ConsumerSettings
     from crowd.config.value_types import BodyTemplate
+
+REQUEST_PATH: Final = MessageFieldSelector("path")
+"""The source of the event attributes that have a request's whole path. No option can select it."""
+
+_PATH_ATTRIBUTES: Final = frozenset({"source", "subject"})
+_CLAIM_HEADER: Final = CLAIM_HEADER_PREFIX.decode().lower()
+_CLAIM_ATTRIBUTE: Final = claim_event_attribute(CLAIM_HEADER_PREFIX).decode()
 
 
 class _Origin(Enum):
@@ -102,11 +109,31 @@ def source_through(
     found: MessageFieldSelector | None = selector
     for each in reversed(relays):
         found = found and _source(each, found)
-    if found and found.source == "json" and _wraps_body(first):
-        for name in ("crowd-producer", *own_headers):
-            if claim_event_attribute(name.encode()).decode() == found.name[1:]:
-                return MessageFieldSelector("header", name)
+    if found and (attribute := _event_attribute(first, found)):
+        return _attribute_source(attribute, own_headers)
     return found and _source(first, found)
+
+
+def _event_attribute(sender: ConsumerSettings, selector: MessageFieldSelector) -> str:
+    """Return the name of the event attribute that a selector finds in a sender's copies, or ""."""
+    if _wraps_body(sender):
+        is_attribute = selector.source == "json" and selector.name.count("/") == 1
+        return selector.name[1:] if is_attribute else ""
+    is_header = selector.source == "header" and is_event_attribute(selector.name.encode())
+    is_written = is_header and _header_value(sender, selector.name) is _Origin.WRITTEN
+    return selector.name.removeprefix("ce-") if is_written else ""
+
+
+def _attribute_source(attribute: str, own_headers: Iterable[str]) -> MessageFieldSelector | None:
+    """Return what an attribute is made from. It hides any hyphens in a claim that no known route has."""
+    if attribute in _PATH_ATTRIBUTES:
+        return REQUEST_PATH
+    for name in ("crowd-producer", "crowd-issuer", "crowd-subject", *sorted(own_headers)):
+        if claim_event_attribute(name.encode()).decode() == attribute:
+            return MessageFieldSelector("header", name)
+    if attribute.startswith(_CLAIM_ATTRIBUTE):
+        return MessageFieldSelector("header", attribute.replace(_CLAIM_ATTRIBUTE, _CLAIM_HEADER, 1))
+    return None
 
 
 def _source(relay: ConsumerSettings, selector: MessageFieldSelector) -> MessageFieldSelector | None:

@@ -4,7 +4,7 @@
     2. `last` receives /stage, and excludes ``json:/who = "staging"``.
     3. An edit renames that producer. No table changes, and `last` would get its messages.
 
-Another ``bulk``, claim header or path variable does the same. `crowd.node.stale_filters` checks a route's own
+Another ``bulk``, claim header, path variable or path does the same. `crowd.node.stale_filters` checks a route's own
 consumers. Copies with both values are then on their way, so a later consumer must read both, until
 `crowd.node.chain_rollouts` lets it stop. This needs log format 6.
 """
@@ -15,32 +15,24 @@ from functools import cache
 from itertools import product
 from typing import TYPE_CHECKING, Final
 
-from crowd.config.credentials import credentials_of
-from crowd.config.stored_values import has_producers, layout_value, layouts_of
-from crowd.ledger.revisions import consumer_label
-from crowd.node.chain_edits import chains_in_force, edits_of_file
-from crowd.node.chain_forms import Change
+from crowd.config.stored_values import has_producers, layout_value
+from crowd.model.route_regions import may_share_path
+from crowd.node.chain_forms import REQUEST_PATH, Change
 from crowd.node.chain_routes import ChainRoutes
 from crowd.node.chain_ways import ChainWays, TracedReader, own_headers_of
-from crowd.node.config_edits import digest_tables
-from crowd.node.misread_copies import Misreading
 from crowd.node.previous_file import (
-    is_file_in_force,
-    logged_file,
-    replaced_credentials,
     replaced_layouts,
 )
 from crowd.node.producer_filters import defined_producers, possible_renames
+from crowd.node.proposed_tables import Misreading, ProposedTables
 from crowd.node.route_edits import moves_variable, route_shapes
 from crowd.node.selector_edits import ORDER_REMEDY, may_change_value, routes_and_predecessors
 from crowd.node.stale_selectors import changes_value
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Mapping
 
     from crowd.config.configuration import Configuration
-    from crowd.config.settings import ConsumerSettings
-    from crowd.ledger import Ledger
     from crowd.model.selector import MessageFieldSelector
     from crowd.node.config_record import FileDigests
 
@@ -62,33 +54,24 @@ _CLAIM_REMEDY: Final = (
 )
 
 
-def find_changed_inputs(
-    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
-) -> Iterator[Misreading]:
-    if is_file_in_force(config, ledger) or not chains_in_force(config, ledger).targets:
-        return
-    edit = _InputEdit(config, ledger, recorded)
-    ways = ChainWays.after_edits(config, ledger, edits_of_file(config, ledger))
-    for sender in ways.tables:
+def find_changed_inputs(proposal: ProposedTables) -> Iterator[Misreading]:
+    edit = _InputEdit(proposal)
+    for sender in proposal.ways.tables:
         if routes := edit.changed_routes(sender):
-            for old, new in ways.readers_after(sender, edit.own_headers):
+            for old, new in proposal.ways.readers_after(sender):
                 for old_path, path in routes:
                     yield from edit.misread_names(new, old_path, path)
                     yield from edit.misread_values(old, new, old_path, path)
 
 
 class _InputEdit:
-    def __init__(
-        self, config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
-    ) -> None:
-        self._before, shapes = replaced_layouts(config, ledger, recorded)
-        self._after, self._old_shapes = dict(layouts_of(config)), shapes
-        self.own_headers = own_headers_of(shapes, route_shapes(config))
+    def __init__(self, proposal: ProposedTables) -> None:
+        config, self._proposal = proposal.config, proposal
+        self._before, shapes = replaced_layouts(config, proposal.ledger, proposal.recorded)
+        self._after, self._old_shapes = proposal.after.layouts, shapes
         self._moves = {(old, x.path) for x, old in routes_and_predecessors(config, shapes)}
-        self._files = logged_file(config.node.name, ledger, recorded), digest_tables(config)
-        self._old_names = dict(replaced_credentials(config.node.name, ledger))
-        self._names = {x.path: {*dict(credentials_of([x])).values()} for x in config.policies}
-        self._renames = possible_renames(self._old_names, dict(credentials_of(config.policies)))
+        self._old_names = dict(proposal.before.credentials)
+        self._renames = possible_renames(self._old_names, dict(proposal.after.credentials))
         self._renames_on, self._changes = cache(self._find_renames), cache(self._find_change)
 
     def changed_routes(self, sender: Change) -> list[tuple[str, str]]:
@@ -109,9 +92,10 @@ class _InputEdit:
         if not has_producers(self._before[old_path]):
             return []
         if not has_producers(self._after[path]):
-            names = defined_producers([self._old_shapes[old_path]]) or {*self._old_names.values()}
-            return [(each, "") for each in sorted(names)]
-        return [(old, new) for old, new in self._renames if new in self._names[path]]
+            lost = defined_producers([self._old_shapes[old_path]]) or {*self._old_names.values()}
+            return [(each, "") for each in sorted(lost)]
+        names = {*self._proposal.names_by_route[path].values()}
+        return [(old, new) for old, new in self._renames if new in names]
 
     def misread_names(self, reader: TracedReader, old_path: str, path: str) -> Iterator[Misreading]:
         for name, renamed in self._renames_on(old_path, path):
@@ -138,12 +122,14 @@ class _InputEdit:
             changed = {x: y for x, y in inputs.items() if self._changes(y, old_path, path)}
             if changed and (remedy := self._remedy(old, new, key, changed)):
                 yield Misreading(
-                    f"this file changes {min(map(str, changed.values()))} on {path}. Consumer {new.sender} passes that value on to {new.table.name}, whose `{key}` could misread it",
+                    f"this file changes {min(map(_label, changed.values()))} on {path}. Consumer {new.sender} passes that value on to {new.table.name}, whose `{key}` could misread it",
                     remedy,
                     paths=frozenset({path}),
                 )
 
     def _find_change(self, value: MessageFieldSelector, old_path: str, path: str) -> bool:
+        if value == REQUEST_PATH:
+            return not may_share_path(old_path, path)
         layouts = self._before[old_path], self._after[path]
         if value.reads_producer or (
             value.reads_sender and layout_value(value) not in dict(layouts[0])
@@ -157,23 +143,29 @@ class _InputEdit:
             return ORDER_REMEDY
         inputs = new.inputs(key)
         is_redirected = all(inputs.get(each) != x for each, x in changed.items())
-        is_kept = all(new.reads(key, each) for each in changed)
-        if is_kept and (is_redirected or self._is_edited(old.table, new.table, key)):
+        is_kept = all(
+            new.reads(key, each) and old.patterns(key, each) <= new.patterns(key, each)
+            for each in changed
+        )
+        if is_kept and (
+            is_redirected or self._proposal.is_edited(Change(old.table, new.table), key)
+        ):
             return ""
         return _CLAIM_REMEDY if any(x.reads_sender for x in changed.values()) else _VALUE_REMEDY
 
-    def _is_edited(self, old: ConsumerSettings, new: ConsumerSettings, key: str) -> bool:
-        """Also find, by the previous file, an edit that a command or another member's file has already applied."""
-        label = consumer_label(new.name)
-        digests = {x.options[label].get(key) for x in self._files if x and label in x.options}
-        return getattr(old, key) != getattr(new, key) or len(digests) > 1
+
+def _label(source: MessageFieldSelector) -> str:
+    return "the path" if source == REQUEST_PATH else str(source)
 
 
 def changed_input_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
     """Name one edit that may be refused, without the cluster's links."""
     shapes = route_shapes(config)
-    for route, old_path in routes_and_predecessors(config, previous.routes):
-        path = route.path
+    moves = [(old, x.path) for x, old in routes_and_predecessors(config, previous.routes)]
+    renames = product(
+        previous.routes.keys() - shapes.keys(), shapes.keys() - previous.routes.keys()
+    )
+    for old_path, path in (*moves, *sorted(renames)):
         old, new = previous.routes[old_path].message, shapes[path].message
         if old is None or new is None or (old, old_path) == (new, path):
             continue
@@ -182,14 +174,15 @@ def changed_input_notes(previous: FileDigests, config: Configuration) -> Iterato
         ):
             for each in reader.inputs(key).values():
                 is_moved = each.source == "path" and moves_variable(each.name, old_path, path)
-                if is_moved or may_change_value(each, old, new):
+                is_renamed = each == REQUEST_PATH and not may_share_path(old_path, path)
+                if is_moved or is_renamed or may_change_value(each, old, new):
                     remedy = (
                         ORDER_REMEDY
                         if key == "order"
                         else "let it cover both the old and the new value; if it needs no change, add an unused value"
                     )
                     yield (
-                        f"this file may change {each} on {path}, which consumer {reader.sender} passes on to {reader.table.name}. "
+                        f"this file may change {_label(each)} on {path}, which consumer {reader.sender} passes on to {reader.table.name}. "
                         f"A node may refuse that because of its `{key}`; {remedy}"
                     )
                     return
@@ -199,6 +192,6 @@ def _readers_after(
     path: str, config: Configuration, own_headers: set[str]
 ) -> Iterator[TracedReader]:
     chains = ChainRoutes({each.path for each in config.routes})
-    ways = ChainWays([Change(x, x) for x in config.consumer_settings], chains)
+    ways = ChainWays([Change(x, x) for x in config.consumer_settings], chains, own_headers)
     for sender in (each for each in ways.tables if each.new.subscribes_to(path)):
-        yield from (new for _, new in ways.readers_after(sender, own_headers))
+        yield from (new for _, new in ways.readers_after(sender))

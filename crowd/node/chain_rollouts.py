@@ -13,43 +13,24 @@ from typing import TYPE_CHECKING
 
 from crowd.config.stored_values import has_producers, replaces_value
 from crowd.ledger.route_checks import RouteChecks
-from crowd.node.chain_edits import chains_in_force
-from crowd.node.chain_supply import find_unsupplied_inputs
-from crowd.node.chain_ways import ChainWays, own_headers_of
-from crowd.node.misread_copies import Misreading
-from crowd.node.route_edits import route_shapes
+from crowd.node.proposed_tables import Misreading, ProposedTables
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
 
-    from crowd.config.configuration import Configuration
-    from crowd.ledger import Ledger
-    from crowd.node.chain_edits import TableEdit
     from crowd.node.chain_ways import TracedReader
 
 
-def find_misread_inputs(
-    config: Configuration, ledger: Ledger, edits: Sequence[TableEdit]
-) -> Iterator[Misreading]:
-    """Compare the tables after `edits`, of a file or a command, with the values that routes store."""
-    if chains_in_force(config, ledger).targets:
-        yield from find_unsupplied_inputs(config, ledger, edits)
-        yield from _find_early_drops(config, ledger, edits)
-
-
-def _find_early_drops(
-    config: Configuration, ledger: Ledger, edits: Sequence[TableEdit]
-) -> Iterator[Misreading]:
-    edited = {x.table.name for x in edits if x.needs_new_form(is_filter_protected=False)}
+def find_early_drops(proposal: ProposedTables) -> Iterator[Misreading]:
+    edited = {x.table.name for x in proposal.edits if x.needs_new_form(is_filter_protected=False)}
     if not edited:
         return
-    own, ways = RouteChecks.of_file(config), ChainWays.after_edits(config, ledger, edits)
+    own, ways, ledger = proposal.after, proposal.ways, proposal.ledger
     members = {each: RouteChecks.of_member(each, ledger) for each in sorted(ledger.revisions.files)}
-    headers = own_headers_of(route_shapes(config))
     for member, checks in members.items():
         paths = checks.paths_with_other_values(own)
         for sender in (each for each in ways.tables if each.old.subscribed_among(paths)):
-            for old, new in ways.readers_after(sender, headers, among=edited):
+            for old, new in ways.readers_after(sender, among=edited):
                 for path in sorted(sender.old.subscribed_among(paths)):
                     if value := _dropped_input(old, new, path, checks, own):
                         yield Misreading(

@@ -12,42 +12,30 @@ from __future__ import annotations
 from itertools import product
 from typing import TYPE_CHECKING, Final
 
-from crowd.config.credentials import credentials_of
-from crowd.config.stored_values import layout_value, layouts_of
+from crowd.config.stored_values import layout_value
 from crowd.model.route_pattern import parse_route_pattern
-from crowd.node.chain_ways import ChainWays, own_headers_of
-from crowd.node.misread_copies import Misreading
-from crowd.node.previous_file import replaced_checks
-from crowd.node.route_edits import route_shapes
+from crowd.node.chain_forms import REQUEST_PATH
+from crowd.node.proposed_tables import Misreading, ProposedTables
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Mapping
 
-    from crowd.config.configuration import Configuration
-    from crowd.ledger import Ledger
     from crowd.model.command import Layout
     from crowd.model.selector import MessageFieldSelector
-    from crowd.node.chain_edits import TableEdit
     from crowd.node.chain_ways import TracedReader
 
 _OVERRIDE: Final = "If this is meant, add any new route first, and run `crowd consumer apply --force` with the sender's table"
 
 
-def find_unsupplied_inputs(
-    config: Configuration, ledger: Ledger, edits: Sequence[TableEdit]
-) -> Iterator[Misreading]:
-    if not ledger.route_layouts.uses:
-        return
-    before, after = replaced_checks(config, ledger).layouts, dict(layouts_of(config))
-    ways, edited = ChainWays.after_edits(config, ledger, edits), {x.table.name for x in edits}
-    headers = own_headers_of(route_shapes(config))
-    names = {each.path: dict(credentials_of([each])) for each in config.policies}
+def find_unsupplied_inputs(proposal: ProposedTables) -> Iterator[Misreading]:
+    before, after, names = proposal.before.layouts, proposal.after.layouts, proposal.names_by_route
+    ways, edited = proposal.ways, {each.table.name for each in proposal.edits}
     for sender in ways.tables:
         had = {x: before[x] for x in sender.old.subscribed_among(before)}
         has = {x: after[x] for x in sorted(sender.new.subscribed_among(after))}
         if not had or (had == has and sender.new.name not in edited):
             continue
-        for (old, new), path in product(ways.readers_after(sender, headers), has):
+        for (old, new), path in product(ways.readers_after(sender), has):
             earlier = {path: had[path]} if path in had else had
             if lost := _lost_input(old, new, earlier, path, has[path]):
                 yield Misreading(
@@ -77,7 +65,7 @@ def _supplied(
 ) -> set[MessageFieldSelector]:
     def is_supplied(source: MessageFieldSelector) -> bool:
         if source.source == "path":
-            return source.name in parse_route_pattern(path).names
+            return source == REQUEST_PATH or source.name in parse_route_pattern(path).names
         is_claim = source.reads_sender and not source.reads_producer
         return not is_claim or layout_value(source) in dict(layout)
 

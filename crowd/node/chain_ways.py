@@ -9,43 +9,38 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from crowd.config.selector_uses import consumer_selectors
+from crowd.ledger.producer_names import names_producer
 from crowd.model.message_filter import MessageFilter
 from crowd.model.selector import MessageFieldSelector
 from crowd.node.chain_forms import Change, source_through
-from crowd.node.chain_routes import ChainRoutes
-from crowd.node.previous_file import replaced_paths
 from crowd.node.producer_filters import keeps_selection, selects_alike
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Collection, Iterator, Mapping, Sequence
 
-    from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
-    from crowd.ledger import Ledger
     from crowd.model.message_filter import FilterCondition
-    from crowd.node.chain_edits import TableEdit
+    from crowd.node.chain_routes import ChainRoutes
     from crowd.node.config_record import RouteShape
 
 _OTHER_VALUE: Final = MessageFieldSelector("json")
 
 
 class ChainWays:
-    """The ways after an edit. `tables` has every consumer, and `removed` the routes that the edit deletes."""
+    """The ways after an edit. `tables` has every consumer, and `removed` the routes that the edit deletes.
+
+    `own_headers` are those that routes add to their messages, such as a claim's.
+    """
 
     def __init__(
-        self, tables: Sequence[Change], chains: ChainRoutes, removed: Collection[str] = ()
+        self,
+        tables: Sequence[Change],
+        chains: ChainRoutes,
+        own_headers: Collection[str],
+        removed: Collection[str] = (),
     ) -> None:
         self.tables, self._chains, self._removed = tables, chains, {*removed}
-
-    @classmethod
-    def after_edits(
-        cls, config: Configuration, ledger: Ledger, edits: Iterable[TableEdit]
-    ) -> ChainWays:
-        own = {each.table.name: each.settings for each in edits}
-        current = (each.settings for each in ledger.non_replay_consumers())
-        tables = [Change(each, own.get(each.name, each)) for each in current]
-        old, new = replaced_paths(config, ledger), {each.path for each in config.routes}
-        return cls(tables, ChainRoutes(old | new, (), ledger), old - new)
+        self._own_headers = own_headers
 
     def starting_at(self, sender: Change) -> Iterator[list[Change]]:
         """Yield a shortest way to each later consumer: the relays, and then that consumer."""
@@ -60,13 +55,13 @@ class ChainWays:
                     yield ways[-1]
 
     def readers_after(
-        self, sender: Change, own_headers: Collection[str], among: Collection[str] | None = None
+        self, sender: Change, among: Collection[str] | None = None
     ) -> Iterator[tuple[TracedReader, TracedReader]]:
         """Yield each later consumer that reads a value, before and after the edit."""
         for *relays, reader in self.starting_at(sender):
             if among is None or reader.new.name in among:
                 tables = zip(zip(sender, *relays, strict=True), reader, strict=True)
-                old, new = (TracedReader(*each, own_headers) for each in tables)
+                old, new = (TracedReader(*each, self._own_headers) for each in tables)
                 if old.has_inputs or new.has_inputs:
                     yield old, new
 
@@ -79,22 +74,19 @@ class ChainWays:
 
 
 class TracedReader:
-    """A later consumer's options, in terms of the messages that the first of `senders` gets.
-
-    `own_headers` are those that its routes add, such as a claim's.
-    """
+    """A consumer's options, in terms of the messages that the first of `senders` gets, or else its own."""
 
     def __init__(
         self,
         senders: Sequence[ConsumerSettings],
         table: ConsumerSettings,
-        own_headers: Collection[str],
+        own_headers: Collection[str] = (),
     ) -> None:
-        self.sender, self.table = senders[0].name, table
+        self.sender, self.table = (senders[0] if senders else table).name, table
         self._sources = {
             (key, each): source
             for key, each in consumer_selectors(table)
-            if (source := source_through(senders, each, own_headers))
+            if (source := source_through(senders, each, own_headers) if senders else each)
         }
         self.has_inputs = bool(self._sources)
 
@@ -104,6 +96,16 @@ class TracedReader:
     def inputs(self, key: str) -> dict[MessageFieldSelector, MessageFieldSelector]:
         """Return the source of each selector of an option, if it has one."""
         return {each: x for (option, each), x in self._sources.items() if option == key}
+
+    def patterns(self, key: str, selector: MessageFieldSelector) -> set[object]:
+        """Return the values that an option lists for a selector."""
+        tables = {"filter": self.table.filter, "exclude": self.table.exclude}.get(key) or ()
+        own = [x for each in tables for x in each if x.selector == selector]
+        return {pattern for each in own for pattern in (*each.exact, *each.globs)}
+
+    def matches(self, name: str) -> bool:
+        """Return whether the filter has a condition for this producer of the first route."""
+        return names_producer(self._traced, name)
 
     def treats_alike(self, name: str, renamed: str) -> bool:
         """Return whether the filter does the same with two names of a producer on the first route."""

@@ -34,6 +34,7 @@ from crowd.node.config_record import (
 )
 from crowd.node.discarding_edits import discarding_edit_notes
 from crowd.node.exposed_routes import exposure_notes
+from crowd.node.gained_routes import exclusion_gap_notes
 from crowd.node.guard_notes import guard_notes
 from crowd.node.omitted_routes import unlimited_consumer_notes
 from crowd.node.opened_methods import opened_method_warnings
@@ -43,6 +44,7 @@ from crowd.node.relaxing_edits import relaxing_edit_notes
 from crowd.node.renamed_consumers import renamed_consumer_notes
 from crowd.node.restart_settings import open_requests
 from crowd.node.restricting_edits import earlier_restriction_notes, restricting_edit_warnings
+from crowd.node.returned_keys import returned_key_notes
 from crowd.node.route_edits import route_shapes
 from crowd.node.selector_edits import ORDER_REMEDY, changed_body_notes
 from crowd.node.undefined_producers import first_file_warnings
@@ -126,6 +128,8 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         yield from _revocation_notes(files[-1], configuration)
         yield from chain_edit_notes(files[-1], configuration)
         yield from changed_input_notes(files[-1], configuration)
+        yield from exclusion_gap_notes(files[-1], configuration)
+        yield from returned_key_notes(files[-1], configuration)
         yield from discarding_edit_notes(files[-1], configuration)
         yield from renamed_consumer_notes(files[-1], configuration)
         yield from earlier_restriction_notes(files, configuration)

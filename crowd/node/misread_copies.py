@@ -14,49 +14,27 @@ from functools import reduce
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from crowd.config.codec import decode_consumer
 from crowd.config.selector_uses import consumer_selectors
 from crowd.ledger.chain_links import RouteCopies
 from crowd.ledger.filter_history import lifts_condition, may_exclude_more
 from crowd.model.message import SELECTION_MARKS_SINCE
-from crowd.node.chain_edits import (
-    TableEdit,
-    chains_in_force,
-    chains_of_deleted,
-    edits_by,
-    edits_of_file,
-)
 from crowd.node.chain_forms import Change, Reads, dropped_value, overwritten_value, unwritten_value
-from crowd.node.chain_ways import ChainWays
 from crowd.node.config_edits import routes_with_unchecked_copies
-from crowd.node.deleted_tables import deleted_consumers
 from crowd.node.previous_file import (
-    is_file_in_force,
     replaced_paths,
 )
+from crowd.node.proposed_tables import Misreading, ProposedTables
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
-    from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
-    from crowd.ledger import Ledger
     from crowd.ledger.consumers import Consumer
-    from crowd.ledger.dead_letters import DeadLetterEntry
-    from crowd.model.definition import ConsumerDefinition
-    from crowd.node.config_record import FileDigests
+    from crowd.node.chain_edits import (
+        TableEdit,
+    )
 
 _DELIVER_FIRST: Final = "deliver or purge them first. If it can read them, run `crowd consumer apply --force` with that table"
-
-
-class Misreading(NamedTuple):
-    """`awaited` and `letter` are the old copies whose delivery ends it. `paths` are the routes that cause it."""
-
-    cause: str
-    remedy: str
-    awaited: Mapping[str, int] = {}
-    letter: DeadLetterEntry | None = None
-    paths: frozenset[str] = frozenset()
 
 
 class _Readers(NamedTuple):
@@ -69,57 +47,23 @@ class _Readers(NamedTuple):
 
 
 def find_misread_copies(
-    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
+    proposal: ProposedTables, deleted: Iterable[Consumer]
 ) -> Iterator[Misreading]:
-    """Yield each way in which `config` would give a later consumer a form that it cannot read."""
-    edits, added = edits_of_file(config, ledger), _new_tables(config.consumer_settings, ledger)
-    if edits or (added and not is_file_in_force(config, ledger)):
-        unchecked = (path for each in recorded for path in each.unchecked_copies)
-        edit = _ChainEdit(config, ledger, edits, added, unchecked)
-        yield from edit.find(deleted_consumers(config, ledger, recorded))
-
-
-def misreading_by_command(
-    tables: Sequence[ConsumerDefinition], config: Configuration, ledger: Ledger
-) -> Misreading | None:
-    """Do the same for tables that one command applies on a node with the file `config`."""
-    edits, listed = edits_by(tables, ledger), {each.name for each in tables}
-    deleted = [x for x in deleted_consumers(config, ledger, ()) if x.settings.name not in listed]
-    chains, stored = chains_in_force(config, ledger), replaced_paths(config, ledger)
-    for name, path in chains_of_deleted(deleted, edits, chains, stored, set()):
-        return Misreading(
-            f"consumer {name}, whose table was deleted, may still deliver to {path} in the old form",
-            f"first run `crowd consumer remove {name}`. If the new table can read that form, pass --force",
-        )
-    edit = _ChainEdit(config, ledger, edits, _new_tables(map(decode_consumer, tables), ledger))
-    return next(edit.find(deleted), None)
-
-
-def _new_tables(tables: Iterable[ConsumerSettings], ledger: Ledger) -> list[ConsumerSettings]:
-    return [each for each in tables if ledger.consumer_id(each.name) is None]
+    """Yield each way in which a later consumer would get a form that it cannot read."""
+    if proposal.edits or proposal.added:
+        yield from _ChainEdit(proposal).find(deleted)
 
 
 class _ChainEdit:
-    """`added` are the new consumers. `unchecked` is the earlier files' `routes_with_unchecked_copies`."""
-
-    def __init__(
-        self,
-        config: Configuration,
-        ledger: Ledger,
-        edits: Sequence[TableEdit],
-        added: Sequence[ConsumerSettings],
-        unchecked: Iterable[str] = (),
-    ) -> None:
-        self._ledger, self._edits, self._paths = ledger, edits, replaced_paths(config, ledger)
-        self._chains = chains_in_force(config, ledger)
-        self._unchecked = routes_with_unchecked_copies(config).union(unchecked)
-        self._ways = ChainWays.after_edits(config, ledger, edits)
-        self._added, self._tables = added, self._ways.tables
+    def __init__(self, proposal: ProposedTables) -> None:
+        config, self._ledger, self._edits = proposal.config, proposal.ledger, proposal.edits
+        self._paths, self._chains = replaced_paths(config, self._ledger), proposal.chains
+        earlier = (each.unchecked_copies for each in proposal.recorded)
+        self._unchecked = routes_with_unchecked_copies(config).union(*earlier)
+        self._ways, self._added, self._tables = proposal.ways, proposal.added, proposal.ways.tables
         self._excluding = self._by_route(each.new for each in self._tables if each.new.exclude)
 
-    def find(self, deleted: Iterable[Consumer] = ()) -> Iterator[Misreading]:
-        if not self._chains.targets:
-            return
+    def find(self, deleted: Iterable[Consumer]) -> Iterator[Misreading]:
         readers = _Readers(
             self._new_exclusions()
             | self._edited(lambda x: x.needs_new_form(is_filter_protected=False)),

@@ -11,9 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from crowd.ledger.table_changes import discards_at_delivery, omits_parts
 from crowd.model.warning import ConfigWarning, WarningKind
 from crowd.node.bypassed_consumers import unconfirmed_bypasses
-from crowd.node.chain_edits import edits_of_file, find_chains_of_deleted_tables
-from crowd.node.chain_inputs import find_changed_inputs
-from crowd.node.chain_rollouts import find_misread_inputs
+from crowd.node.chain_edits import find_chains_of_deleted_tables
 from crowd.node.combined_filters import OutdatedSelection, selection_outdated_by_file
 from crowd.node.compared_routes import ComparedRoutes, compared_routes
 from crowd.node.deleted_tables import (
@@ -29,7 +27,7 @@ from crowd.node.earlier_tables import (
 )
 from crowd.node.exposed_routes import Exposure, find_exposures
 from crowd.node.lost_edits import lost_edit_cause, lost_edit_remedy
-from crowd.node.misread_copies import find_misread_copies
+from crowd.node.misreadings import misreadings_by_file
 from crowd.node.missed_routes import (
     OtherName,
     find_early_exclusions,
@@ -40,7 +38,6 @@ from crowd.node.missed_routes import (
 from crowd.node.omitted_routes import OMISSION_REMEDY, find_omitted_routes, omission_cause
 from crowd.node.outdated_renames import find_outdated_renames
 from crowd.node.partial_rollbacks import OUTSIDE_TABLE_REMEDY, find_partial_rollbacks
-from crowd.node.previous_file import is_file_in_force
 from crowd.node.relaxing_edits import (
     RELAXATION_REMEDY,
     find_relaxed_for_deleted_tables,
@@ -145,7 +142,8 @@ def find_objections(
     yield from _undoing_objections(config, ledger, record, since_logged)
     yield from _rename_objections(config, ledger, since_logged[0])
     yield from deleted_table_objections(config, ledger, record.files)
-    yield from _chain_objections(config, ledger, record.files)
+    for x in misreadings_by_file(config, ledger, record.files):
+        yield Objection(x.cause, x.remedy, x.paths, x.awaited, awaited_letter=x.letter)
     if outdated := selection_outdated_by_file(config, ledger, since_logged):
         yield _outdated_selection_objection(outdated)
     for name, path in dict(extended_subscriptions(config, ledger)).items():
@@ -184,17 +182,6 @@ def find_objections(
         is_meant = is_meant_for_backlog and all(omits_parts([each]) for each in discard.options)
         if discard.letter or not is_meant:
             yield _discard_objection(discard, is_delivering=is_delivering)
-
-
-def _chain_objections(
-    config: Configuration, ledger: Ledger, recorded: Sequence[FileDigests]
-) -> Iterator[Objection]:
-    for find in find_changed_inputs, find_misread_copies:
-        for x in find(config, ledger, recorded):
-            yield Objection(x.cause, x.remedy, x.paths, x.awaited, awaited_letter=x.letter)
-    if not is_file_in_force(config, ledger):
-        for x in find_misread_inputs(config, ledger, edits_of_file(config, ledger)):
-            yield Objection(x.cause, x.remedy, x.paths)
 
 
 def _undoing_objections(

@@ -929,7 +929,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a third route misreads old copies", "one edit changes both ends only where copies are checked",
-        "crowd/node/withheld_file.py", "in find_changed_inputs, find_misread_copies:", "in (find_changed_inputs,):",
+        "crowd/node/misreadings.py", "yield from find_misread_copies(proposal, deleted)", "pass",
         test="tests/unit/node/test_chain_edits.py::test_field_is_renamed_in_one_edit_only_where_copies_are_checked",
     ),
     Mutation(
@@ -972,6 +972,21 @@ DEFINITIONS = (
         test="tests/unit/node/test_chain_inputs.py::test_other_bulk_needs_an_edit_that_keeps_the_old_form",
     ),
     Mutation(
+        "chain: a route is renamed under an event's subject", "a later filter lists both paths",
+        "crowd/node/chain_inputs.py", "return not may_share_path(old_path, path)", "return False",
+        test="tests/unit/node/test_chain_inputs.py::test_renamed_route_needs_both_paths_where_an_event_has_them",
+    ),
+    Mutation(
+        "bypass: a gained route lacks an excluded value", "the exclusion is edited with it",
+        "crowd/node/misreadings.py", "yield from find_exclusion_gaps(proposal)", "pass",
+        test="tests/unit/node/test_gained_routes.py::test_new_route_needs_the_value_or_an_edited_exclusion",
+    ),
+    Mutation(
+        "bypass: a revoked key returns under another name", "a filter with the old name has the new one",
+        "crowd/node/misreadings.py", "yield from find_returned_keys(proposal)", "pass",
+        test="tests/unit/node/test_returned_keys.py::test_returned_key_needs_its_new_name_in_the_filter",
+    ),
+    Mutation(
         "chain: a constant replaces a value", "a later consumer keeps the producer's header",
         "crowd/node/misread_copies.py", " or overwritten_value(sender, reads)", "",
         test="tests/unit/node/test_chain_forms.py::test_sender_keeps_a_value_that_is_read",
@@ -993,7 +1008,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a sender's route lacks a value", "a later filter's claim or variable is on every route",
-        "crowd/node/chain_supply.py", "if not ledger.route_layouts.uses:", "if True:",
+        "crowd/node/misreadings.py", "yield from find_unsupplied_inputs(proposal)", "pass",
         test="tests/unit/node/test_chain_inputs.py::test_added_route_supplies_what_a_later_filter_reads",
     ),
     Mutation(
@@ -1003,7 +1018,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a command passes the guard", "it needs --force like any other risky table",
-        "crowd/admin/ops/consumers.py", "            if misread:", "            if False:",
+        "crowd/admin/ops/consumers.py", "if misread := misreading_by_command(", "if misread := False and misreading_by_command(",
         test="tests/unit/node/test_chain_links.py::test_command_is_checked_like_a_file",
     ),
     Mutation(

@@ -26,11 +26,10 @@ from crowd.model.command import (
 from crowd.model.errors import BacklogNotEmptyError, ChangeRefusedError, UnknownConsumerError
 from crowd.model.message import ConsumerId, Position
 from crowd.model.units import format_count
-from crowd.node.chain_edits import edits_by, edits_chain
-from crowd.node.chain_rollouts import find_misread_inputs
+from crowd.node.chain_edits import edits_chain
 from crowd.node.combined_filters import selection_outdated_by_command
 from crowd.node.config_edits import consumers_in_force
-from crowd.node.misread_copies import misreading_by_command
+from crowd.node.misreadings import misreading_by_command
 from crowd.node.omitted_routes import routes_gained_by_omission
 from crowd.node.producer_filters import unlogged_new_names
 from crowd.node.redirect_report import describe_redirects
@@ -187,9 +186,7 @@ class ConsumerAdmin:
                     f"`crowd consumer show {found.consumer}`, and reload that node or apply both tables in one file. "
                     "To drop those messages, pass --force (force=true in the API)"
                 )
-            inputs = find_misread_inputs(file, ledger, edits_by(command.consumers, ledger))
-            misread = misreading_by_command(command.consumers, file, ledger) or next(inputs, None)
-            if misread:
+            if misread := misreading_by_command(command.consumers, file, ledger):
                 return f"{misread.cause}; {misread.remedy}. Nothing was changed"
             return None
 

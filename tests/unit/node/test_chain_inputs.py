@@ -324,3 +324,52 @@ def test_check_names_the_way_back(tmp_path, capsys, new, is_named):
     check(tmp_path, file(new, WHO, reader), file(OLD_KEYS, WHO, reader))
     main(["check", str(tmp_path / "node.toml")])
     assert ("which consumer first passes on to last" in capsys.readouterr().err) == is_named
+
+
+@pytest.mark.parametrize("option", ["filter", "exclude"])
+@pytest.mark.parametrize(
+    ("sender", "selector"),
+    [
+        (EVENT, "json:/subject"),
+        (EVENT, "json:/source"),
+        ('format = "cloudevents-binary"\n', "header:ce-subject"),
+    ],
+)
+def test_renamed_route_needs_both_paths_where_an_event_has_them(sender, selector, option):
+    def text(route, *patterns):
+        found = file("", sender, f'{option}."{selector}" = {list(patterns)}\n')
+        return found.replace('"/in"', f'"{route}"')
+
+    cluster = start(text("/in/<shop>", "*/in/a"))
+    for pattern in "*/in/a", "*/v2/a":
+        assert "changes the path on /v2/<shop>" in objection(cluster, text("/v2/<shop>", pattern))
+    assert not objection(cluster, text("/v2/<shop>", "*/in/a", "*/v2/a"))
+    assert not objection(cluster, text("/in/<store>", "*/in/a"))
+
+
+def test_other_claim_under_one_header_needs_the_old_values_too():
+    def text(name, *values):
+        sender = 'transform.a = "header:Crowd-Claim-A"\n'
+        return file(claim(name, "A"), sender, f'exclude."json:/a" = {list(values)}\n')
+
+    cluster = start(text("org", "x"))
+    assert "changes header:crowd-claim-a" in objection(cluster, text("team", "y"))
+    assert not objection(cluster, text("team", "x", "y"))
+
+
+@pytest.mark.parametrize(("header", "has_record"), [("Org", False), ("Org-Id", True)])
+def test_removed_claim_of_an_event_is_read_until_every_member_has_the_edit(header, has_record):
+    old = {f"json:/crowdclaim{header.lower().replace('-', '')}": "x"}
+    tables = [f'{{"{x}" = "x"}}' for x in (*old, "json:/crowdclaimteam")]
+
+    def text(name, *kept):
+        return file(claim("org", name), EVENT, f"exclude = [{', '.join(kept)}]\n")
+
+    both, new = text("Team", *tables), text("Team", tables[1])
+    cluster = start(text(header, tables[0]))
+    cluster.reload(cluster.leader, both).sync()
+    if has_record:
+        assert "has another header:crowd-claim-org" in objection(cluster, new, cluster.leader)
+    else:
+        with pytest.raises(ChangeRefusedError, match="has another header:crowd-claim-org"):
+            admin_of(cluster).propose_definitions(tables_of(new, "last"))

@@ -61,7 +61,15 @@ def test_forgotten_selector_gets_one_warning(option):
     assert not list(bypass_warnings(digest_tables(new), new))
 
 
-@EACH_OPTION
+def test_exclusion_reads_both_variables_once_the_new_route_exists():
+    both = shop([OLD, NEW], []) + 'exclude = [{"path:shop" = "paris"}, {"path:store" = "paris"}]'
+    cluster = start(file("exclude", "shop", OLD))
+    assert f"{NEW} lacks path:shop" in objection(cluster, file("exclude", "shop", OLD, NEW))
+    roll_out(cluster, both).apply(file("exclude", "store", OLD, NEW))
+    assert not objection(cluster, file("exclude", "store", NEW))
+
+
+@pytest.mark.parametrize("option", ["filter", "order", "transform"])
 def test_command_makes_the_change_once_the_new_route_exists(option):
     cluster = roll_out(start(file(option, "shop", OLD)), file(option, "shop", OLD, NEW))
     cluster.apply(file(option, "store", OLD, NEW))

@@ -92,7 +92,7 @@ class MutualTLS:
         context, expires = self._build_context(certificate, private_key, authority)
         if problem := _date_problem(certificate, expires, now) or _trust_problem(context):
             raise ConfigurationError((problem,))
-        if not _share_issuer(self._own[0], certificate, authority):
+        if _issuers(self._own[0], authority) != _issuers(certificate, authority):
             self._rotated_out |= self._creator.protocols
         self._context, self.expires, self._own = context, expires, (certificate, private_key)
         return self._close_untrusted(authority)
@@ -198,13 +198,11 @@ def _identities(authorities: bytes) -> set[bytes]:
     return set(map(authority_identity, read_certificates(authorities)))
 
 
-def _share_issuer(one: bytes, other: bytes, authorities: bytes) -> bool:
-    """Return whether one of these CAs has signed a certificate of each chain."""
-    chains = read_certificates(one), read_certificates(other)
-    return any(
-        all(any(is_issued_by(each, issuer) for each in chain) for chain in chains)
-        for issuer in read_certificates(authorities)
-    )
+def _issuers(chain: bytes, authorities: bytes) -> set[bytes]:
+    """Return the identities of those CAs that have signed a certificate of the chain."""
+    own = read_certificates(chain)
+    trusted = read_certificates(authorities)
+    return {authority_identity(x) for x in trusted if any(is_issued_by(each, x) for each in own)}
 
 
 def _identify_peer(

@@ -396,7 +396,7 @@ class PeerTransport(Service):
         if peer is not None and self._active.get(peer) is connection:
             del self._active[peer]
             reason = why = connection.close_reason
-            if self._is_rotated_out(connection):
+            if reason != REPLACED_REASON and self._is_rotated_out(connection):
                 reason, why = ROTATION_REASON, f"{why}; {ROTATION_REASON}"
             self.log.info("disconnected from peer {peer}: {why}", peer=peer, why=why)
             self.listener.on_peer_disconnected(peer, reason)

@@ -703,3 +703,20 @@ def renew(links, issuer, *, trusted):
 
 def reasons_of(recorder):
     return [each[2] for each in recorder.events if each[0] == "disconnected"]
+
+
+def test_cross_signed_certificate_counts_as_a_rotation(start, run_reactor_until, authority):
+    b, b_recorder = start("b")
+    a, _ = start("a", {"b": b.listen_address.port})
+    run_reactor_until(lambda: a.connected_peers and b.connected_peers)
+    new = create_cluster_ca("leads")
+    certificate, key = create_node_certificate(*new, "leads", "b")
+    b.security.reload_credentials(
+        datetime.now(UTC),
+        certificate=certificate + reissued(new[0], authority),
+        private_key=key,
+        authority=authority[0] + new[0],
+    )
+    a.disconnect("b", "its CA was removed")
+    run_reactor_until(lambda: reasons_of(b_recorder))
+    assert reasons_of(b_recorder) == [ROTATION_REASON]

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from crowd.config.configuration import Configuration
     from crowd.model.selector import MessageFieldSelector
-    from crowd.node.config_record import FileDigests
+    from crowd.node.config_record import FileDigests, MessageShape
 
 type _Sources = Mapping[MessageFieldSelector, MessageFieldSelector]
 
@@ -47,6 +47,9 @@ _OPEN_REMEDY: Final = "give that route authentication, or another sender. If the
 _VALUE_REMEDY: Final = (
     "in the same edit, let that option read both the old and the new form. If it needs no change, confirm "
     "that by adding an unused value. If the file has no table for it, add the one from `crowd consumer show`"
+)
+_NOTE_REMEDY: Final = (
+    "let it cover both the old and the new value; if it needs no change, add an unused value"
 )
 _CLAIM_REMEDY: Final = (
     "first let the sender write the old and the new claim header to separate fields, and that option read both; then "
@@ -143,10 +146,9 @@ class _InputEdit:
             return ORDER_REMEDY
         inputs = new.inputs(key)
         is_redirected = all(inputs.get(each) != x for each, x in changed.items())
-        is_kept = all(
-            new.reads(key, each) and old.patterns(key, each) <= new.patterns(key, each)
-            for each in changed
-        )
+        is_kept = all(new.reads(key, each) for each in changed)
+        if is_kept and any(old.patterns(key, each) - new.patterns(key, each) for each in changed):
+            return "keep each old value in that option until the earlier messages are delivered"
         if is_kept and (
             is_redirected or self._proposal.is_edited(Change(old.table, new.table), key)
         ):
@@ -160,38 +162,39 @@ def _label(source: MessageFieldSelector) -> str:
 
 def changed_input_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
     """Name one edit that may be refused, without the cluster's links."""
-    shapes = route_shapes(config)
+    shapes, tables = route_shapes(config), [Change(x, x) for x in config.consumer_settings]
+    chains = ChainRoutes({each.path for each in config.routes})
+    ways = ChainWays(tables, chains, own_headers_of(previous.routes, shapes))
     moves = [(old, x.path) for x, old in routes_and_predecessors(config, previous.routes)]
-    renames = product(
-        previous.routes.keys() - shapes.keys(), shapes.keys() - previous.routes.keys()
-    )
-    for old_path, path in (*moves, *sorted(renames)):
-        old, new = previous.routes[old_path].message, shapes[path].message
-        if old is None or new is None or (old, old_path) == (new, path):
+    added = sorted(shapes.keys() - previous.routes.keys())
+    for sender in tables:
+        if not (readers := [new for _, new in ways.readers_after(sender)]):
             continue
-        for reader, key in product(
-            _readers_after(path, config, own_headers_of(previous.routes, shapes)), _OPTIONS
-        ):
-            for each in reader.inputs(key).values():
-                is_moved = each.source == "path" and moves_variable(each.name, old_path, path)
-                is_renamed = each == REQUEST_PATH and not may_share_path(old_path, path)
-                if is_moved or is_renamed or may_change_value(each, old, new):
-                    remedy = (
-                        ORDER_REMEDY
-                        if key == "order"
-                        else "let it cover both the old and the new value; if it needs no change, add an unused value"
-                    )
+        earlier = sender.new.subscribed_among(previous.routes) | (previous.routes.keys() - shapes)
+        pairs = [
+            x for x in (*moves, *product(sorted(earlier), added)) if sender.new.subscribes_to(x[1])
+        ]
+        for reader, key in product(readers, _OPTIONS):
+            for each, (old_path, path) in product(reader.inputs(key).values(), pairs):
+                shape = previous.routes[old_path].message, shapes[path].message
+                if _may_change(each, old_path, path, *shape):
                     yield (
                         f"this file may change {_label(each)} on {path}, which consumer {reader.sender} passes on to {reader.table.name}. "
-                        f"A node may refuse that because of its `{key}`; {remedy}"
+                        f"A node may refuse that because of its `{key}`; {ORDER_REMEDY if key == 'order' else _NOTE_REMEDY}"
                     )
                     return
 
 
-def _readers_after(
-    path: str, config: Configuration, own_headers: set[str]
-) -> Iterator[TracedReader]:
-    chains = ChainRoutes({each.path for each in config.routes})
-    ways = ChainWays([Change(x, x) for x in config.consumer_settings], chains, own_headers)
-    for sender in (each for each in ways.tables if each.new.subscribes_to(path)):
-        yield from (new for _, new in ways.readers_after(sender))
+def _may_change(
+    value: MessageFieldSelector,
+    old_path: str,
+    path: str,
+    old: MessageShape | None,
+    new: MessageShape | None,
+) -> bool:
+    if old is None or new is None or (old, old_path) == (new, path):
+        return False
+    if value == REQUEST_PATH:
+        return not may_share_path(old_path, path)
+    is_moved = value.source == "path" and moves_variable(value.name, old_path, path)
+    return is_moved or may_change_value(value, old, new)

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.config.stored_values import layout_value
 from crowd.model.route_pattern import parse_route_pattern
-from crowd.node.chain_forms import REQUEST_PATH
+from crowd.model.route_regions import may_share_path
+from crowd.node.chain_forms import REQUEST_PATH, Change
 from crowd.node.proposed_tables import Misreading, ProposedTables
 
 if TYPE_CHECKING:
@@ -35,6 +36,9 @@ def find_unsupplied_inputs(proposal: ProposedTables) -> Iterator[Misreading]:
         has = {x: after[x] for x in sorted(sender.new.subscribed_among(after))}
         if not had or (had == has and sender.new.name not in edited):
             continue
+        gained = {
+            x for x in proposal.gained_routes(sender) if not any(may_share_path(x, y) for y in had)
+        }
         for (old, new), path in product(ways.readers_after(sender), has):
             earlier = {path: had[path]} if path in had else had
             if lost := _lost_input(old, new, earlier, path, has[path]):
@@ -45,6 +49,17 @@ def find_unsupplied_inputs(proposal: ProposedTables) -> Iterator[Misreading]:
                 )
             if path not in had:
                 yield from _second_names(new, path, {x: names.get(x, {}) for x in has})
+            if path in gained and _misses_path(proposal, old, new):
+                yield Misreading(
+                    f"consumer {new.sender} would pass the new path {path} on to {new.table.name}, whose `exclude` lists only the earlier ones",
+                    "extend that `exclude` in the same edit. If it needs no change, confirm that by adding an unused value",
+                    paths=frozenset({path}),
+                )
+
+
+def _misses_path(proposal: ProposedTables, old: TracedReader, new: TracedReader) -> bool:
+    reads_path = REQUEST_PATH in new.inputs("exclude").values()
+    return reads_path and not proposal.is_edited(Change(old.table, new.table), "exclude")
 
 
 def _lost_input(

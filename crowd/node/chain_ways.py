@@ -13,7 +13,7 @@ from crowd.ledger.producer_names import names_producer
 from crowd.model.message_filter import MessageFilter
 from crowd.model.selector import MessageFieldSelector
 from crowd.node.chain_forms import Change, source_through
-from crowd.node.producer_filters import keeps_selection, selects_alike
+from crowd.node.producer_filters import excludes_more, keeps_selection, selects_alike
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -103,9 +103,11 @@ class TracedReader:
         own = [x for each in tables for x in each if x.selector == selector]
         return {pattern for each in own for pattern in (*each.exact, *each.globs)}
 
-    def matches(self, name: str) -> bool:
-        """Return whether the filter has a condition for this producer of the first route."""
-        return names_producer(self._traced, name)
+    def misses_rename(self, name: str, renamed: str, *, only_exclude: bool) -> bool:
+        """Return whether the filter has a condition for a producer of the first route, but not for its new name."""
+        if only_exclude:
+            return excludes_more(self._traced, name, renamed)
+        return names_producer(self._traced, name) and not self.treats_alike(name, renamed)
 
     def treats_alike(self, name: str, renamed: str) -> bool:
         """Return whether the filter does the same with two names of a producer on the first route."""

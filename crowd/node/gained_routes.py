@@ -9,20 +9,23 @@ variable or token has no such value to miss. This needs log format 6.
 
 from __future__ import annotations
 
+from collections import defaultdict
+from functools import cache, cached_property
+from itertools import islice, product
 from typing import TYPE_CHECKING, Final
 
-from msgspec.structs import replace
-
+from crowd.config.credentials import producers_by_credential
 from crowd.config.selector_uses import consumer_selectors
 from crowd.config.stored_values import settings_by_value
 from crowd.ledger.revisions import consumer_label
 from crowd.model.route_pattern import parse_route_pattern, route_with_variable
 from crowd.node.config_edits import digest_options
-from crowd.node.producer_filters import unexcluded_second_name
+from crowd.node.previous_file import is_accepted_file
+from crowd.node.producer_filters import excludes_more
 from crowd.node.proposed_tables import Misreading
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Collection, Iterable, Iterator
 
     from crowd.config.configuration import Configuration
     from crowd.config.settings import ConsumerSettings
@@ -31,69 +34,83 @@ if TYPE_CHECKING:
     from crowd.node.proposed_tables import ProposedTables
 
 _REMEDY: Final = (
-    "use the same names on all its routes, or extend `exclude` in the same edit. "
-    "If it needs no change, confirm that by adding an unused value"
+    "use the same names on all its routes, or extend `exclude` in the same edit. If it needs no change, confirm that by "
+    "adding an unused value. If the file has no table for it, first load the previous file with the one from `crowd consumer show`"
 )
 
 
 def find_exclusion_gaps(proposal: ProposedTables) -> Iterator[Misreading]:
-    for table in proposal.ways.tables if proposal.before.layouts else ():
-        gained = proposal.gained_routes(table) if table.new.exclude else ()
-        if gained and not proposal.is_edited(table, "exclude"):
-            for path, cause in _gaps(table.new, gained, proposal.config, proposal.ledger.routes):
+    config, ledger = proposal.config, proposal.ledger
+    is_rollback = not proposal.is_command and is_accepted_file(config, ledger)
+    routes = _SuppliedValues(config, ledger.routes)
+    for table in proposal.affected_tables if proposal.before.layouts else ():
+        if not table.new.exclude or (is_rollback and table.new in config.consumer_settings):
+            continue
+        if (gained := proposal.gained_routes(table)) and not proposal.is_edited(table, "exclude"):
+            for path, cause in routes.gaps(table.new, gained):
                 yield Misreading(cause, _REMEDY, paths=frozenset({path}))
 
 
 def exclusion_gap_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
-    """Digests do not show the earlier ``routes``, so an edit of those may have added any."""
-    stored = {each.path for each in config.routes}
+    """Name one gap of each consumer. Digests do not show which route an edit of ``routes`` has added."""
+    routes = _SuppliedValues(config, previous.routes)
     for table, settings in zip(config.consumers, config.consumer_settings, strict=True):
         before, after = previous.options.get(consumer_label(table.name), {}), digest_options(table)
         if settings.exclude and before.get("exclude") == after.get("exclude"):
-            own = settings.subscribed_among(stored)
-            gained = (
-                own - previous.routes.keys() if before.get("routes") == after.get("routes") else own
-            )
-            for _, cause in _gaps(settings, gained, config, previous.routes):
-                yield f"{cause}. A node refuses to give it that route; {_REMEDY}"
+            kept = previous.routes if before.get("routes") == after.get("routes") else ()
+            gained = settings.subscribed_among(routes.paths).difference(kept)
+            for _, cause in islice(routes.gaps(settings, gained), 1):
+                yield f"{cause}. If this edit gives it that route, a node refuses it; {_REMEDY}"
 
 
-def _gaps(
-    table: ConsumerSettings, gained: Collection[str], config: Configuration, known: Collection[str]
-) -> Iterator[tuple[str, str]]:
-    """Yield each gained route that differs from another of the consumer's, and how."""
-    stored = [each.path for each in config.routes]
-    own, policies = sorted(table.subscribed_among(stored)), {x.path: x for x in config.policies}
-    read = {each for key, each in consumer_selectors(table) if key == "exclude"}
+class _SuppliedValues:
+    """The stored routes of a file. Delivery also finds a variable under its name on an `earlier` route."""
 
-    def lacks(path: str, selector: MessageFieldSelector) -> bool | None:
+    def __init__(self, config: Configuration, earlier: Iterable[str]) -> None:
+        self.paths = {each.path for each in config.routes}
+        self._known = (*earlier, *sorted(self.paths))
+        self._policies = {each.path: each for each in config.policies if each.path in self.paths}
+        self._lacks = cache(self._find_lack)
+
+    def gaps(self, table: ConsumerSettings, gained: Collection[str]) -> Iterator[tuple[str, str]]:
+        """Yield each gained route that differs from another of the consumer's, and how."""
+        own = table.subscribed_among(self.paths)
+        read = {each for key, each in consumer_selectors(table) if key == "exclude"}
+        for kind in "path", "header":
+            for path, lost in self._lost_values({x for x in read if x.source == kind}, own, gained):
+                yield path, f"route {path} lacks {lost}, which the `exclude` of {table.name} reads on another route"  # fmt: skip
+        for names in self._keys_with_several_names:
+            for path, other in product(sorted(names.keys() & gained), sorted(names.keys() & own)):
+                if excludes_more(table, names[other], names[path]):
+                    yield path, f"route {path} names producer {names[other]} {names[path]}, which the `exclude` of {table.name} passes"  # fmt: skip
+                    break
+
+    def _lost_values(
+        self, read: set[MessageFieldSelector], own: Collection[str], gained: Collection[str]
+    ) -> Iterator[tuple[str, str]]:
+        """Ignore a route that has another of the values instead."""
+        supplied = {x: frozenset(y for y in read if self._lacks(x, y) is False) for x in own}
+        variants = {*supplied.values()}
+        for path in sorted(gained):
+            elsewhere = (x for each in variants if each > supplied[path] for x in each)
+            if lost := [str(each) for each in elsewhere if self._lacks(path, each)]:
+                yield path, min(lost)
+
+    def _find_lack(self, path: str, selector: MessageFieldSelector) -> bool | None:
         """Return None if the route has no value of that kind."""
         if selector.source == "path":
-            route = route_with_variable(path, selector.name, (*known, *stored))
-            names = parse_route_pattern(route).names
+            names = parse_route_pattern(route_with_variable(path, selector.name, self._known)).names
             return selector.name not in names if names else None
         is_claim = selector.reads_sender and not selector.reads_producer
-        if is_claim and (policy := policies.get(path)) and policy.jwt:
+        if is_claim and (policy := self._policies.get(path)) and policy.jwt:
             return str(selector) not in settings_by_value(policy)
         return None
 
-    supplied = {path: {x for x in read if lacks(path, x) is False} for path in own}
-    for path in sorted(gained):
-        missing = {each for each in read if lacks(path, each)}
-        richer = (each for each in supplied.values() if each > supplied[path])
-        if lost := min((str(x) for each in richer for x in each & missing), default=""):
-            yield path, f"route {path} lacks {lost}, which the `exclude` of {table.name} reads on another route"  # fmt: skip
-        elif names := _second_name(table, path, own, config):
-            yield path, f"route {path} names producer {' '.join(names)}, which the `exclude` of {table.name} passes"  # fmt: skip
-
-
-def _second_name(
-    table: ConsumerSettings, path: str, own: Collection[str], config: Configuration
-) -> tuple[str, str] | None:
-    others = replace(table, routes=tuple(each for each in own if each != path))
-    found = unexcluded_second_name(table, config.policies)
-    return (
-        found
-        if others.routes and found != unexcluded_second_name(others, config.policies)
-        else None
-    )
+    @cached_property
+    def _keys_with_several_names(self) -> list[dict[str, str]]:
+        """Each one's names, by route."""
+        found = defaultdict[str, dict[str, str]](dict)
+        for path, policy in self._policies.items():
+            for key, name in producers_by_credential(policy, path).items():
+                found[key][path] = name
+        return [each for each in found.values() if len({*each.values()}) > 1]

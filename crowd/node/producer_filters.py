@@ -144,9 +144,13 @@ def unexcluded_second_name(
             for credential, name in producers_by_credential(policy, policy.path).items():
                 names[credential].add(name)
     pairs = (pair for each in names.values() for pair in permutations(sorted(each), 2))
-    return next(
-        ((x, y) for x, y in pairs if _for_producer(tables, x) - _for_producer(tables, y)), None
-    )
+    return next((each for each in pairs if excludes_more(consumer, *each)), None)
+
+
+def excludes_more(consumer: ConsumerSettings, name: str, other: str) -> bool:
+    """Return whether ``exclude`` may match a message of the producer `name`, and pass it under the `other` name."""
+    tables = consumer.exclude or ()
+    return bool(_for_producer(tables, name) - _for_producer(tables, other))
 
 
 def selects_alike(message_filter: MessageFilter, old: str, new: str) -> bool:

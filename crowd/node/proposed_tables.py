@@ -64,9 +64,7 @@ class ProposedTables:
 
     @cached_property
     def before(self) -> RouteChecks:
-        """The routes and keys that it replaces, which a command keeps. Empty below log format 6."""
-        if self.is_command and self.ledger.route_layouts.uses:
-            return self.after
+        """The routes and keys that the node last logged. Empty below log format 6."""
         return replaced_checks(self.config, self.ledger)
 
     @cached_property
@@ -78,9 +76,22 @@ class ProposedTables:
         """Each route's producers, by credential."""
         return {each.path: dict(credentials_of([each])) for each in self.config.policies}
 
+    @property
+    def affected_tables(self) -> Sequence[Change]:
+        """A command affects only its own, even on a node whose file is withheld."""
+        names = {each.table.name for each in self.edits}
+        return [x for x in self.ways.tables if x.new.name in names or not self.is_command]
+
     def gained_routes(self, table: Change) -> set[str]:
-        had = table.old.subscribed_among(self.before.layouts)
+        """Return the routes that a consumer gets from no member yet."""
+        had = table.old.subscribed_among(self._served_paths)
         return table.new.subscribed_among(self.after.layouts) - had
+
+    @cached_property
+    def _served_paths(self) -> set[str]:
+        logged = map(self.ledger.route_layouts.of_member, self.ledger.revisions.files)
+        own = self.after.layouts.items()
+        return {path for each in logged for path, _ in own & each}.union(self.before.layouts)
 
     def is_edited(self, table: Change, key: str) -> bool:
         """Also find, by the previous file, an edit that a command or another member's file has already applied."""

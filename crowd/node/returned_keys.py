@@ -8,12 +8,14 @@ The ledger keeps a fingerprint of each lost credential from log format 6 on (`cr
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from itertools import product
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.config.selector_uses import consumer_selectors
 from crowd.node.chain_forms import Change
 from crowd.node.chain_routes import ChainRoutes
 from crowd.node.chain_ways import TracedReader
+from crowd.node.previous_file import replaced_layouts
 from crowd.node.proposed_tables import Misreading
 from crowd.node.route_edits import route_shapes
 
@@ -24,35 +26,46 @@ if TYPE_CHECKING:
     from crowd.node.config_record import FileDigests, RouteShape
     from crowd.node.proposed_tables import ProposedTables
 
-_REMEDY: Final = "list both names there, or use a new key. If the old name is obsolete, remove it in an earlier edit"
+_REMEDY: Final = "list both names there. If it is another sender, give it a new key, or remove the old name in an earlier edit"
+
+
+class _Return(NamedTuple):
+    path: str
+    name: str
+    renamed: str
+    is_new_on_route: bool
 
 
 def find_returned_keys(proposal: ProposedTables) -> Iterator[Misreading]:
-    if not (returned := _returned_names(proposal)):
+    if not (returns := sorted(_returns(proposal))):
         return
-    kept, ways = dict(proposal.before.credentials), proposal.ways
-    for table in (*ways.tables, *(Change(each, each) for each in proposal.added)):
-        own, gained = (
-            table.new.subscribed_among(proposal.names_by_route),
-            proposal.gained_routes(table),
-        )
-        renames = sorted(
-            (path, name, renamed)
-            for path in own
-            for key, renamed in proposal.names_by_route[path].items()
-            if key not in kept or path in gained
-            for name in returned.get(key, ())
-        )
-        later = (new for _, new in ways.readers_after(table))
-        for reader in (TracedReader((), table.new), *later) if renames else ():
-            for path, name, renamed in renames:
-                if reader.matches(name) and not reader.treats_alike(name, renamed):
-                    yield Misreading(
-                        f"a key of producer {name} returns as {renamed} on {path}, and the filter of consumer {reader.table.name} treats the two differently",
-                        _REMEDY,
-                        paths=frozenset({path}),
-                    )
-                    break
+    for table in (*proposal.affected_tables, *(Change(each, each) for each in proposal.added)):
+        gained = proposal.gained_routes(table)
+        own = [x for x in returns if table.new.subscribes_to(x.path)]
+        own = [x for x in own if x.is_new_on_route or x.path in gained]
+        later = (new for _, new in proposal.ways.readers_after(table))
+        for reader, each in product((TracedReader((), table.new), *later), own) if own else ():
+            # A `filter` cannot lose a key that it did not get.
+            if reader.misses_rename(each.name, each.renamed, only_exclude=not each.is_new_on_route):
+                yield Misreading(
+                    f"a key of producer {each.name} returns as {each.renamed} on {each.path}, and the filter of consumer {reader.table.name} treats the two differently",
+                    _REMEDY,
+                    paths=frozenset({each.path}),
+                )
+                break
+
+
+def _returns(proposal: ProposedTables) -> Iterator[_Return]:
+    """Yield each on its stored routes. Only the node's record shows which of those had the key."""
+    if not (former := _returned_names(proposal)):
+        return
+    kept = dict(proposal.before.credentials)
+    _, shapes = replaced_layouts(proposal.config, proposal.ledger, proposal.recorded)
+    for path in proposal.after.layouts.keys() & proposal.names_by_route:
+        old = shapes[path].message if path in shapes else None
+        for key, renamed in proposal.names_by_route[path].items():
+            is_new = key not in kept or (old is not None and renamed not in old.producers.values())
+            yield from (_Return(path, name, renamed, is_new) for name in former.get(key, ()))
 
 
 def _returned_names(proposal: ProposedTables) -> dict[str, list[str]]:

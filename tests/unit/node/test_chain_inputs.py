@@ -347,6 +347,17 @@ def test_renamed_route_needs_both_paths_where_an_event_has_them(sender, selector
     assert not objection(cluster, text("/in/<store>", "*/in/a"))
 
 
+def test_route_is_not_renamed_in_two_steps_under_an_excluded_subject():
+    def text(routes, *patterns):
+        found = file("", EVENT, f'exclude."json:/subject" = {list(patterns)}\n')
+        found = found.replace('["/in"]', str(["/in", *routes]))
+        return "".join(f'[[route]]\npath = "{each}"\n' for each in routes) + found
+
+    cluster = start(text([], "/in?test"))
+    assert "would pass the new path /v2" in objection(cluster, text(["/v2"], "/in?test"))
+    assert not objection(cluster, text(["/v2"], "/in?test", "/v2?test"))
+
+
 def test_other_claim_under_one_header_needs_the_old_values_too():
     def text(name, *values):
         sender = 'transform.a = "header:Crowd-Claim-A"\n'
@@ -373,3 +384,14 @@ def test_removed_claim_of_an_event_is_read_until_every_member_has_the_edit(heade
     else:
         with pytest.raises(ChangeRefusedError, match="has another header:crowd-claim-org"):
             admin_of(cluster).propose_definitions(tables_of(new, "last"))
+
+
+def test_node_with_a_withheld_file_still_checks_a_commands_route():
+    def text(header, routes):
+        found = file(claim("org", header), 'transform.tier = "header:Crowd-Claim-A"\n', ITEM)
+        return found.replace('["/in"]', routes) + f'[[route]]\npath = "/eu"\n{claim("org", "B")}'
+
+    cluster = start(text("A", '["/in"]'))
+    cluster.restart("a", text("B", '["/in"]')).run(3)
+    with pytest.raises(ChangeRefusedError, match="does not supply"):
+        admin_of(cluster, "a").propose_definitions(tables_of(text("A", '["/in", "/eu"]'), "first"))

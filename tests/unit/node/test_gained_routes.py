@@ -11,7 +11,7 @@ from tests.unit.node.test_chain_links import tables_of
 from tests.unit.node.test_combined_filters import admin_of
 from tests.unit.node.test_exposed_routes import objection
 from tests.unit.node.test_kept_keys import check
-from tests.unit.node.test_revisions import roll_out, start
+from tests.unit.node.test_revisions import replace_disk, roll_out, start
 
 ORG = claim("org", "Org")
 GAPS = [
@@ -91,3 +91,34 @@ def test_check_names_the_way_back(tmp_path, capsys, value, first, path, second, 
     check(tmp_path, new, file(old, excluding(value)))
     main(["check", str(tmp_path / "node.toml")])
     assert (f"route {path} {reason}" in capsys.readouterr().err) == (not more)
+
+
+def test_routes_do_not_hide_each_others_names():
+    old, other = {"/in": keys(x="1")}, keys(other="1")
+    new = file(old | {"/eu": other, "/us": other}, excluding("producer"))
+    assert "names producer x other" in objection(start(file(old, excluding("producer"))), new)
+    old |= {"/eu": other}
+    new = file(old | {"/us": keys(third="1")}, excluding("producer"))
+    assert "names producer x third" in objection(start(file(old, excluding("producer"))), new)
+
+
+def test_claim_does_not_stand_in_for_a_variable():
+    selection = 'exclude = [{"header:Crowd-Claim-Org" = "x"}, {"path:shop" = "x"}]'
+    old = {"/in/<shop>": ""}
+    new = file(old | {"/eu/<store>": ORG}, selection)
+    assert "lacks path:shop" in objection(start(file(old, selection)), new)
+
+
+def test_rollback_to_an_accepted_file_needs_no_confirmation():
+    both = file({"/in/<shop>": "", "/u/<id>": ""}, excluding("path:shop"))
+    cluster = roll_out(start(both), file({"/in/<shop>": ""}, excluding("path:shop")))
+    assert not objection(cluster, both)
+
+
+def test_new_disk_with_another_file_follows_a_confirmed_edit():
+    own, old = '[[route]]\npath = "/only-c"\n', {"/in/<shop>": ""}
+    first = file(old, excluding("path:shop"))
+    confirmed = file(old | {"/u/<id>": ""}, excluding("path:shop", "other"))
+    cluster = roll_out(roll_out(start(first), own + first, "c"), confirmed, "ab")
+    replace_disk(cluster, "c", own + confirmed).run(6)
+    assert not cluster.proposers["c"].route_gate.refused_paths()

@@ -64,3 +64,13 @@ def test_check_names_the_way_back(tmp_path, capsys, text, route):
     check(tmp_path, text(route, "exclude", "staging"), text(REVOKED, "exclude", "staging"))
     main(["check", str(tmp_path / "node.toml")])
     assert ("revoked under another name" in capsys.readouterr().err) == (route == RENAMED)
+
+
+def test_key_does_not_return_by_way_of_another_route():
+    def text(first, second):
+        routes = {"/in": first, "/other": second}
+        return test_gained_routes.file(routes, 'exclude.producer = "staging"', ["/in"])
+
+    cluster = roll_out(start(text(OLD_KEYS, REVOKED)), text(REVOKED, REVOKED))
+    roll_out(cluster, text(REVOKED, RENAMED))
+    assert "staging returns as preprod on /in" in objection(cluster, text(RENAMED, RENAMED))

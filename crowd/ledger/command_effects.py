@@ -51,6 +51,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     - ``in_rollout``: an earlier filter still applies, because a member lacks an edit.
     - ``is_outvoted``: a member's file has this table, and most have another.
     - ``edits_chain``: it changes a consumer that may send copies to the cluster's own routes, or get them.
+    - ``is_misread``: it is in no chain, and the responding node finds that it would misread a value.
     - ``set_variables``: the environment variables that have a value in a member's logged file.
     - ``routes_digests``: by member with a revision, the `StoredRoutes.digest` of its file, followed by
       the digest of its layouts if it has logged any.
@@ -78,6 +79,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     in_rollout: bool = False
     is_outvoted: bool = False
     edits_chain: bool = False
+    is_misread: bool = False
     set_variables: tuple[str, ...] = ()
     routes_digests: dict[str, str] = {}
 
@@ -101,7 +103,7 @@ class CommandEffects(msgspec.Struct, frozen=True):
     @property
     def depends_on_other_tables(self) -> bool:
         """Whether it must be checked and applied together with them."""
-        return self.gives_up_messages or self.edits_chain
+        return self.gives_up_messages or self.edits_chain or self.is_misread
 
 
 def effects_of_command(

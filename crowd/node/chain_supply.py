@@ -49,17 +49,17 @@ def find_unsupplied_inputs(proposal: ProposedTables) -> Iterator[Misreading]:
                 )
             if path not in had:
                 yield from _second_names(new, path, {x: names.get(x, {}) for x in has})
-            if path in gained and _misses_path(proposal, old, new):
+            if path in gained and (key := _option_with_old_paths(proposal, old, new)):
                 yield Misreading(
-                    f"consumer {new.sender} would pass the new path {path} on to {new.table.name}, whose `exclude` lists only the earlier ones",
-                    "extend that `exclude` in the same edit. If it needs no change, confirm that by adding an unused value",
+                    f"consumer {new.sender} would pass the new path {path} on to {new.table.name}, whose `{key}` was written for the earlier ones",
+                    "extend that option in the same edit. If it needs no change, confirm that by adding an unused value",
                     paths=frozenset({path}),
                 )
 
 
-def _misses_path(proposal: ProposedTables, old: TracedReader, new: TracedReader) -> bool:
-    reads_path = REQUEST_PATH in new.inputs("exclude").values()
-    return reads_path and not proposal.is_edited(Change(old.table, new.table), "exclude")
+def _option_with_old_paths(proposal: ProposedTables, old: TracedReader, new: TracedReader) -> str:
+    keys = (x for x in ("filter", "exclude") if REQUEST_PATH in new.inputs(x).values())
+    return next((x for x in keys if not proposal.is_edited(Change(old.table, new.table), x)), "")
 
 
 def _lost_input(

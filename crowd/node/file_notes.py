@@ -78,6 +78,7 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
     files = read_recorded_files(DiskFileSystem(), configuration.node.directory)
     is_restored = read_predecessor(DiskFileSystem(), configuration.node.directory) is not None
     is_first_file = is_restored or (configuration.cluster and not files)
+    yield from exclusion_gap_notes(files[-1], configuration) if files else ()
     yield from new_disk_notes(configuration) if is_first_file else ()
     yield from () if files else first_file_warnings(configuration)
     yield from unreceived_producer_notes(configuration)
@@ -128,7 +129,6 @@ def upgrade_notes(configuration: Configuration) -> Iterator[str]:
         yield from _revocation_notes(files[-1], configuration)
         yield from chain_edit_notes(files[-1], configuration)
         yield from changed_input_notes(files[-1], configuration)
-        yield from exclusion_gap_notes(files[-1], configuration)
         yield from returned_key_notes(files[-1], configuration)
         yield from discarding_edit_notes(files[-1], configuration)
         yield from renamed_consumer_notes(files[-1], configuration)

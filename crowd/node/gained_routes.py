@@ -4,7 +4,7 @@
     2. It gains /eu/<store>. That shop's messages would pass there.
 
 A claim under another header is the same, and so is a key with another name. A route without any
-variable or token has no such value to miss. This needs log format 6.
+variable or token has no such value to miss. A chain's later consumers count too. This needs log format 6.
 """
 
 from __future__ import annotations
@@ -15,20 +15,19 @@ from itertools import islice, product
 from typing import TYPE_CHECKING, Final
 
 from crowd.config.credentials import producers_by_credential
-from crowd.config.selector_uses import consumer_selectors
 from crowd.config.stored_values import settings_by_value
 from crowd.ledger.revisions import consumer_label
 from crowd.model.route_pattern import parse_route_pattern, route_with_variable
+from crowd.node.chain_forms import REQUEST_PATH, Change
+from crowd.node.chain_ways import TracedReader
 from crowd.node.config_edits import digest_options
 from crowd.node.previous_file import is_accepted_file
-from crowd.node.producer_filters import excludes_more
 from crowd.node.proposed_tables import Misreading
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
 
     from crowd.config.configuration import Configuration
-    from crowd.config.settings import ConsumerSettings
     from crowd.model.selector import MessageFieldSelector
     from crowd.node.config_record import FileDigests
     from crowd.node.proposed_tables import ProposedTables
@@ -44,11 +43,15 @@ def find_exclusion_gaps(proposal: ProposedTables) -> Iterator[Misreading]:
     is_rollback = not proposal.is_command and is_accepted_file(config, ledger)
     routes = _SuppliedValues(config, ledger.routes)
     for table in proposal.affected_tables if proposal.before.layouts else ():
-        if not table.new.exclude or (is_rollback and table.new in config.consumer_settings):
+        if not (gained := proposal.gained_routes(table)):
             continue
-        if (gained := proposal.gained_routes(table)) and not proposal.is_edited(table, "exclude"):
-            for path, cause in routes.gaps(table.new, gained):
-                yield Misreading(cause, _REMEDY, paths=frozenset({path}))
+        own = table.new.subscribed_among(routes.paths)
+        direct = TracedReader((), table.old), TracedReader((), table.new)
+        for old, new in direct, *proposal.ways.readers_after(table):
+            is_restored = is_rollback and new.table in config.consumer_settings
+            if not (is_restored or proposal.is_edited(Change(old.table, new.table), "exclude")):
+                for path, cause in routes.gaps(new, own, gained):
+                    yield Misreading(cause, _REMEDY, paths=frozenset({path}))
 
 
 def exclusion_gap_notes(previous: FileDigests, config: Configuration) -> Iterator[str]:
@@ -58,8 +61,8 @@ def exclusion_gap_notes(previous: FileDigests, config: Configuration) -> Iterato
         before, after = previous.options.get(consumer_label(table.name), {}), digest_options(table)
         if settings.exclude and before.get("exclude") == after.get("exclude"):
             kept = previous.routes if before.get("routes") == after.get("routes") else ()
-            gained = settings.subscribed_among(routes.paths).difference(kept)
-            for _, cause in islice(routes.gaps(settings, gained), 1):
+            own, reader = settings.subscribed_among(routes.paths), TracedReader((), settings)
+            for _, cause in islice(routes.gaps(reader, own, own.difference(kept)), 1):
                 yield f"{cause}. If this edit gives it that route, a node refuses it; {_REMEDY}"
 
 
@@ -72,17 +75,18 @@ class _SuppliedValues:
         self._policies = {each.path: each for each in config.policies if each.path in self.paths}
         self._lacks = cache(self._find_lack)
 
-    def gaps(self, table: ConsumerSettings, gained: Collection[str]) -> Iterator[tuple[str, str]]:
-        """Yield each gained route that differs from another of the consumer's, and how."""
-        own = table.subscribed_among(self.paths)
-        read = {each for key, each in consumer_selectors(table) if key == "exclude"}
+    def gaps(
+        self, reader: TracedReader, own: set[str], gained: Collection[str]
+    ) -> Iterator[tuple[str, str]]:
+        """Yield each gained route that differs from another of the `own` ones, and how."""
+        table, read = reader.table, {*reader.inputs("exclude").values()} - {REQUEST_PATH}
         for kind in "path", "header":
             for path, lost in self._lost_values({x for x in read if x.source == kind}, own, gained):
                 yield path, f"route {path} lacks {lost}, which the `exclude` of {table.name} reads on another route"  # fmt: skip
-        for names in self._keys_with_several_names:
+        for names in self._keys_with_several_names if read else ():
             for path, other in product(sorted(names.keys() & gained), sorted(names.keys() & own)):
-                if excludes_more(table, names[other], names[path]):
-                    yield path, f"route {path} names producer {names[other]} {names[path]}, which the `exclude` of {table.name} passes"  # fmt: skip
+                if reader.misses_rename(names[other], names[path], only_exclude=True):
+                    yield path, f"producer {names[other]} is {names[path]} on {path}, a name that the `exclude` of {table.name} passes"  # fmt: skip
                     break
 
     def _lost_values(

@@ -208,6 +208,7 @@ class ConsumerAdmin:
             undefined = undefined_replacements(
                 tables[:1], settings, shapes, names.aliases
             ) or unlogged_new_names(*tables, shapes.values(), names.defined)
+        is_chain = file is not None and edits_chain(new, file, ledger)
         return replace(
             ledger.effects_of_command(new),
             unmatched_producers=tuple(sorted(unmatched_patterns(settings, shapes))),
@@ -216,7 +217,8 @@ class ConsumerAdmin:
             adopted_selectors=tuple(selectors_adopted_by_command(new, ledger)),
             schema_misfits=tuple(map(str, refused)),
             schema_warnings=tuple(map(str, warned)),
-            edits_chain=file is not None and edits_chain(new, file, ledger),
+            edits_chain=is_chain,
+            is_misread=bool(file and not is_chain and misreading_by_command([new], file, ledger)),
             set_variables=tuple(sorted(ledger.revisions.set_variables)),
         )
 

@@ -347,9 +347,10 @@ def test_renamed_route_needs_both_paths_where_an_event_has_them(sender, selector
     assert not objection(cluster, text("/in/<store>", "*/in/a"))
 
 
-def test_route_is_not_renamed_in_two_steps_under_an_excluded_subject():
+@pytest.mark.parametrize("option", ["filter", "exclude"])
+def test_route_is_not_renamed_in_two_steps_under_a_selected_subject(option):
     def text(routes, *patterns):
-        found = file("", EVENT, f'exclude."json:/subject" = {list(patterns)}\n')
+        found = file("", EVENT, f'{option}."json:/subject" = {list(patterns)}\n')
         found = found.replace('["/in"]', str(["/in", *routes]))
         return "".join(f'[[route]]\npath = "{each}"\n' for each in routes) + found
 
@@ -395,3 +396,17 @@ def test_node_with_a_withheld_file_still_checks_a_commands_route():
     cluster.restart("a", text("B", '["/in"]')).run(3)
     with pytest.raises(ChangeRefusedError, match="does not supply"):
         admin_of(cluster, "a").propose_definitions(tables_of(text("A", '["/in", "/eu"]'), "first"))
+
+
+def test_route_without_tokens_does_not_excuse_one_that_lacks_the_claim():
+    def text(routes):
+        found = file(claim("org", "Org"), EVENT, 'exclude."json:/crowdclaimorg" = "x"\n')
+        found = found.replace('["/in"]', str(["/in", *routes]))
+        return "".join(f'[[route]]\npath = "{x}"\n{each}' for x, each in routes.items()) + found
+
+    old = {"/keys": OLD_KEYS}
+    cluster = start(text(old))
+    assert "/eu lacks header:crowd-claim-org" in objection(
+        cluster, text(old | {"/eu": claim("org", "Tenant")})
+    )
+    assert not objection(cluster, text(old | {"/eu": claim("org", "Org"), "/more": OLD_KEYS}))

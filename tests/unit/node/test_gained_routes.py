@@ -15,9 +15,15 @@ from tests.unit.node.test_revisions import replace_disk, roll_out, start
 
 ORG = claim("org", "Org")
 GAPS = [
-    ("header:Crowd-Claim-Org", ORG, "/eu", claim("org", "Tenant"), "lacks header:crowd-claim-org"),
+    (
+        "header:Crowd-Claim-Org",
+        ORG,
+        "/eu",
+        claim("org", "Tenant"),
+        "/eu lacks header:crowd-claim-org",
+    ),
     ("path:shop", "", "/eu/<store>", "", "lacks path:shop"),
-    ("producer", keys(x="1"), "/eu", keys(other="1"), "names producer x other"),
+    ("producer", keys(x="1"), "/eu", keys(other="1"), "producer x is other"),
 ]
 
 
@@ -53,6 +59,7 @@ def test_later_subscription_is_checked_in_a_file_and_a_command(value, first, pat
     cluster = start(file(routes, excluding(value), ["/in/<shop>"]))
     new = file(routes, excluding(value), routes)
     assert reason in objection(cluster, new)
+    assert admin_of(cluster).check_definition(*tables_of(new, "crm")).depends_on_other_tables
     with pytest.raises(ChangeRefusedError, match=reason):
         admin_of(cluster).propose_definitions(tables_of(new, "crm"))
     assert not objection(cluster.apply(new), new)
@@ -90,16 +97,16 @@ def test_check_names_the_way_back(tmp_path, capsys, value, first, path, second, 
     new = file(old | {path: second}, excluding(value, *more))
     check(tmp_path, new, file(old, excluding(value)))
     main(["check", str(tmp_path / "node.toml")])
-    assert (f"route {path} {reason}" in capsys.readouterr().err) == (not more)
+    assert (reason in capsys.readouterr().err) == (not more)
 
 
 def test_routes_do_not_hide_each_others_names():
     old, other = {"/in": keys(x="1")}, keys(other="1")
     new = file(old | {"/eu": other, "/us": other}, excluding("producer"))
-    assert "names producer x other" in objection(start(file(old, excluding("producer"))), new)
+    assert "producer x is other" in objection(start(file(old, excluding("producer"))), new)
     old |= {"/eu": other}
     new = file(old | {"/us": keys(third="1")}, excluding("producer"))
-    assert "names producer x third" in objection(start(file(old, excluding("producer"))), new)
+    assert "producer x is third" in objection(start(file(old, excluding("producer"))), new)
 
 
 def test_claim_does_not_stand_in_for_a_variable():

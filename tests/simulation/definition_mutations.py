@@ -973,7 +973,7 @@ DEFINITIONS = (
     ),
     Mutation(
         "chain: a route is renamed under an event's subject", "a later filter lists both paths",
-        "crowd/node/chain_inputs.py", "return not may_share_path(old_path, path)", "return False",
+        "crowd/node/chain_inputs.py", "not may_share_path(old_path, path)\n        layouts", "False\n        layouts",
         test="tests/unit/node/test_chain_inputs.py::test_renamed_route_needs_both_paths_where_an_event_has_them",
     ),
     Mutation(

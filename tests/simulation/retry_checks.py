@@ -184,10 +184,11 @@ class RetriesBounded(Check):
         if not any(decode_consumer(each).message_filter for each in tables):
             return False
         senders = {sender_of(stored_mark(each[1])) for each in stored.values()}
-        return (
-            bool(stored_mark(stored[letter.position][1]))
-            or model.names[replay.replay_of] in senders
-        )
+        # A replay's copies count as its consumer's.
+        linked = {
+            x.replay_of or x.name for number, x in model.consumers.items() if number in senders
+        }
+        return bool(stored_mark(stored[letter.position][1])) or replay.replay_of in linked
 
     def _is_removed_tenant(self, producer):
         files = {file.node: file for _, file, _ in self._files}.values()

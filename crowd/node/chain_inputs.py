@@ -20,9 +20,7 @@ from crowd.model.route_regions import may_share_path
 from crowd.node.chain_forms import REQUEST_PATH, Change
 from crowd.node.chain_routes import ChainRoutes
 from crowd.node.chain_ways import ChainWays, TracedReader, own_headers_of
-from crowd.node.previous_file import (
-    replaced_layouts,
-)
+from crowd.node.previous_file import replaced_layouts
 from crowd.node.producer_filters import defined_producers, possible_renames
 from crowd.node.proposed_tables import Misreading, ProposedTables
 from crowd.node.route_edits import moves_variable, route_shapes

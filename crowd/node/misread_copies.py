@@ -20,9 +20,7 @@ from crowd.ledger.filter_history import lifts_condition, may_exclude_more
 from crowd.model.message import SELECTION_MARKS_SINCE
 from crowd.node.chain_forms import Change, Reads, dropped_value, overwritten_value, unwritten_value
 from crowd.node.config_edits import routes_with_unchecked_copies
-from crowd.node.previous_file import (
-    replaced_paths,
-)
+from crowd.node.previous_file import replaced_paths
 from crowd.node.proposed_tables import Misreading, ProposedTables
 
 if TYPE_CHECKING:
@@ -30,9 +28,7 @@ if TYPE_CHECKING:
 
     from crowd.config.settings import ConsumerSettings
     from crowd.ledger.consumers import Consumer
-    from crowd.node.chain_edits import (
-        TableEdit,
-    )
+    from crowd.node.chain_edits import TableEdit
 
 _DELIVER_FIRST: Final = "deliver or purge them first. If it can read them, run `crowd consumer apply --force` with that table"
 
